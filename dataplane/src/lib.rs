@@ -23,6 +23,7 @@ mod limiter;
 mod note;
 mod path;
 pub mod policy;
+pub mod probing;
 mod rate;
 mod reason;
 mod reply;

@@ -1,0 +1,212 @@
+//! Finding out what the path to a member really carries: how large a packet may be (in the manner of RFC 8899), and whether runs
+//! of UDP datagrams that the kernel or the network card cuts (`UDP_SEGMENT`) arrive intact.
+//!
+//! A probe is a small echo request that is padded to the size under test. Its answer is small, so each host measures the direction
+//! in which it sends. Loss alone proves nothing: a probe counts as failed only after a control of nearly the same size came back
+//! [`PROOFS`] times and the probe never did. A check that ends without a result leaves the findings as they were.
+
+mod runs;
+mod size;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_wire::Encapsulation;
+
+/// How often the control must be answered before a probe counts as failed. Random loss of a fifth of all packets passes for a
+/// fault in fewer than one check of 100,000.
+const PROOFS: usize = 8;
+/// Rounds after which a check is given up.
+const MOST_ROUNDS: u8 = 40;
+/// The shortest time between two rounds.
+const ROUND: Duration = Duration::from_millis(200);
+/// Runs that work are probed again at every sixth check.
+const RUNS_EVERY: u8 = 6;
+/// Spoiled runs are probed again after one check, then after two, four, and so on up to this many.
+const LONGEST_BACKOFF: u8 = 32;
+
+/// The path to a member as the kernel describes it. Any change starts a new check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProbedPath {
+    /// The underlay address that packets leave from.
+    pub from: IpAddr,
+    /// The member's underlay address.
+    pub to: IpAddr,
+    /// The encapsulation in use.
+    pub encapsulation: Encapsulation,
+    /// The largest inner packet that the route and both devices allow, in bytes.
+    pub ceiling: u16,
+    /// What the encapsulation adds, in bytes.
+    pub overhead: u16,
+    /// Whether datagrams would be sent in runs.
+    pub has_runs: bool,
+}
+
+/// What becomes of runs of datagrams on a path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Runs {
+    /// No probe has told yet.
+    #[default]
+    Untested,
+    /// They arrive.
+    Intact,
+    /// They are lost or damaged, while single datagrams arrive.
+    Spoiled,
+}
+
+/// What probes have found out about a path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Findings {
+    /// The largest outer packet that arrives, in bytes, where that is less than the kernel believes.
+    pub path_mtu: Option<u16>,
+    /// What becomes of runs.
+    pub runs: Runs,
+}
+
+/// One echo request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Probe {
+    /// Its sequence number.
+    pub sequence: u16,
+    /// The size to pad it to, in bytes of an inner packet.
+    pub size: u16,
+}
+
+/// What is sent in one round: each inner list as one run, in this order.
+pub type Round = Vec<Vec<Probe>>;
+
+/// What a probe is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Role {
+    /// It tests something; the number is its place in the round.
+    Test(u8),
+    /// It should arrive even where the others cannot.
+    Control,
+}
+
+/// A probe of the check under way.
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    probe: Probe,
+    role: Role,
+    round: u8,
+    is_answered: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Stage {
+    #[default]
+    Resting,
+    Size,
+    Runs,
+}
+
+/// The pace of probing.
+#[derive(Clone, Copy, Debug)]
+pub struct Pace {
+    /// The pause between two checks.
+    pub every: Duration,
+    /// The usual round trip to the member.
+    pub round_trip: Duration,
+}
+
+/// Probes one path, again and again.
+#[derive(Debug, Default)]
+pub struct PathProber {
+    path: Option<ProbedPath>,
+    findings: Findings,
+    stage: Stage,
+    sent: Vec<Sent>,
+    rounds: u8,
+    next_sequence: u16,
+    due: Option<Instant>,
+    /// Checks that still leave runs out.
+    skip_runs: u8,
+    backoff: u8,
+}
+
+impl PathProber {
+    /// What is known of the path.
+    #[must_use]
+    pub fn findings(&self) -> Findings {
+        self.findings
+    }
+
+    /// Takes note of an answer. Late ones count, as long as their check is under way.
+    pub fn handle_answer(&mut self, sequence: u16) {
+        if let Some(sent) = self.sent.iter_mut().find(|sent| sent.probe.sequence == sequence) {
+            sent.is_answered = true;
+        }
+    }
+
+    /// Draws conclusions from the answers so far, and returns the probes that are due. Call it several times a second while the
+    /// member answers at all.
+    pub fn handle_timeout(&mut self, path: &ProbedPath, pace: Pace, now: Instant) -> Option<Round> {
+        if self.path != Some(*path) {
+            // The findings stay until the new check has its own: a wrong guess costs less than a black hole.
+            (self.path, self.due, self.skip_runs, self.backoff) = (Some(*path), None, 0, 0);
+            self.enter(Stage::Resting);
+        }
+        if self.due.is_some_and(|due| now < due) {
+            return None;
+        }
+        match self.stage {
+            Stage::Resting => self.enter(Stage::Size),
+            Stage::Size => self.judge_size(path),
+            Stage::Runs => self.judge_runs(),
+        }
+        let known = self.findings.path_mtu.map(|mtu| mtu.saturating_sub(path.overhead));
+        let planned = match self.stage {
+            Stage::Resting => {
+                self.due = Some(now + pace.every);
+                return None;
+            }
+            Stage::Size => size::round(&self.sent, path.ceiling, known),
+            Stage::Runs => runs::round(size::bounded(known.unwrap_or(path.ceiling), path.ceiling)),
+        };
+        self.due = Some(now + ROUND.max(pace.round_trip * 2));
+        Some(self.number(planned))
+    }
+
+    fn enter(&mut self, stage: Stage) {
+        (self.stage, self.rounds, self.sent) = (stage, 0, Vec::new());
+    }
+
+    fn judge_size(&mut self, path: &ProbedPath) {
+        match size::verdict(&self.sent, path.ceiling) {
+            Some(size) => self.findings.path_mtu = (size < path.ceiling).then(|| size.saturating_add(path.overhead)),
+            None if self.rounds < MOST_ROUNDS => return,
+            None => {}
+        }
+        self.skip_runs = self.skip_runs.saturating_sub(1);
+        self.enter(if path.has_runs && self.skip_runs == 0 { Stage::Runs } else { Stage::Resting });
+    }
+
+    fn judge_runs(&mut self) {
+        match runs::verdict(&self.sent, self.findings.runs) {
+            Runs::Untested if self.rounds < MOST_ROUNDS => return,
+            Runs::Untested => self.skip_runs = self.backoff,
+            Runs::Intact => (self.findings.runs, self.skip_runs, self.backoff) = (Runs::Intact, RUNS_EVERY, 0),
+            Runs::Spoiled => {
+                self.backoff = (self.backoff * 2).clamp(1, LONGEST_BACKOFF);
+                (self.findings.runs, self.skip_runs) = (Runs::Spoiled, self.backoff);
+            }
+        }
+        self.enter(Stage::Resting);
+    }
+
+    /// Gives the probes of a round their sequence numbers, and remembers them.
+    fn number(&mut self, planned: Vec<Vec<(u16, Role)>>) -> Round {
+        let round = self.rounds;
+        self.rounds += 1;
+        let mut remember = |(size, role)| {
+            let probe = Probe { sequence: self.next_sequence, size };
+            self.next_sequence = self.next_sequence.wrapping_add(1);
+            self.sent.push(Sent { probe, role, round, is_answered: false });
+            probe
+        };
+        planned.into_iter().map(|run| run.into_iter().map(&mut remember).collect()).collect()
+    }
+}

@@ -1,0 +1,48 @@
+//! The search for the largest packet that a path carries.
+
+use overlay_wire::Mtu;
+
+use super::{PROOFS, Role, Sent};
+
+/// Each round divides the range that is still open into so many parts.
+const PARTS: u32 = 7;
+
+/// A size within the bounds of a search.
+pub(super) fn bounded(size: u16, ceiling: u16) -> u16 {
+    size.max(Mtu::MIN.get()).min(ceiling)
+}
+
+/// The largest size that was answered. The smallest MTU is taken for granted.
+fn largest_answered(sent: &[Sent], ceiling: u16) -> u16 {
+    let answered = sent.iter().filter(|sent| sent.is_answered).map(|sent| sent.probe.size);
+    bounded(answered.max().unwrap_or(0), ceiling)
+}
+
+/// The next round, every probe by itself. `known` is what the last check found.
+pub(super) fn round(sent: &[Sent], ceiling: u16, known: Option<u16>) -> Vec<Vec<(u16, Role)>> {
+    let (good, bad) = match known {
+        // On a healthy path this is all that is ever sent.
+        None if sent.is_empty() => return vec![vec![(ceiling, Role::Test(0))]],
+        Some(known) if sent.is_empty() => (bounded(known, ceiling), 0),
+        _ => {
+            let good = largest_answered(sent, ceiling);
+            (good, sent.iter().map(|sent| sent.probe.size).filter(|size| *size > good).min().unwrap_or(ceiling))
+        }
+    };
+    let gap = u32::from(bad.saturating_sub(good));
+    let between = (1..PARTS).rev().map(|part| good + (gap * part / PARTS) as u16);
+    let mut sizes: Vec<u16> = [ceiling].into_iter().chain(between).chain([good.saturating_add(1)]).collect();
+    sizes.retain(|size| *size > good && *size <= ceiling);
+    sizes.dedup();
+    let tests = sizes.into_iter().zip(0..).map(|(size, place)| (size, Role::Test(place)));
+    // The control goes last: a queue that overflows drops it too.
+    tests.chain([(good, Role::Control)]).map(|probe| vec![probe]).collect()
+}
+
+/// The largest size that passes, once that is certain.
+pub(super) fn verdict(sent: &[Sent], ceiling: u16) -> Option<u16> {
+    let good = largest_answered(sent, ceiling);
+    let is_proof = |sent: &&Sent| sent.role == Role::Control && sent.is_answered && sent.probe.size == good;
+    let has_passed = sent.iter().any(|sent| sent.is_answered && sent.probe.size == ceiling);
+    (has_passed || sent.iter().filter(is_proof).count() >= PROOFS).then_some(good)
+}
