@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// How often the byte is sent: hosts refuse about once a second, and others may have used that up.
-const EVERY: Duration = Duration::from_millis(300);
+/// How often the byte is sent. A host refuses about one datagram a second, whichever comes first, and the daemon's own probes
+/// compete for that a dozen times a second.
+const EVERY: Duration = Duration::from_millis(15);
 
 /// Sends a byte that no daemon answers, again and again, and waits for a refusal; false when none came within `limit`.
 /// Must run inside a tokio runtime.
