@@ -432,6 +432,8 @@ impl Checker {
             encapsulation: self.take("overlay.encapsulation", raw.encapsulation, || defaults::ENCAPSULATION),
             trusted_underlay: self.list("overlay.trusted_underlay", raw.trusted_underlay, |prefix| prefix.0),
             offload: self.take("overlay.offload", raw.offload, || defaults::OFFLOAD),
+            udp_segmentation: self
+                .take("overlay.udp_segmentation", raw.udp_segmentation, || defaults::UDP_SEGMENTATION),
             workers: self.take("overlay.workers", raw.workers, || None),
             private_key_file: self.optional("overlay.private_key_file", raw.private_key_file),
         }

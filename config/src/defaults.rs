@@ -23,6 +23,7 @@ pub(crate) const INTERFACE: &str = "overlay0";
 pub(crate) const LISTEN_PORT: u16 = 51_821;
 pub(crate) const ENCAPSULATION: Encapsulation = Encapsulation::Wireguard;
 pub(crate) const OFFLOAD: bool = true;
+pub(crate) const UDP_SEGMENTATION: bool = true;
 pub(crate) const TABLE_LOCAL: u32 = 1001;
 pub(crate) const TABLE_OVERLAY: u32 = 1002;
 pub(crate) const TABLE_EGRESS: u32 = 1003;
@@ -79,6 +80,7 @@ pub const TABLE: &[Default] = &[
     default("overlay.encapsulation", "wireguard", "encrypted unless the user says otherwise"),
     default("overlay.trusted_underlay", "[]", "no network is trusted unasked"),
     default("overlay.offload", "true", "super-packets are several times faster; the daemon falls back by itself"),
+    default("overlay.udp_segmentation", "true", "runs of datagrams are faster, and probes find where they are lost"),
     default("overlay.workers", "auto", "one for each core, at most four: a peer's packets all come to one"),
     default("plumbing.tables.local", "1001", "outside the tables of the kernel and of common tools"),
     default("plumbing.tables.overlay", "1002", "next to plumbing.tables.local"),

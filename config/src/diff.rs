@@ -34,6 +34,7 @@ const LIVE: &[&str] = &[
     "node.announce",
     "node.endpoints",
     "overlay.encapsulation",
+    "overlay.udp_segmentation",
     "member[",
     "peer[",
     "policy.",

@@ -106,6 +106,7 @@ impl Config {
         out.put("overlay.encapsulation", overlay.encapsulation);
         out.list("overlay.trusted_underlay", &overlay.trusted_underlay);
         out.put("overlay.offload", overlay.offload);
+        out.put("overlay.udp_segmentation", overlay.udp_segmentation);
         out.put("overlay.workers", overlay.workers.map_or_else(|| "auto".to_owned(), |count| count.to_string()));
         out.optional("overlay.private_key_file", overlay.private_key_file.as_ref().map(|path| path.display()));
         out.put("plumbing.tables.local", plumbing.table_local);

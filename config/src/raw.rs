@@ -66,6 +66,7 @@ pub(crate) struct RawOverlay {
     pub(crate) encapsulation: Value<Encapsulation>,
     pub(crate) trusted_underlay: List<UnicastPrefix>,
     pub(crate) offload: Value<bool>,
+    pub(crate) udp_segmentation: Value<bool>,
     pub(crate) workers: Value<Option<u16>>,
     pub(crate) private_key_file: Value<PathBuf>,
 }
@@ -273,6 +274,7 @@ fn overlay(source: &mut Source<'_>, root: &mut Section<'_>, required: &mut Vec<P
         encapsulation: section.text(source, "encapsulation", expect::ENCAPSULATION),
         trusted_underlay: section.list(source, "trusted_underlay", expect::PREFIX),
         offload: section.boolean(source, "offload"),
+        udp_segmentation: section.boolean(source, "udp_segmentation"),
         workers: section.value(source, "workers", "an integer from 1 to 32, or \"auto\"", |value| {
             automatic_or(value, |count| (1..=32).contains(&count).then_some(count))
         }),

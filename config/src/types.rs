@@ -120,6 +120,8 @@ pub struct Overlay {
     pub trusted_underlay: Vec<Prefix>,
     /// Whether to use super-packets (virtio-net headers, segmentation offloads) on the TUN.
     pub offload: bool,
+    /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are lost.
+    pub udp_segmentation: bool,
     /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
     pub workers: Option<u16>,
     /// File that holds the X25519 key for foreign WireGuard peers; `None`: a fresh key at every start.

@@ -73,6 +73,8 @@ path_drops! {
     Loop => "loop",
     /// A packet from the TUN that was damaged on its way there. The other host would join it to others, with a right checksum.
     Checksum => "checksum",
+    /// UDP datagrams in GRE or IPIP that a network interface joined and that could not be separated again.
+    UdpJoined => "udp_joined",
     /// A super-packet that cannot be cut as the device says.
     Offload => "offload",
 }

@@ -8,6 +8,7 @@ mod membership;
 mod names;
 mod networks;
 mod path_mtus;
+mod path_probes;
 mod policy;
 mod services;
 mod sources;
@@ -32,12 +33,13 @@ use tokio::sync::mpsc;
 
 pub(crate) use journal::Journal;
 use path_mtus::PathMtus;
+use path_probes::{PathProbes, echo_ends};
 pub(crate) use services::ServiceDesk;
 pub(crate) use stale::Stale;
 pub(crate) use traces::TraceDesk;
 
 use crate::asking::{Listeners, Question, Told};
-use crate::core::{Change, Core, View, host_address, unix_ms};
+use crate::core::{Change, Core, View, unix_ms};
 use crate::membership::{Kept, Work};
 use crate::netlink::has_ipsec_policies;
 use crate::peers::PeerKind;
@@ -175,6 +177,7 @@ impl Director {
         let mut paths = tokio::time::interval(PATHS_EVERY);
         paths.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut mtus, mut had_ipsec) = (PathMtus::default(), false);
+        let mut path_probes = PathProbes::default();
         let mut openings = self.core.plumbing.openings();
         let mut names = self.core.plumbing.names();
         let mut identities = self.core.plumbing.identities();
@@ -258,6 +261,10 @@ impl Director {
                     if mtus.have_moved(&self.core) || has_ipsec != had_ipsec {
                         had_ipsec = has_ipsec;
                         self.drain(true);
+                    }
+                    if path_probes.advance(&self.core, Instant::now()) {
+                        self.stale.outdated.snapshot = true;
+                        self.drain_in_time();
                     }
                 }
             }
@@ -624,13 +631,8 @@ impl Director {
         let now = Instant::now();
         let view = self.core.view.load_full();
         for member in view.members.iter().filter(|member| wanted(member.host)) {
-            let Some(record) = &member.host_record else { continue };
             let Some(peer) = self.core.find_peer(&PeerKind::Member(member.host)) else { continue };
-            let target = record.prefixes.iter().map(host_address).find_map(|to| {
-                let from = self.core.host_addresses.iter().find(|from| from.is_ipv4() == to.is_ipv4())?;
-                Some((*from, to))
-            });
-            let Some((from, to)) = target else { continue };
+            let Some((from, to)) = echo_ends(&self.core, member) else { continue };
             let (sequence, before) = {
                 let mut probes = peer.probes.lock();
                 let before = probes.state();

@@ -19,6 +19,7 @@ pub mod flow_store;
 pub mod handshake;
 mod host_guard;
 pub mod http;
+mod kernel;
 mod key_holders;
 pub mod limits;
 mod logging;

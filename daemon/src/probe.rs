@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
+use overlay_dataplane::probing::{PathProber, Probe};
 use overlay_wire::packet::{Headers, Transport};
 
 /// Echoes remembered, in seconds at one per second.
@@ -33,6 +34,8 @@ pub struct ProbeState {
     is_down: bool,
     round_trip: Option<Duration>,
     last_answer: Option<Instant>,
+    /// The probes of sizes and runs.
+    pub path: PathProber,
 }
 
 /// Whether packets reach a peer and come back.
@@ -135,6 +138,23 @@ pub fn echo_request(from: IpAddr, to: IpAddr, id: u16, sequence: u16, payload: u
         _ => return None,
     }
     Some(out)
+}
+
+/// Builds the probe at a place of its round, counted from 1: an echo request with zeros behind its end.
+///
+/// Each request of a round is 16 bytes longer than the one before, which is WireGuard's step. So the member cannot send two answers
+/// in one run, and a fault on its side is not taken for one on ours.
+#[must_use]
+pub fn padded_request((from, to): (IpAddr, IpAddr), id: u16, probe: Probe, place: usize) -> Option<Vec<u8>> {
+    let mut packet = echo_request(from, to, id, probe.sequence, PAYLOAD + 16 * place)?;
+    packet.resize(packet.len().max(probe.size.into()), 0);
+    Some(packet)
+}
+
+/// Whether an echo reply answers a [`padded_request`].
+#[must_use]
+pub fn is_of_path(headers: &Headers) -> bool {
+    usize::from(headers.total_len - headers.l4_offset) > 8 + PAYLOAD
 }
 
 /// Identifier and sequence number of an echo reply.

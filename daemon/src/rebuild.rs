@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::policy::HostResolver;
+use overlay_dataplane::probing::{ProbedPath, Runs};
 use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Tables};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
@@ -27,7 +28,7 @@ use crate::plumbing::lease::OwnLabels;
 use crate::plumbing::{LearnedRoutes, Openings};
 use crate::probe::ProbeState;
 use crate::sizes;
-use crate::snapshot::{GreOptions, PathPeer, Snapshot};
+use crate::snapshot::{GreOptions, PathPeer, Sending, Snapshot};
 use crate::underlay::Destination;
 use crate::underlay::route::{UnderlayRoute, interface_to, route_to};
 use crate::wireguard::{Tunnel, is_low_order};
@@ -76,6 +77,7 @@ pub fn rebuild(core: &Core, config: &Config, members: &[MemberInput<'_>], known:
         hosts: Vec::new(),
         // The kernel encrypts what leaves a raw socket, and not what a program redirects.
         may_redirect: config.overlay.offload && config.may_send_plain() && !has_ipsec_policies(),
+        untested: sending_where_untested(core, members),
     };
     let shared_sources = duplicate_sources(members);
     for member in members {
@@ -110,6 +112,15 @@ fn duplicate_sources(members: &[MemberInput<'_>]) -> Vec<IpAddr> {
     twice
 }
 
+/// Runs are spoiled by this host's kernel or card, so paths that were not probed go by the majority of those that were. One member
+/// cannot outvote the others.
+fn sending_where_untested(core: &Core, members: &[MemberInput<'_>]) -> Sending {
+    let peers = members.iter().filter_map(|member| core.find_peer(&PeerKind::Member(member.view.host)));
+    let found: Vec<Runs> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
+    let count = |runs: Runs| found.iter().filter(|found| **found == runs).count();
+    if count(Runs::Spoiled) > count(Runs::Intact) { Sending::OneByOne } else { Sending::InRuns }
+}
+
 struct Builder<'a> {
     core: &'a Core,
     config: &'a Config,
@@ -123,6 +134,8 @@ struct Builder<'a> {
     hosts: Vec<(IpAddr, PeerIndex)>,
     /// Whether plain packets may go past the kernel's output.
     may_redirect: bool,
+    /// How datagrams leave on paths where no probe has told.
+    untested: Sending,
 }
 
 impl Builder<'_> {
@@ -171,20 +184,19 @@ impl Builder<'_> {
             self.by_source.insert((destination.to.ip(), kind), peer.index);
         }
         let theirs_mtu = view.host_record.as_ref().map(|record| record.mtu);
-        let inner = self.inner_mtu(encapsulation, endpoint, route, &gre, theirs_mtu);
         self.owners.insert(Owner::Member(view.host), peer.index);
-        self.add(peer, &view.name, true, inner, encapsulation, accepts_plain, plain, gre);
+        let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
+        self.add(path, &view.name, endpoint.map(|to| (to.ip(), route)), theirs_mtu);
     }
 
     fn foreign(&mut self, place: u32, foreign: &ForeignPeer) {
         let encapsulation = foreign.kind.encapsulation();
-        let (endpoint, gre) = match &foreign.kind {
-            ForeignKind::Wireguard { endpoint, .. } => (*endpoint, GreOptions::default()),
-            ForeignKind::Gre { endpoint, key, checksum, sequence } => {
-                let gre = GreOptions { key: *key, previous_key: None, checksum: *checksum, sequence: *sequence };
-                (Some(SocketAddr::new(*endpoint, 0)), gre)
+        let endpoint = configured_address(&foreign.kind);
+        let gre = match &foreign.kind {
+            ForeignKind::Gre { key, checksum, sequence, .. } => {
+                GreOptions { key: *key, previous_key: None, checksum: *checksum, sequence: *sequence }
             }
-            ForeignKind::Ipip { endpoint } => (Some(SocketAddr::new(*endpoint, 0)), GreOptions::default()),
+            ForeignKind::Wireguard { .. } | ForeignKind::Ipip { .. } => GreOptions::default(),
         };
         let peer = self.core.peer(&PeerKind::foreign(&foreign.kind), &foreign.name);
         if let ForeignKind::Wireguard { public_key, preshared_key_file, persistent_keepalive, .. } = &foreign.kind {
@@ -206,9 +218,9 @@ impl Builder<'_> {
             }
         }
         let accepts_plain = plain.map(|_| encapsulation);
-        let inner = self.inner_mtu(encapsulation, asked, route, &gre, None);
         self.owners.insert(Owner::Foreign(place), peer.index);
-        self.add(peer, &foreign.name, false, inner, encapsulation, accepts_plain, plain, gre);
+        let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
+        self.add(path, &foreign.name, asked.map(|to| (to.ip(), route)), None);
     }
 
     /// Builds a peer's tunnel, or keeps the one it has when nothing it was built from changed.
@@ -243,39 +255,44 @@ impl Builder<'_> {
         }
     }
 
-    fn inner_mtu(
-        &self,
-        encapsulation: Encapsulation,
-        endpoint: Option<SocketAddr>,
-        route: Option<UnderlayRoute>,
-        gre: &GreOptions,
-        theirs: Option<Mtu>,
-    ) -> Mtu {
-        let underlay = endpoint.map_or(IpAddr::from([0, 0, 0, 0]), |endpoint| endpoint.ip());
-        let overhead = sizes::overhead(encapsulation, underlay, gre);
-        sizes::inner_mtu(route.map_or(ASSUMED_MTU, |route| route.mtu), overhead, self.core.mtu, theirs)
-    }
-
-    #[expect(clippy::too_many_arguments, reason = "the fields of two records")]
+    /// Adds a peer with the sizes that its route, its own MTU and the probes of its path allow. `underlay` is its address and the
+    /// route there, as far as they are known.
     fn add(
         &mut self,
-        peer: Arc<Peer>,
+        mut path: PathPeer,
         name: &str,
-        member: bool,
-        inner_mtu: Mtu,
-        encapsulation: Encapsulation,
-        accepts_plain: Option<Encapsulation>,
-        plain: Option<Destination>,
-        gre: GreOptions,
+        underlay: Option<(IpAddr, Option<UnderlayRoute>)>,
+        theirs: Option<Mtu>,
     ) {
+        let (to, route) = underlay.unwrap_or((IpAddr::from([0; 4]), None));
+        let (encapsulation, member) = (path.encapsulation, matches!(path.peer.kind, PeerKind::Member(_)));
+        let findings = path.peer.probes.lock().path.findings();
+        let overhead = sizes::overhead(encapsulation, to, &path.gre);
+        let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
+        let path_mtu = findings.path_mtu.map_or(route_mtu, |found| found.min(route_mtu));
+        let [ceiling, inner_mtu] =
+            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.core.mtu, theirs));
+        let is_wireguard = encapsulation == Encapsulation::Wireguard;
+        let tcp_mtu =
+            if is_wireguard { sizes::tcp_mtu(inner_mtu, path_mtu.saturating_sub(overhead), theirs) } else { inner_mtu };
+        let has_runs = is_wireguard && self.config.overlay.udp_segmentation;
+        path.sending = match findings.runs {
+            // A raw socket sends one by one whatever this says.
+            _ if !is_wireguard => Sending::InRuns,
+            _ if !has_runs => Sending::OneByOne,
+            Runs::Untested => self.untested,
+            Runs::Intact => Sending::InRuns,
+            Runs::Spoiled => Sending::OneByOne,
+        };
+        let probed = |from| ProbedPath { from, to, encapsulation, ceiling: ceiling.get(), overhead, has_runs };
+        path.probed = route.filter(|_| member).map(|route| probed(route.source));
+        let (plain, mark) = (path.plain.filter(|_| self.may_redirect), self.config.plumbing.mark_socket);
+        path.interface = plain.and_then(|plain| interface_to(plain.to.ip(), plain.source, mark).ok());
         // Who may also send in clear is not authenticated, whatever is sent to it.
-        let authenticated = encapsulation.is_encrypted() && accepts_plain.is_none_or(Encapsulation::is_encrypted);
-        let info = PeerInfo { name: name.to_owned(), inner_mtu, authenticated, member };
-        self.infos.insert(peer.index, info);
-        let mark = self.config.plumbing.mark_socket;
-        let interface =
-            plain.filter(|_| self.may_redirect).and_then(|plain| interface_to(plain.to.ip(), plain.source, mark).ok());
-        self.paths.insert(peer.index, PathPeer { peer, encapsulation, accepts_plain, plain, interface, gre });
+        let authenticated = encapsulation.is_encrypted() && path.accepts_plain.is_none_or(Encapsulation::is_encrypted);
+        self.infos
+            .insert(path.peer.index, PeerInfo { name: name.to_owned(), inner_mtu, tcp_mtu, authenticated, member });
+        self.paths.insert(path.peer.index, path);
     }
 
     /// The underlay addresses of peers that lie inside a prefix of a peer. A member's word alone counts only inside its own prefixes, or
@@ -290,11 +307,8 @@ impl Builder<'_> {
             view.validated_source.or(view.endpoint.filter(is_its_own))
         });
         let configured = self.config.members.iter().filter_map(|member| member.endpoint);
-        let foreign = self.config.peers.iter().filter_map(|peer| match &peer.kind {
-            ForeignKind::Wireguard { endpoint, .. } => endpoint.map(|at| at.ip()),
-            ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } => Some(*endpoint),
-        });
-        let all = found.chain(configured).map(|at| at.ip()).chain(foreign);
+        let foreign = self.config.peers.iter().filter_map(|peer| configured_address(&peer.kind));
+        let all = found.chain(configured).chain(foreign).map(|at| at.ip());
         all.filter(|address| claimant(*address).is_some()).collect()
     }
 
@@ -491,6 +505,18 @@ fn asked_for(status: PlainStatus) -> Option<Encapsulation> {
     }
 }
 
+/// Where a foreign peer is on the underlay, as far as that is known.
+pub(crate) fn foreign_address(core: &Core, foreign: &ForeignPeer) -> Option<SocketAddr> {
+    whereabouts(&*core.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
+}
+
+fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
+    match kind {
+        ForeignKind::Wireguard { endpoint, .. } => *endpoint,
+        ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } => Some(SocketAddr::new(*endpoint, 0)),
+    }
+}
+
 /// The address to ask the route to a foreign peer for: a WireGuard peer may be elsewhere than configured.
 fn whereabouts(peer: &Peer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
     let learned = peer.state.lock().path.map(|path| path.to);
@@ -503,16 +529,8 @@ fn gone(peer: Arc<Peer>, mtu: Mtu) -> (PathPeer, PeerInfo) {
     // its is late.
     *peer.state.lock() = PeerState::default();
     *peer.probes.lock() = ProbeState::default();
-    let info = PeerInfo { name: peer.name.clone(), inner_mtu: mtu, authenticated: false, member: false };
-    let path = PathPeer {
-        peer,
-        encapsulation: Encapsulation::Wireguard,
-        accepts_plain: None,
-        plain: None,
-        interface: None,
-        gre: GreOptions::default(),
-    };
-    (path, info)
+    let info = PeerInfo { name: peer.name.clone(), inner_mtu: mtu, tcp_mtu: mtu, authenticated: false, member: false };
+    (PathPeer::of(peer), info)
 }
 
 #[cfg(test)]

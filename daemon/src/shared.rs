@@ -13,6 +13,7 @@ use overlay_dataplane::service::{ServiceTable, Translator};
 use overlay_wire::PeerIndex;
 
 use crate::counters::PathCounters;
+use crate::device::OffloadFaults;
 use crate::snapshot::Snapshot;
 
 /// A datagram handed from a worker to the control side.
@@ -112,6 +113,8 @@ impl LockWaits {
 pub enum WorkerCommand {
     /// Treat this packet as if read from the TUN.
     Inject(Vec<u8>),
+    /// Send padded probes to a peer, each inner list as one run.
+    Probe(PeerIndex, Vec<Vec<Vec<u8>>>),
     /// Decide about the packets that wait for labels again: the tables moved.
     LookAgain,
     /// What it did so far.
@@ -134,6 +137,8 @@ pub struct Shared {
     pub translator: Translator,
     /// Drops outside the filter.
     pub counters: PathCounters,
+    /// What the kernel gets wrong with joined packets.
+    pub offload_faults: OffloadFaults,
     /// The daemon's start, the zero of millisecond stamps.
     pub start: Instant,
     /// The identifier of our data-path probes.
@@ -177,6 +182,7 @@ impl Shared {
             services: ArcSwap::default(),
             translator: Translator::new(1000, [1; 16], now),
             counters: PathCounters::default(),
+            offload_faults: OffloadFaults::default(),
             start: now,
             probe_id: 0,
             waits_for_labels: AtomicU32::new(0),

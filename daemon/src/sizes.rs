@@ -9,6 +9,8 @@ use crate::wireguard::DATA_OVERHEAD;
 
 /// What the largest encapsulation adds (WireGuard over IPv6): 40 + 8 + 32 bytes.
 const LARGEST_OVERHEAD: u16 = 80;
+/// WireGuard pads to a multiple of this (WireGuard paper, section 5.4.6).
+pub const PADDING: usize = 16;
 
 /// Bytes that an encapsulation adds to an inner packet, outer IP header included.
 #[must_use]
@@ -39,6 +41,16 @@ pub fn inner_mtu(path: u16, overhead: u16, own: Mtu, theirs: Option<Mtu>) -> Mtu
     fits.min(own).min(theirs.unwrap_or(own))
 }
 
+/// The MTU that TCP is clamped to over WireGuard. A peer pads packets up to its own MTU, `theirs` where that is known. If it takes
+/// the path for wider than it is, a full segment would not fit with its padding, so the segments must need none.
+#[must_use]
+pub fn tcp_mtu(inner: Mtu, room: u16, theirs: Option<Mtu>) -> Mtu {
+    let step = PADDING as u16;
+    let padded = inner.get().checked_next_multiple_of(step).unwrap_or(u16::MAX);
+    let fits = theirs.map_or(padded, |theirs| padded.min(theirs.get())) <= room;
+    if fits { inner } else { Mtu::new(inner.get() / step * step).unwrap_or(inner) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,6 +75,21 @@ mod tests {
         assert_eq!(inner_mtu(1400, 60, own, None).get(), 1340);
         assert_eq!(inner_mtu(1500, 60, own, Some(tun_mtu(1400, &[]))).get(), 1320);
         assert_eq!(tun_mtu(100, &[]), Mtu::MIN);
+    }
+
+    #[test]
+    fn tcp_is_clamped_below_the_padding_only_where_that_would_not_fit() {
+        let mtu = |bytes| Mtu::new(bytes).expect("in range");
+        for (inner, room, theirs, clamped) in [
+            (1420, 1440, None, 1420),
+            (1420, 1420, Some(1420), 1420),
+            (1420, 1420, None, 1408),
+            (1340, 1340, Some(1420), 1328),
+            (1320, 1440, Some(1320), 1320),
+            (576, 500, None, 576),
+        ] {
+            assert_eq!(tcp_mtu(mtu(inner), room, theirs.map(mtu)).get(), clamped, "{inner} in {room}");
+        }
     }
 
     #[test]

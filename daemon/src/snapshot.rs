@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_dataplane::Tables;
+use overlay_dataplane::probing::ProbedPath;
 use overlay_wire::{Encapsulation, PeerIndex};
 
 use crate::peers::Peer;
@@ -23,6 +24,15 @@ pub struct GreOptions {
     pub sequence: bool,
 }
 
+/// How a peer's WireGuard datagrams are handed to the kernel.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Sending {
+    /// Many of one size in one buffer, which the kernel or the network card cuts (`UDP_SEGMENT`).
+    InRuns,
+    /// Each by itself.
+    OneByOne,
+}
+
 /// One peer as the packet path sees it.
 #[derive(Clone, Debug)]
 pub struct PathPeer {
@@ -38,19 +48,24 @@ pub struct PathPeer {
     pub interface: Option<u32>,
     /// How GRE looks.
     pub gre: GreOptions,
+    /// How WireGuard datagrams leave.
+    pub sending: Sending,
+    /// What probes are to test; `None` for a foreign peer, and while there is no route.
+    pub probed: Option<ProbedPath>,
 }
 
-#[cfg(test)]
 impl PathPeer {
-    /// A peer over WireGuard alone.
-    pub(crate) fn of(peer: Peer) -> Self {
+    /// A peer over WireGuard alone, of whose path nothing is known.
+    pub(crate) fn of(peer: impl Into<Arc<Peer>>) -> Self {
         Self {
-            peer: Arc::new(peer),
+            peer: peer.into(),
             encapsulation: Encapsulation::Wireguard,
             accepts_plain: None,
             plain: None,
             interface: None,
             gre: GreOptions::default(),
+            sending: Sending::InRuns,
+            probed: None,
         }
     }
 }

@@ -544,7 +544,7 @@ fn clamp(input: &Input<'_>, path: &Path, packet: &mut [u8]) {
         (Origin::Tun, Exit::Tun) => return,
     };
     if let Some(peer) = input.tables.peer(peer) {
-        mss::clamp(packet, input.headers, mss::largest(peer.inner_mtu, input.headers));
+        mss::clamp(packet, input.headers, mss::largest(peer.tcp_mtu, input.headers));
     }
 }
 

@@ -24,6 +24,8 @@ pub struct PeerInfo {
     pub name: String,
     /// The largest inner packet that reaches the peer in one piece.
     pub inner_mtu: Mtu,
+    /// What the MSS is clamped to fit: the inner MTU, or less where the peer's padding would exceed the path.
+    pub tcp_mtu: Mtu,
     /// Whether the peer's packets are authenticated, so that identity rules may match them.
     pub authenticated: bool,
     /// Whether the peer is a member of the cluster; a foreign peer is not.

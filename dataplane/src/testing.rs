@@ -111,6 +111,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
     let peer = |name: &str, mtu, member| PeerInfo {
         name: name.to_owned(),
         inner_mtu: Mtu::new(mtu).expect("a valid MTU in a test"),
+        tcp_mtu: Mtu::new(mtu).expect("a valid MTU in a test"),
         authenticated: true,
         member,
     };

@@ -141,16 +141,15 @@ fn filtered(subject: &str, encapsulation: &str, protocols: &[u8]) {
 
 #[test]
 fn path_that_swallows_large_packets_is_measured_in_wireguard() {
-    // 1,400 less 60 bytes is no multiple of the 16 to which WireGuard pads: the next smaller one passes.
-    swallowing("docmtuw", "wireguard", 1328, 60);
+    swallowing("docmtuw", "wireguard", 1340);
 }
 
 #[test]
 fn path_that_swallows_large_packets_is_measured_in_ipip() {
-    swallowing("docmtui", "ipip", 1380, 20);
+    swallowing("docmtui", "ipip", 1380);
 }
 
-fn swallowing(subject: &str, encapsulation: &str, largest: u32, overhead: u32) {
+fn swallowing(subject: &str, encapsulation: &str, largest: u32) {
     if !can_make_namespaces(subject) {
         return;
     }
@@ -175,26 +174,12 @@ fn swallowing(subject: &str, encapsulation: &str, largest: u32, overhead: u32) {
         used(&lab).contains(&format!("\"{encapsulation}\"")).then_some(())
     })
     .unwrap_or_else(|error| panic!("{error}: {}", used(&lab)));
-    let found = await_status(&lab, "peer-mtu", FindingStatus::Bad);
-    let mtu = all(&found, "peer-mtu")[0];
-    assert!(mtu.why.contains(&format!("packets of {largest} bytes come back from h2")), "{}", mtu.why);
-    let command =
-        |to: &str| format!("ip route replace {to} via 192.0.2.254 dev eth0 onlink mtu {}", largest + overhead);
-    assert!(mtu.fix.as_ref().unwrap().contains(&command("192.0.2.2")), "{mtu:?}");
-    assert_eq!(all(&found, "peer-data")[0].status, FindingStatus::Ok);
-    wait_for("doctor to find it without being told the peer", LIMIT, || {
-        let output = lab.ctl("h1", &["doctor"]).unwrap();
-        String::from_utf8_lossy(&output.stdout).contains(&command("192.0.2.2")).then_some(())
-    })
-    .unwrap();
-    // The command given for here, and its like for the other end, put it right while the router is still silent.
-    for (host, other) in [("h1", "192.0.2.2"), ("h2", "192.0.2.1")] {
-        let words = command(other);
-        let output = lab.exec(host, &words.split(' ').collect::<Vec<_>>()).unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
+    // Both daemons find it by themselves, and the echoes of `doctor` confirm what they found.
     let good = await_status(&lab, "peer-mtu", FindingStatus::Ok);
-    assert!(all(&good, "peer-mtu")[0].why.contains(&format!("packets of {largest} bytes, the inner MTU")), "{good:?}");
+    let found = all(&good, "peer-mtu");
+    assert!(found[0].why.contains(&format!("packets of {largest} bytes, the inner MTU")), "{good:?}");
+    assert!(found[1].why.contains("packets to h2 are kept within 1400 bytes"), "{good:?}");
+    assert_eq!(all(&good, "peer-data")[0].status, FindingStatus::Ok);
 }
 
 /// The library that changes a program's clock, of the package `faketime`.

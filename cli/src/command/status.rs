@@ -35,6 +35,10 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
             overview(output, &status)?;
         }
         problems(output, &status, view)?;
+        for fallback in &status.fallbacks {
+            output.line("")?;
+            explain(output, &format!("fallback[{}]: ", fallback.code), fallback)?;
+        }
     }
     Ok(match (check, status.health) {
         (Check::Off, _) | (Check::On, Health::Healthy) => exit::OK,
@@ -165,7 +169,11 @@ fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Fail
 /// One problem, shared with `peer show`.
 pub(super) fn problem(output: &mut Output, peer: Option<&str>, problem: &Problem) -> Result<(), Failure> {
     let whose = peer.map(|name| format!("{name}: ")).unwrap_or_default();
-    output.line(&format!("problem[{}]: {whose}{}", problem.code, problem.what))?;
+    explain(output, &format!("problem[{}]: {whose}", problem.code), problem)
+}
+
+fn explain(output: &mut Output, label: &str, problem: &Problem) -> Result<(), Failure> {
+    output.line(&format!("{label}{}", problem.what))?;
     output.line(&format!("  why: {}", problem.why))?;
     output.line(&format!("  next: {}", problem.next))
 }

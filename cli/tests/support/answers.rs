@@ -146,6 +146,7 @@ fn status() -> Status {
             what: "the clock is \u{1b}[31m wrong".into(),
             ..problem("CLOCK")
         }],
+        fallbacks: vec![problem("PATH_MTU")],
     }
 }
 

@@ -184,4 +184,7 @@ pub struct Status {
     pub drops: BTreeMap<String, u64>,
     /// What is wrong with this host.
     pub problems: Vec<Problem>,
+    /// Faults of the kernel, a network card or a path that the daemon works around. Packets flow, so they leave the health as it is.
+    #[serde(default)]
+    pub fallbacks: Vec<Problem>,
 }

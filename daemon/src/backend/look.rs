@@ -14,9 +14,10 @@ use overlay_wire::Encapsulation;
 use overlay_wire::packet::protocol;
 
 use super::status::PRESHARED_KEY;
-use super::{Api, ask, not_found};
+use super::{Api, ask, fallbacks, not_found};
 use crate::doctor::{self, Reach};
 use crate::plumbing::firewall::input::INPUT_DROPPED;
+use crate::rebuild::foreign_address;
 use crate::sizes;
 use crate::start::plumbing_config;
 
@@ -99,6 +100,7 @@ impl Api {
                     .iter()
                     .filter_map(|member| member.endpoint)
                     .chain(certified)
+                    .chain(config.peers.iter().filter_map(|peer| foreign_address(&self.core, peer)))
                     .map(|to| to.ip())
                     .collect();
                 all.sort_unstable();
@@ -121,6 +123,7 @@ impl Api {
         let plumbing = plumbing_config(&config, self.core.mtu);
         let mut findings = doctor::run(mode, &plumbing, inputs).await;
         if mode != DoctorMode::Undo {
+            findings.extend(fallbacks::findings(&self.core));
             findings.extend(self.known_problems());
         }
         Ok(Response::Findings(findings))

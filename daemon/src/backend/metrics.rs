@@ -41,6 +41,7 @@ impl Api {
         page.put(Metric::DaemonStart, &[], started);
         page.put(Metric::DaemonReady, &[], if self.missing().is_empty() { 1.0 } else { 0.0 });
         page.count(Metric::DaemonProblems, &[], self.all_problems().len() as u64);
+        page.count(Metric::DaemonFallbacks, &[], super::fallbacks::all(&self.core).len() as u64);
         page.count(Metric::DaemonReloads, &["applied"], core.reloads.applied.load(Relaxed));
         page.count(Metric::DaemonReloads, &["refused"], core.reloads.refused.load(Relaxed));
         if let Some(certificate) = core.own_certificate.load().as_deref() {

@@ -7,6 +7,7 @@ mod change;
 mod cluster_policy;
 mod dns;
 mod endpoints;
+mod fallbacks;
 mod grants;
 mod held;
 mod limits;

@@ -18,7 +18,7 @@ use overlay_wire::{Mtu, Prefix};
 
 use super::no_path::{self, OwnSide};
 use super::problems::Here;
-use super::{Api, networks, problems};
+use super::{Api, fallbacks, networks, problems};
 use crate::core::{Core, unix_ms};
 use crate::device::Offload;
 use crate::peers::{Peer, PeerKind};
@@ -189,6 +189,7 @@ impl Api {
             drops: self.drops(&counters),
             peers,
             problems,
+            fallbacks: fallbacks::all(core),
         }
     }
 
@@ -220,6 +221,7 @@ impl Api {
         let problems = [&core.uapi_problem, &core.metrics_problem, &core.names_problem, &core.http_problem];
         let mut problems: Vec<Problem> = problems.iter().filter_map(|problem| problem.get().cloned()).collect();
         problems.extend(crate::uapi::exposure());
+        problems.extend(fallbacks::problem(core));
         problems.extend(super::next_start::problem(core));
         if let Some(why) = core.flow_saves.problem.lock().clone() {
             problems.push(Problem {

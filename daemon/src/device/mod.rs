@@ -5,6 +5,7 @@
 
 mod credits;
 mod fast;
+mod faults;
 mod plain;
 
 use std::io::{self, IoSlice};
@@ -12,6 +13,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 pub use credits::Credits;
+pub use faults::OffloadFaults;
 use overlay_wire::Mtu;
 use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;

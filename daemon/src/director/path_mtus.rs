@@ -1,4 +1,4 @@
-//! The MTU on the way to each member, as the kernel knows it: a router may tell it of a smaller one at any time.
+//! The MTU on the way to each peer, as the kernel knows it: a router may tell it of a smaller one at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,6 +7,7 @@ use std::ops::Bound;
 use overlay_routing::gossip::Authority;
 
 use crate::core::Core;
+use crate::rebuild::foreign_address;
 use crate::underlay::route::route_to;
 
 /// Members asked about at a time, beside new ones. Each question takes a socket; in the largest cluster every member has its
@@ -26,7 +27,9 @@ impl PathMtus {
         let (config, view) = (core.config.load(), core.view.load());
         let configured = config.members.iter().filter_map(|member| member.endpoint);
         let certified = view.members.iter().filter(|member| member.authority != Authority::Static);
-        let members: BTreeSet<SocketAddr> = configured.chain(certified.filter_map(|member| member.endpoint)).collect();
+        let foreign = config.peers.iter().filter_map(|peer| foreign_address(core, peer));
+        let members: BTreeSet<SocketAddr> =
+            configured.chain(certified.filter_map(|member| member.endpoint)).chain(foreign).collect();
         let mark = config.plumbing.mark_socket;
         self.ask(&members, |to| route_to(to, mark).ok().map(|route| route.mtu))
     }

@@ -144,7 +144,17 @@ pub fn checks(asked: &Asked) -> Vec<Check> {
         );
         checks.push(Check::skipped("peer-data", why));
     }
-    checks.push(sizes(&asked.peer, asked.sizes.as_ref()));
+    checks.push(match asked.udp {
+        Some(_) => sizes(&asked.peer, asked.sizes.as_ref()),
+        None => Check::skipped(
+            "peer-mtu",
+            format!(
+                "{} is a foreign peer, so its path cannot be measured; if large packets vanish, give its address a route with \
+                 a smaller MTU: `ip route replace ADDRESS via GATEWAY mtu 1400`",
+                asked.peer
+            ),
+        ),
+    });
     checks
 }
 

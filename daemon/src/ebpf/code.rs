@@ -124,6 +124,11 @@ impl Code {
         self.push(0x20 | width as u8, Register::R0, 0, 0, offset)
     }
 
+    /// As [`Self::load_packet`], at an offset from where a register points.
+    pub(crate) fn load_packet_from(&mut self, width: Width, (from, offset): (Register, i32)) -> &mut Self {
+        self.push(0x40 | width as u8, Register::R0, from as u8, 0, offset)
+    }
+
     /// The address of a map.
     pub(crate) fn load_map(&mut self, to: Register, map: BorrowedFd<'_>) -> &mut Self {
         // An immediate of 64 bits takes two instructions; from "register" 1 it is the descriptor of a map.

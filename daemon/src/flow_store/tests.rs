@@ -29,7 +29,13 @@ fn filled(flows: u16) -> Arc<Conntrack> {
     let now = Instant::now();
     let prefix = |text: &str| text.parse().expect("a prefix");
     let policy: PolicySet = "default members".parse().expect("a policy");
-    let peer = PeerInfo { name: "h2".to_owned(), inner_mtu: Mtu::ETHERNET, authenticated: true, member: true };
+    let peer = PeerInfo {
+        name: "h2".to_owned(),
+        inner_mtu: Mtu::ETHERNET,
+        tcp_mtu: Mtu::ETHERNET,
+        authenticated: true,
+        member: true,
+    };
     let tables = Tables {
         kept: Fib::default(),
         owners: Fib::build(vec![

@@ -91,6 +91,8 @@ metrics! {
         "1 once start-up was complete: every member was tried.";
     DaemonProblems = Gauge "overlay_daemon_problems" "" []
         "Problems of this host that overlayctl status shows; those of single peers are not counted.";
+    DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
+        "Faults of the kernel, a network card or a path that the daemon works around; overlayctl status names them.";
     DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
         "Reloads of the configuration, applied or refused.";
     CertificateExpiry = Gauge "overlay_certificate_expiry_time" "seconds" []

@@ -30,7 +30,7 @@ use crate::capture::Captures;
 use crate::cluster_policy::PolicyState;
 use crate::core::{Change, Core, CoreParts, host_addresses, unix_ms};
 use crate::counters::PathCounters;
-use crate::device::{Credits, DeviceConfig, DeviceError, Offload, Queue, QueueIndex};
+use crate::device::{Credits, DeviceConfig, DeviceError, Offload, OffloadFaults, Queue, QueueIndex};
 use crate::director::{
     ANYWHERE, Director, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints, own_host,
     publish, static_members,
@@ -255,6 +255,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         services: ArcSwap::default(),
         translator: kept_flows.restore(config.limits.conntrack_entries as usize / 4, translator_seed, start),
         counters: PathCounters::default(),
+        offload_faults: OffloadFaults::probe(queues[0].joining()),
         start,
         probe_id: (OsRng.next_u32() >> 16) as u16,
         waits_for_labels: AtomicU32::new(0),

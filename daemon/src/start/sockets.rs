@@ -8,16 +8,16 @@ use overlay_control::ApiError;
 
 use super::errors::{internal, socket_error};
 use crate::director::GossipSockets;
-use crate::underlay::encapsulator;
 use crate::underlay::socket::duplicate;
 use crate::underlay::{Encapsulator, Family, Port, RawProtocol, SocketError, open_raw, open_udp};
-use crate::worker::{ReceiveSockets, SendSockets};
+use crate::underlay::{encapsulator, segment_sizes};
+use crate::worker::{RawSocket, ReceiveSockets, SendSockets};
 
 /// The underlay's sockets.
 pub(super) struct Sockets {
     /// Over IPv4 and over IPv6, a pair for each worker.
     udp: Vec<[Option<Arc<OwnedFd>>; 2]>,
-    raw: Vec<(Arc<OwnedFd>, Family, RawProtocol)>,
+    raw: Vec<RawSocket>,
     encapsulator: Option<Arc<Encapsulator>>,
 }
 
@@ -51,7 +51,10 @@ pub(super) fn open_sockets(config: &Config, workers: u16) -> Result<Sockets, Api
         for family in families {
             for protocol in RawProtocol::ALL {
                 let fd = open_raw(*family, protocol, mark).map_err(socket_error)?;
-                raw.push((Arc::new(fd), *family, protocol));
+                let notes = segment_sizes::open(*family, protocol, mark).inspect_err(|error| {
+                    tracing::debug!(cause = %error, "UDP that a network interface joins cannot be separated again");
+                });
+                raw.push(RawSocket { fd: Arc::new(fd), family: *family, protocol, notes: notes.ok().map(Arc::new) });
             }
         }
     }
@@ -86,7 +89,7 @@ impl Sockets {
         let [udp4, udp6] = self.udp[worker].clone();
         let encapsulator = self.encapsulator.clone();
         let mut send = SendSockets { udp4, udp6, encapsulator, ..SendSockets::default() };
-        for (fd, family, protocol) in &self.raw {
+        for RawSocket { fd, family, protocol, .. } in &self.raw {
             send.raw[*family as usize][*protocol as usize] = Some(Arc::clone(fd));
         }
         send

@@ -8,10 +8,12 @@ pub mod encapsulator;
 pub mod receive;
 pub mod refusal;
 pub mod route;
+pub mod segment_sizes;
 pub mod send;
 pub mod socket;
 
 pub use encapsulator::{Encapsulator, EncapsulatorBatch};
 pub use receive::{ReceiveBatch, Received};
+pub use segment_sizes::SegmentSizes;
 pub use send::{Destination, Flushed, OuterFragments, SendBatch};
 pub use socket::{Family, Port, RawProtocol, SocketError, open_raw, open_udp};

@@ -23,6 +23,8 @@ pub struct Received<'a> {
     pub local: Option<IpAddr>,
     /// DSCP and ECN of the outer header, where the socket tells.
     pub tos: u8,
+    /// When it arrived, since 1970, where the socket tells.
+    pub arrived: Option<Duration>,
     /// How long it waited to be received; zero where the socket does not tell.
     pub waited: Duration,
     /// The datagram was longer than the buffer and is cut.
@@ -136,6 +138,7 @@ impl ReceiveBatch {
             from: read_address(&self.names[index])?,
             local: control.local,
             tos: control.tos,
+            arrived: control.arrived,
             waited: control.arrived.map_or(Duration::ZERO, |arrived| self.waited(arrived)),
             truncated: header.msg_hdr.msg_flags & libc::MSG_TRUNC != 0,
         })

@@ -160,18 +160,20 @@ impl SendBatch {
             run.count += 1;
             return;
         }
-        let fragments = OuterFragments::Never;
-        let destination = *destination;
-        self.runs.push(Run { start, len, segment: len, count: 1, destination, fragments, is_rest: false });
+        self.start_run(start, len, destination, OuterFragments::Never);
     }
 
-    /// As [`Self::commit`], for a datagram that may be fragmented on its way. It is never joined with others: the kernel
-    /// does not cut and fragment at once.
+    /// As [`Self::commit`], for a datagram that is not to be joined with those before it. One that may be fragmented has to come
+    /// this way: the kernel does not cut and fragment at once.
     #[cold]
-    pub fn commit_fragmentable(&mut self, len: usize, destination: &Destination) {
+    pub fn commit_alone(&mut self, len: usize, destination: &Destination, fragments: OuterFragments) {
         let start = self.used;
         self.used += len;
-        let fragments = OuterFragments::Allowed;
+        self.start_run(start, len, destination, fragments);
+    }
+
+    #[inline]
+    fn start_run(&mut self, start: usize, len: usize, destination: &Destination, fragments: OuterFragments) {
         let destination = *destination;
         self.runs.push(Run { start, len, segment: len, count: 1, destination, fragments, is_rest: false });
     }
@@ -182,7 +184,7 @@ impl SendBatch {
         room.copy_from_slice(bytes);
         match fragments {
             OuterFragments::Never => self.commit(bytes.len(), destination),
-            OuterFragments::Allowed => self.commit_fragmentable(bytes.len(), destination),
+            OuterFragments::Allowed => self.commit_alone(bytes.len(), destination, fragments),
         }
         true
     }

@@ -4,7 +4,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -138,6 +138,19 @@ pub(crate) fn lead_by_source(socket: &impl AsRawFd, ipv4: bool, count: u32) -> i
     ];
     let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
     set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, &program)
+}
+
+/// Has an eBPF program decide how much of each packet the socket keeps (`SO_ATTACH_BPF` in socket(7)).
+pub(super) fn attach_filter(socket: &OwnedFd, program: BorrowedFd<'_>) -> io::Result<()> {
+    const SO_ATTACH_BPF: libc::c_int = 50;
+    set_int(socket, libc::SOL_SOCKET, SO_ATTACH_BPF, program.as_raw_fd())
+}
+
+/// Makes a UDP socket look to the kernel like that of a tunnel device: it has a handler, here that of ESP, and accepts joined datagrams.
+pub(crate) fn pose_as_tunnel(socket: &impl AsRawFd) -> io::Result<()> {
+    const UDP_ENCAP_ESPINUDP: libc::c_int = 2;
+    set_int(socket, libc::SOL_UDP, libc::UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
+    set_int(socket, libc::SOL_UDP, libc::UDP_GRO, 1)
 }
 
 /// Asks for large buffers: past the system limit where CAP_NET_ADMIN allows, else up to it.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use overlay_wire::PeerIndex;
 
 use crate::shared::{WorkerCommand, WorkerReport};
 
@@ -27,6 +28,11 @@ impl Workers {
     /// Has the first worker treat this packet as if read from the device; false when its queue is full or it has ended.
     pub fn inject(&self, packet: Vec<u8>) -> bool {
         self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Inject(packet)))
+    }
+
+    /// Has the first worker send padded probes, each inner list as one run; false when its queue is full or it has ended.
+    pub fn probe(&self, peer: PeerIndex, runs: Vec<Vec<Vec<u8>>>) -> bool {
+        self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Probe(peer, runs)))
     }
 
     /// Has all look at what waits, and at the services: the tables moved.

@@ -10,20 +10,20 @@ use overlay_dataplane::{EvenShares, Origin, Place, Question, QueueDelay, Verdict
 use overlay_wire::checksum;
 use overlay_wire::gre::{GreHeader, ReceiveSequence};
 use overlay_wire::ipip::{self, Outer};
-use overlay_wire::offload::coalesce::{Coalescer, Entry, Joining, Trust, joined_by_kernel};
-use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
-use overlay_wire::packet::Headers;
+use overlay_wire::offload::VnetHeader;
+use overlay_wire::offload::coalesce::{Coalescer, Entry, Joining, Trust, is_damaged, joined_by_kernel};
+use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
 use super::transmit::{Held, Outgoing, hold};
-use super::{ReceiveSockets, Worker, inner_mtu, release};
+use super::{RawSocket, ReceiveSockets, Worker, inner_mtu, release};
 use crate::capture::Seen;
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
 use crate::probe;
 use crate::shared::{Datagram, HandshakeMessage, SharedRef};
 use crate::snapshot::{GreOptions, Snapshot};
-use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received};
+use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes};
 use crate::wireguard::{OpenError, message_kind, receiver_index};
 
 /// Messages received with one call from the UDP socket; each may hold 64 datagrams.
@@ -72,7 +72,18 @@ enum Carrier {
     /// In WireGuard, from a foreign peer; nobody has.
     Foreign,
     /// By a raw socket. The kernel has if it joined several.
-    Raw,
+    Raw(Joined),
+}
+
+/// What the kernel said about a packet of a raw socket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Joined {
+    /// It was joined from segments with so many bytes of payload.
+    From(usize),
+    /// Nothing: it came as it is, or it is TCP that shows by its checksum field.
+    NoNote,
+    /// It cannot be asked.
+    Unknown,
 }
 
 /// The receiving half of a worker.
@@ -81,7 +92,7 @@ pub(super) struct Inbound {
     pub(super) ready: Ready,
     shared: SharedRef,
     udp: Vec<Arc<OwnedFd>>,
-    raw: Vec<(Arc<OwnedFd>, Family, RawProtocol)>,
+    raw: Vec<(RawSocket, Option<SegmentSizes>)>,
     udp_batch: ReceiveBatch,
     raw_batch: ReceiveBatch,
     mtu: usize,
@@ -103,7 +114,7 @@ impl Inbound {
             ready: Ready::ALL,
             shared,
             udp: sockets.udp,
-            raw: sockets.raw,
+            raw: sockets.raw.into_iter().map(|raw| (raw.clone(), raw.notes.map(SegmentSizes::new))).collect(),
             udp_batch: ReceiveBatch::new(UDP_MESSAGES, UDP_BUFFER),
             raw_batch: ReceiveBatch::new(RAW_MESSAGES, RAW_BUFFER),
             mtu,
@@ -118,7 +129,7 @@ impl Inbound {
     }
 
     pub(super) fn descriptors(&self) -> impl Iterator<Item = RawFd> + '_ {
-        let raw = self.raw.iter().map(|(fd, ..)| fd.as_raw_fd());
+        let raw = self.raw.iter().map(|(raw, _)| raw.fd.as_raw_fd());
         self.udp.iter().map(|fd| fd.as_raw_fd()).chain(raw)
     }
 
@@ -239,17 +250,43 @@ impl Inbound {
             return 1;
         }
         self.used = start + usize::from(headers.total_len);
-        if carrier == Carrier::Raw && joined_by_kernel(packet, &headers) {
-            if usize::from(headers.total_len) > self.mtu {
-                let segment = self.mtu.saturating_sub(headers.payload_offset());
-                return self.coalescer.push_joined(start, &headers, peer.0, segment);
-            }
-            // Short segments that fit one packet; the sum over the whole is right by chance or has to be written.
-            checksum::fill_transport(packet, &headers);
+        if let Carrier::Raw(joined) = carrier
+            && let Some(packets) = self.take_joined(start, &headers, peer, joined)
+        {
+            return packets;
         }
         let trust = if carrier == Carrier::Member { Trust::Authenticated } else { Trust::Unverified };
         self.coalescer.push(&self.arena, start, &headers, peer.0, joining, trust);
         1
+    }
+
+    /// Adds a packet that the kernel joined to the batch as a super-packet, and returns how many it was. `None`: it is an ordinary
+    /// packet, or has just been made one.
+    #[inline]
+    fn take_joined(&mut self, start: usize, headers: &Headers, peer: PeerIndex, joined: Joined) -> Option<u32> {
+        let packet = &mut self.arena[start..self.used];
+        let is_oversized = packet.len() > self.mtu;
+        let segment = match (headers.transport, joined) {
+            (Transport::Tcp(_), Joined::NoNote | Joined::Unknown) if !joined_by_kernel(packet, headers) => return None,
+            // TCP does not mind where it is cut.
+            (Transport::Tcp(_), _) => self.mtu.saturating_sub(headers.payload_offset()),
+            (Transport::Udp(_), Joined::From(segment)) => segment,
+            (Transport::Udp(_), _) if (is_oversized || joined == Joined::Unknown) && is_damaged(packet, headers) => {
+                // Passed on, it would be answered "too big", and its sender would shrink datagrams that fit.
+                self.shared.counters.add(PathDrop::UdpJoined, 1);
+                if joined == Joined::Unknown {
+                    self.shared.offload_faults.inseparable.note(self.shared.millis(Instant::now()));
+                }
+                return Some(1);
+            }
+            _ => return None,
+        };
+        if headers.payload_len() > segment {
+            return Some(self.coalescer.push_joined(start, headers, peer.0, segment));
+        }
+        // Short segments that fit one packet; the sum over the whole is right by chance or has to be written.
+        checksum::fill_transport(packet, headers);
+        None
     }
 
     /// Takes one message of a raw socket.
@@ -257,7 +294,7 @@ impl Inbound {
         &mut self,
         snapshot: &'s Snapshot,
         held: &mut Option<Held<'s>>,
-        message: &Received<'_>,
+        (message, joined): (&Received<'_>, Joined),
         (family, protocol): (Family, RawProtocol),
         joining: Joining,
         now: Instant,
@@ -290,7 +327,7 @@ impl Inbound {
             return;
         }
         let inner = match protocol {
-            RawProtocol::Gre => match strip_gre(payload, &held.path.gre, &mut held.state.gre_received) {
+            RawProtocol::Gre => match strip_gre(payload, joined, &held.path.gre, &mut held.state.gre_received) {
                 Ok(inner) => inner,
                 Err(reason) => {
                     self.shared.counters.add(reason, 1);
@@ -311,8 +348,9 @@ impl Inbound {
             return;
         };
         room.copy_from_slice(inner);
-        let len = inner.len();
-        let packets = self.take_inner(start, len, index, tos, joining, Carrier::Raw);
+        let packets = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
+        // A packet that was taken counts without its padding.
+        let len = if self.used > start { self.used - start } else { inner.len() };
         held.path.peer.counters.received(packets.into(), len as u64, self.shared.millis(now));
     }
 }
@@ -336,8 +374,14 @@ fn copy(datagram: &[u8], message: &Received<'_>) -> Datagram {
 }
 
 /// Checks and removes a GRE header.
-fn strip_gre<'a>(packet: &'a [u8], options: &GreOptions, received: &mut ReceiveSequence) -> Result<&'a [u8], PathDrop> {
-    let (header, inner) = GreHeader::parse(packet).map_err(|_| PathDrop::GreHeader)?;
+fn strip_gre<'a>(
+    packet: &'a [u8],
+    joined: Joined,
+    options: &GreOptions,
+    received: &mut ReceiveSequence,
+) -> Result<&'a [u8], PathDrop> {
+    let parsed = if let Joined::From(_) = joined { GreHeader::parse_joined(packet) } else { GreHeader::parse(packet) };
+    let (header, inner) = parsed.map_err(|_| PathDrop::GreHeader)?;
     let key_fits = header.key == options.key || (options.previous_key.is_some() && header.key == options.previous_key);
     if !key_fits {
         return Err(PathDrop::GreKey);
@@ -358,7 +402,7 @@ fn strip_gre<'a>(packet: &'a [u8], options: &GreOptions, received: &mut ReceiveS
 impl Worker {
     /// Receives and delivers at most a batch per socket; how many messages came.
     pub(super) fn receive(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
-        let joining = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
+        let joining = self.joining;
         let mut total = 0;
         for i in 0..self.inbound.udp.len() {
             if !self.inbound.ready.has(i) {
@@ -373,7 +417,7 @@ impl Worker {
                     self.inbound.take_udp(snapshot, &mut held, &message, joining, now);
                 }
                 release(&mut held);
-                self.deliver_batch(snapshot, joining, now);
+                self.deliver_batch(snapshot, now);
                 total += count;
             }
             if is_empty {
@@ -386,17 +430,21 @@ impl Worker {
             if !self.inbound.ready.has(place) {
                 continue;
             }
-            let (fd, family, protocol) =
-                (self.inbound.raw[i].0.as_raw_fd(), self.inbound.raw[i].1, self.inbound.raw[i].2);
+            let (raw, _) = &self.inbound.raw[i];
+            let (fd, kind) = (raw.fd.as_raw_fd(), (raw.family, raw.protocol));
             let mut batch = std::mem::replace(&mut self.inbound.raw_batch, ReceiveBatch::new(0, 0));
             let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
             if count > 0 {
                 let mut held = None;
+                self.inbound.raw[i].1.iter_mut().for_each(SegmentSizes::expect_more);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
-                    self.inbound.take_raw(snapshot, &mut held, &message, (family, protocol), joining, now);
+                    let sizes = self.inbound.raw[i].1.as_mut();
+                    let joined = sizes
+                        .map_or(Joined::Unknown, |sizes| sizes.find(&message).map_or(Joined::NoNote, Joined::From));
+                    self.inbound.take_raw(snapshot, &mut held, (&message, joined), kind, joining, now);
                 }
                 release(&mut held);
-                self.deliver_batch(snapshot, joining, now);
+                self.deliver_batch(snapshot, now);
                 total += count;
             }
             if is_empty {
@@ -408,7 +456,7 @@ impl Worker {
     }
 
     /// Decides and writes the packets and super-packets of a batch.
-    fn deliver_batch(&mut self, snapshot: &Snapshot, joining: Joining, now: Instant) {
+    fn deliver_batch(&mut self, snapshot: &Snapshot, now: Instant) {
         let mut arena = std::mem::take(&mut self.inbound.arena);
         let coalescer = std::mem::take(&mut self.inbound.coalescer);
         for entry in coalescer.entries() {
@@ -437,8 +485,6 @@ impl Worker {
                         let mut parts = [IoSlice::new(&[]); 65];
                         let parts = gather(&mut parts, &arena, entry.first(), entry.payloads());
                         self.put_off(snapshot, Verdict::Deliver, (header, parts), entry.segments, now);
-                    } else if header.gso != GsoKind::None && joining == Joining::Off {
-                        self.write_cut(&header, &arena[entry.first()]);
                     } else {
                         self.write_entry(&header, &arena, entry.first(), entry.payloads());
                     }
@@ -514,21 +560,6 @@ impl Worker {
         self.write_device(header, gather(&mut parts, arena, first, payloads));
     }
 
-    /// Cuts a super-packet that the kernel joined for a device that takes none.
-    pub(super) fn write_cut(&mut self, header: &VnetHeader, packet: &[u8]) {
-        let segments = Headers::parse(packet).ok().and_then(|headers| Segments::new(packet, &headers, header).ok());
-        let Some(segments) = segments else {
-            self.shared.counters.add(PathDrop::Offload, 1);
-            return;
-        };
-        let mut buffer = std::mem::take(&mut self.fragment_buffer);
-        for index in 0..segments.count() {
-            let len = segments.emit(index, &mut buffer);
-            self.write_device(&VnetHeader::default(), &[IoSlice::new(&buffer[..len])]);
-        }
-        self.fragment_buffer = buffer;
-    }
-
     /// Takes the answer to one of our data-path probes; whether it was one.
     fn consume_probe(
         &mut self,
@@ -546,7 +577,12 @@ impl Worker {
             return self.shared.pings.answered(id, sequence, now);
         }
         let Some(path) = snapshot.peer(peer) else { return false };
-        path.peer.probes.lock().answer(sequence, now);
+        let mut probes = path.peer.probes.lock();
+        if probe::is_of_path(headers) {
+            probes.path.handle_answer(sequence);
+        } else {
+            probes.answer(sequence, now);
+        }
         true
     }
 }

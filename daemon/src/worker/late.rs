@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_dataplane::Verdict;
-use overlay_wire::offload::coalesce::Joining;
-use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
+use overlay_wire::offload::{Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex};
 
@@ -202,7 +201,7 @@ impl Worker {
             count += 1;
             let bytes = packet.bytes();
             match target {
-                Target::Device => self.deliver_late(&vnet, bytes),
+                Target::Device => self.write_device(&vnet, &[IoSlice::new(bytes)]),
                 Target::Peer(peer, index, mtu) => {
                     let verdict =
                         |index| mtu.map_or(Verdict::Forward(index), |mtu| Verdict::ForwardFragmented(index, mtu));
@@ -218,15 +217,6 @@ impl Worker {
             self.buffers.give_back(packet);
         }
         count
-    }
-
-    fn deliver_late(&mut self, vnet: &VnetHeader, bytes: &[u8]) {
-        let takes_joined = self.queue.as_ref().is_some_and(|queue| queue.joining() != Joining::Off);
-        if vnet.gso == GsoKind::None || takes_joined {
-            self.write_device(vnet, &[IoSlice::new(bytes)]);
-        } else {
-            self.write_cut(vnet, bytes);
-        }
     }
 }
 

@@ -10,6 +10,7 @@
 mod ahead;
 mod buffers;
 mod decisions;
+mod deliver;
 mod handle;
 mod inbound;
 mod late;
@@ -29,6 +30,7 @@ use crossbeam_channel::Receiver;
 use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::waiting::Waiting;
 use overlay_dataplane::{Engine, Reply};
+use overlay_wire::offload::coalesce::Joining;
 
 use crate::device::{DeviceConfig, Queue, QueueIndex, clear_persistence};
 use crate::shared::{SharedRef, TurnCounters, WorkerCommand, WorkerEvent, WorkerReport};
@@ -66,13 +68,26 @@ const SETTLE_EVERY: Duration = Duration::from_secs(1);
 /// How often a lost device is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(100);
 
+/// A socket for one of the plain protocols.
+#[derive(Clone, Debug)]
+pub struct RawSocket {
+    /// The socket.
+    pub fd: Arc<OwnedFd>,
+    /// The underlay's IP version.
+    pub family: Family,
+    /// The protocol.
+    pub protocol: RawProtocol,
+    /// The socket that tells which of its packets were joined, where the kernel allows one.
+    pub notes: Option<Arc<OwnedFd>>,
+}
+
 /// The sockets a worker receives from; sending uses the same descriptors.
 #[derive(Debug, Default)]
 pub struct ReceiveSockets {
     /// UDP sockets.
     pub udp: Vec<Arc<OwnedFd>>,
     /// Raw sockets.
-    pub raw: Vec<(Arc<OwnedFd>, Family, RawProtocol)>,
+    pub raw: Vec<RawSocket>,
 }
 
 /// Everything a worker is made of.
@@ -94,6 +109,11 @@ pub struct Worker {
     buffers: Buffers,
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
+    /// What may be written to the device joined, in this turn.
+    joining: Joining,
+    /// A super-packet that is being cut for the device, and one of its segments.
+    gathered: Vec<u8>,
+    segment_buffer: Vec<u8>,
     reply: Reply,
     /// An underlay socket is full. All peers share it, so nothing is sent to any of them (docs/performance.md has what fills it).
     blocked: bool,
@@ -161,6 +181,9 @@ impl Worker {
             wake: parts.wake,
             read_buffer: vec![0; MAX_PACKET + 1].into_boxed_slice(),
             fragment_buffer: vec![0; MAX_PACKET + 1].into_boxed_slice(),
+            joining: Joining::Off,
+            gathered: Vec::with_capacity(MAX_PACKET),
+            segment_buffer: Vec::with_capacity(MAX_PACKET),
             reply: Reply::new(),
             blocked: false,
             has_read_all: false,
@@ -211,6 +234,7 @@ impl Worker {
     fn turn(&mut self, now: Instant) -> usize {
         let snapshot = self.shared.snapshot.load();
         self.refresh_services(now);
+        self.choose_joining(now);
         // Those that waited for their turn are before those that come now.
         let late = self.send_late(&snapshot, now);
         let received = self.receive(&snapshot, now);
@@ -284,6 +308,10 @@ impl Worker {
                 let snapshot = shared.snapshot.load();
                 self.inject(&snapshot, &mut packet, Instant::now());
                 self.blocked = self.transmitter.flush();
+            }
+            WorkerCommand::Probe(peer, runs) => {
+                let snapshot = self.shared.snapshot.load();
+                self.blocked = self.transmitter.probe(&snapshot, peer, &runs);
             }
             // The next turn looks.
             WorkerCommand::LookAgain => {}

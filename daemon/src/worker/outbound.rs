@@ -312,28 +312,6 @@ impl Worker {
             }
         }
     }
-
-    /// Writes one packet or super-packet to the device; drops and counts when it is down or gone.
-    pub(super) fn write_device(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) {
-        /// The device header, the first packet, and the further payloads of 64 segments.
-        const PARTS: usize = 66;
-        let refused = || {
-            let len = packet.iter().map(|part| part.len()).sum();
-            self.shared.counters.add(PathDrop::Device, header.segments(len) as u64);
-        };
-        let Some(queue) = &self.queue else { return refused() };
-        let bytes = header.emit();
-        let mut parts = [IoSlice::new(&[]); PARTS];
-        parts[0] = IoSlice::new(&bytes);
-        let count = packet.len().min(PARTS - 1);
-        parts[1..=count].copy_from_slice(&packet[..count]);
-        if let Err(error) = queue.write(&parts[..=count]) {
-            refused();
-            if device::vanished(&error) {
-                self.device_lost();
-            }
-        }
-    }
 }
 
 #[cfg(test)]

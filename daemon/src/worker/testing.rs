@@ -34,7 +34,13 @@ impl HostResolver for Known {
 pub(super) fn snapshot(revision: u64, rules: &str) -> Snapshot {
     let set: PolicySet = rules.parse().expect("a policy");
     let identities = Identities::new(BTreeMap::new(), vec![prefix("10.42.2.0/24")]);
-    let peer = PeerInfo { name: "h2".to_owned(), inner_mtu: Mtu::ETHERNET, authenticated: true, member: true };
+    let peer = PeerInfo {
+        name: "h2".to_owned(),
+        inner_mtu: Mtu::ETHERNET,
+        tcp_mtu: Mtu::ETHERNET,
+        authenticated: true,
+        member: true,
+    };
     let routes = vec![(prefix("10.42.1.0/24"), Route::Local), (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0)))];
     let tables = Tables {
         owners: Fib::build(routes),

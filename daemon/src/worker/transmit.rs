@@ -7,13 +7,15 @@ use std::time::Instant;
 use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
 use overlay_wire::ipip::{OUTER_TTL, Outer};
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
+use overlay_wire::packet::Headers;
 use overlay_wire::{Encapsulation, Mtu, PeerIndex, ecn};
 use parking_lot::MutexGuard;
 
 use crate::counters::PathDrop;
 use crate::peers::PeerState;
 use crate::shared::{HandshakeMessage, LockWaits, SharedRef, WorkerEvent};
-use crate::snapshot::{PathPeer, Snapshot};
+use crate::sizes::PADDING;
+use crate::snapshot::{PathPeer, Sending, Snapshot};
 use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, Flushed, OuterFragments, RawProtocol, SendBatch};
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX};
 
@@ -25,8 +27,6 @@ const RAW_BATCH_BYTES: usize = 1 << 20;
 const SCRATCH: usize = 65_535 + 16;
 /// Most bytes of headers in front of a plain packet: IPv6, and GRE with a key.
 const MOST_IN_FRONT: usize = 40 + 8;
-/// WireGuard pads to this (WireGuard paper, section 5.4.6).
-const PADDING: usize = 16;
 
 /// What is to be sent: one packet, or the segments of a super-packet.
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +96,8 @@ pub(super) struct Held<'s> {
     pub path: &'s PathPeer,
     pub state: MutexGuard<'s, PeerState>,
     pub usable: bool,
+    /// As the path says, except for probes.
+    sending: Sending,
 }
 
 /// Takes a peer's lock unless it is the one held already; counts the time it waited for another worker.
@@ -111,7 +113,7 @@ pub(super) fn hold<'a, 's>(
         let path = snapshot.peer(index)?;
         let state = path.peer.state.try_lock().unwrap_or_else(|| waits.count(|| path.peer.state.lock()));
         let usable = state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
-        *slot = Some(Held { index, path, state, usable });
+        *slot = Some(Held { index, path, state, usable, sending: path.sending });
     }
     slot.as_mut()
 }
@@ -128,10 +130,10 @@ impl Outlet {
     }
 
     #[inline]
-    fn commit(&mut self, len: usize, destination: &Destination, fragments: OuterFragments) {
-        match fragments {
-            OuterFragments::Never => self.batch.commit(len, destination),
-            OuterFragments::Allowed => self.batch.commit_fragmentable(len, destination),
+    fn commit(&mut self, len: usize, destination: &Destination, fragments: OuterFragments, sending: Sending) {
+        match (fragments, sending) {
+            (OuterFragments::Never, Sending::InRuns) => self.batch.commit(len, destination),
+            _ => self.batch.commit_alone(len, destination, fragments),
         }
     }
 }
@@ -197,6 +199,31 @@ impl Transmitter {
         }
     }
 
+    /// Sends padded probes, each inner list as one run, whatever is believed about the path. They pass neither the filter nor its
+    /// check of sizes. Returns whether any socket is full; the rest is left out then.
+    pub(super) fn probe(&mut self, snapshot: &Snapshot, peer: PeerIndex, runs: &[Vec<Vec<u8>>]) -> bool {
+        for run in runs {
+            if self.flush() {
+                return true;
+            }
+            let mut held = None;
+            let Some(held) = hold(&self.shared.lock_waits, &mut held, snapshot, peer) else { break };
+            held.sending = Sending::InRuns;
+            for packet in run {
+                let (outgoing, size) = (Outgoing::Packet(packet), packet.len());
+                let (sent, _) = match held.path.encapsulation {
+                    Encapsulation::Wireguard if !held.usable => break,
+                    Encapsulation::Wireguard => self.wireguard(held, &outgoing, 0, size, Instant::now()),
+                    Encapsulation::Ipip | Encapsulation::Gre => self.plain(held, &outgoing, 0, size),
+                };
+                // Padding is not counted, here as elsewhere.
+                let bytes = Headers::parse(packet).map_or(0, |headers| u64::from(headers.total_len));
+                held.path.peer.counters.sent(sent, sent * bytes);
+            }
+        }
+        self.flush()
+    }
+
     fn wireguard(
         &mut self,
         held: &mut Held<'_>,
@@ -232,7 +259,7 @@ impl Transmitter {
             };
             match tunnel.seal(&self.scratch[..padded], out) {
                 Ok(sealed) => {
-                    outlet.commit(sealed, &destination, fragments);
+                    outlet.commit(sealed, &destination, fragments, held.sending);
                     packets += 1;
                     bytes += len as u64;
                 }
@@ -316,7 +343,7 @@ impl Transmitter {
                 header.emit(&mut out[..header_len + len]);
                 held.state.gre_sequence = held.state.gre_sequence.wrapping_add(1);
             }
-            outlet.commit(header_len + len, &destination, fragments);
+            outlet.commit(header_len + len, &destination, fragments, held.sending);
             packets += 1;
             bytes += len as u64;
         }

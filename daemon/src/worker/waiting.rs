@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use overlay_dataplane::{DropReason, Notes, Origin, Verdict};
 use overlay_wire::PeerIndex;
-use overlay_wire::offload::coalesce::{Entry, Joining};
-use overlay_wire::offload::{GsoKind, VnetHeader};
+use overlay_wire::offload::VnetHeader;
+use overlay_wire::offload::coalesce::Entry;
 use overlay_wire::packet::Headers;
 
 use super::transmit::{Outgoing, hold};
@@ -162,12 +162,7 @@ impl Worker {
                 if self.put_off(snapshot, verdict, (kept.vnet, &[IoSlice::new(&kept.packet)]), segments, now) {
                     return;
                 }
-                let joining = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
-                if kept.vnet.gso != GsoKind::None && joining == Joining::Off {
-                    self.write_cut(&kept.vnet, &kept.packet);
-                } else {
-                    self.write_device(&kept.vnet, &[IoSlice::new(&kept.packet)]);
-                }
+                self.write_device(&kept.vnet, &[IoSlice::new(&kept.packet)]);
             }
             Verdict::DropWithReply(_) => {
                 let reply = std::mem::take(&mut self.reply);

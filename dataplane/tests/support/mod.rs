@@ -53,6 +53,7 @@ impl Node {
         let peer = PeerInfo {
             name: "h2".to_owned(),
             inner_mtu: Mtu::new(1420).expect("in range"),
+            tcp_mtu: Mtu::new(1420).expect("in range"),
             authenticated: true,
             member: true,
         };

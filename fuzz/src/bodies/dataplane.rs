@@ -192,6 +192,7 @@ fn tables(revision: u64, policy: &str) -> Tables {
     let peer = |name: &str, mtu| PeerInfo {
         name: name.to_owned(),
         inner_mtu: Mtu::new(mtu).expect("a fixed MTU is in range"),
+        tcp_mtu: Mtu::new(mtu).expect("a fixed MTU is in range"),
         authenticated: true,
         member: true,
     };

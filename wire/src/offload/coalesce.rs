@@ -159,9 +159,8 @@ impl Coalescer {
         self.start_entry(start, headers, tag, open);
     }
 
-    /// Adds a TCP super-packet that the kernel joined already (its receive offload looks into IPIP and GRE) and verified.
-    /// Where its segments began is not known any more: it will be cut anew at `segment_payload` bytes, which TCP does
-    /// not mind. Returns how many they are then.
+    /// Adds a super-packet that the kernel joined already (its receive offload looks into IPIP and GRE) and verified. It will be
+    /// cut at `segment_payload` bytes, which for UDP must be the size of its datagrams. Returns how many segments that makes.
     pub fn push_joined(&mut self, start: usize, headers: &Headers, tag: u32, segment_payload: usize) -> u32 {
         if let Some(at) = self.find(headers, tag) {
             self.entries[at].open = false;

@@ -34,7 +34,16 @@ fn snapshot(kind: PeerKind, tunnel: Option<Tunnel>) -> Snapshot {
 
 fn message(bytes: &[u8]) -> Received<'_> {
     let from = ([192, 0, 2, 2], 51820).into();
-    Received { bytes, segment: bytes.len(), from, local: None, tos: 0, waited: Duration::ZERO, truncated: false }
+    Received {
+        bytes,
+        segment: bytes.len(),
+        from,
+        local: None,
+        tos: 0,
+        arrived: None,
+        waited: Duration::ZERO,
+        truncated: false,
+    }
 }
 
 /// Our tunnel and the peer's, with a session.
@@ -90,7 +99,7 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     assert_eq!(outer.emit(&mut bytes), Some(20));
     let mut inbound = worker(ServiceTable::default(), now).inbound;
     let kind = (Family::V4, RawProtocol::Ipv4);
-    inbound.take_raw(&snapshot, &mut None, &message(&bytes), kind, Joining::Tcp, now);
+    inbound.take_raw(&snapshot, &mut None, (&message(&bytes), Joined::NoNote), kind, Joining::Tcp, now);
     let counters = &snapshot.peers[0].peer.counters;
     assert_eq!(counters.rx_packets.load(Ordering::Relaxed), 3);
     assert_eq!(counters.rx_bytes.load(Ordering::Relaxed), inner.len() as u64);

@@ -1,0 +1,185 @@
+//! Learning where the kernel joined packets inside GRE and IPIP, which a raw socket does not tell.
+//!
+//! With `rx-udp-gro-forwarding` or `rx-gro-list`, a network interface joins inner UDP datagrams, and their boundaries are gone from
+//! the bytes. Every raw socket gets its own copy of each packet, so a second socket runs a filter that keeps only joined packets and
+//! trims each to its segment size. The length of that note is the answer; its time of arrival and its first bytes say which packet
+//! it belongs to. The kernel serves the newest socket first, so the note is there before its packet.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_wire::packet::protocol;
+
+use super::socket::attach_filter;
+use super::{Family, RawProtocol, ReceiveBatch, Received, open_raw};
+use crate::ebpf::code::Register::{R0, R1, R6, R7, R8, R9};
+use crate::ebpf::code::{Code, Condition, Label, Operation, Width};
+use crate::ebpf::{self, Kind};
+
+/// Where `gso_size` lies in `struct __sk_buff` (Linux 5.7).
+const GSO_SIZE: i16 = 176;
+/// A note is this much longer than a segment. No packet has fewer bytes of headers, so there is always enough to trim.
+const HEADERS: usize = 20 + 8;
+/// Bytes of a note that are compared with its packet, for clocks that give two packets the same time.
+const COMPARED: usize = 64;
+/// Notes that are read ahead. Packets that arrive on different processors may stand in another order on the two sockets.
+const READ_AHEAD: usize = 64;
+/// Notes kept at most; the oldest goes first.
+const KEPT: usize = 4 * READ_AHEAD;
+/// Calls for notes on behalf of one packet at most.
+const MOST_READS: usize = 4096;
+/// A note whose time is this far from that of the packet in hand has lost its own packet, or the clock was set.
+const STALE: Duration = Duration::from_secs(10);
+
+/// Opens the socket for the notes about a raw socket that is open already.
+///
+/// # Errors
+/// When the kernel has no eBPF, does not permit it, or is older than Linux 5.7.
+pub fn open(family: Family, protocol: RawProtocol, mark: u32) -> io::Result<OwnedFd> {
+    let program = ebpf::load(Kind::SocketFilter, "overlay_joined", &program(family, protocol))?;
+    let socket = open_raw(family, protocol, mark).map_err(io::Error::other)?;
+    attach_filter(&socket, program.as_fd())?;
+    // What came before the filter is no note.
+    let mut batch = ReceiveBatch::new(KEPT, 1);
+    (0..KEPT).find(|_| batch.receive(socket.as_raw_fd()).is_err());
+    Ok(socket)
+}
+
+/// What the kernel said about one joined packet.
+#[derive(Debug)]
+struct Note {
+    arrived: Duration,
+    segment: usize,
+    head: [u8; COMPARED],
+}
+
+impl Note {
+    fn of(message: &Received<'_>) -> Option<Self> {
+        let segment = message.bytes.len().checked_sub(HEADERS).filter(|segment| *segment > 0)?;
+        let mut head = [0; COMPARED];
+        let len = message.bytes.len().min(COMPARED);
+        head[..len].copy_from_slice(&message.bytes[..len]);
+        Some(Self { arrived: message.arrived?, segment, head })
+    }
+
+    fn is_about(&self, packet: &Received<'_>) -> bool {
+        let head = &self.head[..(self.segment + HEADERS).min(COMPARED)];
+        Some(self.arrived) == packet.arrived && packet.bytes.starts_with(head)
+    }
+}
+
+/// Reads the notes about one raw socket.
+#[derive(Debug)]
+pub struct SegmentSizes {
+    socket: Arc<OwnedFd>,
+    batch: ReceiveBatch,
+    notes: VecDeque<Note>,
+    /// The socket was found empty since the packets in hand were received.
+    is_drained: bool,
+}
+
+impl SegmentSizes {
+    /// Reads from a socket that [`open`] made.
+    #[must_use]
+    pub fn new(socket: Arc<OwnedFd>) -> Self {
+        let batch = ReceiveBatch::new(8, usize::from(u16::MAX));
+        Self { socket, batch, notes: VecDeque::with_capacity(KEPT), is_drained: false }
+    }
+
+    /// Says that more packets were received, whose notes may not have been read yet.
+    pub fn expect_more(&mut self) {
+        self.is_drained = false;
+    }
+
+    /// The bytes of payload in each segment of a packet; `None` if it was not joined. TCP has a note only where its checksum field
+    /// does not show that it was joined.
+    #[inline]
+    pub fn find(&mut self, packet: &Received<'_>) -> Option<usize> {
+        if self.is_drained && self.notes.is_empty() { None } else { self.search(packet) }
+    }
+
+    fn search(&mut self, packet: &Received<'_>) -> Option<usize> {
+        let arrived = packet.arrived?;
+        // The socket holds a few thousand notes at most; the bound is for a flood that never lets it run empty.
+        for _ in 0..MOST_READS {
+            self.notes.retain(|note| note.arrived.abs_diff(arrived) < STALE);
+            if let Some(at) = self.notes.iter().position(|note| note.is_about(packet)) {
+                return self.notes.remove(at).map(|note| note.segment);
+            }
+            if self.is_drained || self.notes.iter().filter(|note| note.arrived >= arrived).count() >= READ_AHEAD {
+                return None;
+            }
+            self.read();
+        }
+        None
+    }
+
+    fn read(&mut self) {
+        let (count, is_empty) = self.batch.receive(self.socket.as_raw_fd()).unwrap_or((0, true));
+        self.is_drained = is_empty;
+        for note in (0..count).filter_map(|i| Note::of(&self.batch.message(i)?)) {
+            if self.notes.len() == KEPT {
+                self.notes.pop_front();
+            }
+            self.notes.push_back(note);
+        }
+    }
+}
+
+/// Keeps a note of each joined packet, except for TCP with the pseudo-header sum as its checksum: that is most of the traffic, and
+/// shows by itself. `R6` is the context, `R7` where the inner packet begins, `R8` a sum and `R9` the segment size.
+fn program(family: Family, protocol: RawProtocol) -> Vec<u64> {
+    let mut code = Code::default();
+    let (ipv6, compare, note, none) = (code.label(), code.label(), code.label(), code.label());
+    code.with_register(Operation::Move, R6, R1).load(Width::Word, R9, (R6, GSO_SIZE));
+    code.jump(Condition::Equal, R9, 0, none);
+    // An IPv6 socket sees the payload alone, and an IPv4 header with options is never joined.
+    let outer = if family == Family::V4 { 20 } else { 0 };
+    code.with(Operation::Move, R7, outer);
+    if protocol == RawProtocol::Gre {
+        code.with(Operation::Add, R7, 4);
+        // The flags for a checksum, a key and a sequence number each add four bytes.
+        for flag in [7, 5, 4] {
+            code.load_packet(Width::Byte, outer).with(Operation::ShiftRight, R0, flag).with(Operation::And, R0, 1);
+            code.with(Operation::Multiply, R0, 4).with_register(Operation::Add, R7, R0);
+        }
+    }
+    code.load_packet_from(Width::Byte, (R7, 0)).with(Operation::ShiftRight, R0, 4).jump(Condition::Equal, R0, 6, ipv6);
+    sum_pseudo_header(&mut code, &IPV4, note);
+    code.jump(Condition::Always, R0, 0, compare).place(ipv6);
+    sum_pseudo_header(&mut code, &IPV6, note);
+    code.place(compare).with_register(Operation::Xor, R0, R8).jump(Condition::Equal, R0, 0, none);
+    code.place(note).with_register(Operation::Move, R0, R9).with(Operation::Add, R0, HEADERS as i32).exit();
+    code.place(none).with(Operation::Move, R0, 0).exit();
+    code.finish()
+}
+
+/// Where the fields of an IP header lie.
+struct Layout {
+    protocol: i32,
+    length: i32,
+    /// Bytes that the length counts besides the payload.
+    counted: i32,
+    addresses: std::ops::Range<i32>,
+}
+
+const IPV4: Layout = Layout { protocol: 9, length: 2, counted: 20, addresses: 12..20 };
+const IPV6: Layout = Layout { protocol: 6, length: 4, counted: 0, addresses: 8..40 };
+
+/// Leaves the sum of the TCP pseudo-header in `R8` and the checksum field in `R0`; jumps to `other` for other protocols.
+fn sum_pseudo_header(code: &mut Code, layout: &Layout, other: Label) {
+    let tcp = i32::from(protocol::TCP);
+    code.load_packet_from(Width::Byte, (R7, layout.protocol)).jump(Condition::NotEqual, R0, tcp, other);
+    code.with(Operation::Move, R8, tcp - layout.counted);
+    for at in layout.addresses.clone().step_by(2).chain([layout.length]) {
+        code.load_packet_from(Width::Half, (R7, at)).with_register(Operation::Add, R8, R0);
+    }
+    for _ in 0..2 {
+        code.with_register(Operation::Move, R0, R8).with(Operation::ShiftRight, R0, 16);
+        code.with(Operation::And, R8, 0xffff).with_register(Operation::Add, R8, R0);
+    }
+    code.load_packet_from(Width::Half, (R7, layout.addresses.end + 16));
+}

@@ -1,0 +1,95 @@
+//! Writing to the TUN device: super-packets whole where the kernel takes them, and cut where it does not.
+
+use std::io::{self, IoSlice};
+use std::time::Instant;
+
+use overlay_wire::offload::coalesce::Joining;
+use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
+use overlay_wire::packet::Headers;
+
+use super::Worker;
+use crate::counters::PathDrop;
+use crate::device;
+
+/// The device header, the first packet, and the further payloads of 64 segments.
+const PARTS: usize = 66;
+/// Every kernel takes a super-packet of so many UDP datagrams (`UDP_MAX_SEGMENTS`). Refusing a longer one is no fault.
+const SURE_DATAGRAMS: usize = 64;
+
+impl Worker {
+    /// Settles what may be written joined in this turn.
+    #[inline]
+    pub(super) fn choose_joining(&mut self, now: Instant) {
+        let offered = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
+        self.joining = self.shared.offload_faults.allow(offered, || self.shared.millis(now));
+    }
+
+    /// Writes one packet or super-packet to the device; drops and counts when it is down or gone.
+    pub(super) fn write_device(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) {
+        let is_taken = match header.gso {
+            GsoKind::None => true,
+            GsoKind::Udp => self.joining == Joining::TcpAndUdp,
+            GsoKind::TcpV4 | GsoKind::TcpV6 => self.joining != Joining::Off,
+        };
+        if !is_taken {
+            self.write_cut(header, packet);
+        } else if let Err(error) = self.write_whole(header, packet) {
+            self.write_failed(header, packet, &error);
+        }
+    }
+
+    #[inline]
+    fn write_whole(&self, header: &VnetHeader, packet: &[IoSlice<'_>]) -> io::Result<()> {
+        let Some(queue) = &self.queue else { return Err(io::ErrorKind::NotConnected.into()) };
+        let bytes = header.emit();
+        let mut parts = [IoSlice::new(&[]); PARTS];
+        parts[0] = IoSlice::new(&bytes);
+        let count = packet.len().min(PARTS - 1);
+        parts[1..=count].copy_from_slice(&packet[..count]);
+        queue.write(&parts[..=count])
+    }
+
+    /// Some kernels offer to take super-packets and then call certain ones invalid. Nothing is lost there: the segments go one by one.
+    #[cold]
+    fn write_failed(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>], error: &io::Error) {
+        let segments = header.segments(packet.iter().map(|part| part.len()).sum());
+        if header.gso != GsoKind::None && error.raw_os_error() == Some(libc::EINVAL) {
+            let is_fault = header.gso != GsoKind::Udp || segments <= SURE_DATAGRAMS;
+            if self.write_cut(header, packet) && is_fault {
+                self.shared.offload_faults.refused.note(self.shared.millis(Instant::now()));
+                self.joining = Joining::Off;
+            }
+            return;
+        }
+        self.shared.counters.add(PathDrop::Device, segments as u64);
+        if device::vanished(error) {
+            self.device_lost();
+        }
+    }
+
+    /// Cuts a super-packet and writes its segments; whether the device took them all.
+    fn write_cut(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) -> bool {
+        let (mut gathered, mut buffer) = (std::mem::take(&mut self.gathered), std::mem::take(&mut self.segment_buffer));
+        gathered.clear();
+        packet.iter().for_each(|part| gathered.extend_from_slice(part));
+        let headers = Headers::parse(&gathered).ok();
+        let segments = headers.and_then(|headers| Segments::new(&gathered, &headers, header).ok());
+        let mut has_taken_all = segments.is_some();
+        match segments {
+            Some(segments) => {
+                buffer.resize(segments.segment_len(), 0);
+                for index in 0..segments.count() {
+                    let len = segments.emit(index, &mut buffer);
+                    let (plain, segment) = (VnetHeader::default(), [IoSlice::new(&buffer[..len])]);
+                    if let Err(error) = self.write_whole(&plain, &segment) {
+                        has_taken_all = false;
+                        self.write_failed(&plain, &segment, &error);
+                    }
+                }
+            }
+            None => self.shared.counters.add(PathDrop::Offload, 1),
+        }
+        (self.gathered, self.segment_buffer) = (gathered, buffer);
+        has_taken_all
+    }
+}
