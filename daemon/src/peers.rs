@@ -15,12 +15,10 @@ use overlay_wire::{Encapsulation, HostId, PeerIndex};
 use parking_lot::Mutex;
 
 use crate::underlay::Destination;
-use crate::wireguard::{PublicKeyBytes, Tunnel};
+use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 
 /// Packets held for a peer while its first handshake is under way, at most.
 const PENDING_PACKETS: usize = 128;
-/// A held packet older than this is dropped.
-const PENDING_AGE: Duration = Duration::from_secs(1);
 /// A session is asked for so often at most, however many packets wait for it: the queue is that of all peers' handshakes.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
@@ -45,6 +43,12 @@ impl PeerKind {
                 Self::ForeignPlain(*endpoint, kind.encapsulation())
             }
         }
+    }
+
+    /// How soon initiations to this peer are repeated.
+    #[must_use]
+    pub fn pace(&self) -> Pace {
+        if matches!(self, Self::Member(_)) { Pace::Quick } else { Pace::Protocol }
     }
 }
 
@@ -142,8 +146,9 @@ impl PeerState {
 
     /// Drops the held packets that waited too long; how many.
     pub fn drop_aged(&mut self, now: Instant) -> u64 {
+        let patience = self.tunnel.as_ref().map(Tunnel::pace).unwrap_or_default().patience();
         let mut dropped = 0;
-        while self.pending.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > PENDING_AGE) {
+        while self.pending.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > patience) {
             self.pending.pop_front();
             dropped += 1;
         }
@@ -286,10 +291,20 @@ mod tests {
             assert_eq!(state.hold(&[i as u8], start), u64::from(i >= PENDING_PACKETS));
         }
         assert_eq!(state.pending.len(), PENDING_PACKETS);
-        assert_eq!(state.drop_aged(start + PENDING_AGE), 0);
+        assert_eq!(state.drop_aged(start + Pace::Quick.patience()), 0);
         assert_eq!(state.next_held(), Some(vec![10]));
-        assert_eq!(state.drop_aged(start + PENDING_AGE * 2), PENDING_PACKETS as u64 - 1);
+        assert_eq!(state.drop_aged(start + Pace::Quick.patience() * 2), PENDING_PACKETS as u64 - 1);
         assert_eq!(state.next_held(), None);
+    }
+
+    #[test]
+    fn packet_for_a_foreign_peer_waits_for_the_repeated_initiation() {
+        let key = Keys::from_secret([2; 32]).public();
+        let tunnel = Tunnel::new(&Keys::from_secret([1; 32]), &key, None, None, 0);
+        let tunnel = Some(tunnel.with_pace(PeerKind::ForeignWireguard(key).pace()));
+        let (mut state, start) = (PeerState { tunnel, ..PeerState::default() }, Instant::now());
+        state.hold(&[1], start);
+        assert_eq!([7, 11].map(|seconds| state.drop_aged(start + Duration::from_secs(seconds))), [0, 1]);
     }
 
     #[test]

@@ -8,13 +8,15 @@
 //! - handshakes pass the first MAC and, under load, a cookie bound to address and port and a limit per source, before any
 //!   Diffie-Hellman; the library's own shared limiter never triggers;
 //! - the highest counter is tracked, so that only the newest authenticated packet moves an endpoint;
-//! - retries come sooner than the protocol's five seconds while the first handshake is under way;
+//! - an initiation is repeated sooner than the protocol's five seconds where that is safe ([`Pace`]);
+//! - received data is always acknowledged, by a keepalive if nothing else is sent;
 //! - handshakes bear the right time after the clock was put forward (the library reads it once for each tunnel);
 //! - a peer with a keepalive is tried for ever.
 //!
 //! Constants: the WireGuard paper (Donenfeld, NDSS 2017), section 6.1, and `device/constants.go` of wireguard-go.
 
 mod front;
+mod timers;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,6 +30,8 @@ use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
 
 pub use front::{Admission, Front};
+pub use timers::Pace;
+use timers::{Attempt, Due, Unanswered};
 
 use crate::flow_store::since_boot;
 
@@ -43,9 +47,6 @@ const REKEY_AFTER_MESSAGES: u64 = 1 << 60;
 const REJECT_AFTER_TIME: Duration = Duration::from_secs(180);
 /// A wall clock that gained more on the boot's was put forward; less may pass between two readings.
 const CLOCK_STEP: Duration = Duration::from_secs(1);
-/// Waits before each repeat of the first initiation; afterwards the library repeats every five seconds.
-const RETRIES: [Duration; 4] =
-    [Duration::from_millis(250), Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(2)];
 
 /// A 32-byte X25519 public key.
 pub type PublicKeyBytes = [u8; 32];
@@ -150,7 +151,9 @@ pub struct Tunnel {
     built_at: (SystemTime, Duration),
     sealed: u64,
     newest: (u32, u64),
-    initiation: Option<(Instant, usize)>,
+    pace: Pace,
+    initiation: Option<Attempt>,
+    unanswered: Unanswered,
     last_handshake: Option<Instant>,
     has_ticked: bool,
 }
@@ -181,10 +184,24 @@ impl Tunnel {
             built_at: (SystemTime::now(), since_boot()),
             sealed: 0,
             newest: (0, 0),
+            pace: Pace::default(),
             initiation: None,
+            unanswered: Unanswered::Nothing,
             last_handshake: None,
             has_ticked: false,
         }
+    }
+
+    /// Sets how soon initiations are repeated.
+    #[must_use]
+    pub fn with_pace(self, pace: Pace) -> Self {
+        Self { pace, ..self }
+    }
+
+    /// How soon initiations are repeated.
+    #[must_use]
+    pub fn pace(&self) -> Pace {
+        self.pace
     }
 
     /// Whether a session may seal now. Reads the clock: ask once per batch.
@@ -215,6 +232,7 @@ impl Tunnel {
         match self.tunn.encapsulate(packet, out) {
             TunnResult::WriteToNetwork(sealed) if sealed.len() == packet.len() + DATA_OVERHEAD => {
                 self.sealed += 1;
+                self.unanswered = Unanswered::Nothing;
                 Ok(sealed.len())
             }
             // An initiation instead of data: the session ended between the check and here.
@@ -250,6 +268,9 @@ impl Tunnel {
                 });
             }
         };
+        if len > 0 {
+            self.unanswered.handle_data();
+        }
         let newest = self.newest.0 != receiver || counter > self.newest.1;
         if newest {
             self.newest = (receiver, counter);
@@ -263,7 +284,7 @@ impl Tunnel {
             return None;
         }
         let len = self.format_initiation(out)?;
-        self.initiation = Some((now, 0));
+        self.initiation = Some(Attempt::new(out, 0, now));
         Some(len)
     }
 
@@ -300,6 +321,8 @@ impl Tunnel {
             if is_answer {
                 self.initiation = None;
             }
+        } else if let Some(attempt) = &mut self.initiation {
+            attempt.handle_cookie(receiver_index(datagram));
         }
         HandshakeOutcome { reply, established: !had && self.has_session(), authenticated, is_answer }
     }
@@ -333,25 +356,38 @@ impl Tunnel {
                 return self.initiate(now, out);
             }
         }
-        if let Some((since, tries)) = self.initiation {
-            if self.has_session() && self.last_handshake.is_some_and(|at| at >= since) {
-                self.initiation = None;
-            } else if let Some(wait) = RETRIES.get(tries) {
-                if now.saturating_duration_since(since) >= *wait {
-                    self.initiation = Some((now, tries + 1));
-                    return self.format_initiation(out);
+        let owes_keepalive = self.unanswered.tick(now);
+        if let Some(attempt) = self.initiation {
+            let is_settled = self.has_session() && self.last_handshake.is_some_and(|at| at >= attempt.at);
+            match if is_settled { Due::End } else { attempt.due(self.pace, now) } {
+                Due::Nothing => {}
+                Due::Repeat => {
+                    let len = self.format_initiation(out);
+                    self.initiation = Some(Attempt::new(out, attempt.repeats + 1, now));
+                    return len;
                 }
-            } else {
-                // The library repeats from here on, every five seconds, for ninety.
-                self.initiation = None;
+                // Without an answer the library repeats from here on, every five seconds, for ninety.
+                Due::End => self.initiation = None,
             }
         }
         match self.tunn.update_timers(out) {
-            TunnResult::WriteToNetwork(message) => Some(message.len()),
+            TunnResult::WriteToNetwork(message) => {
+                match message_kind(message) {
+                    // No packet may start a second handshake while this one is under way.
+                    Some(1) if self.pace == Pace::Protocol => self.initiation = Some(Attempt::new(message, 0, now)),
+                    Some(4) => self.unanswered = Unanswered::Nothing,
+                    _ => {}
+                }
+                Some(message.len())
+            }
             // After ninety seconds without an answer the library sends no keepalive any more. A peer that has one may be
             // able to reach us only after we reached it, so it is tried for ever.
             TunnResult::Err(WireGuardError::ConnectionExpired) if self.tunn.persistent_keepalive().is_some() => {
                 self.initiate(now, out)
+            }
+            _ if owes_keepalive => {
+                self.unanswered = Unanswered::Nothing;
+                self.has_session().then(|| self.seal(&[], out).ok()).flatten()
             }
             _ => None,
         }

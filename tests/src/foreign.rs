@@ -51,7 +51,12 @@ impl Foreign {
 
     /// Starts `h1` without any peer, and hosts beside it up to this number.
     pub fn with_hosts(name: &str, binaries: Binaries, count: usize) -> Result<Foreign> {
-        let lab = Lab::create(name, Topology::Routed, &HostSpec::numbered(count), binaries)?;
+        Foreign::on(name, binaries, &HostSpec::numbered(count))
+    }
+
+    /// Starts `h1`, the first of these hosts, without any peer.
+    pub fn on(name: &str, binaries: Binaries, hosts: &[HostSpec]) -> Result<Foreign> {
+        let lab = Lab::create(name, Topology::Routed, hosts, binaries)?;
         let host = lab.host("h1")?;
         Identity::generate().write(&host.path("/var/lib/overlay/identity.key"))?;
         std::fs::write(host.path(CONFIG_PATH), HEAD)?;

@@ -303,3 +303,79 @@ fn first_initiation_is_repeated_within_a_second() {
     assert_eq!(pair.a.tick(now + Duration::from_millis(260), &mut out), Some(HANDSHAKE_MAX));
     assert_eq!(pair.a.tick(now + Duration::from_millis(770), &mut out), Some(HANDSHAKE_MAX));
 }
+
+/// As [`pair`], where `b` is a foreign peer of `a`.
+fn foreign_pair() -> Pair {
+    let pair = pair();
+    Pair { a: pair.a.with_pace(Pace::Protocol), ..pair }
+}
+
+/// Whether neither timers nor packets cause an initiation for almost five seconds.
+fn waits_for_its_answer(tunnel: &mut Tunnel, sent: Instant) -> bool {
+    let mut out = [0; HANDSHAKE_MAX];
+    let mut ticks = (0..25).map(|tick| sent + Duration::from_millis(200) * tick);
+    ticks.all(|now| tunnel.tick(now, &mut out).is_none() && tunnel.initiate(now, &mut out).is_none())
+}
+
+#[test]
+fn initiation_to_a_foreign_peer_is_not_repeated_for_five_seconds_also_after_a_session() {
+    let mut pair = foreign_pair();
+    connect(&mut pair);
+    // The library reads the clock itself, so its session cannot be aged: take it away.
+    pair.a.tunn = (pair.a.build)();
+    let (now, mut out) = (Instant::now(), [0; HANDSHAKE_MAX]);
+    pair.a.initiate(now, &mut out).expect("an initiation");
+    assert!(waits_for_its_answer(&mut pair.a, now));
+    let later = now + Duration::from_secs(5);
+    assert!(pair.a.tick(later, &mut out).or_else(|| pair.a.initiate(later, &mut out)).is_some());
+    let mut member = self::pair().a;
+    member.initiate(now, &mut out).expect("an initiation");
+    assert!(!waits_for_its_answer(&mut member, now), "the control");
+}
+
+#[test]
+fn packet_starts_no_second_handshake_beside_that_of_a_persistent_keepalive() {
+    let Pair { b_keys, a_public, .. } = pair();
+    let mut tunnel = Tunnel::new(&b_keys, &a_public, None, Some(1), 1).with_pace(Pace::Protocol);
+    // The library reads the clock itself.
+    std::thread::sleep(Duration::from_secs(1));
+    let now = Instant::now();
+    assert_eq!(tunnel.tick(now, &mut [0; HANDSHAKE_MAX]), Some(HANDSHAKE_MAX));
+    assert_eq!(tunnel.initiate(now, &mut [0; HANDSHAKE_MAX]), None);
+}
+
+#[test]
+fn cookie_of_a_foreign_peer_is_used_at_once() {
+    let mut pair = foreign_pair();
+    let (now, mut message, mut cookie) = (Instant::now(), [0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
+    pair.a.initiate(now, &mut message).expect("an initiation");
+    let under_load = Macs::new(&pair.b_keys, 0);
+    let from = IpAddr::from([192, 0, 2, 1]);
+    let len = under_load.verify(from, &message, &mut cookie).expect("a valid MAC").expect("a cookie");
+    pair.a.handle_handshake(&cookie[..len], now, &mut message);
+    let soon = now + Duration::from_millis(260);
+    assert_eq!(pair.a.tick(soon, &mut message), Some(HANDSHAKE_MAX));
+    assert_eq!(under_load.verify(from, &message, &mut cookie), Ok(None));
+    assert!(waits_for_its_answer(&mut pair.a, soon));
+}
+
+#[test]
+fn answer_within_one_tick_is_acknowledged_by_one_keepalive_after_ten_seconds() {
+    let mut pair = pair();
+    connect(&mut pair);
+    let cross = |from: &mut Tunnel, to: &mut Tunnel| {
+        let mut sealed = [0; 300];
+        let len = from.seal(&packet(), &mut sealed).expect("a session");
+        to.open(&sealed[..len], &mut [0; 300]).expect("authentic");
+    };
+    cross(&mut pair.a, &mut pair.b);
+    cross(&mut pair.b, &mut pair.a);
+    let (now, mut out) = (Instant::now(), [0; HANDSHAKE_MAX]);
+    let after = |seconds| now + Duration::from_secs(seconds);
+    assert_eq!([0, 9, 10].map(|seconds| pair.a.tick(after(seconds), &mut out)), [None, None, Some(DATA_OVERHEAD)]);
+    assert_eq!(pair.b.open(&out[..DATA_OVERHEAD], &mut [0; 300]).map(|opened| opened.len), Ok(0));
+    for seconds in [11, 30] {
+        assert_eq!(pair.a.tick(after(seconds), &mut out), None, "once");
+        assert_eq!(pair.b.tick(after(seconds), &mut out), None, "it sent last, and a keepalive needs no answer");
+    }
+}

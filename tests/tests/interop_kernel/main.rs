@@ -6,6 +6,7 @@
 
 mod cookie;
 mod plain;
+mod timers;
 mod wireguard;
 
 use anyhow::Result;
