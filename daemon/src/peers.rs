@@ -133,6 +133,16 @@ impl PeerState {
         }
     }
 
+    /// Keeps the tunnel if it suits this key and these settings, and says whether it did. A new endpoint needs no new session when
+    /// the peer is there already, as after `wg showconf` and `wg syncconf`.
+    pub fn keep_tunnel(&mut self, public_key: &PublicKeyBytes, settings: &TunnelSettings) -> bool {
+        let is_there = self.path.is_some_and(|path| Some(path.to) == settings.endpoint);
+        if is_there {
+            self.settings.endpoint = settings.endpoint;
+        }
+        self.public_key.as_ref() == Some(public_key) && self.settings == *settings
+    }
+
     /// Holds a packet until there is a session; the number of packets dropped for it.
     pub fn hold(&mut self, packet: &[u8], now: Instant) -> u64 {
         let mut dropped = self.drop_aged(now);

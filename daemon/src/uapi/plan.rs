@@ -26,6 +26,8 @@ pub(super) struct Fixed {
     pub(super) public_key: PublicKeyBytes,
     /// Where its datagrams go.
     pub(super) endpoint: Option<SocketAddr>,
+    /// The endpoint it was given, which it may have moved away from.
+    pub(super) configured_endpoint: Option<SocketAddr>,
     /// Seconds between keepalives; zero for none.
     pub(super) keepalive: u16,
     /// Its preshared key file.
@@ -172,7 +174,7 @@ impl Planner<'_> {
         let preshared = || fixed.preshared_key_file.as_deref().and_then(self.read);
         let differs = if change.remove {
             Some("removed")
-        } else if change.endpoint.is_some_and(|endpoint| Some(endpoint) != fixed.endpoint) {
+        } else if change.endpoint.is_some_and(|to| ![fixed.endpoint, fixed.configured_endpoint].contains(&Some(to))) {
             Some("moved to another endpoint")
         } else if change.keepalive.is_some_and(|seconds| seconds != fixed.keepalive) {
             Some("given another keepalive interval")

@@ -3,7 +3,7 @@
 //! The parser is total: any input gives a request or an error with an errno, never a panic. Nothing is applied while
 //! parsing, so a request that ends in an error changes nothing.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use overlay_wire::Prefix;
 use zeroize::Zeroizing;
@@ -213,7 +213,15 @@ fn key_of(value: &str) -> Option<Secret> {
 }
 
 fn endpoint(value: &str) -> Option<SocketAddr> {
-    value.parse::<SocketAddr>().ok().filter(|endpoint| endpoint.port() != 0)
+    value.parse().ok().or_else(|| with_named_zone(value)).filter(|endpoint| endpoint.port() != 0)
+}
+
+/// `[fe80::1%eth0]:51820`, as `wg` writes a link-local endpoint (RFC 4007, section 11). The interface has to exist.
+fn with_named_zone(value: &str) -> Option<SocketAddr> {
+    let (host, port) = value.strip_prefix('[')?.rsplit_once("]:")?;
+    // Only an address goes to the resolver: a host name would be looked up.
+    host.split_once('%')?.0.parse::<Ipv6Addr>().ok()?;
+    (host, number::<u16>(port)?).to_socket_addrs().ok()?.next()
 }
 
 /// `ADDRESS/LENGTH`, or an address alone; host bits are cleared, as WireGuard does.

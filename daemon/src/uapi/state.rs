@@ -1,6 +1,7 @@
 //! The daemon's state as the interface shows it, and its changes through the CLI layer.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,6 +31,11 @@ fn read(path: &Path) -> Option<Secret> {
     secret::read_key(path).ok()
 }
 
+/// Where a peer's datagrams go now.
+fn whereabouts(peer: Option<&Peer>) -> Option<SocketAddr> {
+    peer?.state.lock().path.map(|path| path.to)
+}
+
 impl Api {
     /// What `get=1` shows; secrets for root alone.
     pub(super) fn uapi_device(&self, root: bool) -> Device {
@@ -51,10 +57,9 @@ impl Api {
                 continue;
             };
             let peer = core.find_peer(&PeerKind::ForeignWireguard(public_key.0));
-            let learned = peer.as_ref().and_then(|peer| peer.state.lock().path.map(|path| path.to));
             let fixed = Fixed {
                 public_key: public_key.0,
-                endpoint: learned.or(*endpoint),
+                endpoint: whereabouts(peer.as_deref()).or(*endpoint),
                 keepalive: persistent_keepalive.unwrap_or(0),
                 subnets: configured.allowed_ips.clone(),
                 ..Fixed::default()
@@ -90,13 +95,13 @@ impl Api {
         for member in &view.members {
             let Some(record) = &member.host_record else { continue };
             let peer = self.core().find_peer(&PeerKind::Member(member.host));
-            let path = peer.as_ref().and_then(|peer| peer.state.lock().path.map(|path| path.to));
             let owned = view.rib.best().filter(|claim| claim.owner == Owner::Member(member.host));
             let subnets: Vec<Prefix> = owned.map(|claim| claim.prefix).collect();
             let fixed = Fixed {
                 name: member.name.clone(),
                 public_key: record.wireguard_key,
-                endpoint: path.or(member.endpoint),
+                endpoint: whereabouts(peer.as_deref()).or(member.endpoint),
+                configured_endpoint: member.endpoint,
                 subnets,
                 instead: MEMBER_INSTEAD,
                 ..Fixed::default()
@@ -114,10 +119,12 @@ impl Api {
             else {
                 continue;
             };
+            let running = self.core().find_peer(&PeerKind::ForeignWireguard(public_key.0));
             fixed.push(Fixed {
                 name: peer.name.clone(),
                 public_key: public_key.0,
-                endpoint: *endpoint,
+                endpoint: whereabouts(running.as_deref()),
+                configured_endpoint: *endpoint,
                 keepalive: persistent_keepalive.unwrap_or(0),
                 preshared_key_file: preshared_key_file.clone(),
                 subnets: peer.allowed_ips.clone(),

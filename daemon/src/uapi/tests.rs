@@ -126,6 +126,20 @@ fn broken_request_is_refused_with_its_line() {
     assert_eq!(refused(&format!("set=1\npublic_key={}\u{e9}\n\n", &key[2..])), ParseError::Value { line: 2 });
 }
 
+#[test]
+fn zone_of_an_endpoint_is_a_number_or_the_name_of_an_interface() {
+    let lines = |endpoint: &str| format!("public_key={}\nendpoint={endpoint}\n", hex(&public(9)));
+    // The loopback device is number 1 in every namespace.
+    for good in ["[fe80::1%lo]:5", "[fe80::1%1]:5"] {
+        assert_eq!(set(&lines(good)).peers[0].endpoint, Some("[fe80::1%1]:5".parse().unwrap()), "{good}");
+    }
+    for bad in
+        ["[fe80::1%none]:5", "[fe80::1%]:5", "[fe80::1%lo]:0", "[fe80::1%lo]", "[fe80::1%l\0]:5", "[localhost%lo]:5"]
+    {
+        assert_eq!(refused(&format!("set=1\n{}\n", lines(bad))), ParseError::Value { line: 3 }, "{bad}");
+    }
+}
+
 proptest! {
     #[test]
     fn hostile_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), lines in "(set=1\n)?([a-z_]{0,12}=[-0-9a-f:./]{0,70}\n){0,6}\n?") {

@@ -8,6 +8,7 @@ mod headers;
 mod movement;
 mod rekey;
 mod rekey_kernel;
+mod saved;
 
 use overlay_netns_harness::{run_in, wait_for};
 use overlay_tests::{Foreign, Program, SharedLab};
