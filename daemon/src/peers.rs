@@ -15,6 +15,7 @@ use overlay_wire::{Encapsulation, HostId, PeerIndex};
 use parking_lot::Mutex;
 
 use crate::underlay::Destination;
+use crate::wireguard::order::Order;
 use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 
 /// Packets held for a peer while its first handshake is under way, at most.
@@ -97,6 +98,8 @@ pub struct PeerState {
     pub preshared_problem: Option<String>,
     /// Where the peer's WireGuard datagrams go.
     pub path: Option<Destination>,
+    /// Which workers have sealed datagrams for it and not sent them yet.
+    pub order: Order,
     /// Next sequence number of a GRE peer that has them.
     pub gre_sequence: u32,
     /// What sequence numbers were received from such a peer.

@@ -16,6 +16,7 @@
 //! Constants: the WireGuard paper (Donenfeld, NDSS 2017), section 6.1, and `device/constants.go` of wireguard-go.
 
 mod front;
+pub mod order;
 mod timers;
 
 use std::fmt;

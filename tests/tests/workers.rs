@@ -1,12 +1,14 @@
-//! Several threads carry the packets of one host, and all of them come back with a device that was deleted.
+//! Several threads carry the packets of one host, within the peer's replay window, and all of them come back with a device that was
+//! deleted.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::{Binaries, HostSpec, ip, netns, ping, wait_for};
-use overlay_tests::{Overlay, can_make_namespaces, lab_name};
+use overlay_tests::{Overlay, can_make_namespaces, lab_name, udp_socket};
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::UdpSocket;
+use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -42,6 +44,47 @@ fn all_workers_carry(overlay: &Overlay) {
         turns(overlay, "h1").iter().all(|(name, now)| now - before[name] >= BUSY).then_some(())
     })
     .unwrap_or_else(|error| panic!("{error}\n{before:?}\n{:?}", turns(overlay, "h1")));
+}
+
+/// A socket whose datagrams the kernel passes on as runs of 100 bytes each (`UDP_SEGMENT`, udp(7)).
+fn segmenting_socket(namespace: &str) -> UdpSocket {
+    let socket = udp_socket(namespace, ([0, 0, 0, 0], 0).into()).unwrap();
+    let size: libc::c_int = 100;
+    let (value, length) = ((&raw const size).cast(), size_of_val(&size) as libc::socklen_t);
+    // SAFETY: the option reads one integer, which lives across the call.
+    assert_eq!(unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_UDP, libc::UDP_SEGMENT, value, length) }, 0);
+    socket
+}
+
+#[test]
+fn workers_that_send_to_one_peer_stay_within_its_replay_window() {
+    if !can_make_namespaces("replay window") {
+        return;
+    }
+    let binaries = Binaries::for_tests().unwrap();
+    let overlay = Overlay::start(&lab_name("window"), binaries, &HostSpec::numbered(2), 1, "wireguard", |cluster| {
+        cluster.overlay = format!("workers = {WORKERS}\n");
+    })
+    .unwrap();
+    // One path only. An overloaded receiver loses probes, and after a move to the other address new packets overtake its backlog.
+    for host in overlay.lab.hosts() {
+        ip(&format!("-n {} -6 address flush dev eth0", host.view().namespace())).unwrap();
+    }
+    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
+    // Nobody reads or answers, so the flows stay spread over the workers.
+    let open = udp_socket(to.view.namespace(), (to.v4, 0).into()).unwrap();
+    let address = open.local_addr().unwrap();
+    let flows: Vec<UdpSocket> = (0..32).map(|_| segmenting_socket(from.view.namespace())).collect();
+    wait_for("half a million datagrams", 6 * LIMIT, || {
+        for flow in flows.iter().cycle().take(1000) {
+            flow.send_to(&[0; 6000], address).unwrap();
+        }
+        (overlay.peer("h2", "h1").unwrap().rx_packets > 500_000).then_some(())
+    })
+    .unwrap();
+    // Workers that ignore each other lose tens of thousands. One that is kept from its processor for long may still lose a batch.
+    let dropped = overlay.drops("h2", "wireguard_replay");
+    assert!(dropped < 1000, "{dropped} datagrams came too late for the window");
 }
 
 #[test]
