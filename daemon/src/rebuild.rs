@@ -226,13 +226,14 @@ impl Builder<'_> {
     /// Builds a peer's tunnel, or keeps the one it has when nothing it was built from changed.
     fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], found: Option<SocketAddr>, settings: TunnelSettings) {
         let mut state = peer.state.lock();
-        if state.public_key.as_ref() != Some(public_key) || state.settings != settings {
+        if !state.keep_tunnel(public_key, &settings) {
             if is_low_order(public_key) {
                 tracing::error!(peer = %peer.name, "the peer's WireGuard key is a low-order point; no tunnel");
                 return;
             }
             let (preshared, keepalive) = (settings.preshared, settings.keepalive);
-            state.tunnel = Some(Tunnel::new(&self.core.keys, public_key, preshared, keepalive, peer.receiver));
+            let tunnel = Tunnel::new(&self.core.keys, public_key, preshared, keepalive, peer.receiver);
+            state.tunnel = Some(tunnel.with_pace(peer.kind.pace()));
             state.public_key = Some(*public_key);
             state.settings = settings;
             state.path = None;
@@ -521,7 +522,9 @@ fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
 fn whereabouts(peer: &Peer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
     let learned = peer.state.lock().path.map(|path| path.to);
     // Connecting a UDP socket to port zero is refused; any port asks the same route.
-    learned.or(configured).map(|to| SocketAddr::new(to.ip(), to.port().max(1)))
+    let mut to = learned.or(configured)?;
+    to.set_port(to.port().max(1));
+    Some(to)
 }
 
 fn gone(peer: Arc<Peer>, mtu: Mtu) -> (PathPeer, PeerInfo) {

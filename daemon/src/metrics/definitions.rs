@@ -194,7 +194,7 @@ metrics! {
     WorkerSleeps = Counter "overlay_worker_sleeps" "" []
         "Turns that ended in waiting for work.";
     WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
-        "Time that threads of the packet path waited for one another at a peer's lock.";
+        "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its replay window.";
     WorkerMessages = Counter "overlay_worker_messages" "" ["source"]
         "Messages taken in by system calls, each up to 64 packets, from the underlay or the device; by turns that did not sleep, the batch.";
 }

@@ -17,6 +17,7 @@ use crate::shared::{HandshakeMessage, LockWaits, SharedRef, WorkerEvent};
 use crate::sizes::PADDING;
 use crate::snapshot::{PathPeer, Sending, Snapshot};
 use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, Flushed, OuterFragments, RawProtocol, SendBatch};
+use crate::wireguard::order::{Hindrance, Sender};
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX};
 
 /// Bytes of datagrams gathered before a flush: sixteen super-packets with their overhead.
@@ -158,6 +159,7 @@ pub(super) struct Transmitter {
     raw: [[Option<Outlet>; 3]; 2],
     encapsulator: Option<EncapsulatorBatch>,
     scratch: Box<[u8]>,
+    sender: Sender,
 }
 
 impl Transmitter {
@@ -177,6 +179,7 @@ impl Transmitter {
                     .ok()
             }),
             scratch: vec![0; SCRATCH].into_boxed_slice(),
+            sender: Sender::default(),
         }
     }
 
@@ -232,6 +235,9 @@ impl Transmitter {
         inner_mtu: usize,
         now: Instant,
     ) -> (u64, u64) {
+        while let Err(hindrance) = held.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
+            self.give_way(held, &hindrance);
+        }
         let Some(path) = held.state.path.filter(|_| held.usable) else {
             self.wait_for_session(held, outgoing, now);
             return (0, 0);
@@ -271,6 +277,21 @@ impl Transmitter {
             }
         }
         (packets, bytes)
+    }
+
+    /// Lets datagrams with older counters leave first. The peer's lock is released meanwhile.
+    #[cold]
+    fn give_way(&mut self, held: &mut Held<'_>, hindrance: &Hindrance) {
+        MutexGuard::unlocked(&mut held.state, || {
+            self.flush();
+            if let Hindrance::Other(batch) = hindrance {
+                self.shared.lock_waits.count(|| batch.wait());
+            }
+        });
+        if let Hindrance::Other(batch) = hindrance {
+            held.state.order.forget(batch);
+        }
+        held.usable = held.state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
     }
 
     fn wait_for_session(&mut self, held: &mut Held<'_>, outgoing: &Outgoing<'_>, now: Instant) {
@@ -416,6 +437,7 @@ impl Transmitter {
                 blocked |= flushed.blocked;
             }
         }
+        self.sender.handle_flush();
         if let Some(batch) = self.encapsulator.as_mut().filter(|batch| !batch.is_empty()) {
             let (refused, is_full) = batch.flush();
             self.shared.counters.add(PathDrop::UnderlayRefused, refused);
