@@ -258,11 +258,12 @@ impl Director {
                 _ = paths.tick() => {
                     let is_asked = self.core.config.load().may_send_plain();
                     let has_ipsec = is_asked && has_ipsec_policies();
-                    if mtus.have_moved(&self.core) || has_ipsec != had_ipsec {
+                    if has_ipsec != had_ipsec {
                         had_ipsec = has_ipsec;
                         self.drain(true);
                     }
-                    if path_probes.advance(&self.core, Instant::now()) {
+                    // Peers can cause both, so the rebuild goes by its budget.
+                    if mtus.have_moved(&self.core) | path_probes.advance(&self.core, Instant::now()) {
                         self.stale.outdated.snapshot = true;
                         self.drain_in_time();
                     }

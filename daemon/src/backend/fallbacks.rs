@@ -112,7 +112,7 @@ fn path_mtu(mtu: u16, names: Vec<&str>) -> Problem {
         code: PATH_MTU.to_owned(),
         what: format!("packets to {} are kept within {mtu} bytes on the underlay", list(names)),
         why: "larger ones vanish: a link on the way has this MTU, and no ICMP message says so".to_owned(),
-        next: "nothing is needed; to remove the cause, let ICMP type 3 and ICMPv6 type 2 through on the way".to_owned(),
+        next: "to remove the cause, let ICMP type 3 and ICMPv6 type 2 through on the way".to_owned(),
     }
 }
 

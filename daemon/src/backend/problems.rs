@@ -145,6 +145,20 @@ pub(super) fn of_sizes(core: &Core, path: &PathPeer, status: &PeerStatus, theirs
     }
     let outside = path.plain.or(path.peer.state.lock().path)?.to.ip();
     let overhead = sizes::overhead(path.encapsulation, outside, &path.gre);
+    if path.probed.is_some_and(|probed| inner.get() < probed.ceiling) {
+        let mtu = inner.get() + overhead;
+        return Some(Problem {
+            code: "IPV6_FRAGMENTED".to_owned(),
+            what: format!(
+                "IPv6 packets of {} to 1280 bytes to {name} need fragments, and may be lost",
+                inner.get() + 1
+            ),
+            why: format!(
+                "a link on the way has an MTU of {mtu} and sends no ICMP, so the kernel does not fragment them"
+            ),
+            next: format!("tell the kernel: `ip route replace {outside} via GATEWAY mtu {mtu}`"),
+        });
+    }
     Some(Problem {
         code: "IPV6_FRAGMENTED".to_owned(),
         what: format!("IPv6 packets of {} to 1280 bytes travel to {name} in two fragments", inner.get() + 1),

@@ -27,7 +27,11 @@ impl PathMtus {
         let (config, view) = (core.config.load(), core.view.load());
         let configured = config.members.iter().filter_map(|member| member.endpoint);
         let certified = view.members.iter().filter(|member| member.authority != Authority::Static);
-        let foreign = config.peers.iter().filter_map(|peer| foreign_address(core, peer));
+        let foreign = config.peers.iter().filter_map(|peer| foreign_address(core, peer)).map(|mut to| {
+            // A peer behind a NAT changes its port, and the route stays the same.
+            to.set_port(1);
+            to
+        });
         let members: BTreeSet<SocketAddr> =
             configured.chain(certified.filter_map(|member| member.endpoint)).chain(foreign).collect();
         let mark = config.plumbing.mark_socket;

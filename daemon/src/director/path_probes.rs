@@ -1,13 +1,14 @@
 //! Driving the probes of each member's path ([`overlay_dataplane::probing`]), and putting their findings in force.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::probing::{Findings, Pace, Round, Runs};
+use overlay_dataplane::probing::{Findings, Pace, ProbedPath, Round, Runs};
 use overlay_routing::gossip::MemberView;
 
 use crate::core::{Core, host_address};
-use crate::peers::PeerKind;
+use crate::peers::{Peer, PeerKind};
 use crate::probe::{self, DataState};
 use crate::snapshot::Snapshot;
 
@@ -15,10 +16,12 @@ use crate::snapshot::Snapshot;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// In a large cluster the pause is this much for each member, so that a host makes at most ten checks a second.
 const PER_MEMBER: Duration = Duration::from_millis(100);
-/// Rounds sent in one turn at most. A round has up to nine packets.
-const AT_ONCE: usize = 32;
+/// Checks under way at most. In a large cluster with a fault, some paths are then put right soon instead of all of them late.
+const UNDER_WAY: usize = 32;
+/// Checks begun in one turn at most, which spreads them over time.
+const BEGUN: usize = 8;
 
-/// Whose turn it is.
+/// Whose turn it is to begin a check.
 #[derive(Debug, Default)]
 pub(super) struct PathProbes {
     next: usize,
@@ -28,43 +31,64 @@ impl PathProbes {
     /// Sends the probes that are due; whether any finding has changed.
     pub(super) fn advance(&mut self, core: &Core, now: Instant) -> bool {
         let (view, snapshot) = (core.view.load(), core.shared.snapshot.load());
-        let count = view.members.len();
-        let every = CHECK_EVERY.max(PER_MEMBER * count as u32);
-        let (mut rounds, mut has_changed) = (0, false);
-        for _ in 0..count {
-            self.next = (self.next + 1) % count;
-            let Some(step) = advance_one(core, &snapshot, &view.members[self.next], every, now) else { continue };
-            has_changed |= step.has_changed;
-            rounds += usize::from(step.has_sent);
-            if rounds == AT_ONCE {
-                break;
+        let every = CHECK_EVERY.max(PER_MEMBER * view.members.len() as u32);
+        let mut paths: Vec<Path<'_>> =
+            view.members.iter().filter_map(|member| Path::to(member, core, &snapshot)).collect();
+        if paths.is_empty() {
+            return false;
+        }
+        self.next %= paths.len();
+        paths.rotate_left(self.next);
+        let mut has_changed = false;
+        let under_way = paths.iter().filter(|path| path.is_checking).count();
+        let mut room = UNDER_WAY.saturating_sub(under_way).min(BEGUN);
+        for path in &paths {
+            let may_begin = room > 0;
+            self.next += usize::from(may_begin);
+            if path.is_checking || may_begin {
+                let (before, has_sent, after) = path.advance(core, every, now);
+                room -= usize::from(has_sent && !path.is_checking);
+                has_changed |= before != after;
+                record(core, &path.member.name, before, after);
             }
         }
         has_changed
     }
 }
 
-struct Step {
-    has_sent: bool,
-    has_changed: bool,
+/// The path to a member that answers.
+struct Path<'a> {
+    member: &'a MemberView,
+    peer: Arc<Peer>,
+    probed: ProbedPath,
+    ends: (IpAddr, IpAddr),
+    is_checking: bool,
 }
 
-/// `None` for a member that cannot be probed now.
-fn advance_one(core: &Core, snapshot: &Snapshot, member: &MemberView, every: Duration, now: Instant) -> Option<Step> {
-    let peer = core.find_peer(&PeerKind::Member(member.host))?;
-    let path = snapshot.peer(peer.index)?.probed?;
-    let ends = echo_ends(core, member)?;
-    let (before, round, after) = {
-        let mut probes = peer.probes.lock();
-        if probes.state() != DataState::Up {
-            return None;
-        }
-        let pace = Pace { every, round_trip: probes.round_trip().unwrap_or_default() };
-        (probes.path.findings(), probes.path.handle_timeout(&path, pace, now), probes.path.findings())
-    };
-    let has_sent = round.is_some_and(|round| core.workers.probe(peer.index, packets(&round, ends, core)));
-    record(core, &member.name, before, after);
-    Some(Step { has_sent, has_changed: before != after })
+impl<'a> Path<'a> {
+    fn to(member: &'a MemberView, core: &Core, snapshot: &Snapshot) -> Option<Self> {
+        let peer = core.find_peer(&PeerKind::Member(member.host))?;
+        let probed = snapshot.peer(peer.index)?.probed?;
+        let is_checking = {
+            let probes = peer.probes.lock();
+            (probes.state() == DataState::Up).then(|| probes.path.is_checking())?
+        };
+        Some(Self { member, peer, probed, ends: echo_ends(core, member)?, is_checking })
+    }
+
+    /// Sends what is due. Returns the findings before, whether anything was sent, and the findings after.
+    fn advance(&self, core: &Core, every: Duration, now: Instant) -> (Findings, bool, Findings) {
+        let (before, round, after) = {
+            let mut probes = self.peer.probes.lock();
+            let pace = Pace { every, round_trip: probes.round_trip().unwrap_or_default() };
+            (probes.path.findings(), probes.path.handle_timeout(&self.probed, pace, now), probes.path.findings())
+        };
+        (
+            before,
+            round.is_some_and(|round| core.workers.probe(self.peer.index, packets(&round, self.ends, core))),
+            after,
+        )
+    }
 }
 
 /// An address of this host and one of the member that an echo can pass between.

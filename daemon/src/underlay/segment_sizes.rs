@@ -31,8 +31,10 @@ const READ_AHEAD: usize = 64;
 const KEPT: usize = 4 * READ_AHEAD;
 /// Calls for notes on behalf of one packet at most.
 const MOST_READS: usize = 4096;
-/// A note whose time is this far from that of the packet in hand has lost its own packet, or the clock was set.
-const STALE: Duration = Duration::from_secs(10);
+/// A note that is this much older than the packet in hand has lost its own packet.
+const STALE: Duration = Duration::from_millis(100);
+/// No packet waits this long, so a note that is further ahead was made before the clock was set back.
+const FUTURE: Duration = Duration::from_secs(10);
 
 /// Opens the socket for the notes about a raw socket that is open already.
 ///
@@ -105,7 +107,7 @@ impl SegmentSizes {
         let arrived = packet.arrived?;
         // The socket holds a few thousand notes at most; the bound is for a flood that never lets it run empty.
         for _ in 0..MOST_READS {
-            self.notes.retain(|note| note.arrived.abs_diff(arrived) < STALE);
+            self.notes.retain(|note| note.arrived + STALE > arrived && note.arrived < arrived + FUTURE);
             if let Some(at) = self.notes.iter().position(|note| note.is_about(packet)) {
                 return self.notes.remove(at).map(|note| note.segment);
             }

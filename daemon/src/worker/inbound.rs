@@ -271,7 +271,9 @@ impl Inbound {
             // TCP does not mind where it is cut.
             (Transport::Tcp(_), _) => self.mtu.saturating_sub(headers.payload_offset()),
             (Transport::Udp(_), Joined::From(segment)) => segment,
-            (Transport::Udp(_), _) if (is_oversized || joined == Joined::Unknown) && is_damaged(packet, headers) => {
+            (Transport::Udp(_), _)
+                if (is_oversized || joined_by_kernel(packet, headers)) && is_damaged(packet, headers) =>
+            {
                 // Passed on, it would be answered "too big", and its sender would shrink datagrams that fit.
                 self.shared.counters.add(PathDrop::UdpJoined, 1);
                 if joined == Joined::Unknown {

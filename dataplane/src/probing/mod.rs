@@ -134,6 +134,12 @@ impl PathProber {
         self.findings
     }
 
+    /// Whether a check is under way.
+    #[must_use]
+    pub fn is_checking(&self) -> bool {
+        self.stage != Stage::Resting
+    }
+
     /// Takes note of an answer. Late ones count, as long as their check is under way.
     pub fn handle_answer(&mut self, sequence: u16) {
         if let Some(sent) = self.sent.iter_mut().find(|sent| sent.probe.sequence == sequence) {
@@ -157,17 +163,22 @@ impl PathProber {
             Stage::Size => self.judge_size(path),
             Stage::Runs => self.judge_runs(),
         }
-        let known = self.findings.path_mtu.map(|mtu| mtu.saturating_sub(path.overhead));
+        let known = self.known_size(path);
         let planned = match self.stage {
             Stage::Resting => {
                 self.due = Some(now + pace.every);
                 return None;
             }
             Stage::Size => size::round(&self.sent, path.ceiling, known),
-            Stage::Runs => runs::round(size::bounded(known.unwrap_or(path.ceiling), path.ceiling)),
+            Stage::Runs => runs::round(known.unwrap_or(path.ceiling)),
         };
         self.due = Some(now + ROUND.max(pace.round_trip * 2));
         Some(self.number(planned))
+    }
+
+    /// The largest inner packet by the last check, where the path is narrow.
+    fn known_size(&self, path: &ProbedPath) -> Option<u16> {
+        self.findings.path_mtu.map(|mtu| size::bounded(mtu.saturating_sub(path.overhead), path.ceiling))
     }
 
     fn enter(&mut self, stage: Stage) {
@@ -175,7 +186,7 @@ impl PathProber {
     }
 
     fn judge_size(&mut self, path: &ProbedPath) {
-        match size::verdict(&self.sent, path.ceiling) {
+        match size::verdict(&self.sent, path.ceiling, self.known_size(path)) {
             Some(size) => self.findings.path_mtu = (size < path.ceiling).then(|| size.saturating_add(path.overhead)),
             None if self.rounds < MOST_ROUNDS => return,
             None => {}
@@ -187,7 +198,7 @@ impl PathProber {
     fn judge_runs(&mut self) {
         match runs::verdict(&self.sent, self.findings.runs) {
             Runs::Untested if self.rounds < MOST_ROUNDS => return,
-            Runs::Untested => self.skip_runs = self.backoff,
+            Runs::Untested => self.skip_runs = self.backoff.max(RUNS_EVERY),
             Runs::Intact => (self.findings.runs, self.skip_runs, self.backoff) = (Runs::Intact, RUNS_EVERY, 0),
             Runs::Spoiled => {
                 self.backoff = (self.backoff * 2).clamp(1, LONGEST_BACKOFF);

@@ -6,16 +6,28 @@ use super::{PROOFS, Role, Sent};
 
 /// Each round divides the range that is still open into so many parts.
 const PARTS: u32 = 7;
+/// Rounds in which larger packets must pass before a narrow path counts as wider. One alone may have been fragmented, because
+/// workers share a socket and take DF off it now and then.
+const WIDENINGS: usize = 3;
+/// Answers to the control that confirm what the last check found.
+const CONFIRMATIONS: usize = 2;
 
 /// A size within the bounds of a search.
 pub(super) fn bounded(size: u16, ceiling: u16) -> u16 {
     size.max(Mtu::MIN.get()).min(ceiling)
 }
 
-/// The largest size that was answered. The smallest MTU is taken for granted.
-fn largest_answered(sent: &[Sent], ceiling: u16) -> u16 {
+/// The largest size that was answered. The smallest MTU is taken for granted, and a stray answer above `known` does not count.
+fn largest_answered(sent: &[Sent], ceiling: u16, known: Option<u16>) -> u16 {
+    let limit = known.filter(|known| rounds_above(sent, *known) < WIDENINGS).unwrap_or(u16::MAX);
     let answered = sent.iter().filter(|sent| sent.is_answered).map(|sent| sent.probe.size);
-    bounded(answered.max().unwrap_or(0), ceiling)
+    bounded(answered.filter(|size| *size <= limit).max().unwrap_or(0), ceiling)
+}
+
+/// In how many rounds something larger than `size` was answered.
+fn rounds_above(sent: &[Sent], size: u16) -> usize {
+    let has_larger = |round: &&[Sent]| round.iter().any(|sent| sent.is_answered && sent.probe.size > size);
+    sent.chunk_by(|a, b| a.round == b.round).filter(has_larger).count()
 }
 
 /// The next round, every probe by itself. `known` is what the last check found.
@@ -23,9 +35,9 @@ pub(super) fn round(sent: &[Sent], ceiling: u16, known: Option<u16>) -> Vec<Vec<
     let (good, bad) = match known {
         // On a healthy path this is all that is ever sent.
         None if sent.is_empty() => return vec![vec![(ceiling, Role::Test(0))]],
-        Some(known) if sent.is_empty() => (bounded(known, ceiling), 0),
+        Some(known) if sent.is_empty() => (known, 0),
         _ => {
-            let good = largest_answered(sent, ceiling);
+            let good = largest_answered(sent, ceiling, known);
             (good, sent.iter().map(|sent| sent.probe.size).filter(|size| *size > good).min().unwrap_or(ceiling))
         }
     };
@@ -40,9 +52,10 @@ pub(super) fn round(sent: &[Sent], ceiling: u16, known: Option<u16>) -> Vec<Vec<
 }
 
 /// The largest size that passes, once that is certain.
-pub(super) fn verdict(sent: &[Sent], ceiling: u16) -> Option<u16> {
-    let good = largest_answered(sent, ceiling);
+pub(super) fn verdict(sent: &[Sent], ceiling: u16, known: Option<u16>) -> Option<u16> {
+    let good = largest_answered(sent, ceiling, known);
     let is_proof = |sent: &&Sent| sent.role == Role::Control && sent.is_answered && sent.probe.size == good;
-    let has_passed = sent.iter().any(|sent| sent.is_answered && sent.probe.size == ceiling);
-    (has_passed || sent.iter().filter(is_proof).count() >= PROOFS).then_some(good)
+    let has_passed = good == ceiling && sent.iter().any(|sent| sent.is_answered && sent.probe.size == ceiling);
+    let needed = if known == Some(good) && rounds_above(sent, good) == 0 { CONFIRMATIONS } else { PROOFS };
+    (has_passed || sent.iter().filter(is_proof).count() >= needed).then_some(good)
 }

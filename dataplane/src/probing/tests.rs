@@ -70,9 +70,9 @@ const HEALTHY: Findings = Findings { path_mtu: None, runs: Runs::Intact };
 fn healthy_path_is_confirmed_within_a_second_and_costs_little() {
     let mut bench = Bench::new();
     assert_eq!(bench.run(1, |_, _| true), HEALTHY);
-    assert_eq!(bench.packets, 10);
+    assert_eq!(bench.packets, 13);
     assert_eq!(bench.run(600, |_, _| true), HEALTHY);
-    assert!((100..=160).contains(&bench.packets), "{} packets in ten minutes", bench.packets);
+    assert!((130..=190).contains(&bench.packets), "{} packets in ten minutes", bench.packets);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn silent_member_changes_no_finding() {
     let found = bench.run(10, |run, place| run.len() == 1 && up_to(1400)(run, place));
     assert_eq!(found, Findings { path_mtu: Some(1400), runs: Runs::Spoiled });
     assert_eq!(bench.run(300, |_, _| false), found);
-    assert!(bench.prober.sent.len() <= 9 * usize::from(MOST_ROUNDS));
+    assert!(bench.prober.sent.len() <= 12 * usize::from(MOST_ROUNDS));
 }
 
 #[test]
@@ -119,14 +119,37 @@ fn spoiled_runs_are_tried_ever_less_often_and_used_again_when_they_arrive() {
 }
 
 #[test]
-fn runs_that_arrive_only_now_and_then_stay_off() {
-    let (mut bench, mut turn) = (Bench::new(), 0);
-    assert_eq!(bench.run(3, |run, _| run.len() == 1).runs, Runs::Spoiled);
-    let found = bench.run(120, |run, _| {
-        turn += usize::from(run.len() == 1);
-        run.len() == 1 || turn % 2 == 0
+fn runs_that_arrive_only_now_and_then_are_given_up_and_stay_off() {
+    let (mut bench, mut runs) = (Bench::new(), 0);
+    // Both runs of every fourth round arrive.
+    let mut seldom = |run: &[Probe], place| {
+        runs += usize::from(run.len() > 1 && place == 0);
+        run.len() == 1 || (runs - 1) / 2 % 4 == 3
+    };
+    for seconds in [8, 30, 60, 120] {
+        assert_eq!(bench.run(seconds, &mut seldom).runs, Runs::Spoiled);
+    }
+}
+
+#[test]
+fn queue_with_room_for_one_datagram_is_no_fault() {
+    let (mut bench, mut singles) = (Bench::new(), 0);
+    let found = bench.run(100, |run, _| {
+        singles = if run.len() == 1 { singles + 1 } else { 0 };
+        singles == 1 || singles > 4
     });
-    assert_eq!(found.runs, Runs::Spoiled);
+    assert_eq!(found, Findings::default());
+}
+
+#[test]
+fn one_large_probe_that_slips_through_widens_nothing() {
+    let (mut bench, mut has_slipped) = (Bench::new(), false);
+    bench.run(8, up_to(1400));
+    for _ in 0..30 {
+        let mut slips = || !std::mem::replace(&mut has_slipped, true);
+        assert_eq!(bench.run(1, |run, place| up_to(1400)(run, place) || slips()).path_mtu, Some(1400));
+    }
+    assert!(has_slipped);
 }
 
 #[test]

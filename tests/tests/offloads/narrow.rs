@@ -54,7 +54,17 @@ fn silent_narrow_link_is_found_in_wireguard_and_forgotten_when_it_is_wide_again(
 
 #[test]
 fn silent_narrow_link_is_found_in_gre_over_ipv6() {
-    found("narrowg", "gre", Family::V6, 1355);
+    let Some(overlay) = found("narrowg", "gre", Family::V6, 1355) else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    // Now too narrow for IPv6 inside, which only a route can put right.
+    narrow(&overlay.lab, "h2", 1300);
+    await_mtu(&overlay, 1252);
+    let problems = overlay.peer("h1", "h2").unwrap().problems;
+    let problem = problems.iter().find(|problem| problem.code == "IPV6_FRAGMENTED").expect("status says so");
+    let command = problem.next.split('`').nth(1).unwrap().replace("GATEWAY", "fe80::1 dev eth0");
+    run_in(&overlay.lab.view("h1").unwrap(), &["sh", "-c", &command]).unwrap();
+    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1").v6.to_string());
+    assert!(ping(&from.view, "-c 1 -W 5 -M do -s 1232", &to).unwrap().is_lossless());
 }
 
 /// A foreign peer answers no probes, and pads its packets as if the path were as wide as its own link.

@@ -212,15 +212,19 @@ impl Coalescer {
     }
 }
 
-/// Whether the kernel's receive offload joined this TCP packet from several: it then leaves the pseudo-header sum in the
-/// checksum field, having verified each (`tcp4_gro_complete`).
+/// Whether the kernel's receive offload joined this TCP or UDP packet from several: it then leaves the pseudo-header sum in the
+/// checksum field, having verified each (`tcp4_gro_complete`, `udp4_gro_complete`).
 #[inline]
 #[must_use]
 pub fn joined_by_kernel(packet: &[u8], headers: &Headers) -> bool {
-    let at = usize::from(headers.l4_offset) + 16;
+    let at = match headers.transport {
+        Transport::Tcp(_) => usize::from(headers.l4_offset) + 16,
+        Transport::Udp(_) => usize::from(headers.l4_offset) + 6,
+        _ => return false,
+    };
     let length = headers.total_len - headers.l4_offset;
     let pseudo = checksum::pseudo_header(headers.src, headers.dst, headers.protocol, length);
-    headers.tcp().is_some() && packet.get(at..at + 2) == Some(&pseudo.to_be_bytes()[..])
+    packet.get(at..at + 2) == Some(&pseudo.to_be_bytes()[..])
 }
 
 /// Whether a packet that could be joined has a wrong checksum. Joined, it would get a right one.
