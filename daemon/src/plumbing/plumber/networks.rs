@@ -1,6 +1,6 @@
 //! Networks on this host: taking part, leaving, and giving addresses out of their blocks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -135,13 +135,9 @@ impl Plumber {
 
     /// Everything that addresses follow from.
     pub(super) fn space(&self) -> Space {
-        let mut taken = self.journal.taken(SystemTime::now());
-        for address in self.ledger.reserved() {
-            taken.entry(*address).or_insert(Holder::Reserved);
-        }
-        for (address, holder) in self.held.taken(SystemTime::now()) {
-            taken.entry(address).or_insert(holder);
-        }
+        let now = SystemTime::now();
+        let reserved = self.ledger.reserved().iter().map(|address| (*address, Holder::Reserved));
+        let taken = taken(self.journal.taken(now).into_iter().chain(reserved).chain(self.held.taken(now)));
         Space {
             own: self.config.own_prefixes.clone(),
             taken,
@@ -158,6 +154,15 @@ impl Plumber {
     }
 }
 
+/// The first holder of each address. A rest that is over holds nothing, though its file stays until the next full look.
+fn taken(holders: impl Iterator<Item = (IpAddr, Holder)>) -> BTreeMap<IpAddr, Holder> {
+    let mut taken = BTreeMap::new();
+    for (address, holder) in holders.filter(|(_, holder)| !matches!(holder, Holder::Resting(_, 0))) {
+        taken.entry(address).or_insert(holder);
+    }
+    taken
+}
+
 /// A pool confined to a part of the host's prefix; without a pool it is that part.
 fn confined(pool: &[Prefix], part: Option<&Prefix>) -> Vec<Prefix> {
     let Some(part) = part else { return pool.to_vec() };
@@ -168,4 +173,17 @@ fn confined(pool: &[Prefix], part: Option<&Prefix>) -> Vec<Prefix> {
     let both: Vec<Prefix> = both.collect();
     // Where nothing is left the pool stands, so that the error names it.
     if both.is_empty() { pool.to_vec() } else { both }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_free_the_moment_its_rest_is_over() {
+        let ip = |last: u8| IpAddr::from([10, 42, 1, last]);
+        let resting = |seconds| Holder::Resting("a".into(), seconds);
+        let holders = [(ip(4), resting(1)), (ip(5), resting(0)), (ip(6), resting(0)), (ip(6), Holder::Reserved)];
+        assert_eq!(taken(holders.into_iter()), BTreeMap::from([(ip(4), resting(1)), (ip(6), Holder::Reserved)]));
+    }
 }
