@@ -98,7 +98,7 @@ fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
 
 fn resolvectl(words: &[String]) -> Result<(), ApiError> {
     let failed = |why: String| {
-        let next = "run it as root; `resolvectl status` shows what is set";
+        let next = remedy(&why);
         ApiError::new(Code::Io, format!("`resolvectl {}` failed", words.join(" ")), why, next)
     };
     let output = Command::new("resolvectl").args(words).stdin(Stdio::null()).output();
@@ -107,5 +107,25 @@ fn resolvectl(words: &[String]) -> Result<(), ApiError> {
         Ok(())
     } else {
         Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+    }
+}
+
+/// What helps against a refusal of `resolvectl`.
+fn remedy(why: &str) -> &'static str {
+    if why.contains("is managed") {
+        return "systemd-networkd manages the overlay's device, and `networkctl status` names the .network file that matches it: set \
+                Unmanaged=yes under [Link] there and run this again, or set DNS= and Domains= there to what `overlayctl dns status` shows";
+    }
+    "run it as root; `resolvectl status` shows what is set"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_that_networkd_manages_gets_advice_of_its_own() {
+        assert!(remedy("Failed to set DNS configuration: Link overlay0 is managed.").contains("Unmanaged=yes"));
+        assert!(remedy("Failed to set DNS configuration: Access denied").contains("as root"));
     }
 }
