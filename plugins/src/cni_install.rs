@@ -69,8 +69,15 @@ impl CniInstall {
         if let Some(socket) = &self.socket {
             ours["socket"] = json!(socket);
         }
-        // The newest that podman 4 reads.
-        let list = json!({ "cniVersion": "1.0.0", "name": self.network, "plugins": [ours] });
+        let list = json!({
+            // The newest that podman 4 reads. Newer engines choose from the list, and ask for STATUS from 1.1.0 on.
+            "cniVersion": "1.0.0",
+            "cniVersions": ["1.0.0", "1.1.0"],
+            // All engines of the host share this list, and each would take the containers of the others for garbage.
+            "disableGC": true,
+            "name": self.network,
+            "plugins": [ours],
+        });
         serde_json::to_string_pretty(&list).unwrap_or_default() + "\n"
     }
 
