@@ -6,6 +6,7 @@
 //! with the command and what it said; the caller then aborts the lease, which removes the pair.
 
 mod sharing;
+mod turn;
 
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -14,11 +15,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use overlay_control::api::{ApiError, EndpointInfo, EndpointLease};
+use overlay_control::api::{ApiError, EndpointInfo, EndpointLease, EndpointState};
 use overlay_control::codes::Code;
+use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub use sharing::{Looking, Sharing};
+pub use turn::Turn;
 
 /// Priority of the rules inside containers; any before that of the main table does.
 const RULE_PRIORITY: u32 = 4242;
@@ -56,6 +59,20 @@ impl Namespace {
         identity(&self.0).is_some_and(|own| identity(&Self::named(text).0) == Some(own))
     }
 
+    /// Those of the host's endpoints that are in this namespace.
+    pub(crate) fn links(&self, mut endpoints: Vec<EndpointInfo>) -> Vec<EndpointInfo> {
+        endpoints.retain(|one| self.is(&one.netns));
+        endpoints
+    }
+
+    /// Whether it has no interface but the loopback device, or is gone.
+    pub(crate) fn is_bare(&self) -> bool {
+        // Two lines of headings come first.
+        let is_bare =
+            || std::fs::read_to_string("/proc/thread-self/net/dev").is_ok_and(|list| list.lines().count() == 3);
+        self.enter(is_bare).unwrap_or(true)
+    }
+
     /// Does some work on a thread inside the namespace. Programs that it starts are inside too.
     pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
         let file = std::fs::File::open(&self.0)?;
@@ -81,6 +98,21 @@ impl Namespace {
                 "`ip netns list` shows named ones; --pid takes the namespace of a process",
             )
         })
+    }
+}
+
+/// The endpoint that a lease is about to become; the caller knows its namespace, owner and labels.
+pub(crate) fn endpoint_of(lease: &EndpointLease) -> EndpointInfo {
+    EndpointInfo {
+        name: lease.name.clone(),
+        state: EndpointState::Prepared,
+        addresses: lease.addresses.clone(),
+        host_interface: lease.host_interface.clone(),
+        interface: lease.interface.clone(),
+        netns: String::new(),
+        owner: None,
+        network: lease.network.clone(),
+        labels: Labels::new(),
     }
 }
 
@@ -114,7 +146,7 @@ pub fn configure(
             }
         }
         batch(&["ip", "-batch", "-"], &commands(lease, mac, sharing))?;
-        let rules = rules(lease, sharing);
+        let rules = rules(sharing);
         if rules.is_empty() { Ok(()) } else { run(&["sh", "-c", &rules.join(" && ")]) }
     });
     inside.map_err(|error| failure(&format!("setns {path}"), error.to_string()))?
@@ -143,11 +175,6 @@ pub fn remove_link(lease: &EndpointLease) {
         .status();
 }
 
-/// All addresses of a gateway's family.
-fn everything(gateway: &IpAddr) -> &'static str {
-    if gateway.is_ipv4() { "0.0.0.0/0" } else { "::/0" }
-}
-
 /// What `ip` is told inside the namespace.
 fn commands(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<String> {
     let name = lease.interface.as_str();
@@ -161,27 +188,12 @@ fn commands(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<
         });
     }
     commands.push(format!("link set dev {name} mtu {} up", lease.mtu));
-    for gateway in lease.gateways.iter().filter(|gateway| sharing.leads(name, gateway)) {
-        let length = if gateway.is_ipv4() { 32 } else { 128 };
-        let link_local = matches!(gateway, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        if !link_local {
-            commands.push(format!("route replace {gateway}/{length} dev {name} scope link"));
-        }
-        commands.extend(sharing.leading(name, gateway));
-    }
-    commands.extend(sharing.commands());
-    let table = own_table(&lease.host_interface);
-    let answering = lease.gateways.iter().filter(|gateway| sharing.keeps(gateway));
-    commands.extend(
-        answering.map(|gateway| {
-            format!("route replace {} via {gateway} dev {name} onlink table {table}", everything(gateway))
-        }),
-    );
+    commands.extend(sharing.commands.iter().cloned());
     commands.extend(lease.on_link.iter().map(|prefix| format!("route replace {prefix} dev {name} scope link")));
     commands
 }
 
-/// The table of a link by which answers leave, in a namespace whose default route is somebody else's.
+/// The table of a link by which answers leave, in a namespace with more than one way out.
 fn own_table(host_interface: &str) -> u32 {
     let digits = host_interface.get(host_interface.len().saturating_sub(7)..).unwrap_or_default();
     0x1000_0000 | u32::from_str_radix(digits, 16).unwrap_or_default()
@@ -192,15 +204,14 @@ fn without_rules(family: &str, table: u32) -> String {
     format!("while ip {family} rule del table {table} 2>/dev/null; do :; done")
 }
 
-/// The commands that have packets from the link's addresses ask its own table. `ip` takes no family within a batch.
-fn rules(lease: &EndpointLease, sharing: &Sharing) -> Vec<String> {
-    let table = own_table(&lease.host_interface);
-    let asks = |address: &IpAddr| {
+/// The commands that have packets from each link's addresses ask its own table. `ip` takes no family within a batch.
+fn rules(sharing: &Sharing) -> Vec<String> {
+    let asks = |&(address, table): &(IpAddr, u32)| {
         let family = if address.is_ipv4() { "-4" } else { "-6" };
         let add = format!("ip {family} rule add from {address} table {table} priority {RULE_PRIORITY}");
         [without_rules(family, table), add]
     };
-    lease.addresses.iter().filter(|address| sharing.keeps(address)).flat_map(asks).collect()
+    sharing.sources.iter().flat_map(asks).collect()
 }
 
 /// Removes what a link that is gone has left in its namespace; a namespace that is gone too is fine. Its routes went with it.
@@ -285,7 +296,8 @@ mod tests {
 
     #[test]
     fn lease_becomes_commands_in_working_order() {
-        let commands = commands(&lease(&["10.42.1.1", "fe80::1"]), Some("02:00:00:00:00:01"), &Sharing::default());
+        let lease = lease(&["10.42.1.1", "fe80::1"]);
+        let commands = commands(&lease, Some("02:00:00:00:00:01"), &Sharing::alone(&lease));
         let wanted = [
             "link set dev eth0 address 02:00:00:00:00:01",
             "link set dev lo up",

@@ -111,6 +111,14 @@ impl Daemon {
         }
     }
 
+    /// Every network of the cluster.
+    pub(crate) fn networks(&mut self) -> Result<Vec<NetworkInfo>, ControlError> {
+        match self.call(Request::Network(NetworkRequest::List))? {
+            Response::Networks(networks) => Ok(networks),
+            other => Err(ControlError::Unexpected(other.name())),
+        }
+    }
+
     /// A network of the cluster; `None` where nobody knows it.
     pub(crate) fn show_network(&mut self, name: &str) -> Result<Option<NetworkInfo>, ControlError> {
         match self.call(Request::Network(NetworkRequest::Show { name: name.to_owned() })) {

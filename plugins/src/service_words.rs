@@ -28,13 +28,6 @@ pub(crate) struct Asked {
     pub(crate) refused: Vec<String>,
 }
 
-impl Asked {
-    /// Whether nothing was asked for.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.instances.is_empty() && self.refused.is_empty()
-    }
-}
-
 /// Reads the words among a container's labels; `container` makes the ids of its instances unique on the host.
 pub(crate) fn read<'w>(
     labels: impl IntoIterator<Item = (&'w String, &'w String)>,
@@ -155,7 +148,7 @@ mod tests {
         let [web] = &found.instances[..] else { panic!("{found:?}") };
         assert_eq!((web.service.as_str(), web.id.as_str(), web.port, web.weight), ("web", "web-c0ffee", 8080, 1));
         assert_eq!(web.checks[0].probe, Probe::Tcp("10.42.1.4:8080".parse().unwrap()));
-        assert!(asked(&[("role", "web")]).is_empty());
+        assert_eq!(asked(&[("role", "web")]), Asked::default());
     }
 
     #[test]

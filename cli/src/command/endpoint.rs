@@ -4,7 +4,7 @@ use overlay_control::api::{
     ApiError, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LabelChange, Request, Response,
 };
 use overlay_control::codes::{Code, exit};
-use overlay_plugins::attach::{self as netns_attach, Looking, Namespace, Sharing};
+use overlay_plugins::attach::{self as netns_attach, Looking, Namespace, Sharing, Turn};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
@@ -92,6 +92,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         labels: labels(add.labels)?,
         labels_awaited: false,
     };
+    let _turn = Turn::take(&namespace)?;
     let looking = Looking::into(&namespace);
     let lease = match context.call(Request::EndpointPrepare(request))? {
         Response::Lease(lease) => lease,

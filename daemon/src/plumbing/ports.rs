@@ -138,6 +138,13 @@ impl Ports {
         Ok(())
     }
 
+    /// Takes ports out of this list, not out of the file; whether there were any.
+    pub fn withdraw(&mut self, is_meant: impl Fn(&PublishedPort) -> bool) -> bool {
+        let before = self.ports.len();
+        self.ports.retain(|one| !is_meant(&one.port));
+        self.ports.len() < before
+    }
+
     /// Takes over the ports of another list, durably.
     ///
     /// # Errors

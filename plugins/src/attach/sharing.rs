@@ -1,37 +1,72 @@
-//! Several links in one container: which of them leads everywhere, and where the others lead.
+//! The routes of a container, for one link or several.
 //!
-//! One has the default route. Others of ours lead to the blocks of their networks, so that the container speaks in each network from
-//! its address there; they also have a default route of a greater metric, which counts when the first link is gone.
+//! Every link of ours has a default route, with metrics in the order of [`crate::lead`], so the kernel itself lets the next link take
+//! over when one is gone. Each link also leads to the blocks of its network, so that the container speaks in each network from its
+//! address there. The routes of all links are written anew whenever one is added, so the order of arrival leaves no trace.
 //!
-//! A default route of somebody else stays: that engine's ports and the way outside depend on it. Then ours lead to the overlay, and what
-//! the container sends from an address of ours leaves by its link all the same (a rule and a table of its own), as answers must.
+//! A default route of somebody else stays: that engine's ports and the way outside depend on it. Then ours lead to the overlay.
+//! Wherever there is more than one way out, what the container sends from an address of ours leaves by that address's link (a rule
+//! and a table of its own), as answers must.
 
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 
 use overlay_control::api::{AddressBook, EndpointInfo, EndpointLease, NetworkInfo, NetworkRequest, Request, Response};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde::Deserialize;
 
-use super::{Namespace, everything};
+use super::{Namespace, endpoint_of, own_table};
+use crate::lead;
 
 /// The metric that the kernel gives IPv6 routes without one; IPv4 routes then have 0.
 const USUAL_METRIC: u32 = 1024;
 
-/// A default route as `ip -json route show` prints it.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-struct DefaultRoute {
+/// A route of the main table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Route {
+    to: Prefix,
     gateway: Option<IpAddr>,
-    #[serde(default, rename = "dev")]
     interface: String,
-    #[serde(default)]
     metric: u32,
-    #[serde(skip)]
-    is_ipv4: bool,
 }
 
-/// A question for the default routes of a namespace, under way.
+impl Route {
+    fn is_default(&self) -> bool {
+        self.to.len() == 0
+    }
+
+    fn is_of_family(&self, address: IpAddr) -> bool {
+        self.to.is_ipv4() == address.is_ipv4()
+    }
+
+    /// The route as `ip` is told it.
+    fn replace(&self) -> String {
+        let Self { to, interface, metric, .. } = self;
+        let way = match self.gateway {
+            Some(gateway) => format!("via {gateway} dev {interface}"),
+            None => format!("dev {interface} scope link"),
+        };
+        let metric = if *metric == metric_at(0, to.addr()) { String::new() } else { format!(" metric {metric}") };
+        format!("route replace {to} {way}{metric}")
+    }
+}
+
+/// The metric of the link at a place of the order; the first has that of a route without one.
+fn metric_at(place: u32, family: IpAddr) -> u32 {
+    if place == 0 && family.is_ipv4() { 0 } else { USUAL_METRIC.saturating_add(place) }
+}
+
+/// All addresses of a family.
+fn everything(is_ipv4: bool) -> Prefix {
+    let any = if is_ipv4 { IpAddr::from([0; 4]) } else { IpAddr::from([0u8; 16]) };
+    Prefix::truncating(any, 0).expect("every family has a prefix of length 0")
+}
+
+fn is_link_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
+}
+
+/// A question for the routes of a namespace, under way.
 #[derive(Debug)]
 pub struct Looking(Option<Child>);
 
@@ -39,63 +74,88 @@ impl Looking {
     /// Asks. Where that cannot be done, configuring the namespace fails too and says why.
     #[must_use]
     pub fn into(namespace: &Namespace) -> Self {
-        let script = "ip -4 -json route show default; echo; echo ,; ip -6 -json route show default";
+        if namespace.is_bare() {
+            return Self(None);
+        }
         let child = namespace.enter(|| {
-            // A new namespace lists two lines of headings and the loopback device: there is nothing to ask.
-            if std::fs::read_to_string("/proc/thread-self/net/dev").is_ok_and(|devices| devices.lines().count() == 3) {
-                return None;
-            }
             Command::new("sh")
-                .args(["-c", script])
+                .args(["-c", "ip -4 -json route show; echo; echo ,; ip -6 -json route show"])
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null())
                 .spawn()
-                .ok()
         });
-        Self(child.ok().flatten())
+        Self(child.flatten().ok())
     }
 
-    fn routes(self) -> Vec<DefaultRoute> {
+    fn routes(self) -> Vec<Route> {
         let output = self.0.and_then(|child| child.wait_with_output().ok()).map(|output| output.stdout);
         read_routes(&String::from_utf8_lossy(&output.unwrap_or_default()))
     }
 }
 
 /// Reads the routes of IPv4, a comma, and those of IPv6; a kernel without a family says nothing of it.
-fn read_routes(text: &str) -> Vec<DefaultRoute> {
-    let families = text.split("\n,\n").zip([true, false]);
+fn read_routes(text: &str) -> Vec<Route> {
+    /// A route as `ip -json route show` prints it.
+    #[derive(Deserialize)]
+    struct Shown {
+        dst: String,
+        gateway: Option<IpAddr>,
+        #[serde(default)]
+        dev: String,
+        #[serde(default)]
+        metric: u32,
+    }
     let of_family = |(text, is_ipv4): (&str, bool)| {
-        let routes: Vec<DefaultRoute> = serde_json::from_str(text.trim()).unwrap_or_default();
-        routes.into_iter().map(move |route| DefaultRoute { is_ipv4, ..route })
+        let shown: Vec<Shown> = serde_json::from_str(text.trim()).unwrap_or_default();
+        shown.into_iter().filter_map(move |Shown { dst, gateway, dev, metric }| {
+            let to = match dst.as_str() {
+                "default" => everything(is_ipv4),
+                other => other.parse().map(Prefix::host).or_else(|_| other.parse()).ok()?,
+            };
+            Some(Route { to, gateway, interface: dev, metric })
+        })
     };
-    families.flat_map(of_family).collect()
+    text.split("\n,\n").zip([true, false]).flat_map(of_family).collect()
 }
 
-/// A family in which somebody else's default route stays.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Kept {
-    is_ipv4: bool,
-    /// Of the default route that counts when that one is gone.
-    metric: u32,
-    /// Where the link leads that would have the default route.
+/// What a new link finds in its container and in the cluster.
+#[derive(Debug, Default)]
+struct Found {
+    routes: Vec<Route>,
+    /// The container's other links of ours.
+    others: Vec<EndpointInfo>,
+    networks: Vec<NetworkInfo>,
+    /// The addresses of the overlay and of its services.
     overlay: Vec<Prefix>,
 }
 
-/// A link that leads to its network only, in one family.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Beside {
-    interface: String,
+/// A link of ours in one family.
+#[derive(Debug)]
+struct Way<'a> {
+    link: &'a EndpointInfo,
     gateway: IpAddr,
-    metric: u32,
-    blocks: Vec<Prefix>,
+    /// Its neighbours on a bridge.
+    on_link: Vec<Prefix>,
 }
 
-/// How a new link shares the routes of its container with those that are there.
+impl Way<'_> {
+    fn direct(&self, to: Prefix, metric: u32) -> Route {
+        Route { to, gateway: None, interface: self.link.interface.clone(), metric }
+    }
+
+    fn by_gateway(&self, to: Prefix, metric: u32) -> Route {
+        Route { gateway: Some(self.gateway), ..self.direct(to, metric) }
+    }
+}
+
+/// The routes and rules that a container is to have with a new link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharing {
-    beside: Vec<Beside>,
-    kept: Vec<Kept>,
+    /// What `ip` is told once the link is up.
+    pub(super) commands: Vec<String>,
+    /// Addresses whose packets ask a table of their own, with that table.
+    pub(super) sources: Vec<(IpAddr, u32)>,
 }
 
 impl Sharing {
@@ -109,245 +169,130 @@ impl Sharing {
         lease: &EndpointLease,
         mut ask: impl FnMut(Request) -> Result<Response, E>,
     ) -> Result<Self, E> {
-        let routes = looking.routes();
-        if routes.is_empty() {
-            return Ok(Self::default());
+        let mut found = Found { routes: looking.routes(), ..Found::default() };
+        if found.routes.iter().any(Route::is_default) {
+            if let Response::Endpoints(all) = ask(Request::EndpointList)? {
+                found.others = namespace.links(all);
+                found.others.retain(|one| one.name != lease.name);
+            }
+            if let Response::Networks(networks) = ask(Request::Network(NetworkRequest::List))? {
+                found.networks = networks;
+            }
+            if let Response::Addresses(AddressBook { pool, services, .. }) = ask(Request::AddressList)? {
+                found.overlay = [pool, services].concat();
+            }
         }
-        let Response::Endpoints(mut others) = ask(Request::EndpointList)? else { return Ok(Self::default()) };
-        others.retain(|one| one.name != lease.name && namespace.is(&one.netns));
-        let Response::Networks(networks) = ask(Request::Network(NetworkRequest::List))? else {
-            return Ok(Self::default());
-        };
-        let Response::Addresses(AddressBook { pool, services, .. }) = ask(Request::AddressList)? else {
-            return Ok(Self::default());
-        };
-        Ok(Self::among(lease, &routes, &others, &networks, &[pool, services].concat()))
+        Ok(Self::among(lease, &found))
     }
 
-    fn among(
-        lease: &EndpointLease,
-        routes: &[DefaultRoute],
-        others: &[EndpointInfo],
-        networks: &[NetworkInfo],
-        overlay: &[Prefix],
-    ) -> Self {
-        let network = |name: Option<&str>| {
-            let name = name.unwrap_or(DEFAULT_NETWORK);
-            networks.iter().find(|network| network.name == name)
-        };
-        // The way to the outside is not that of an internal network, and the default one has no blocks to be reached by.
-        let rank = |network: Option<&NetworkInfo>| {
-            network.map_or((false, false), |network| (!network.internal, network.name == DEFAULT_NETWORK))
-        };
-        let metric = routes.iter().map(|route| route.metric).fold(USUAL_METRIC, u32::max).saturating_add(1);
+    /// For the only link of a container.
+    #[cfg(test)]
+    pub(super) fn alone(lease: &EndpointLease) -> Self {
+        Self::among(lease, &Found::default())
+    }
+
+    fn among(lease: &EndpointLease, found: &Found) -> Self {
+        let mut links = found.others.clone();
+        links.push(endpoint_of(lease));
+        lead::sort(&mut links, &found.networks);
         let mut sharing = Self::default();
-        for gateway in &lease.gateways {
-            let is_family = |ip: &IpAddr| ip.is_ipv4() == gateway.is_ipv4();
-            let of_family = || routes.iter().filter(|route| route.is_ipv4 == gateway.is_ipv4());
-            let its_link = |route: &DefaultRoute| others.iter().find(|one| one.interface == route.interface);
-            let Some(first) = of_family().min_by_key(|route| route.metric) else { continue };
-            let ours = of_family().filter_map(|route| Some((route, its_link(route)?, route.gateway?)));
-            let ours = ours.min_by_key(|(route, ..)| route.metric);
-            let is_kept = its_link(first).is_none();
-            if is_kept {
-                let overlay = overlay.iter().filter(|prefix| is_family(&prefix.addr())).copied().collect();
-                let metric = ours.map_or(metric, |(route, ..)| route.metric);
-                sharing.kept.push(Kept { is_ipv4: gateway.is_ipv4(), metric, overlay });
+        for family in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
+            let ways: Vec<Way<'_>> = links.iter().filter_map(|link| found.way(link, lease, family)).collect();
+            let foreign = found.foreign_default(family);
+            let mut wanted = found.ranked_routes(&ways, foreign);
+            let stale = found.stale(&wanted);
+            if ways.len() > 1 {
+                wanted.extend(found.block_routes(&ways));
             }
-            let Some((leading, other, its_gateway)) = ours else { continue };
-            let (new, old) = (network(lease.network.as_deref()), network(other.network.as_deref()));
-            let (interface, gateway, network) = match rank(new) > rank(old) {
-                // It was beside another one, which is gone.
-                true if !is_kept && leading.metric > USUAL_METRIC => continue,
-                true => (&other.interface, its_gateway, old),
-                false => (&lease.interface, *gateway, new),
-            };
-            let is_another = lease.network != other.network;
-            let hosts = network.filter(|_| is_another).map(|network| network.hosts.as_slice()).unwrap_or_default();
-            let blocks = hosts.iter().flat_map(|host| &host.blocks).filter(|block| is_family(&block.addr()));
-            let metric = metric.max(sharing.kept_in(&gateway).map_or(0, |kept| kept.metric.saturating_add(1)));
-            sharing.beside.push(Beside {
-                interface: interface.clone(),
-                gateway,
-                metric,
-                blocks: blocks.copied().collect(),
-            });
+            // New routes first, so that no packet finds none.
+            sharing.commands.extend(wanted.iter().map(Route::replace).chain(stale));
+            if ways.len() > 1 || foreign.is_some() {
+                ways.iter().for_each(|way| sharing.answer_by(way));
+            }
         }
         sharing
     }
 
-    fn kept_in(&self, gateway: &IpAddr) -> Option<&Kept> {
-        self.kept.iter().find(|kept| kept.is_ipv4 == gateway.is_ipv4())
+    /// Has packets from a link's address leave by that link.
+    fn answer_by(&mut self, way: &Way<'_>) {
+        let Way { link, gateway, on_link } = way;
+        let (name, table, all) = (&link.interface, own_table(&link.host_interface), everything(gateway.is_ipv4()));
+        self.commands.push(format!("route replace {all} via {gateway} dev {name} onlink table {table}"));
+        self.commands.extend(on_link.iter().map(|near| format!("route replace {near} dev {name} table {table}")));
+        let addresses = link.addresses.iter().filter(|address| address.is_ipv4() == gateway.is_ipv4());
+        self.sources.extend(addresses.map(|address| (*address, table)));
+    }
+}
+
+impl Found {
+    fn is_ours(&self, route: &Route) -> bool {
+        self.others.iter().any(|link| link.interface == route.interface)
     }
 
-    /// Whether the new link's address of a family is not that of the way outside, so that answers from it need a way of their own.
-    pub(super) fn keeps(&self, address: &IpAddr) -> bool {
-        self.kept_in(address).is_some()
+    /// A link in a family, unless it has no default route there.
+    fn way<'a>(&self, link: &'a EndpointInfo, new: &EndpointLease, family: IpAddr) -> Option<Way<'a>> {
+        let is_family = |address: IpAddr| address.is_ipv4() == family.is_ipv4();
+        if link.name == new.name {
+            let gateway = new.gateways.iter().copied().find(|gateway| is_family(*gateway))?;
+            let on_link = new.on_link.iter().copied().filter(|near| is_family(near.addr())).collect();
+            return Some(Way { link, gateway, on_link });
+        }
+        let its = || self.routes.iter().filter(|route| route.interface == link.interface && route.is_of_family(family));
+        let gateway = its().filter(|route| route.is_default()).find_map(|route| route.gateway)?;
+        let direct = its().filter(|route| route.gateway.is_none()).map(|route| route.to);
+        let is_host = |to: &Prefix| link.addresses.iter().chain([&gateway]).any(|ip| Prefix::host(*ip) == *to);
+        let on_link = direct.filter(|to| !is_host(to) && !is_link_local(to.addr())).collect();
+        Some(Way { link, gateway, on_link })
     }
 
-    /// The routes of a new link that leads, as `ip` is told them: everywhere, or to the overlay where somebody else's default route stays.
-    pub(super) fn leading(&self, interface: &str, gateway: &IpAddr) -> Vec<String> {
-        let Some(kept) = self.kept_in(gateway) else {
-            return vec![format!("route replace {} via {gateway} dev {interface}", everything(gateway))];
+    /// Where the default route in force is somebody else's: the metric from which ours stay behind all of theirs.
+    fn foreign_default(&self, family: IpAddr) -> Option<u32> {
+        let defaults = || self.routes.iter().filter(|route| route.is_default() && route.is_of_family(family));
+        defaults().min_by_key(|route| route.metric).filter(|first| !self.is_ours(first))?;
+        let theirs = defaults().filter(|route| !self.is_ours(route)).map(|route| route.metric);
+        Some(theirs.fold(USUAL_METRIC, u32::max).saturating_add(1))
+    }
+
+    /// The routes that every link has, each at the metric of its place: to the gateway, and everywhere by it.
+    fn ranked_routes(&self, ways: &[Way<'_>], foreign: Option<u32>) -> Vec<Route> {
+        let (mut direct, mut onward) = (Vec::new(), Vec::new());
+        for (way, place) in ways.iter().zip(0u32..) {
+            let (metric, is_ipv4) = (metric_at(place, way.gateway), way.gateway.is_ipv4());
+            if !is_link_local(way.gateway) {
+                direct.push(way.direct(Prefix::host(way.gateway), metric));
+            }
+            let overlay = self.overlay.iter().filter(|prefix| foreign.is_some() && prefix.is_ipv4() == is_ipv4);
+            onward.extend(overlay.map(|prefix| way.by_gateway(*prefix, metric)));
+            onward.push(way.by_gateway(everything(is_ipv4), foreign.map_or(metric, |at| at.saturating_add(place))));
+        }
+        [direct, onward].concat()
+    }
+
+    /// The commands that remove what links had at places which nobody has now. A place that is taken again is replaced.
+    fn stale(&self, wanted: &[Route]) -> Vec<String> {
+        let is_stale = |route: &&Route| {
+            let rivals = || wanted.iter().filter(|rival| rival.to == route.to);
+            rivals().any(|rival| rival.interface == route.interface)
+                && rivals().all(|rival| rival.metric != route.metric)
         };
-        let overlay = kept.overlay.iter().map(|prefix| format!("route replace {prefix} via {gateway} dev {interface}"));
-        let last =
-            format!("route replace {} via {gateway} dev {interface} metric {}", everything(gateway), kept.metric);
-        overlay.chain([last]).collect()
+        let removal = |route: &Route| format!("route del {} dev {} metric {}", route.to, route.interface, route.metric);
+        self.routes.iter().filter(is_stale).map(removal).collect()
     }
 
-    /// Whether an interface has the default route of a gateway's family, as far as the new link goes.
-    pub(super) fn leads(&self, interface: &str, gateway: &IpAddr) -> bool {
-        !self.beside.iter().any(|one| one.interface == interface && one.gateway.is_ipv4() == gateway.is_ipv4())
-    }
-
-    /// What `ip` is told of links that lead to their networks only. Neighbours on a bridge keep their better metric.
-    pub(super) fn commands(&self) -> impl Iterator<Item = String> {
-        self.beside.iter().flat_map(|Beside { interface, gateway, metric, blocks }| {
-            let to = std::iter::once(everything(gateway).to_owned()).chain(blocks.iter().map(ToString::to_string));
-            to.map(move |to| format!("route replace {to} via {gateway} dev {interface} onlink metric {metric}"))
-        })
+    /// The routes to the blocks of each link's network. Neighbours on a bridge keep their better metric.
+    fn block_routes(&self, ways: &[Way<'_>]) -> Vec<Route> {
+        let mut routes = Vec::new();
+        for (at, way) in ways.iter().enumerate() {
+            let before = ways[..at].iter().filter(|other| other.link.network == way.link.network);
+            let metric = before.fold(USUAL_METRIC + 1, |metric, _| metric + 1);
+            let network = self.networks.iter().find(|network| Some(&network.name) == way.link.network.as_ref());
+            let blocks = network.into_iter().flat_map(|network| &network.hosts).flat_map(|host| &host.blocks);
+            let blocks = blocks.filter(|block| block.is_ipv4() == way.gateway.is_ipv4());
+            routes.extend(blocks.map(|block| way.by_gateway(*block, metric)));
+        }
+        routes
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use overlay_control::api::{EndpointState, NetworkHost};
-    use overlay_wire::gossip::{Labels, NetworkMode};
-
-    use super::*;
-
-    fn lease(network: Option<&str>) -> EndpointLease {
-        EndpointLease {
-            lease: 2,
-            name: "second".into(),
-            host_interface: "ov2".into(),
-            peer_interface: "op2".into(),
-            interface: "eth1".into(),
-            addresses: vec!["10.42.1.200".parse().unwrap(), "fd42::200".parse().unwrap()],
-            gateways: vec!["10.42.1.1".parse().unwrap(), "fe80::1".parse().unwrap()],
-            network: network.map(str::to_owned),
-            on_link: Vec::new(),
-            mtu: 1420,
-            expires_ms: 1000,
-        }
-    }
-
-    fn first(network: Option<&str>) -> EndpointInfo {
-        EndpointInfo {
-            name: "first".into(),
-            state: EndpointState::Attached,
-            addresses: Vec::new(),
-            host_interface: "ov1".into(),
-            interface: "eth0".into(),
-            netns: "/run/netns/c".into(),
-            owner: None,
-            network: network.map(str::to_owned),
-            labels: Labels::new(),
-        }
-    }
-
-    fn network(name: &str, internal: bool, blocks: &[&str]) -> NetworkInfo {
-        let blocks = blocks.iter().map(|block| block.parse().unwrap()).collect();
-        NetworkInfo {
-            name: name.into(),
-            mode: NetworkMode::Routed,
-            internal,
-            pool: Vec::new(),
-            here: true,
-            hosts: vec![NetworkHost { host: "h1".into(), blocks, wants: "routed".into() }],
-            endpoints: Vec::new(),
-            notes: Vec::new(),
-        }
-    }
-
-    /// What is told of the second link, beside the first one.
-    fn told(ours: Option<&str>, theirs: Option<&str>) -> Vec<String> {
-        let routes = read_routes(
-            "[{\"dst\":\"default\",\"gateway\":\"10.42.1.1\",\"dev\":\"eth0\",\"flags\":[]}]\n,\n\
-             [{\"dst\":\"default\",\"gateway\":\"fe80::1\",\"dev\":\"eth0\",\"metric\":1024,\"flags\":[],\"pref\":\"medium\"}]",
-        );
-        Sharing::among(&lease(ours), &routes, &[first(theirs)], &networks(), &[]).commands().collect()
-    }
-
-    fn networks() -> [NetworkInfo; 4] {
-        [
-            network(DEFAULT_NETWORK, false, &[]),
-            network("web", false, &["10.42.1.192/27", "fd42:0:0:1:ffff::/80"]),
-            network("db", false, &["10.42.1.160/27"]),
-            network("shut", true, &["10.42.1.128/27"]),
-        ]
-    }
-
-    #[test]
-    fn further_link_leads_to_its_network_and_leaves_the_default_route() {
-        let wanted = [
-            "route replace 0.0.0.0/0 via 10.42.1.1 dev eth1 onlink metric 1025",
-            "route replace 10.42.1.192/27 via 10.42.1.1 dev eth1 onlink metric 1025",
-            "route replace ::/0 via fe80::1 dev eth1 onlink metric 1025",
-            "route replace fd42:0:0:1:ffff::/80 via fe80::1 dev eth1 onlink metric 1025",
-        ];
-        assert_eq!(told(Some("web"), None), wanted);
-        assert_eq!(told(Some("web"), Some("db")), wanted);
-        assert_eq!(told(Some("web"), Some("web")), [wanted[0], wanted[2]], "one network, reached by the first link");
-    }
-
-    #[test]
-    fn default_route_goes_to_the_network_that_has_the_way_out() {
-        let wanted = [
-            "route replace 0.0.0.0/0 via 10.42.1.1 dev eth0 onlink metric 1025",
-            "route replace 10.42.1.160/27 via 10.42.1.1 dev eth0 onlink metric 1025",
-            "route replace ::/0 via fe80::1 dev eth0 onlink metric 1025",
-        ];
-        assert_eq!(told(None, Some("db")), wanted);
-        assert!(told(Some("db"), Some("shut"))[1].starts_with("route replace 10.42.1.128/27 via 10.42.1.1 dev eth0"));
-        assert!(told(Some("shut"), Some("db"))[1].starts_with("route replace 10.42.1.128/27 via 10.42.1.1 dev eth1"));
-    }
-
-    #[test]
-    fn default_route_of_somebody_else_stays_and_the_overlay_is_reached_beside_it() {
-        let [ipv4, ipv6] = ["10.42.1.1", "fe80::1"].map(|text| text.parse::<IpAddr>().unwrap());
-        let overlay = ["10.42.0.0/16", "fd42::/48", "10.96.0.0/16"].map(|text| text.parse().unwrap());
-        // One through a gateway, and one straight into a tunnel.
-        for foreign in ["\"gateway\":\"172.17.0.1\",\"dev\":\"eth9\"", "\"dev\":\"tun0\",\"scope\":\"link\""] {
-            let routes = read_routes(&format!("[{{\"dst\":\"default\",{foreign},\"flags\":[]}}]\n\n,\n[ ]\n"));
-            let sharing = Sharing::among(&lease(None), &routes, &[], &networks(), &overlay);
-            assert!(sharing.keeps(&ipv4) && !sharing.keeps(&ipv6), "there is none of IPv6");
-            let wanted = [
-                "route replace 10.42.0.0/16 via 10.42.1.1 dev eth1",
-                "route replace 10.96.0.0/16 via 10.42.1.1 dev eth1",
-                "route replace 0.0.0.0/0 via 10.42.1.1 dev eth1 metric 1025",
-            ];
-            assert_eq!(sharing.leading("eth1", &ipv4), wanted);
-            assert_eq!(sharing.leading("eth1", &ipv6), ["route replace ::/0 via fe80::1 dev eth1"]);
-            assert_eq!(sharing.commands().count(), 0);
-        }
-    }
-
-    #[test]
-    fn further_link_beside_ours_and_somebody_elses_leads_to_its_network() {
-        let routes = read_routes(
-            "[{\"gateway\":\"172.17.0.1\",\"dev\":\"eth9\"},{\"gateway\":\"10.42.1.1\",\"dev\":\"eth0\",\"metric\":1025}]\n,\n",
-        );
-        let overlay = ["10.42.0.0/16".parse().unwrap()];
-        let gateway = "10.42.1.1".parse().unwrap();
-        let among = |ours, theirs| Sharing::among(&lease(ours), &routes, &[first(theirs)], &networks(), &overlay);
-        let second = among(Some("web"), None);
-        assert!(second.keeps(&gateway) && !second.leads("eth1", &gateway));
-        let wanted = [
-            "route replace 0.0.0.0/0 via 10.42.1.1 dev eth1 onlink metric 1026",
-            "route replace 10.42.1.192/27 via 10.42.1.1 dev eth1 onlink metric 1026",
-        ];
-        assert_eq!(second.commands().collect::<Vec<_>>(), wanted);
-        let better = among(None, Some("db"));
-        assert!(better.leads("eth1", &gateway));
-        assert_eq!(better.leading("eth1", &gateway)[1], "route replace 0.0.0.0/0 via 10.42.1.1 dev eth1 metric 1025");
-        assert!(better.commands().all(|command| command.contains("dev eth0 onlink metric 1026")));
-    }
-
-    #[test]
-    fn what_a_kernel_without_a_family_says_is_no_route() {
-        assert_eq!(read_routes(""), []);
-        assert_eq!(read_routes("Error: what?\n,\n[{\"dev\":\"eth0\"}]").len(), 1);
-    }
-}
+mod tests;

@@ -1,12 +1,13 @@
 //! ADD, DEL, CHECK, GC, STATUS and VERSION.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use overlay_control::api::{EndpointInfo, EndpointLease, EndpointRequest, EndpointState, link_alias};
 use overlay_control::{Code, ControlError};
 use serde_json::{Value, json};
 
-use crate::attach::{self, Looking, Namespace, Sharing};
+use crate::attach::{self, Looking, Namespace, Sharing, Turn};
 
 use super::attachment;
 use super::config::NetworkConfig;
@@ -18,9 +19,13 @@ use super::names;
 use super::result;
 use super::services;
 use crate::daemon::Daemon;
+use crate::lead::claims::{ClaimFiles, Claimants, Claims, Mapping};
 
 /// Versions of the specification, oldest first.
 pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+
+/// How long DEL waits for other calls about the same container before it goes ahead.
+const DEL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// What is printed for VERSION, whatever the body was.
 pub(super) fn version(asked: &str) -> String {
@@ -61,7 +66,6 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     }
     let mac = config.mac(environment)?;
     let bandwidth = config.bandwidth()?;
-    let mappings = config.mappings()?;
     let request = EndpointRequest {
         name: attachment::endpoint(&config.name, container, interface),
         interface: interface.to_owned(),
@@ -73,12 +77,19 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         labels: labels::of(config, environment)?,
         labels_awaited: false,
     };
-    let services = services::words(config)?;
+    let claims = Claims {
+        netns: netns.to_owned(),
+        container: services::short_id(container),
+        ports: config.mappings()?.into_iter().collect(),
+        services: services::words(config)?,
+    };
+    let _turn = Turn::take(&namespace).map_err(|error| CniError::from_api(&error, error::TRY_AGAIN))?;
     let mut daemon = Daemon::connect(&config.socket()).map_err(|error| down(&error))?;
     let known = daemon.endpoints().map_err(|error| down(&error))?;
+    ClaimFiles::default().prune(&known);
     // It answers while the daemon makes the link.
     let looking = Looking::into(&namespace);
-    let lease = prepare(&mut daemon, &request, known)?;
+    let lease = prepare(&mut daemon, &request, &known)?;
     // Before the first packet: a limit that cannot be set fails the call.
     let limited = match bandwidth {
         Some((from, to)) => daemon.limit(lease.name.clone(), from, to).map_err(|error| down(&error)),
@@ -87,13 +98,9 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     let shared = limited.and_then(|()| daemon.sharing(looking, &namespace, &lease).map_err(|error| down(&error)));
     let configured = shared.and_then(|sharing| configure(&namespace, &lease, mac.as_deref(), &sharing));
     let configured = configured.and_then(|links| {
-        let owner = attachment::owner(&config.name);
-        let ports = mappings.iter().flat_map(|mapping| mapping.requests(&owner, &lease)).collect();
-        daemon.publish(ports).map_err(|error| down(&error))?;
+        let link = EndpointInfo { owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
+        claim(&mut daemon, link, &claims, known)?;
         daemon.name(&lease.name, names::of(config, environment)).map_err(|error| down(&error))?;
-        if let Some(services) = services::of(&services, &lease, container)? {
-            daemon.serve(services).map_err(|error| down(&error))?;
-        }
         let dns = names::dns(config, &daemon.dns().map_err(|error| down(&error))?);
         daemon.commit(lease.lease).map_err(|error| down(&error))?;
         Ok((links, dns))
@@ -101,22 +108,74 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     match configured {
         Ok(((host, inside), dns)) => Ok(result::added(config, &lease, netns, &host, &inside, dns)),
         Err(error) => {
+            hand_over(&mut daemon, &lease.name);
             // The daemon removes its end and with it the other; if it cannot be asked, we do, and it notices.
             if daemon.abort(lease.lease).is_err() {
                 attach::remove_link(&lease);
             }
+            clean(&EndpointInfo { netns: netns.to_owned(), ..attach::endpoint_of(&lease) });
             Err(error)
         }
     }
 }
 
+/// Records what a new link claims, and gives it the ports and services that no better link of its container claims.
+fn claim(daemon: &mut Daemon, link: EndpointInfo, claims: &Claims, known: Vec<EndpointInfo>) -> Result<(), CniError> {
+    if let Some(why) = claims.instances(&link.addresses).refused.first() {
+        return Err(CniError::new(error::CONFIG, "the service cannot be registered", why.clone()));
+    }
+    let (files, name) = (ClaimFiles::default(), link.name.clone());
+    files.write(&name, claims).map_err(|error| {
+        let why = format!("{error}; the plugin must be able to write there");
+        CniError::new(error::IO, "the container's ports and services cannot be recorded", why)
+    })?;
+    if claims.is_empty() {
+        return Ok(());
+    }
+    let mut links = others(&claims.netns, &name, known);
+    links.push(link);
+    Claimants::new(daemon, links, &files).and_then(|all| all.welcome(daemon, &name)).map_err(|error| down(&error))
+}
+
+/// The other links of a container.
+fn others(netns: &str, endpoint: &str, mut known: Vec<EndpointInfo>) -> Vec<EndpointInfo> {
+    known.retain(|one| one.state == EndpointState::Attached && one.name != endpoint);
+    Namespace::named(netns).links(known)
+}
+
+/// Gives the ports and services of a link that is leaving to the container's other links. This comes before its removal: podman keeps
+/// a socket on each port of a running container, so a port that has ended cannot be published anew. A failure holds nothing up.
+fn hand_over(daemon: &mut Daemon, endpoint: &str) {
+    let files = ClaimFiles::default();
+    let gone = files.read(endpoint);
+    if gone.is_empty() {
+        return;
+    }
+    let left = daemon.endpoints().map(|known| others(&gone.netns, endpoint, known));
+    if let Err(error) = left.and_then(|left| Claimants::new(daemon, left, &files)?.inherit(daemon, &gone)) {
+        eprintln!("the ports and services of {endpoint} were not moved to another link: {error}");
+    }
+    files.remove(endpoint);
+}
+
+/// Removes the rules of a link that is gone. Only a link beside others had any that matter.
+fn clean(link: &EndpointInfo) {
+    if !Namespace::named(&link.netns).is_bare() {
+        attach::clean(link);
+    }
+}
+
+/// Removes an endpoint, and lets the container's other links take over.
+fn detach(daemon: &mut Daemon, link: &EndpointInfo) -> Result<(), ControlError> {
+    hand_over(daemon, &link.name);
+    daemon.remove(&link.name)?;
+    clean(link);
+    Ok(())
+}
+
 /// Prepares an endpoint. What an earlier call about the same attachment left is replaced, unless a container uses it.
-fn prepare(
-    daemon: &mut Daemon,
-    request: &EndpointRequest,
-    known: Vec<EndpointInfo>,
-) -> Result<EndpointLease, CniError> {
-    if let Some(known) = known.into_iter().find(|one| one.name == request.name) {
+fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo]) -> Result<EndpointLease, CniError> {
+    if let Some(known) = known.iter().find(|one| one.name == request.name) {
         let there = Namespace::named(&known.netns);
         let used = known.state == EndpointState::Attached
             && there.check().is_ok()
@@ -155,7 +214,15 @@ fn configure(
 fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniError> {
     let (container, interface) = environment.attachment()?;
     let name = attachment::endpoint(&config.name, container, interface);
-    let removed = Daemon::connect(&config.socket()).and_then(|mut daemon| daemon.remove(&name));
+    let namespace = environment.namespace().ok().map(Namespace::named);
+    let _turn = namespace.map(|namespace| Turn::take_within(&namespace, DEL_PATIENCE));
+    let removed = Daemon::connect(&config.socket()).and_then(|mut daemon| {
+        let Some(link) = daemon.endpoints()?.into_iter().find(|one| one.name == name) else {
+            hand_over(&mut daemon, &name);
+            return Ok(false);
+        };
+        detach(&mut daemon, &link).map(|()| true)
+    });
     match removed {
         Ok(true) => return Ok(()),
         // Gone already, or nobody there to ask.
@@ -185,7 +252,7 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
             "it was removed, or the state was lost; DEL and ADD again",
         );
     };
-    check_ports(config, &mut daemon, known)?;
+    check_ports(config, &mut daemon, known, &others(&known.netns, &name, endpoints.clone()))?;
     namespace.check().map_err(|error| CniError::from_api(&error, error::CHANGED))?;
     let Some(inside) = Interface::of(Some(&namespace), interface)? else {
         return changed(format!("{interface} is gone"), "somebody removed it inside the container");
@@ -219,14 +286,23 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
     Ok(())
 }
 
-/// Whether every port that the engine asked for leads to the container still.
-fn check_ports(config: &NetworkConfig, daemon: &mut Daemon, known: &EndpointInfo) -> Result<(), CniError> {
-    let wanted = config.mappings()?;
+/// Whether every port that the engine asked for leads to the container still, by whichever link. ADD publishes none on an address of
+/// a family that the link lacks.
+fn check_ports(
+    config: &NetworkConfig,
+    daemon: &mut Daemon,
+    known: &EndpointInfo,
+    others: &[EndpointInfo],
+) -> Result<(), CniError> {
+    let mut wanted = config.mappings()?;
+    wanted.retain(|mapping| known.addresses.iter().any(|address| mapping.fits(*address)));
     if wanted.is_empty() {
         return Ok(());
     }
-    let published = daemon.published().map_err(|error| down(&error))?;
-    match wanted.iter().find(|mapping| !mapping.is_among(&published, &known.name)) {
+    let mut published = daemon.published().map_err(|error| down(&error))?;
+    published.retain(|port| others.iter().chain([known]).any(|link| port.endpoint.as_ref() == Some(&link.name)));
+    let is_missing = |mapping: &&Mapping| !published.iter().any(|port| mapping.is(port));
+    match wanted.iter().find(is_missing) {
         None => Ok(()),
         Some(mapping) => {
             let what = format!("port {mapping} does not lead to the container");
@@ -245,7 +321,8 @@ fn collect(config: &NetworkConfig) -> Result<(), CniError> {
     let endpoints = daemon.endpoints().map_err(|error| down(&error))?;
     let mut failed = Vec::new();
     for stale in endpoints.into_iter().filter(|one| one.owner.as_ref() == Some(&owner) && !keep.contains(&one.name)) {
-        if let Err(error) = daemon.remove(&stale.name) {
+        let _turn = Turn::take_within(&Namespace::named(&stale.netns), Duration::ZERO);
+        if let Err(error) = detach(&mut daemon, &stale) {
             failed.push(format!("{}: {error}", stale.name));
         }
     }

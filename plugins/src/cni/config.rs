@@ -9,7 +9,8 @@ use serde_json::{Map, Value};
 
 use super::environment::{Environment, check_id};
 use super::error::{self, CniError};
-use super::ports::{self, Mapping};
+use super::ports;
+use crate::lead::claims::Mapping;
 
 /// What belongs there.
 const BANDWIDTH: &str = "it holds ingressRate, ingressBurst, egressRate and egressBurst, in bits";
@@ -37,7 +38,7 @@ pub(super) struct NetworkConfig {
     #[serde(rename = "prevResult", default)]
     pub(super) previous: Option<Value>,
     /// Attachments that GC must keep; absent means that nothing is known.
-    #[serde(rename = "cni.dev/valid-attachments", default)]
+    #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "listed")]
     pub(super) valid: Option<Vec<ValidAttachment>>,
     /// The daemon's control socket.
     #[serde(default)]
@@ -68,6 +69,11 @@ pub(super) struct ValidAttachment {
 /// `null` counts as absent.
 fn or_default<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Map<String, Value>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// `null` is how Go writes an empty list.
+fn listed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
+    Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
 /// The version a body names; the newest where it names none.
@@ -114,14 +120,18 @@ impl NetworkConfig {
         self.runtime.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, value)| value)
     }
 
-    /// The addresses asked for by capability or argument; with or without a prefix length.
+    /// The addresses asked for by capability, else in `args`, else in `CNI_ARGS`; with or without a prefix length.
     pub(super) fn addresses(&self, environment: &Environment) -> Result<Vec<IpAddr>, CniError> {
-        let mut texts: Vec<String> = match self.runtime("ips") {
-            None | Some(Value::Null) => Vec::new(),
-            Some(value) => serde_json::from_value(value.clone()).map_err(|error| {
-                CniError::new(error::CONFIG, "runtimeConfig.ips is no list of addresses", error.to_string())
-            })?,
+        let list = |key: &str, value: Option<&Value>| match value {
+            None | Some(Value::Null) => Ok(Vec::new()),
+            Some(value) => serde_json::from_value::<Vec<String>>(value.clone()).map_err(|error| {
+                CniError::new(error::CONFIG, format!("{key} is no list of addresses"), error.to_string())
+            }),
         };
+        let mut texts = list("runtimeConfig.ips", self.runtime("ips"))?;
+        if texts.is_empty() {
+            texts = list("args.cni.ips", self.args.as_ref().and_then(|args| args.get("cni")?.get("ips")))?;
+        }
         if texts.is_empty()
             && let Some(text) = environment.argument("IP")
         {
@@ -266,6 +276,18 @@ mod tests {
         let alone = config(r#"{"cniVersion":"1.0.0","name":"n","runtimeConfig":null}"#);
         assert_eq!(alone.addresses(&environment).unwrap(), ["10.42.1.8".parse::<IpAddr>().unwrap()]);
         assert_eq!(alone.mac(&environment).unwrap().as_deref(), Some("02:00:00:00:00:08"));
+    }
+
+    #[test]
+    fn addresses_in_args_come_between_capability_and_argument() {
+        let environment = Environment { arguments: vec![("IP".into(), "10.42.1.8".into())], ..Environment::default() };
+        let of = |keys: &str| config(&format!(r#"{{"cniVersion":"1.0.0","name":"n",{keys}}}"#)).addresses(&environment);
+        let args = r#""args":{"cni":{"ips":["10.42.1.7/24"]}}"#;
+        assert_eq!(of(args).unwrap(), [IpAddr::from([10, 42, 1, 7])]);
+        let both = format!(r#"{args},"runtimeConfig":{{"ips":["10.42.1.9"]}}"#);
+        assert_eq!(of(&both).unwrap(), [IpAddr::from([10, 42, 1, 9])]);
+        assert_eq!(of(r#""args":{"cni":{}}"#).unwrap(), [IpAddr::from([10, 42, 1, 8])]);
+        assert!(of(r#""args":{"cni":{"ips":7}}"#).unwrap_err().message.contains("args.cni.ips"));
     }
 
     #[test]

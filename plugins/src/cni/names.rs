@@ -10,17 +10,25 @@ use super::environment::Environment;
 const SHORT_ID: usize = 12;
 /// The most names given.
 const MOST: usize = 16;
+/// The digits of a random container id.
+const LONG_ID: usize = 64;
 
-/// The names of a container: the pod's (podman: the container's), its aliases, and its short id; the whole id where it is no
-/// random one, as with `ctr`. What is no label is left out, because an engine may call a container what it likes.
+/// The digits of a random id. nerdctl puts its namespace and a hyphen before them.
+pub(super) fn random_id(container: &str) -> Option<&str> {
+    let digits = container.rsplit_once('-').map(|(_, digits)| digits).filter(|digits| digits.len() == LONG_ID);
+    Some(digits.unwrap_or(container)).filter(|digits| digits.chars().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+/// The names of a container: the pod's (podman: the container's, nerdctl: its host name), its aliases, and its short id; the whole id
+/// where it is no random one, as with `ctr`. What is no label is left out, because an engine may call a container what it likes.
 pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<String> {
-    let pod = environment.argument("K8S_POD_NAME").map(str::to_owned);
-    let aliases = config.runtime("aliases").and_then(|value| value.get(&config.name)).and_then(Value::as_array);
-    let aliases = aliases.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned);
-    let random = environment.container.chars().all(|digit| digit.is_ascii_hexdigit());
-    let shown = if random { SHORT_ID } else { usize::MAX };
-    let id: String = environment.container.chars().take(shown).collect();
-    let mut names: Vec<String> = pod.into_iter().chain(aliases).chain([id]).map(|name| name.to_lowercase()).collect();
+    let own = ["K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME"].into_iter().filter_map(|key| environment.argument(key));
+    // The convention is a list; podman and CRI-O send one for each network.
+    let aliases = config.runtime("aliases").and_then(|value| value.get(&config.name).unwrap_or(value).as_array());
+    let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
+    let container = environment.container.as_str();
+    let id = random_id(container).map_or(container, |digits| digits.get(..SHORT_ID).unwrap_or(digits));
+    let mut names: Vec<String> = own.chain(aliases).chain([id]).map(str::to_lowercase).collect();
     names.retain(|name| is_label(name));
     names.sort_unstable();
     names.dedup();
@@ -67,6 +75,22 @@ mod tests {
         let config = config(r#","runtimeConfig":{"aliases":{"overlay":["db","not a label",7],"other":["x"]}}"#);
         assert_eq!(of(&config, &environment), ["0123456789ab", "db", "web-1"]);
         assert_eq!(of(&self::config(r#","runtimeConfig":{"aliases":3}"#), &environment), ["0123456789ab", "web-1"]);
+    }
+
+    #[test]
+    fn aliases_may_be_a_plain_list() {
+        let environment = Environment { container: "c1".into(), ..Environment::default() };
+        assert_eq!(of(&config(r#","runtimeConfig":{"aliases":["db","Main"]}"#), &environment), ["c1", "db", "main"]);
+    }
+
+    #[test]
+    fn container_of_nerdctl_has_its_short_id_and_host_name() {
+        let environment = Environment {
+            container: format!("my-space-{}", "0123456789abcdef".repeat(4)),
+            arguments: vec![("NERDCTL_CNI_DHCP_HOSTNAME".into(), "web".into())],
+            ..Environment::default()
+        };
+        assert_eq!(of(&config(""), &environment), ["0123456789ab", "web"]);
     }
 
     #[test]

@@ -1,21 +1,10 @@
 //! The capability `portMappings`: ports of the host that lead to the container.
 
-use std::fmt;
-use std::net::{IpAddr, SocketAddr};
-
-use overlay_control::api::{EndpointLease, PortProtocol, PublishRequest, PublishedPort};
+use overlay_control::api::PortProtocol;
 use serde_json::{Map, Value};
 
 use super::error::{self, CniError};
-
-/// One mapping that an engine asks for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Mapping {
-    host_ip: Option<IpAddr>,
-    host_port: u16,
-    container_port: u16,
-    protocol: PortProtocol,
-}
+use crate::lead::claims::Mapping;
 
 /// Reads the value of the capability; keys differ in case between engines. Ports of the container alone are nothing to do.
 pub(super) fn parse(value: Option<&Value>) -> Result<Vec<Mapping>, CniError> {
@@ -67,37 +56,6 @@ fn mapping(entry: &Map<String, Value>) -> Result<Option<Mapping>, CniError> {
     Ok(Some(Mapping { host_ip, host_port, container_port, protocol }))
 }
 
-impl Mapping {
-    /// What is to be asked of the daemon: one for each address of the container that the host's address fits.
-    pub(super) fn requests(&self, owner: &str, lease: &EndpointLease) -> Vec<PublishRequest> {
-        let fits = |ip: &&IpAddr| self.host_ip.is_none_or(|host| host.is_ipv4() == ip.is_ipv4());
-        let request = |ip: &IpAddr| PublishRequest {
-            owner: owner.to_owned(),
-            host_ip: self.host_ip,
-            host_port: self.host_port,
-            protocol: self.protocol,
-            target: SocketAddr::new(*ip, self.container_port),
-        };
-        lease.addresses.iter().filter(fits).map(request).collect()
-    }
-
-    /// Whether one of these published ports is this mapping to an endpoint.
-    pub(super) fn is_among(&self, published: &[PublishedPort], endpoint: &str) -> bool {
-        published.iter().any(|port| {
-            port.endpoint.as_deref() == Some(endpoint)
-                && (port.host_port, port.protocol) == (self.host_port, self.protocol)
-                && port.target.port() == self.container_port
-                && port.host_ip == self.host_ip.filter(|ip| !ip.is_unspecified())
-        })
-    }
-}
-
-impl fmt::Display for Mapping {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.host_port, self.protocol)
-    }
-}
-
 fn shown(text: &str) -> String {
     format!("{:?}", text.chars().take(64).collect::<String>())
 }
@@ -124,29 +82,6 @@ mod tests {
         assert_eq!(found[0], Mapping { host_ip: loopback, host_port: 18091, container_port: 53, protocol: udp });
         assert_eq!((found[1].host_ip, found[1].protocol), (None, PortProtocol::Tcp));
         assert_eq!(parse(None).unwrap(), parse(Some(&Value::Null)).unwrap());
-    }
-
-    #[test]
-    fn host_address_chooses_the_family() {
-        let lease = EndpointLease {
-            lease: 1,
-            name: "n".into(),
-            host_interface: "ov1".into(),
-            peer_interface: "op1".into(),
-            interface: "eth0".into(),
-            addresses: vec!["10.42.1.4".parse().unwrap(), "fd42::4".parse().unwrap()],
-            gateways: vec![],
-            network: None,
-            on_link: vec![],
-            mtu: 1420,
-            expires_ms: 1,
-        };
-        let both = parse(Some(&json!([{ "hostPort": 8080, "containerPort": 80 }]))).unwrap();
-        let targets: Vec<String> =
-            both[0].requests("cni/n", &lease).iter().map(|request| request.target.to_string()).collect();
-        assert_eq!(targets, ["10.42.1.4:80", "[fd42::4]:80"]);
-        let one = parse(Some(&json!([{ "hostPort": 8080, "containerPort": 80, "hostIP": "::" }]))).unwrap();
-        assert_eq!(one[0].requests("cni/n", &lease).len(), 1);
     }
 
     #[test]

@@ -3,15 +3,13 @@
 //! `overlay.service.name=web`.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
-use overlay_control::api::{EndpointLease, EndpointServices, EngineKind};
 use serde_json::{Map, Value};
 
 use super::config::NetworkConfig;
 use super::error::{self, CniError};
-use super::labels;
-use crate::service_words::{self, PREFIX};
+use super::{labels, names};
+use crate::service_words::PREFIX;
 
 /// How much of a container's id makes the ids of its instances unique.
 const SHORT_ID: usize = 12;
@@ -62,25 +60,9 @@ fn refused(word: &str, why: &str) -> CniError {
     CniError::new(error::CONFIG, format!("{shown:?} asks for no service"), why)
 }
 
-/// What the daemon is told of a container; nothing where no service was asked for.
-pub(super) fn of(
-    words: &BTreeMap<String, String>,
-    lease: &EndpointLease,
-    container: &str,
-) -> Result<Option<EndpointServices>, CniError> {
-    let Some(address) = lease.addresses.iter().min_by_key(|address| IpAddr::is_ipv6(address)) else { return Ok(None) };
-    let short: String = container.chars().take(SHORT_ID).collect();
-    let asked = service_words::read(words, *address, &short);
-    if let Some(why) = asked.refused.first() {
-        return Err(CniError::new(error::CONFIG, "the service cannot be registered", why.clone()));
-    }
-    let services = EndpointServices {
-        endpoint: lease.name.clone(),
-        engine: EngineKind::Cni,
-        instances: asked.instances,
-        refused: Vec::new(),
-    };
-    Ok(Some(services).filter(|services| !services.instances.is_empty()))
+/// The part of a container's id that the ids of its instances end with.
+pub(super) fn short_id(container: &str) -> String {
+    names::random_id(container).unwrap_or(container).chars().take(SHORT_ID).collect()
 }
 
 #[cfg(test)]

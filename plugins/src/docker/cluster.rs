@@ -76,7 +76,7 @@ impl Driver {
             Cluster::Named(name) => return Ok(Some(name)),
             Cluster::OfItsName => {}
         }
-        let name = self.docker_name(network)?;
+        let name = checked(&self.docker_name(network)?)?;
         // Not while the network is removed.
         let _alone = self.settle_alone(deadline);
         let known = look()?;
@@ -96,7 +96,10 @@ impl Driver {
             ))
         };
         match self.dockerd.network(network, NAME_WITHIN) {
-            Ok(Some(known)) => checked(&known.name),
+            Ok(Some(known)) => {
+                self.state.lock().take_name(network, &known.name)?;
+                Ok(known.name)
+            }
             Ok(None) => Err(failed("it does not have it yet".to_owned())),
             Err(error) => Err(failed(error.to_string())),
         }
@@ -134,13 +137,18 @@ impl Driver {
 
     /// Asks for the names of networks that are not known yet; whether none is left.
     pub(super) fn bind_all(&self) -> bool {
-        let of_its_name = |network: &Network| !network.deleted && network.cluster == Cluster::OfItsName;
-        let unknown: Vec<String> = {
+        let is_unknown = |one: &Network| !one.deleted && (one.cluster == Cluster::OfItsName || one.name.is_none());
+        let unknown: Vec<(String, Cluster)> = {
             let state = self.state.lock();
-            state.networks.iter().filter(|(_, one)| of_its_name(one)).map(|(id, _)| id.clone()).collect()
+            let unknown = state.networks.iter().filter(|(_, one)| is_unknown(one));
+            unknown.map(|(id, one)| (id.clone(), one.cluster.clone())).collect()
         };
         // What is refused is told to whoever starts the first container.
-        unknown.iter().all(|network| self.bind(network, Deadline::of_an_attempt()).is_ok())
+        let failed = unknown.iter().filter(|(network, cluster)| match cluster {
+            Cluster::OfItsName => self.bind(network, Deadline::of_an_attempt()).is_err(),
+            Cluster::Default | Cluster::Named(_) => self.docker_name(network).is_err(),
+        });
+        failed.count() == 0
     }
 
     /// Forgets a network that dockerd removed; with the last one of its name this host leaves the network of the cluster.

@@ -14,6 +14,7 @@ use overlay_wire::policy::is_label;
 use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad, read};
+use super::state::Network;
 use super::store::is_id;
 use crate::service_words;
 
@@ -21,6 +22,8 @@ use crate::service_words;
 const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", "overlay."];
 /// Labels of a container that are read at most.
 const MAX_READ: usize = 1024;
+/// The shortest part of a network's id that stands for it.
+const SHORT_ID: usize = 12;
 
 /// A container as dockerd has it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +32,8 @@ pub(super) struct DockerContainer {
     pub(super) id: String,
     /// The labels it was run with.
     pub(super) labels: BTreeMap<String, String>,
+    /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
+    pub(super) networks: BTreeMap<String, i64>,
 }
 
 impl Dockerd {
@@ -55,6 +60,12 @@ impl Dockerd {
 }
 
 impl DockerContainer {
+    /// Its `gw-priority` in a network; `None` where it is not in that one.
+    pub(super) fn priority_in(&self, id: &str, network: &Network) -> Option<i64> {
+        let is_it = |key: &str| network.name.as_deref() == Some(key) || (key.len() >= SHORT_ID && id.starts_with(key));
+        self.networks.iter().find(|(key, _)| is_it(key)).map(|(_, priority)| *priority)
+    }
+
     /// Leaves out the labels that its image brought. Where the image is gone nobody can tell which these are: none counts.
     fn leave_out(&mut self, brought: Option<&BTreeMap<String, String>>) {
         match brought {
@@ -82,7 +93,10 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     let Some(one) = list.iter().find(is_it) else { return Ok(None) };
     let id = one["Id"].as_str().filter(|id| is_id(id)).ok_or_else(|| bad("a container without an id"))?;
     let image = one["ImageID"].as_str().unwrap_or_default().to_owned();
-    Ok(Some((DockerContainer { id: id.to_owned(), labels: pairs(&one["Labels"]) }, image)))
+    let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_READ);
+    let networks =
+        networks.map(|(key, place)| (key.clone(), place["GwPriority"].as_i64().unwrap_or_default())).collect();
+    Ok(Some((DockerContainer { id: id.to_owned(), labels: pairs(&one["Labels"]), networks }, image)))
 }
 
 /// The labels of an image; `None` where there is no such image any more.
@@ -152,10 +166,23 @@ mod tests {
     }
 
     #[test]
+    fn networks_are_found_by_name_or_id_with_their_gateway_priority() {
+        let list = br#"HTTP/1.0 200 OK
+
+[{"Id":"c1","Names":["/web"],"NetworkSettings":{"Networks":{"front":{"GwPriority":-3},"0123456789ab":{}}}}]"#;
+        let list = String::from_utf8_lossy(list).replace('\n', "\r\n");
+        let (container, _) = read_list(list.as_bytes(), "web").unwrap().unwrap();
+        let named = |name: &str| Network { name: Some(name.to_owned()), ..Network::default() };
+        assert_eq!(container.priority_in("ffff", &named("front")), Some(-3));
+        assert_eq!(container.priority_in("0123456789abcdef", &named("back")), Some(0));
+        assert_eq!(container.priority_in("ffff", &named("back")), None);
+    }
+
+    #[test]
     fn labels_of_an_image_never_count_not_even_when_it_is_gone() {
         let left = |brought: Option<&[(&str, &str)]>| {
             let labels = map(&[("role", "web"), ("tier", "1")]);
-            let mut container = DockerContainer { id: "c1".to_owned(), labels };
+            let mut container = DockerContainer { id: "c1".to_owned(), labels, ..DockerContainer::default() };
             container.leave_out(brought.map(map).as_ref());
             container.labels
         };

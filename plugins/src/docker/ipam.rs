@@ -2,6 +2,9 @@
 //!
 //! Pools that dockerd does not name are the host's whole prefix and shared: the daemon gives no address twice. Pools named with
 //! `--subnet` belong to one network each.
+//!
+//! dockerd refuses a pool that it did not name if one of the host's name servers lies in it, and the host's own overlay address is
+//! such a server after `overlayctl dns host`. Addresses stand alone on their links, so the pool that dockerd is told may differ.
 
 use std::net::IpAddr;
 
@@ -10,12 +13,18 @@ use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
 use super::driver::{Deadline, Driver, OWNER};
+use super::lead::halves;
 use super::message::{AddressRequest, PoolRequest};
 use super::refusal::Refusal;
 use super::state::{Given, Pool, State, now_unix};
 
 /// Pools that may be asked for and not used yet: dockerd asks again and again when a pool does not please it.
 const UNUSED_POOLS: usize = 8;
+
+/// Where dockerd finds the host's name servers: the second file where the first names only systemd-resolved.
+const RESOLV_CONFS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+/// The one pool that dockerd takes without looking for overlaps.
+const ANY_POOL: &str = "0.0.0.0/0";
 
 /// The owner of the addresses of a pool.
 pub(super) fn owner(pool: &str) -> String {
@@ -37,7 +46,13 @@ impl Driver {
             Refusal::new(format!("overlayd: this host has no {family} prefix; give it one, or leave out the family"))
         })?;
         let named = parse(&request.pool, "subnet")?;
-        let prefix = named.unwrap_or(*first);
+        let (prefix, shown) = match named {
+            Some(named) => (named, named.to_string()),
+            None => {
+                let files = RESOLV_CONFS.map(|path| std::fs::read_to_string(path).unwrap_or_default());
+                around_name_servers(*first, &files.join("\n"))
+            }
+        };
         if !own.iter().any(|own| own.covers(&prefix)) {
             let list = own.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             return Err(Refusal::new(format!(
@@ -54,8 +69,8 @@ impl Driver {
         let idle = |pool: &&Pool| !pool.named && !pool.released && pool.addresses.is_empty() && pool.network.is_none();
         if named.is_none() && state.pools.iter().filter(|(_, pool)| idle(pool)).count() >= UNUSED_POOLS {
             return Err(Refusal::new(format!(
-                "overlayd: dockerd does not use {prefix}: a route in the host's main table or a name server in \
-                 /etc/resolv.conf lies in it; remove it, or name the pool with --subnet {prefix}"
+                "overlayd: dockerd does not use {prefix}: a route in the host's main table or one of its name servers \
+                 lies in it; remove it, or name the pool with --subnet {prefix}"
             )));
         }
         let id = new_id(&state, request.v6);
@@ -73,7 +88,7 @@ impl Driver {
                 released: false,
             },
         )?;
-        Ok(json!({ "PoolID": id, "Pool": prefix.to_string(), "Data": {} }))
+        Ok(json!({ "PoolID": id, "Pool": shown, "Data": {} }))
     }
 
     pub(super) fn request_address(&self, request: &AddressRequest, deadline: Deadline) -> Result<Value, Refusal> {
@@ -152,6 +167,19 @@ impl Driver {
         if let Err(error) = self.settle_pool(pool, Deadline::of_an_attempt()) {
             eprintln!("addresses of pool {pool} are given back later: {error}");
         }
+    }
+}
+
+/// The pool for a host with this prefix and this resolv.conf, and what dockerd is told of it. IPv6 has no pool that dockerd leaves
+/// unchecked, but addresses to spare: the host's own is in the lower half.
+fn around_name_servers(own: Prefix, resolv_conf: &str) -> (Prefix, String) {
+    let server = |line: &str| line.trim().strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
+    if !resolv_conf.lines().filter_map(server).any(|server| own.contains(server)) {
+        return (own, own.to_string());
+    }
+    match halves(own) {
+        Some([_, upper]) if !own.is_ipv4() => (upper, upper.to_string()),
+        _ => (own, ANY_POOL.to_owned()),
     }
 }
 

@@ -14,6 +14,7 @@ mod events;
 pub(crate) mod firewall;
 mod hostile;
 mod ipam;
+mod lead;
 mod message;
 mod naming;
 mod network;

@@ -65,13 +65,13 @@ impl Driver {
 
     /// Whether every container has all its names.
     fn name_all(&self) -> Result<bool, Refusal> {
-        let is_unnamed = |one: &Endpoint| !one.deleted && !one.is_whole() && one.sandbox.is_some();
         let unnamed: Vec<(String, Endpoint)> = {
             let state = self.state.lock();
+            let takes_over = |id: &str, one: &Endpoint| !one.services.is_empty() && !one.serves && state.is_leading(id);
             state
                 .endpoints
                 .iter()
-                .filter(|(_, one)| is_unnamed(one))
+                .filter(|(id, one)| !one.deleted && one.sandbox.is_some() && (!one.is_whole() || takes_over(id, one)))
                 .map(|(id, one)| (id.clone(), one.clone()))
                 .collect()
         };
@@ -119,7 +119,9 @@ impl Driver {
         drop(silent);
         let end = Instant::now() + AT_JOIN;
         let known = self.dockerd.network(network, AT_JOIN).and_then(|known| {
-            let Some(one) = known.and_then(|mut known| known.endpoints.remove(endpoint)) else { return Ok(None) };
+            let Some(mut known) = known else { return Ok(None) };
+            self.state.lock().take_name(network, &known.name)?;
+            let Some(one) = known.endpoints.remove(endpoint) else { return Ok(None) };
             self.dockerd.container(&one.name, end.saturating_duration_since(Instant::now()))
         });
         known.unwrap_or_else(|error| {
@@ -140,28 +142,37 @@ impl Driver {
         let labels = labels_of(endpoint, &container);
         self.daemon(Deadline::of_an_attempt())?.label(&endpoint_name(id), labels)?;
         let mut state = self.state.lock();
-        state.endpoints.change(id, |endpoint| endpoint.take(container))?;
+        state.take_container(id, container)?;
         Ok(state.endpoints.get(id).cloned())
     }
 
-    /// Registers the services that a container's labels ask for. Of a container in several networks one address serves.
+    /// Registers the services that a container's labels ask for, if this endpoint leads. Their ids are the same at every endpoint of
+    /// the container, so they move here from another one.
     fn serve(&self, id: &str, endpoint: &Endpoint) -> Result<(), Refusal> {
         let address = endpoint.addresses.iter().min_by_key(|address| address.is_ipv6());
-        let (Some(address), Some(container), true) = (address, &endpoint.container, endpoint.leads) else {
+        let (Some(address), Some(container), Some(sandbox)) = (address, &endpoint.container, &endpoint.sandbox) else {
             return Ok(());
         };
+        {
+            let mut state = self.state.lock();
+            if endpoint.services.is_empty() || !state.is_leading(id) {
+                return Ok(());
+            }
+            let serving = state.siblings(id, sandbox).filter(|(_, one)| one.serves);
+            for other in serving.map(|(other, _)| other.clone()).collect::<Vec<_>>() {
+                state.endpoints.change(&other, |one| one.serves = false)?;
+            }
+        }
         let short: String = container.chars().take(SHORT_ID).collect();
         let asked = service_words::read(&endpoint.services, *address, &short);
-        if asked.is_empty() {
-            return Ok(());
-        }
         let services = EndpointServices {
             endpoint: endpoint_name(id),
             engine: EngineKind::Docker,
             instances: asked.instances,
             refused: asked.refused,
         };
-        Ok(self.daemon(Deadline::of_an_attempt())?.serve(services)?)
+        self.daemon(Deadline::of_an_attempt())?.serve(services)?;
+        Ok(self.state.lock().endpoints.change(id, |endpoint| endpoint.serves = true)?)
     }
 
     fn tell(&self, id: &str, names: Vec<String>) -> Result<(), Refusal> {

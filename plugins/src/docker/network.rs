@@ -17,6 +17,7 @@ use serde_json::{Map, Value, json};
 use super::cluster::{NETWORK_OPTION, checked};
 use super::driver::{Deadline, Driver, OWNER, SPACE, endpoint_name, exists_already};
 use super::firewall;
+use super::lead::elsewhere;
 use super::message::{EndpointCall, InterfaceName, JoinAnswer, NetworkRequest, PoolData, PortBinding, StaticRoute};
 use super::refusal::Refusal;
 use super::state::{Cluster, Endpoint, Network, State, now_unix};
@@ -208,6 +209,10 @@ impl Driver {
             unpublishing: false,
             since: now_unix(),
             leads: false,
+            splits: 0,
+            priority: 0,
+            accompanied: false,
+            serves: false,
             deleted: false,
             names: Vec::new(),
             named: false,
@@ -226,26 +231,23 @@ impl Driver {
         let (endpoint, network) = self.known(call)?;
         self.settle_first(deadline);
         let cluster = self.bind(&call.network, deadline)?;
-        let leads = {
+        // Before its first packet, if dockerd answers; else the labels follow, and are unknown until then.
+        let told = self.container_of(&call.network, &call.endpoint);
+        let splits = {
             let mut state = self.state.lock();
-            let siblings = state.endpoints.iter().filter(|(id, one)| {
-                let same = !call.sandbox_key.is_empty() && one.sandbox.as_deref() == Some(&call.sandbox_key);
-                same && **id != call.endpoint && !one.deleted
-            });
-            let siblings: Vec<&Endpoint> = siblings.map(|(_, one)| one).collect();
             if let Some(name) = &cluster {
+                let siblings: Vec<&Endpoint> =
+                    state.siblings(&call.endpoint, &call.sandbox_key).map(|(_, one)| one).collect();
                 refuse_twice(&state, &siblings, name)?;
             }
-            let leads = !siblings.iter().any(|one| one.leads);
+            let splits = state.splits_for(&call.endpoint, &call.sandbox_key, told.as_ref());
             // Before anything is made, so that it can be found again.
             state.endpoints.change(&call.endpoint, |endpoint| {
                 endpoint.sandbox = Some(call.sandbox_key.clone());
-                endpoint.leads = leads;
+                (endpoint.leads, endpoint.splits) = (splits.is_some(), splits.unwrap_or_default());
             })?;
-            leads
+            splits
         };
-        // Before its first packet, if dockerd answers; else the labels follow, and are unknown until then.
-        let told = self.container_of(&call.network, &call.endpoint);
         let labels = match &told {
             Some(container) => super::naming::labels_of(&endpoint, container),
             None => endpoint.labels,
@@ -266,7 +268,7 @@ impl Driver {
         let book = daemon.addresses()?;
         firewall::name_device(&book.interface);
         let lease = prepare(&mut daemon, &request)?;
-        let answer = routes_of(&mut daemon, cluster.as_deref(), &book, leads)
+        let answer = routes_of(&mut daemon, cluster.as_deref(), &book, splits)
             .map(|overlay| join_answer(&lease, &gateways, &overlay))
             .and_then(|answer| daemon.commit(lease.lease).map(|()| answer));
         let answer = answer.inspect_err(|_| {
@@ -274,7 +276,7 @@ impl Driver {
             let _ = daemon.abort(lease.lease);
         })?;
         if let Some(container) = told {
-            self.state.lock().endpoints.change(&call.endpoint, |endpoint| endpoint.take(container))?;
+            self.state.lock().take_container(&call.endpoint, container)?;
         }
         self.look_for_names();
         serde_json::to_value(answer).map_err(Refusal::unreadable)
@@ -285,8 +287,10 @@ impl Driver {
         // dockerd takes the interface out of the container after this; the link goes with the endpoint.
         self.state.lock().endpoints.change(&call.endpoint, |endpoint| {
             endpoint.sandbox = None;
-            endpoint.leads = false;
+            (endpoint.leads, endpoint.serves) = (false, false);
         })?;
+        // Another endpoint of the container may lead now.
+        self.look_for_names();
         Ok(json!({}))
     }
 
@@ -332,48 +336,23 @@ fn refuse_twice(state: &State, siblings: &[&Endpoint], name: &str) -> Result<(),
 }
 
 /// What is reached over the link of an endpoint whatever the container's default route: the blocks of its network, so that
-/// the container speaks there from its address of that network, and for the endpoint that leads all other hosts.
+/// the container speaks there from its address of that network, and all other hosts where it was given `splits`.
 fn routes_of(
     daemon: &mut Daemon,
     cluster: Option<&str>,
     book: &AddressBook,
-    leads: bool,
+    splits: Option<u8>,
 ) -> Result<Vec<Prefix>, ControlError> {
-    let others = if leads { elsewhere(&book.pool, &book.own) } else { Vec::new() };
+    let others = splits.map(|splits| elsewhere(&book.pool, &book.own, splits)).unwrap_or_default();
     let Some(name) = cluster else { return Ok(others) };
     let hosts = daemon.show_network(name)?.map(|network| network.hosts).unwrap_or_default();
     let is_own = |block: &Prefix| book.own.iter().any(|own| own.covers(block));
     let mut blocks: Vec<Prefix> = hosts.into_iter().flat_map(|host| host.blocks).collect();
-    blocks.retain(|block| !others.iter().any(|other| other.covers(block)) || is_own(block));
+    blocks.retain(|block| !others.contains(block));
     blocks.sort_by_key(|block| (!is_own(block), *block));
     blocks.dedup();
     blocks.truncate(MAX_BLOCK_ROUTES);
     Ok([others, blocks].concat())
-}
-
-/// The overlay without this host's own prefixes. dockerd refuses a second network whose address a route of the first covers.
-fn elsewhere(pool: &[Prefix], own: &[Prefix]) -> Vec<Prefix> {
-    let mut found = Vec::new();
-    let mut left: Vec<Prefix> = pool.to_vec();
-    while let Some(prefix) = left.pop() {
-        if own.iter().any(|own| own.covers(&prefix)) {
-            continue;
-        }
-        match own.iter().any(|own| prefix.covers(own)).then(|| halves(prefix)).flatten() {
-            Some(halves) => left.extend(halves),
-            None => found.push(prefix),
-        }
-    }
-    found.sort();
-    found
-}
-
-fn halves(prefix: Prefix) -> Option<[Prefix; 2]> {
-    let bits: u8 = if prefix.is_ipv4() { 32 } else { 128 };
-    let rest = bits.checked_sub(prefix.len() + 1)?;
-    let upper = prefix.nth(1u128.checked_shl(u32::from(rest))?)?;
-    let half = |address| Prefix::truncating(address, prefix.len() + 1).ok();
-    Some([half(prefix.addr())?, half(upper)?])
 }
 
 fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -> JoinAnswer {
@@ -458,20 +437,6 @@ mod tests {
         );
         let one_family = join_answer(&lease(), &gateways[..1], &overlay);
         assert_eq!((one_family.gateway_v6.as_str(), one_family.static_routes.len()), ("", 2));
-    }
-
-    #[test]
-    fn routes_to_other_hosts_spare_the_own_prefix_and_nothing_else() {
-        let prefixes = |list: &[&str]| list.iter().map(|text| text.parse().unwrap()).collect::<Vec<Prefix>>();
-        let found =
-            elsewhere(&prefixes(&["10.42.0.0/22", "fd42::/62"]), &prefixes(&["10.42.1.0/24", "fd42:0:0:1::/64"]));
-        assert_eq!(found, prefixes(&["10.42.0.0/24", "10.42.2.0/23", "fd42::/64", "fd42:0:0:2::/63"]));
-        assert_eq!(elsewhere(&prefixes(&["10.42.0.0/16"]), &[]), prefixes(&["10.42.0.0/16"]));
-        assert!(elsewhere(&prefixes(&["10.42.0.0/16"]), &prefixes(&["10.42.0.0/16"])).is_empty());
-        assert_eq!(
-            elsewhere(&prefixes(&["10.42.0.0/16", "fd42::/48"]), &prefixes(&["10.42.1.0/24", "fd42:0:0:1::/64"])).len(),
-            24
-        );
     }
 
     #[test]

@@ -107,7 +107,11 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
                 "overlayd: port {} cannot be published on {}: the container has no address of that family",
                 binding.port, binding.host_ip
             );
-            return Err(Refusal::new(text));
+            // Compose files often name both families, and a network that is joined next may have the other one.
+            if !endpoint.accompanied && !one.host_ip.is_some_and(|ip| ip.is_unspecified()) {
+                return Err(Refusal::new(text));
+            }
+            eprintln!("{text}");
         }
         wanted.push(one);
     }
@@ -147,10 +151,10 @@ fn protocol(number: u8) -> Result<PortProtocol, Refusal> {
     found.ok_or_else(|| Refusal::new("overlayd: only tcp and udp ports can be published"))
 }
 
-/// The host's address; every one where dockerd names none, or the unspecified IPv4 address, which it puts for none.
+/// The host's address. Where dockerd names none, every one of both families is meant; `0.0.0.0` and `::` stand for one family.
 fn host_ip(text: &str) -> Result<Option<IpAddr>, Refusal> {
     match text {
-        "" | "0.0.0.0" | "::" => Ok(None),
+        "" => Ok(None),
         _ => text.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{text:?} is no address"))),
     }
 }
@@ -196,7 +200,7 @@ mod tests {
     fn protocols_and_addresses_are_read_or_refused() {
         assert_eq!((protocol(6).unwrap(), protocol(17).unwrap()), (PortProtocol::Tcp, PortProtocol::Udp));
         assert!(protocol(132).is_err());
-        assert_eq!((host_ip("").unwrap(), host_ip("0.0.0.0").unwrap()), (None, None));
+        assert_eq!((host_ip("").unwrap(), host_ip("0.0.0.0").unwrap()), (None, Some(IpAddr::from([0; 4]))));
         assert_eq!(host_ip("127.0.0.1").unwrap(), Some("127.0.0.1".parse().unwrap()));
         assert!(host_ip("localhost").is_err());
     }

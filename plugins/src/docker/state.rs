@@ -84,6 +84,9 @@ pub(super) enum Cluster {
 /// What `CreateNetwork` said.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Network {
+    /// What Docker calls it, once dockerd told.
+    #[serde(default)]
+    pub(super) name: Option<String>,
     /// Each pool with the gateway in it.
     pub(super) gateways: Vec<(Prefix, IpAddr)>,
     /// `--internal`.
@@ -127,9 +130,21 @@ pub(super) struct Endpoint {
     pub(super) unpublishing: bool,
     /// When it was made, seconds since 1970.
     pub(super) since: u64,
-    /// Whether the routes to the overlay lead over this endpoint's link, and not over another of the same container.
+    /// Whether its link was given routes to other hosts.
     #[serde(default)]
     pub(super) leads: bool,
+    /// How often those routes were halved; of a container's links, the one with the most splits carries the traffic.
+    #[serde(default)]
+    pub(super) splits: u8,
+    /// Its `gw-priority`.
+    #[serde(default)]
+    pub(super) priority: i64,
+    /// Whether its container has other networks too, as far as dockerd told.
+    #[serde(default)]
+    pub(super) accompanied: bool,
+    /// Whether its container's services were last registered at this endpoint.
+    #[serde(default)]
+    pub(super) serves: bool,
     /// The labels that the driver's options give it.
     #[serde(default)]
     pub(super) labels: Labels,
@@ -158,13 +173,6 @@ impl Endpoint {
     pub(super) fn is_whole(&self) -> bool {
         self.named && self.container.is_some() && self.stop_signal.is_some()
     }
-
-    /// Remembers its container, the labels of which the daemon has.
-    pub(super) fn take(&mut self, container: DockerContainer) {
-        self.container = Some(container.id);
-        self.services = container.labels;
-        self.services.retain(|key, _| key.starts_with(PREFIX));
-    }
 }
 
 /// Everything, on disk.
@@ -187,6 +195,27 @@ impl State {
     /// A network that dockerd has.
     pub(super) fn network(&self, id: &str) -> Option<&Network> {
         self.networks.get(id).filter(|network| !network.deleted)
+    }
+
+    /// Remembers the container of an endpoint, the labels of which the daemon has.
+    pub(super) fn take_container(&mut self, id: &str, container: DockerContainer) -> io::Result<()> {
+        let network = self.endpoints.get(id).map(|endpoint| &endpoint.network);
+        let priority = network.and_then(|id| container.priority_in(id, self.network(id)?));
+        self.endpoints.change(id, |endpoint| {
+            endpoint.priority = priority.unwrap_or_default();
+            endpoint.accompanied = container.networks.len() > 1;
+            endpoint.container = Some(container.id);
+            endpoint.services = container.labels;
+            endpoint.services.retain(|key, _| key.starts_with(PREFIX));
+        })
+    }
+
+    /// Remembers what Docker calls a network.
+    pub(super) fn take_name(&mut self, id: &str, name: &str) -> io::Result<()> {
+        if self.networks.get(id).is_some_and(|network| network.name.as_deref() == Some(name)) {
+            return Ok(());
+        }
+        self.networks.change(id, |network| network.name = Some(name.to_owned()))
     }
 
     /// The pool in which dockerd has an address.

@@ -13,6 +13,8 @@ pub(crate) struct Cni<'a> {
     version: String,
     container: String,
     netns: String,
+    /// The interface inside the container.
+    pub(crate) interface: String,
     /// The value of `CNI_ARGS`.
     pub(crate) arguments: String,
 }
@@ -34,6 +36,7 @@ impl<'a> Cni<'a> {
             version: version.to_owned(),
             container: container.to_owned(),
             netns: format!("/run/netns/{}", view.namespace()),
+            interface: "eth0".to_owned(),
             arguments: "IgnoreUnknown=1;K8S_POD_NAME=pod".to_owned(),
         }
     }
@@ -43,6 +46,7 @@ impl<'a> Cni<'a> {
             netns: String::new(),
             version: self.version.clone(),
             container: self.container.clone(),
+            interface: self.interface.clone(),
             arguments: self.arguments.clone(),
             lab: self.lab,
             host: self.host,
@@ -64,7 +68,7 @@ impl<'a> Cni<'a> {
         }
         let mut command = self.lab.command(self.host, &[&self.lab.binary("overlay-cni").unwrap()]).unwrap();
         command.env("CNI_COMMAND", verb).env("CNI_CONTAINERID", &self.container).env("CNI_NETNS", &self.netns);
-        command.env("CNI_IFNAME", "eth0").env("CNI_ARGS", &self.arguments).env("CNI_PATH", "/usr/lib/cni");
+        command.env("CNI_IFNAME", &self.interface).env("CNI_ARGS", &self.arguments).env("CNI_PATH", "/usr/lib/cni");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         child.stdin.take().unwrap().write_all(config.to_string().as_bytes()).unwrap();

@@ -4,9 +4,11 @@
 
 mod chain;
 mod engine;
+mod libcni;
 mod modes;
 mod podman;
 mod services;
+mod several;
 
 use engine::{Cni, Reply};
 use overlay_control::api::{EndpointInfo, NatRequest, Request, Response};
@@ -314,6 +316,10 @@ fn garbage_is_collected_by_list_only() {
     // The endpoint of the lab's own container is not of this network.
     assert!(overlay.passes("h1c1", overlay.container("h2c1").v4.into()));
     calls[0].0.call("GC", &[("cni.dev/valid-attachments", json!([]))]).ok();
+    assert_eq!(names(), 0);
+    // An engine in Go that has no container writes its list as `null`.
+    calls[0].0.call("ADD", &[]).ok();
+    calls[0].0.call("GC", &[("cni.dev/valid-attachments", Value::Null)]).ok();
     assert_eq!(names(), 0);
 }
 

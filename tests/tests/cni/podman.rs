@@ -6,6 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use super::several::{Networks, addresses_in, targets};
 use super::{LIMIT, endpoints, overlay};
 
 /// The tools of podman's own tests: no cgroups, no limits above those of the machine.
@@ -154,6 +155,26 @@ fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     assert!(!refused.status.success() && errors.contains("7301"), "{errors}");
     one.run("rm --force --time 0 public");
     assert_eq!(fetch("h2", &card, "7301"), "", "the port ended with its container");
+    // Several networks: podman hands the port to each, in an order of chance.
+    let networks = Networks::create(&overlay);
+    for name in ["north", "west"] {
+        let list = std::fs::read_to_string(one.path("net.d/10-overlay.conflist")).unwrap();
+        let mut list: serde_json::Value = serde_json::from_str(&list).unwrap();
+        (list["name"], list["plugins"][0]["network"]) = (name.into(), name.into());
+        std::fs::write(one.path(&format!("net.d/20-{name}.conflist")), list.to_string()).unwrap();
+    }
+    one.run(&format!("run -d --name both {LIMITS} --network west --network north -p 7303:80 box httpd -f -p 80 -h /"));
+    let leads = |network: &str| {
+        assert_eq!(targets(&overlay), addresses_in(&overlay, network).into_iter().collect(), "{network}");
+        wait_for("the page", LIMIT, || fetch("h2", &card, "7303").ends_with("the page").then_some(())).unwrap();
+    };
+    leads("north");
+    one.run("network disconnect north both");
+    leads("west");
+    one.run("network connect north both");
+    leads("north");
+    one.run("rm --force --time 0 both");
+    drop(networks);
     // Names: the container is told the server, and finds a container of the other host by the name podman gave it.
     let told = one.run("exec web cat /etc/resolv.conf");
     assert!(told.contains("nameserver 10.42.1.1") && told.contains("ctr.overlay.internal"), "{told}");

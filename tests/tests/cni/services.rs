@@ -10,7 +10,7 @@ use super::engine::Cni;
 use super::{LIMIT, address, overlay};
 
 /// The instances of a service as a host knows them.
-fn instances(overlay: &Overlay, host: &str, service: &str) -> Vec<InstanceInfo> {
+pub(super) fn instances(overlay: &Overlay, host: &str, service: &str) -> Vec<InstanceInfo> {
     match overlay.ask(host, Request::Service(ServiceRequest::List)).unwrap() {
         Response::Service(answer) => match *answer {
             ServiceResponse::Services(services) => {

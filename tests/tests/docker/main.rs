@@ -12,6 +12,7 @@ mod modes;
 mod networks;
 mod ports;
 mod services;
+mod several;
 mod transcripts;
 
 use engine::{DEFAULT, DRIVER, Docker};
@@ -126,6 +127,8 @@ fn addresses_ranges_and_networks_are_as_asked_for_or_refused_with_the_reason() {
     (0..4).for_each(|number| docker.start(&format!("r{number}"), "--network named", "sleep 600"));
     let said = docker.refused("run --rm --network named box sleep 1");
     assert!(said.contains("no free address") && said.contains("10.42.1.144/30"), "{said}");
+    // An address that rests is given where no other is left.
+    docker.run("restart -t 0 r3");
     // Other hosts' addresses, and those of others on this host.
     for (subnet, why) in [
         ("10.42.2.0/24", "not of this host"),
@@ -139,6 +142,33 @@ fn addresses_ranges_and_networks_are_as_asked_for_or_refused_with_the_reason() {
     assert!(docker.refused(&format!("network create {DRIVER} -o colour=red other")).contains("colour"));
     docker.run("rm -f fixed r0 r1 r2 r3");
     docker.run("network rm named");
+    nothing_left(&overlay, "h1");
+}
+
+#[test]
+fn network_is_made_on_a_host_that_asks_the_overlay_for_names() {
+    let Some(overlay) = overlay() else { return };
+    let docker = Docker::started(&overlay.lab, "h1");
+    // What `overlayctl dns host` says to write, and the same for IPv6, into the engine's own copy of /etc.
+    let said = overlay.lab.ctl_ok("h1", &["dns", "host"]).unwrap();
+    let line = said.lines().find(|line| line.starts_with("nameserver")).unwrap();
+    let write = format!("rm -f /etc/resolv.conf && printf '{line}\\nnameserver fd42:0:0:1::1\\n' >/etc/resolv.conf");
+    assert!(docker.command(&["sh", "-c", &write]).status().unwrap().success());
+    docker.run(&format!("network create {DRIVER} {DEFAULT} --ipv6 plain"));
+    docker.run(&format!("network create {DRIVER} --ipv6 front"));
+    docker.start("asker", "--network plain", "sleep 600");
+    docker.run("network connect front asker");
+    docker.start("other", "--network front", "sleep 600");
+    let far = overlay.container("h2c1");
+    let near = docker.run("inspect -f {{.NetworkSettings.Networks.front.GlobalIPv6Address}} other");
+    for to in [far.v4.to_string(), far.v6.to_string(), docker.address("other", "front"), near] {
+        assert!(docker.pings("asker", &to), "{to}");
+    }
+    assert!(docker.run("exec other nslookup h2.node.overlay.internal").contains("10.42.2.1"));
+    // Docker's own networks still find room.
+    docker.run("network create own");
+    docker.run("rm -f asker other");
+    docker.run("network rm plain front own");
     nothing_left(&overlay, "h1");
 }
 

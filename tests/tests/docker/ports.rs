@@ -29,7 +29,7 @@ while True:
 ";
 
 /// The page behind an address, asked for from a namespace.
-fn page(from: &View, to: SocketAddr, limit: Duration) -> Option<String> {
+pub(crate) fn page(from: &View, to: SocketAddr, limit: Duration) -> Option<String> {
     let mut stream = netns::within(from.namespace(), || load::connect(to, limit)).ok()?;
     stream.set_read_timeout(Some(limit)).unwrap();
     stream.write_all(b"GET /page HTTP/1.0\r\n\r\n").ok()?;
@@ -68,7 +68,7 @@ fn echoes(from: &View, to: SocketAddr, limit: Duration) -> bool {
     false
 }
 
-fn published(overlay: &Overlay) -> Vec<PublishedPort> {
+pub(crate) fn published(overlay: &Overlay) -> Vec<PublishedPort> {
     match overlay.ask("h1", Request::Nat(NatRequest::List)).unwrap() {
         Response::PublishedPorts(ports) => ports,
         other => panic!("{}", other.name()),
@@ -105,7 +105,7 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     let _ = ip(&format!("-n {} addr add {CLIENT_V6}/128 dev lo", outside.namespace()));
     docker.run(&format!("network create {DRIVER} --ipv6 front"));
     docker.run(&format!("network create {DRIVER} --internal inside"));
-    let ports = "-p 8080:80 -p 5353:53/udp -p 127.0.0.1:8090:80 -p 9000-9002:80";
+    let ports = "-p 8080:80 -p 5353:53/udp -p 127.0.0.1:8090:80 -p 9000-9002:80 -p 0.0.0.0:8084:80 -p [::]:8086:80";
     serve(&docker, "web", &format!("--network front {ports}"), 80);
     let _echo = Echo::start(&docker, "web");
     let v4 = |port| SocketAddr::new(host.underlay_v4().into(), port);
@@ -113,6 +113,10 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
     for port in [8080, 9000] {
         assert!(page(&outside, v4(port), LIMIT).is_some() && page(&outside, v6(port), LIMIT).is_some(), "{port}");
+    }
+    // An address of all zeros stands for its own family alone.
+    for (open, shut) in [(v4(8084), v6(8084)), (v6(8086), v4(8086))] {
+        assert!(page(&outside, open, LIMIT).is_some() && page(&outside, shut, MOMENT).is_none(), "{open}");
     }
     assert!(echoes(&outside, v4(5353), LIMIT) && echoes(&outside, v6(5353), LIMIT));
     // Another host of the overlay, by the underlay.
@@ -156,6 +160,12 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     serve(&docker, "many", "--network front -p 9100-9102:80-82", 82);
     assert!(page(&outside, v4(9102), LIMIT).is_some() && page(&outside, v4(9101), MOMENT).is_none());
     docker.run("rm -f many");
+    // Both families named for a container that has one.
+    docker.run(&format!("network create {DRIVER} four"));
+    serve(&docker, "four", "--network four -p 0.0.0.0:8087:80 -p [::]:8087:80", 80);
+    assert!(page(&outside, v4(8087), LIMIT).is_some());
+    docker.run("rm -f four");
+    docker.run("network rm four");
     // A large one is published in time, in both families.
     docker.start("large", "--network front -p 10000-10200:10000-10200/udp", "sleep 600");
     assert_eq!(published(&overlay).iter().filter(|port| port.host_port / 1000 == 10).count(), 402);

@@ -16,7 +16,7 @@ const WEB: &str = "--network front --label overlay.service.name=web --label over
 /// Serves a page where the labels say.
 const SERVER: &str = "httpd -f -p 8080 -h /";
 
-fn service(overlay: &Overlay, host: &str) -> Option<ServiceInfo> {
+pub(crate) fn service(overlay: &Overlay, host: &str) -> Option<ServiceInfo> {
     let show = ServiceRequest::Show { name: "web".to_owned() };
     match overlay.ask(host, Request::Service(show)) {
         Ok(Response::Service(answer)) => match *answer {

@@ -15,8 +15,12 @@ use super::super::ports::listeners::{Listener, find, listeners};
 use super::super::ports::{Flow, Ports, Publication, forget, host_address, own, table};
 use super::{Plumber, PlumbingError, Problem, Reconciled, Scope};
 
+/// The owners that are networks of CNI engines begin with it.
+const CNI: &str = "cni/";
+
 impl Plumber {
-    /// Publishes ports together; each, and whether it is new. The same request again gives the same answer.
+    /// Publishes ports together; each, and whether it is new. The same request again gives the same answer. A port that a CNI
+    /// engine asks for again, with another link of the same container, moves to that link.
     ///
     /// # Errors
     /// When one request is not acceptable, its port is held by somebody, or the kernel refuses; then nothing has changed.
@@ -74,10 +78,19 @@ impl Plumber {
             port => port,
         };
         let held = |by: String| PlumbingError::PortHeld { port: host_port, protocol: request.protocol, by };
+        let moves = endpoint.as_deref().and_then(|name| self.namespace_of(name)).is_some_and(|netns| {
+            all.withdraw(|port| {
+                (port.host_ip, port.host_port, port.protocol) == (host_ip, host_port, request.protocol)
+                    && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
+                    && [&port.owner, &request.owner].iter().all(|owner| owner.starts_with(CNI))
+                    && port.endpoint.as_deref().and_then(|name| self.namespace_of(name)) == Some(netns)
+            })
+        });
         if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
             return Err(held(format!("{} publishes {holder}", holder.owner)));
         }
-        if let Some(listener) = find(listening, host_ip, ipv4, host_port) {
+        // podman opens a socket on each port once it is published, to keep others away.
+        if !moves && let Some(listener) = find(listening, host_ip, ipv4, host_port) {
             return Err(held(format!("{} listens on it", listener.describe())));
         }
         let port = PublishedPort {
@@ -90,6 +103,10 @@ impl Plumber {
         };
         all.add(Publication { port: port.clone(), lease })?;
         Ok((port, true))
+    }
+
+    fn namespace_of(&self, endpoint: &str) -> Option<&str> {
+        self.journal.live(endpoint).map(|lease| lease.netns.as_str())
     }
 
     /// Takes back the ports that a selector means; which they were.

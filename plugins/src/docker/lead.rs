@@ -1,0 +1,196 @@
+//! The leading link of a Docker container ([`crate::lead`]), and the routes that its links are given.
+//!
+//! dockerd moves the default route and the ports by itself. The routes to other hosts are ours to give, for the case that one of
+//! Docker's own bridges has the default route, but only once, at Join; they have no metric, and no two may be equal. So a better link
+//! gets the same addresses in smaller pieces: the longest prefix wins, and when that link is disconnected the next one's routes count.
+
+use overlay_wire::Prefix;
+
+use super::container::DockerContainer;
+use super::state::{Cluster, Endpoint, Network, State};
+use crate::lead::Standing;
+
+/// How often routes are halved at most. A block is an eighth of a host's prefix, and routes to blocks must stay the longest.
+const MAX_SPLITS: u8 = 2;
+
+impl Network {
+    fn standing(&self, priority: i64) -> Standing {
+        Standing {
+            priority,
+            internal: self.internal,
+            default: self.cluster == Cluster::Default,
+            families: [true, false]
+                .into_iter()
+                .filter(|ipv4| self.gateways.iter().any(|(pool, _)| pool.is_ipv4() == *ipv4))
+                .count(),
+            network: self.name.as_deref().or(self.cluster.name()).unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Its place in dockerd's choice of the gateway, which knows nothing of the network `default`.
+    fn place(&self, priority: i64) -> impl Ord + use<> {
+        Standing { default: false, ..self.standing(priority) }.place()
+    }
+
+    /// Its place for the routes to other hosts. Without them a link into `default` would reach nobody there.
+    fn place_for_routes(&self, priority: i64) -> impl Ord + use<> {
+        (self.cluster != Cluster::Default, self.place(priority))
+    }
+}
+
+impl State {
+    /// The other endpoints in a sandbox.
+    pub(super) fn siblings<'a>(
+        &'a self,
+        id: &'a str,
+        sandbox: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a Endpoint)> {
+        let is_beside = move |one: &Endpoint| !sandbox.is_empty() && one.sandbox.as_deref() == Some(sandbox);
+        self.endpoints.iter().filter(move |(other, one)| *other != id && !one.deleted && is_beside(one))
+    }
+
+    /// Whether an endpoint leads in its container. Only there are its services reached by everybody, the host's checks included.
+    pub(super) fn is_leading(&self, id: &str) -> bool {
+        let place = |id: &str, one: &Endpoint| Some((self.network(&one.network)?.place(one.priority), id.to_owned()));
+        let Some(own) = self.endpoints.get(id) else { return false };
+        let (Some(sandbox), Some(own)) = (&own.sandbox, place(id, own)) else { return false };
+        self.siblings(id, sandbox).filter_map(|(id, one)| place(id, one)).all(|other| own < other)
+    }
+
+    /// How often the routes to other hosts are halved for an endpoint that joins; `None` where it gets none.
+    pub(super) fn splits_for(&self, id: &str, sandbox: &str, container: Option<&DockerContainer>) -> Option<u8> {
+        let network = &self.endpoints.get(id)?.network;
+        let place_of = |network: &str| {
+            let known = self.network(network)?;
+            let priority = container.and_then(|container| container.priority_in(network, known));
+            Some(known.place_for_routes(priority.unwrap_or_default()))
+        };
+        let own = place_of(network)?;
+        let is_better = |network: &str| place_of(network).is_some_and(|other| other < own);
+        let is_planned =
+            |id: &str, known: &Network| container.is_some_and(|container| container.priority_in(id, known).is_some());
+        let planned = self.networks.iter().filter(|(id, one)| *id != network && !one.deleted && is_planned(id, one));
+        let (better, lesser): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
+        let holders = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
+        let holders: Vec<(bool, u8)> = holders.map(|(_, one)| (is_better(&one.network), one.splits)).collect();
+        splits(better.len(), lesser.len(), &holders)
+    }
+}
+
+/// The splits for a link with so many better and lesser networks in its container. `holders` are the links that have such routes
+/// already: whether each is better, and its splits.
+fn splits(better: usize, lesser: usize, holders: &[(bool, u8)]) -> Option<u8> {
+    // Room for those that are still to join, in whatever order they do.
+    let room = usize::from(MAX_SPLITS).checked_sub(better)?;
+    let wanted = u8::try_from(lesser.min(room)).ok()?;
+    let is_in_order = |splits: &u8| {
+        holders.iter().all(|(is_better, theirs)| if *is_better { splits < theirs } else { splits > theirs })
+    };
+    (0..=MAX_SPLITS).filter(is_in_order).min_by_key(|splits| splits.abs_diff(wanted))
+}
+
+/// The overlay without this host's own prefixes, each piece halved so many times. dockerd refuses a second network whose address a
+/// route of the first covers.
+pub(super) fn elsewhere(pool: &[Prefix], own: &[Prefix], splits: u8) -> Vec<Prefix> {
+    let mut found = Vec::new();
+    let mut left: Vec<Prefix> = pool.to_vec();
+    while let Some(prefix) = left.pop() {
+        if own.iter().any(|own| own.covers(&prefix)) {
+            continue;
+        }
+        match own.iter().any(|own| prefix.covers(own)).then(|| halves(prefix)).flatten() {
+            Some(halves) => left.extend(halves),
+            None => found.push(prefix),
+        }
+    }
+    for _ in 0..splits {
+        found = found.into_iter().filter_map(halves).flatten().collect();
+    }
+    found.sort();
+    found
+}
+
+/// The lower and the upper half of a prefix; `None` for a single address.
+pub(super) fn halves(prefix: Prefix) -> Option<[Prefix; 2]> {
+    let bits: u8 = if prefix.is_ipv4() { 32 } else { 128 };
+    let rest = bits.checked_sub(prefix.len() + 1)?;
+    let upper = prefix.nth(1u128.checked_shl(u32::from(rest))?)?;
+    let half = |address| Prefix::truncating(address, prefix.len() + 1).ok();
+    Some([half(prefix.addr())?, half(upper)?])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn prefixes(list: &[&str]) -> Vec<Prefix> {
+        list.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn routes_to_other_hosts_spare_the_own_prefix_and_nothing_else() {
+        let own = prefixes(&["10.42.1.0/24", "fd42:0:0:1::/64"]);
+        let found = elsewhere(&prefixes(&["10.42.0.0/22", "fd42::/62"]), &own, 0);
+        assert_eq!(found, prefixes(&["10.42.0.0/24", "10.42.2.0/23", "fd42::/64", "fd42:0:0:2::/63"]));
+        let halved = elsewhere(&prefixes(&["10.42.0.0/22"]), &own, 1);
+        assert_eq!(halved, prefixes(&["10.42.0.0/25", "10.42.0.128/25", "10.42.2.0/24", "10.42.3.0/24"]));
+        let all = prefixes(&["10.42.0.0/16"]);
+        assert_eq!((elsewhere(&all, &[], 0), elsewhere(&all, &all, 0)), (all, Vec::new()));
+        assert_eq!(elsewhere(&prefixes(&["10.42.0.0/16", "fd42::/48"]), &own, 0).len(), 24);
+    }
+
+    /// Joins these networks in this order, for a container of which dockerd tells so much. The splits by name, and who leads.
+    fn joined(order: &[&str], told: Option<&DockerContainer>) -> (Vec<Option<u8>>, String) {
+        let directory = tempfile::tempdir().unwrap();
+        let mut state = State::open(directory.path()).unwrap();
+        for name in order {
+            let cluster = Cluster::of(Some(if *name == "plain" { "default" } else { name }));
+            let network = Network { name: Some((*name).to_owned()), cluster, ..Network::default() };
+            state.networks.put(&format!("id{name}"), network).unwrap();
+        }
+        for name in order {
+            let endpoint = json!({ "network": format!("id{name}"), "addresses": [], "since": 0, "sandbox": "box" });
+            state.endpoints.put(name, serde_json::from_value(endpoint).unwrap()).unwrap();
+            let splits = state.splits_for(name, "box", told);
+            state
+                .endpoints
+                .change(name, |one| (one.leads, one.splits) = (splits.is_some(), splits.unwrap_or(0)))
+                .unwrap();
+            told.iter().for_each(|told| state.take_container(name, (*told).clone()).unwrap());
+        }
+        let leading = order.iter().copied().filter(|name| state.is_leading(name)).collect();
+        (state.endpoints.iter().map(|(_, one)| one.leads.then_some(one.splits)).collect(), leading)
+    }
+
+    fn container(networks: &[(&str, i64)]) -> DockerContainer {
+        let networks = networks.iter().map(|(name, priority)| ((*name).to_owned(), *priority)).collect();
+        DockerContainer { networks, ..DockerContainer::default() }
+    }
+
+    #[test]
+    fn every_order_of_joins_ends_the_same() {
+        let told = container(&[("a", 0), ("b", 0), ("c", 0), ("d", 0), ("bridge", 0)]);
+        let names = ["a", "b", "c", "d"];
+        for number in 0..256 {
+            let order = [0, 2, 4, 6].map(|shift| names[(number >> shift) & 3]);
+            if names.iter().all(|name| order.contains(name)) {
+                let wanted = (vec![Some(2), Some(1), Some(0), None], "a".to_owned());
+                assert_eq!(joined(&order, Some(&told)), wanted, "{order:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn better_link_leads_also_where_dockerd_tells_nothing() {
+        assert_eq!(joined(&["b", "a"], None), (vec![Some(1), Some(0)], "a".to_owned()));
+        assert_eq!(joined(&["a", "b"], None), (vec![Some(0), None], "a".to_owned()));
+    }
+
+    #[test]
+    fn gateway_priority_counts_first_and_default_keeps_the_routes_to_other_hosts() {
+        let told = container(&[("a", 0), ("b", 5), ("plain", 0)]);
+        assert_eq!(joined(&["a", "b", "plain"], Some(&told)), (vec![Some(0), Some(1), Some(2)], "b".to_owned()));
+    }
+}

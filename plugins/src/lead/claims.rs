@@ -1,0 +1,287 @@
+//! Ports and services of a container whose engine attaches each network by a call of its own.
+//!
+//! Engines hand the same ports to every network of a container, and several networks may name the same service. Each port and each
+//! instance goes to the best link that claims it, and to the next one when that link is detached. A later call has to know what an
+//! earlier one claimed, so claims are kept in `/run`, one file for each endpoint. Callers hold the namespace's [`Turn`].
+//!
+//! [`Turn`]: crate::attach::Turn
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+
+use overlay_control::ControlError;
+use overlay_control::api::{EndpointInfo, EndpointServices, EngineKind, PortProtocol, PublishRequest, PublishedPort};
+use serde::{Deserialize, Serialize};
+
+use crate::attach::Namespace;
+use crate::daemon::Daemon;
+use crate::service_words::{self, Asked};
+
+/// Where claims are kept. They end with the boot, as containers do.
+const DIRECTORY: &str = "/run/overlay-cni";
+
+/// A port of the host that is to lead to the container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Mapping {
+    /// The host's address; absent: every address of both families.
+    pub(crate) host_ip: Option<IpAddr>,
+    pub(crate) host_port: u16,
+    pub(crate) container_port: u16,
+    pub(crate) protocol: PortProtocol,
+}
+
+impl Mapping {
+    /// Whether the host's address can lead to this address of the container.
+    pub(crate) fn fits(&self, address: IpAddr) -> bool {
+        self.host_ip.is_none_or(|host| host.is_ipv4() == address.is_ipv4())
+    }
+
+    /// Whether a published port is this mapping.
+    pub(crate) fn is(&self, port: &PublishedPort) -> bool {
+        (port.host_port, port.protocol, port.target.port()) == (self.host_port, self.protocol, self.container_port)
+            && port.host_ip == self.host_ip.filter(|ip| !ip.is_unspecified())
+            && self.fits(port.target.ip())
+    }
+}
+
+impl fmt::Display for Mapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.host_port, self.protocol)
+    }
+}
+
+/// What the engine asked for with one link.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claims {
+    /// The container's namespace.
+    pub(crate) netns: String,
+    /// What makes the ids of the container's instances unique on the host.
+    pub(crate) container: String,
+    pub(crate) ports: BTreeSet<Mapping>,
+    /// The words that ask for services.
+    pub(crate) services: BTreeMap<String, String>,
+}
+
+impl Claims {
+    /// Whether nothing is claimed.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.ports.is_empty() && self.services.is_empty()
+    }
+
+    /// The instances of a link with these addresses.
+    pub(crate) fn instances(&self, addresses: &[IpAddr]) -> Asked {
+        let address = addresses.iter().min_by_key(|address| address.is_ipv6());
+        address.map(|address| service_words::read(&self.services, *address, &self.container)).unwrap_or_default()
+    }
+}
+
+/// The claims of all links on this host.
+#[derive(Debug)]
+pub(crate) struct ClaimFiles(PathBuf);
+
+impl Default for ClaimFiles {
+    fn default() -> Self {
+        Self(DIRECTORY.into())
+    }
+}
+
+impl ClaimFiles {
+    /// What a link claimed; nothing where no file says so.
+    pub(crate) fn read(&self, endpoint: &str) -> Claims {
+        let bytes = fs::read(self.0.join(endpoint)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    /// Records what a link claims, in place of what an earlier link of that name did.
+    pub(crate) fn write(&self, endpoint: &str, claims: &Claims) -> io::Result<()> {
+        if claims.is_empty() {
+            self.remove(endpoint);
+            return Ok(());
+        }
+        let write = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+            fs::write(self.0.join(endpoint), serde_json::to_vec(claims)?)
+        };
+        write().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", self.0.display())))
+    }
+
+    pub(crate) fn remove(&self, endpoint: &str) {
+        let _ = fs::remove_file(self.0.join(endpoint));
+    }
+
+    /// Removes the files of containers that ended without a word from their engine.
+    pub(crate) fn prune(&self, endpoints: &[EndpointInfo]) {
+        let known: BTreeSet<&str> = endpoints.iter().map(|one| one.name.as_str()).collect();
+        let names = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        for name in names.filter_map(|entry| entry.file_name().into_string().ok()) {
+            if known.contains(name.as_str()) {
+                continue;
+            }
+            // It may belong to a call that is under way, or to another daemon; then it is empty yet or its namespace exists.
+            let claims = self.read(&name);
+            if !claims.is_empty() && Namespace::named(&claims.netns).check().is_err() {
+                self.remove(&name);
+            }
+        }
+    }
+}
+
+/// The links of one container with their claims, the leading one first.
+#[derive(Debug)]
+pub(crate) struct Claimants(Vec<(EndpointInfo, Claims)>);
+
+/// What one link gets.
+#[derive(Debug)]
+struct Share<'a> {
+    link: &'a EndpointInfo,
+    ports: Vec<(Mapping, IpAddr)>,
+    services: Asked,
+}
+
+impl Claimants {
+    /// Puts the links in order. The daemon is asked only if there are several.
+    pub(crate) fn new(
+        daemon: &mut Daemon,
+        mut links: Vec<EndpointInfo>,
+        files: &ClaimFiles,
+    ) -> Result<Self, ControlError> {
+        if links.len() > 1 {
+            super::sort(&mut links, &daemon.networks()?);
+        }
+        let with_claims = |link: EndpointInfo| {
+            let claims = files.read(&link.name);
+            (link, claims)
+        };
+        Ok(Self(links.into_iter().map(with_claims).collect()))
+    }
+
+    /// Gives a new link what it claims and no better link does. The daemon moves what a lesser link had.
+    pub(crate) fn welcome(&self, daemon: &mut Daemon, endpoint: &str) -> Result<(), ControlError> {
+        self.shares().into_iter().filter(|share| share.link.name == endpoint).try_for_each(|share| share.grant(daemon))
+    }
+
+    /// Gives what a leaving link had claimed to the links that are left. A failure does not keep the rest from being tried.
+    pub(crate) fn inherit(&self, daemon: &mut Daemon, gone: &Claims) -> Result<(), ControlError> {
+        let mut outcome = Ok(());
+        for mut share in self.shares() {
+            share.ports.retain(|(mapping, _)| gone.ports.contains(mapping));
+            let freed = gone.instances(&share.link.addresses).instances;
+            if !share.services.instances.iter().any(|own| freed.iter().any(|other| other.id == own.id)) {
+                share.services = Asked::default();
+            }
+            outcome = outcome.and(share.grant(daemon));
+        }
+        outcome
+    }
+
+    /// Ports are shared out by family, so that a link without IPv6 leaves that family to the next one.
+    fn shares(&self) -> Vec<Share<'_>> {
+        let (mut given_ports, mut given_ids) = (BTreeSet::new(), BTreeSet::new());
+        let mut shares = Vec::with_capacity(self.0.len());
+        for (link, claims) in &self.0 {
+            let pairs = claims.ports.iter().flat_map(|mapping| link.addresses.iter().map(|ip| (*mapping, *ip)));
+            let ports = pairs.filter(|(mapping, ip)| mapping.fits(*ip) && given_ports.insert((*mapping, ip.is_ipv4())));
+            let ports = ports.collect();
+            let mut services = claims.instances(&link.addresses);
+            services.instances.retain(|instance| given_ids.insert(instance.id.clone()));
+            shares.push(Share { link, ports, services });
+        }
+        shares
+    }
+}
+
+impl Share<'_> {
+    fn grant(self, daemon: &mut Daemon) -> Result<(), ControlError> {
+        let request = |(mapping, address): (Mapping, IpAddr)| PublishRequest {
+            owner: self.link.owner.clone().unwrap_or_default(),
+            host_ip: mapping.host_ip,
+            host_port: mapping.host_port,
+            protocol: mapping.protocol,
+            target: SocketAddr::new(address, mapping.container_port),
+        };
+        daemon.publish(self.ports.into_iter().map(request).collect())?;
+        if self.services.instances.is_empty() {
+            return Ok(());
+        }
+        daemon.serve(EndpointServices {
+            endpoint: self.link.name.clone(),
+            engine: EngineKind::Cni,
+            instances: self.services.instances,
+            refused: Vec::new(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn link(name: &str, addresses: &[&str]) -> EndpointInfo {
+        let link = json!({
+            "name": name, "state": "attached", "addresses": addresses, "host_interface": "ov1", "interface": "eth0", "netns": "c",
+        });
+        serde_json::from_value(link).unwrap()
+    }
+
+    fn claims(ports: &[(Option<&str>, u16)], service: &str) -> Claims {
+        let mapping = |&(host_ip, host_port): &(Option<&str>, u16)| Mapping {
+            host_ip: host_ip.map(|ip| ip.parse().unwrap()),
+            host_port,
+            container_port: 80,
+            protocol: PortProtocol::Tcp,
+        };
+        Claims {
+            netns: "/proc/self/ns/net".into(),
+            container: "c0ffee".into(),
+            ports: ports.iter().map(mapping).collect(),
+            services: [("overlay.service.name".to_owned(), service.to_owned())].into(),
+        }
+    }
+
+    #[test]
+    fn each_port_and_instance_goes_to_the_best_link_that_claims_it_and_has_the_family() {
+        let both = [(None, 8080), (Some("::"), 8081)];
+        let claimants = Claimants(vec![
+            (link("silent", &["10.42.1.4"]), Claims::default()),
+            (link("four", &["10.42.1.5"]), claims(&both, "web")),
+            (link("dual", &["10.42.1.6", "fd42::6"]), claims(&both, "web")),
+            (link("last", &["10.42.1.7", "fd42::7"]), claims(&[(None, 8080), (Some("0.0.0.0"), 8082)], "admin")),
+        ]);
+        let shown = |share: &Share<'_>| {
+            let ports = share.ports.iter().map(|(mapping, address)| format!("{mapping} {address}"));
+            ports.chain(share.services.instances.iter().map(|one| one.id.clone())).collect::<Vec<_>>().join(", ")
+        };
+        let wanted = [
+            "",
+            "8080/tcp 10.42.1.5, web-c0ffee",
+            "8080/tcp fd42::6, 8081/tcp fd42::6",
+            "8082/tcp 10.42.1.7, admin-c0ffee",
+        ];
+        assert_eq!(claimants.shares().iter().map(shown).collect::<Vec<_>>(), wanted);
+    }
+
+    #[test]
+    fn files_go_only_when_endpoint_and_namespace_are_both_gone() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = ClaimFiles(directory.path().join("claims"));
+        let living = claims(&[(None, 8080)], "web");
+        let ended = Claims { netns: "/run/netns/no-such-namespace".into(), ..living.clone() };
+        for (name, claims) in [("under-way", &living), ("known", &ended), ("ended", &ended)] {
+            files.write(name, claims).unwrap();
+        }
+        files.prune(&[link("known", &[])]);
+        assert_eq!([files.read("under-way"), files.read("known")], [living, ended]);
+        assert!(!files.0.join("ended").exists());
+        files.write("known", &Claims::default()).unwrap();
+        assert!(!files.0.join("known").exists());
+        fs::write(files.0.join("damaged"), "{\"ports\":").unwrap();
+        assert!(files.read("damaged").is_empty());
+    }
+}
