@@ -5,9 +5,11 @@
 
 pub mod listeners;
 pub mod own;
+mod recent;
 pub mod table;
 mod tracked;
 
+pub use recent::Recent;
 pub use tracked::{Flow, forget};
 
 use std::io::ErrorKind;
@@ -54,6 +56,8 @@ struct File {
 pub struct Ports {
     path: PathBuf,
     ports: Vec<Publication>,
+    /// Those that ended with their link; not kept on disk.
+    pub recent: Recent,
 }
 
 impl Ports {
@@ -68,7 +72,7 @@ impl Ports {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(PlumbingError::file("read", &path)(error)),
         };
-        Ok(Self { path, ports })
+        Ok(Self { path, ports, recent: Recent::default() })
     }
 
     /// Every published port, in the order they were added.

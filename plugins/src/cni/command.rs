@@ -143,8 +143,8 @@ fn others(netns: &str, endpoint: &str, mut known: Vec<EndpointInfo>) -> Vec<Endp
     Namespace::named(netns).links(known)
 }
 
-/// Gives the ports and services of a link that is leaving to the container's other links. This comes before its removal: podman keeps
-/// a socket on each port of a running container, so a port that has ended cannot be published anew. A failure holds nothing up.
+/// Gives the ports and services of a link that is leaving to the container's other links. This comes before its removal, so that the
+/// ports never close. A failure holds nothing up.
 fn hand_over(daemon: &mut Daemon, endpoint: &str) {
     let files = ClaimFiles::default();
     let gone = files.read(endpoint);

@@ -173,6 +173,9 @@ fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     leads("west");
     one.run("network connect north both");
     leads("north");
+    // All links anew, while podman keeps a socket of its own on the port.
+    one.run("network reload both");
+    leads("north");
     one.run("rm --force --time 0 both");
     drop(networks);
     // Names: the container is told the server, and finds a container of the other host by the name podman gave it.

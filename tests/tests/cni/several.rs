@@ -2,7 +2,7 @@
 
 use overlay_control::api::{NatRequest, Request, Response};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{ping, run_in, wait_for};
+use overlay_netns_harness::{load, netns, ping, run_in, wait_for};
 use overlay_tests::{Conversation, Echo, Overlay};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -190,10 +190,15 @@ fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
     container.assert_port_answers_at(&address(&west, 0));
     // Another container is refused the port as ever.
     let other = overlay.lab.add_namespace("beside2").unwrap();
-    assert!(
-        Cni::new(&overlay.lab, "h1", "1.0.0", "other", &other).call("ADD", &[port()]).refused(100).contains("7321")
-    );
+    let stranger = Cni::new(&overlay.lab, "h1", "1.0.0", "stranger", &other);
+    assert!(stranger.call("ADD", &[port()]).refused(100).contains("publishes"));
+    // A socket that the engine holds on the port keeps others away, but not the container that had it.
+    let host = overlay.lab.host("h1").unwrap().view().namespace();
+    let _socket = netns::within(host, || load::listen("0.0.0.0:7321".parse().unwrap())).unwrap();
     container.call("DEL", "west", &[]).ok();
+    assert!(stranger.call("ADD", &[port()]).refused(100).contains("listens"));
+    container.assert_port_answers_at(&address(&container.call("ADD", "north", &[]).ok(), 0));
+    container.call("DEL", "north", &[]).ok();
     wait_for("all endpoints to go", LIMIT, || endpoints(&overlay, "h1").is_empty().then_some(())).unwrap();
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Instant;
 
 use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort};
 use overlay_dataplane::Published;
@@ -78,19 +79,20 @@ impl Plumber {
             port => port,
         };
         let held = |by: String| PlumbingError::PortHeld { port: host_port, protocol: request.protocol, by };
-        let moves = endpoint.as_deref().and_then(|name| self.namespace_of(name)).is_some_and(|netns| {
-            all.withdraw(|port| {
-                (port.host_ip, port.host_port, port.protocol) == (host_ip, host_port, request.protocol)
-                    && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
-                    && [&port.owner, &request.owner].iter().all(|owner| owner.starts_with(CNI))
-                    && port.endpoint.as_deref().and_then(|name| self.namespace_of(name)) == Some(netns)
-            })
+        let is_this = |port: &PublishedPort| {
+            (port.host_ip, port.host_port, port.protocol) == (host_ip, host_port, request.protocol)
+                && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
+                && [&port.owner, &request.owner].iter().all(|owner| owner.starts_with(CNI))
+        };
+        let had_it = self.namespace_of(endpoint.as_deref()).is_some_and(|netns| {
+            all.withdraw(|port| is_this(port) && self.namespace_of(port.endpoint.as_deref()) == Some(netns))
+                || self.ports.recent.of(netns, Instant::now()).any(is_this)
         });
         if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
             return Err(held(format!("{} publishes {holder}", holder.owner)));
         }
         // podman opens a socket on each port once it is published, to keep others away.
-        if !moves && let Some(listener) = find(listening, host_ip, ipv4, host_port) {
+        if !had_it && let Some(listener) = find(listening, host_ip, ipv4, host_port) {
             return Err(held(format!("{} listens on it", listener.describe())));
         }
         let port = PublishedPort {
@@ -105,8 +107,8 @@ impl Plumber {
         Ok((port, true))
     }
 
-    fn namespace_of(&self, endpoint: &str) -> Option<&str> {
-        self.journal.live(endpoint).map(|lease| lease.netns.as_str())
+    fn namespace_of(&self, endpoint: Option<&str>) -> Option<&str> {
+        self.journal.live(endpoint?).map(|lease| lease.netns.as_str())
     }
 
     /// Takes back the ports that a selector means; which they were.
@@ -184,6 +186,12 @@ impl Plumber {
             outcome.problems.push(Problem::from(&error));
             Vec::new()
         });
+        for port in gone.iter().filter(|port| port.owner.starts_with(CNI)) {
+            let its = self.journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
+            if let Some(lease) = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id) {
+                self.ports.recent.insert(port.clone(), lease.netns.clone(), Instant::now());
+            }
+        }
         outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
         match self.install_ports(look) {
             Ok(false) => {}
