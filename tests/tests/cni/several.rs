@@ -207,9 +207,11 @@ fn port_of_a_family_that_the_container_lacks_does_not_fail_check() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("four").unwrap();
     let cni = Cni::new(&overlay.lab, "h1", "1.0.0", "four", &view);
-    let mapping = |host: &str| json!({ "hostPort": 7322, "containerPort": 80, "hostIP": host });
-    let asked =
-        [("runtimeConfig", json!({ "ips": ["10.42.1.79"], "portMappings": [mapping("::"), mapping("0.0.0.0")] }))];
+    let mapping = |host: &str, port: u16| json!({ "hostPort": port, "containerPort": 80, "hostIP": host });
+    let asked = [(
+        "runtimeConfig",
+        json!({ "ips": ["10.42.1.79"], "portMappings": [mapping("::", 7322), mapping("0.0.0.0", 7323)] }),
+    )];
     let result = cni.call("ADD", &asked).ok();
     assert_eq!(targets(&overlay), BTreeSet::from(["10.42.1.79".to_owned()]));
     cni.call("CHECK", &[&asked[..], &[("prevResult", result)]].concat()).ok();
