@@ -45,7 +45,7 @@ pub use note::{FlowNote, Notes, SizeNote, Stage};
 pub use path::End;
 pub use policy::{
     Addresses, CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostPolicy, HostRule, HostWay, LabelUse, Opening,
-    Published, RuleEvent, Tuple, Warning,
+    Published, RuleEvent, Served, Tuple, Warning,
 };
 pub use rate::{Limit, MAX_RATE, MIN_BURST, MIN_RATE, Rate, RateTable};
 pub use reason::{Counters, DropReason, Traffic};

@@ -30,6 +30,8 @@ pub enum Grounds {
     Deny,
     /// The host's owner published the port, and no rule says otherwise.
     Published,
+    /// A program of the host registered an instance at the port, and no rule says otherwise.
+    Served,
     /// The two ends are in different networks.
     Apart,
     /// One end is in an internal network and the other outside; no rule can allow it.
@@ -49,6 +51,7 @@ impl fmt::Display for Grounds {
             Self::ForeignPeer => "default members: the destination is a foreign peer",
             Self::Deny => "default deny: no rule allows it",
             Self::Published => "the port is published on this host",
+            Self::Served => "a program of this host has registered an instance at the port",
             Self::Apart => "the two ends are in different networks, and no rule lets them talk",
             Self::Internal => "an internal network has no way to the outside, whatever the rules say",
         })
@@ -70,6 +73,11 @@ pub(super) fn decide(default: DefaultPolicy, number: u8, from: End, to: End) -> 
         End::Outside => (Action::Allow, Grounds::Egress),
         End::Foreign => (Action::Reject, Grounds::ForeignPeer),
     }
+}
+
+/// Whether the default lets `from` connect to a container.
+pub(super) fn admits(default: DefaultPolicy, from: End) -> bool {
+    decide(default, protocol::TCP, from, End::Member).0 == Action::Allow
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, RuleOptions, Selector};
 
 use super::selector::{Addresses, resolve};
-use super::{HostResolver, default};
+use super::{HostResolver, Served, default};
 use crate::path::End;
 
 /// Which end opened a flow between this host and one of its containers.
@@ -50,6 +50,8 @@ pub struct HostPolicy {
     to_host: Vec<HostRule>,
     to_container: Vec<HostRule>,
     default: DefaultPolicy,
+    /// The number behind that of the policy's last rule.
+    next_number: u32,
 }
 
 impl HostPolicy {
@@ -57,7 +59,7 @@ impl HostPolicy {
     /// `host:NAME`. Any address may be the host's own, so its end of a rule rules nothing out.
     #[must_use]
     pub fn new(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
-        let mut policy = Self { default: set.default, ..Self::default() };
+        let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..Self::default() };
         // They are told by the compiled policy already.
         let mut warnings = Vec::new();
         // Containers of this host whose labels are still to be told.
@@ -106,6 +108,29 @@ impl HostPolicy {
             }
         }
         policy
+    }
+
+    /// The policy with the ports of this host that registrations have opened, as rules behind all others.
+    #[must_use]
+    pub fn with_served(mut self, served: &Served) -> Self {
+        if !default::admits(self.default, End::Member) {
+            return self;
+        }
+        for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
+            let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
+            // A rule without ports would match all of them.
+            let Some(first) = ports.first().filter(|_| !ranges.is_empty()) else { continue };
+            self.to_host.push(HostRule {
+                number: self.next_number,
+                action: Action::Allow,
+                protocol: Protocol::TCP,
+                ports: joined(&ranges),
+                from: Addresses::Any,
+                to: Addresses::Prefixes(vec![Prefix::host(first.ip())]),
+                options: RuleOptions { name: Some("registered-instances".to_owned()), ..RuleOptions::default() },
+            });
+        }
+        self
     }
 
     /// A policy that lets nothing pass.

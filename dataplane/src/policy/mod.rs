@@ -14,6 +14,7 @@ mod networks;
 mod published;
 mod record;
 mod selector;
+mod served;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,7 @@ pub use host::{HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
 pub use published::{Opening, Published};
 pub use selector::Addresses;
+pub use served::Served;
 
 use crate::path::End;
 use matcher::Matcher;
@@ -220,6 +222,7 @@ pub struct CompiledPolicy {
     warnings: Vec<Warning>,
     hits: record::Hits,
     published: Published,
+    served: Served,
     hosts: HashSet<IpAddr>,
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
@@ -240,6 +243,7 @@ impl CompiledPolicy {
             warnings,
             hits,
             published: Published::default(),
+            served: Served::default(),
             hosts: HashSet::new(),
             named_allows: named_allows.map(|(number, _)| number).collect(),
         }
@@ -302,6 +306,17 @@ impl CompiledPolicy {
     pub fn with_published(mut self, published: Published) -> Self {
         self.published = published;
         self
+    }
+
+    /// The policy with the ports of this host that registrations have opened.
+    #[must_use]
+    pub fn with_served(self, served: Served) -> Self {
+        Self { served, ..self }
+    }
+
+    /// Whether a program of this host has registered an instance at a port. The address may be that of a network card.
+    pub(crate) fn is_served_here(&self, at: std::net::SocketAddr) -> bool {
+        self.served.is_registered(at)
     }
 
     /// The policy with the overlay addresses of the cluster's hosts. They may always ping each other: by that they find
@@ -389,6 +404,9 @@ impl CompiledPolicy {
             Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
             None if self.published.opens(tuple, from, to) => {
                 Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Published) }
+            }
+            None if to == End::Host && self.served.has(tuple) && default::admits(self.set.default, from) => {
+                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Served) }
             }
             None => {
                 let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);

@@ -233,12 +233,13 @@ impl Scene<'_> {
     pub fn hides(&self, protocol: u8, client: SocketAddr, backend: &Backend) -> bool {
         let (from, address) = (client.ip(), backend.address.ip());
         let is_host = |address: IpAddr| self.tables.local.host.contains(&address);
-        self.tables.owners.lookup(address) == Some(&Route::Local)
+        let is_served_here = self.tables.policy.is_served_here(backend.address);
+        (is_served_here || self.tables.owners.lookup(address) == Some(&Route::Local))
             && (backend.bridged.is_some_and(|block| block.contains(from))
                 || from == address
                 || is_host(from)
                 // Whom the filter keeps from the host it must see as he is, to refuse him.
-                || is_host(address) && ask(*self, protocol, client, backend.address).allows())
+                || (is_served_here || is_host(address)) && ask(*self, protocol, client, backend.address).allows())
     }
 }
 
@@ -256,7 +257,8 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
     let is_host = |address: IpAddr| scene.tables.local.host.contains(&address);
     let (client, backend) = (flow.client, flow.backend);
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
-    if is_hidden && is_host(backend.ip()) && !is_host(client.ip()) {
+    let is_on_host = is_host(backend.ip()) || scene.tables.policy.is_served_here(backend);
+    if is_hidden && is_on_host && !is_host(client.ip()) {
         let decision = ask(scene, flow.protocol, client, backend);
         if decision.missing().is_some() {
             return Some(DropReason::IdentityUnknown);

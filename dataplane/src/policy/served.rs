@@ -1,0 +1,95 @@
+//! Ports of this host at which its own programs have registered instances.
+//!
+//! A host's ports are closed to the overlay. Registering an instance opens its TCP port, and the default policy then treats it
+//! like a port of a container. Rules still come first. A port that an `allow` rule names is not opened, because the author of
+//! that rule has chosen who may connect.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use overlay_wire::Prefix;
+use overlay_wire::packet::protocol;
+use overlay_wire::policy::{Action, PolicySet, Protocol, Rule};
+
+use super::selector::{Addresses, resolve};
+use super::{HostResolver, Tuple};
+
+/// The TCP ports of this host at which instances are registered.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Served {
+    registered: BTreeSet<SocketAddr>,
+    open: BTreeSet<SocketAddr>,
+}
+
+impl Served {
+    /// Opens those of the ports that no `allow` rule of the policy names.
+    #[must_use]
+    pub fn new(registered: BTreeSet<SocketAddr>, set: &PolicySet, hosts: &impl HostResolver) -> Self {
+        let mut open = registered.clone();
+        let allows_tcp =
+            |rule: &Rule| rule.action == Action::Allow && [Protocol::Any, Protocol::TCP].contains(&rule.protocol);
+        for (place, rule) in set.rules.iter().enumerate().filter(|(_, rule)| allows_tcp(rule)) {
+            let is_named = |at: &SocketAddr| {
+                let address = || Addresses::Prefixes(vec![Prefix::host(at.ip())]);
+                rule.ports.iter().any(|range| range.contains(at.port()))
+                    && resolve(&rule.to, place, hosts, &mut Vec::new()).is_some_and(|to| to.covers(&address()))
+            };
+            open.retain(|at| !is_named(at));
+        }
+        Self { registered, open }
+    }
+
+    /// Whether a flow goes to an open port.
+    pub(super) fn has(&self, tuple: &Tuple) -> bool {
+        tuple.protocol == protocol::TCP && self.open.contains(&SocketAddr::new(tuple.dst, tuple.dst_port))
+    }
+
+    /// Whether an instance on this host is at a port, open or not.
+    pub(super) fn is_registered(&self, at: SocketAddr) -> bool {
+        self.registered.contains(&at)
+    }
+
+    /// The open ports, sorted by address.
+    pub(super) fn open(&self) -> Vec<SocketAddr> {
+        self.open.iter().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{CompiledPolicy, HostPolicy, HostWay};
+    use super::*;
+    use crate::path::End;
+    use crate::testing::ip;
+
+    /// Whether a flow to the host passes, and how many rules the kernel gets for the host's own containers.
+    fn passes(policy: &str, from: End, (number, dst_port): (u8, u16)) -> (bool, usize) {
+        let (set, none): (PolicySet, _) = (policy.parse().unwrap(), |_: &str| None);
+        let served = Served::new(["10.42.1.1:8080".parse().unwrap()].into(), &set, &none);
+        let kernel = HostPolicy::new(&set, &none, &["10.42.1.0/24".parse().unwrap()]).with_served(&served);
+        let tuple = Tuple { src: ip("10.42.2.4"), dst: ip("10.42.1.1"), protocol: number, src_port: 40_000, dst_port };
+        let decision = CompiledPolicy::compile(&set, &none).with_served(served).decide(&tuple, from, End::Host);
+        (decision.allows(), kernel.rules(HostWay::ToHost).len())
+    }
+
+    #[test]
+    fn registered_port_is_open_to_members_and_no_other_port_is() {
+        assert_eq!(passes("default members", End::Member, (6, 8080)), (true, 1));
+        for (from, to) in [(End::Member, (6, 22)), (End::Member, (17, 8080)), (End::Foreign, (6, 8080))] {
+            assert!(!passes("default members", from, to).0, "{from:?} {to:?}");
+        }
+    }
+
+    #[test]
+    fn policy_that_speaks_of_the_port_decides_alone() {
+        for (policy, expected) in [
+            ("default deny", (false, 0)),
+            ("deny any from 10.42.2.4 to any", (false, 1)),
+            ("allow tcp/8080 from 10.42.3.0/24 to 10.42.1.1", (false, 0)),
+            ("allow tcp/8080 from 10.42.3.0/24 to 10.42.3.1", (true, 1)),
+            ("allow tcp/22 from 10.42.3.0/24 to 10.42.1.1", (true, 1)),
+        ] {
+            assert_eq!(passes(policy, End::Member, (6, 8080)), expected, "{policy}");
+        }
+    }
+}
