@@ -7,7 +7,8 @@
 //! | `TAG.NAME` | instances with a tag |
 //!
 //! Below `ep.DOMAIN`, `NAME` and `ID.NAME` are instances also where a service has an address. Below `consul`, names are those
-//! of Consul: `[TAG.]NAME.service[.DC]`, `_NAME._TAG.service[.DC]`, `NAME.virtual[.DC]`, `NODE.node[.DC]`, `HEX.addr[.DC]`.
+//! of Consul: `[TAG.]NAME.service`, `_NAME._TAG[.service]`, `NAME.virtual`, `NODE.node` and `HEX.addr`, each of which may be
+//! followed by `.DC` or `.DC.dc`. A tag may contain dots.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -70,6 +71,14 @@ struct Wanted<'a> {
     id: Option<&'a str>,
     port: Option<&'a str>,
     protocol: Option<PortProtocol>,
+    /// The port that SRV records give for an instance that has none; `None` leaves such instances out.
+    no_port: Option<u16>,
+}
+
+/// Whether the labels before `consul` name this datacenter, in the short form or in pairs of value and kind.
+fn is_here(labels: &[&str], datacenter: &str) -> bool {
+    let fits = |pair: &[&str]| pair == [datacenter, "dc"] || matches!(pair, ["default", "ns" | "ap"]);
+    labels == [datacenter] || labels.chunks(2).all(fits)
 }
 
 /// `_tcp` and `_udp`.
@@ -99,13 +108,13 @@ impl ServiceNames {
                 (Some(name), protocol @ Some(_), _) => self.instances(name, &Wanted { protocol, ..all }),
                 // Names of ports are below.
                 (_, _, Some(_)) => self.service(second).map_or(Lookup::Nothing, |_| Lookup::Empty),
-                _ => self.instances(second, &Wanted { tag: Some(first), ..all }),
+                _ => self.tagged(second, &[first], all),
             },
             [port, by, name] => match (port.strip_prefix('_'), protocol(by)) {
                 (port @ Some(_), protocol @ Some(_)) => self.instances(name, &Wanted { port, protocol, ..all }),
-                _ => Lookup::Nothing,
+                _ => self.tagged(name, &[port, by], all),
             },
-            _ => Lookup::Nothing,
+            [tag @ .., name] => self.tagged(name, tag, all),
         }
     }
 
@@ -124,20 +133,26 @@ impl ServiceNames {
     pub(crate) fn under_consul(&self, labels: &[&[u8]]) -> Option<Lookup> {
         let datacenter = self.datacenter.as_ref()?;
         let Some(labels) = texts(labels) else { return Some(Lookup::Nothing) };
-        let mut labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-        let is_kind = |label: &&str| ["service", "virtual", "node", "addr"].contains(label);
-        if labels.last().is_some_and(|last| !is_kind(last) && last == datacenter) {
-            labels.pop();
+        let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+        // The last label that says what is asked for; an RFC 2782 name says it by its underscore.
+        let is_kind = |label: &&str| ["service", "virtual", "node", "addr"].contains(label) || label.starts_with('_');
+        let (asked, place) = labels.split_at(labels.iter().rposition(is_kind).map_or(0, |at| at + 1));
+        if !is_here(place, datacenter) {
+            let is_above =
+                asked.is_empty() && matches!(place, ["dc" | "ns" | "ap", rest @ ..] if is_here(rest, datacenter));
+            return Some(if is_above { Lookup::Empty } else { Lookup::Nothing });
         }
-        let found = match &labels[..] {
+        let all = Wanted { no_port: Some(0), ..Wanted::default() };
+        let found = match asked {
             [] | ["service" | "virtual" | "node" | "addr"] => Lookup::Empty,
-            [name, "service"] => self.instances(name, &Wanted::default()),
+            [tag] | [tag, "service"] if tag.starts_with('_') => Lookup::Empty,
+            [name, "service"] => self.instances(name, &all),
             // `_NAME._TAG`, where a protocol is no tag (RFC 2782 names, as Consul takes them).
-            [name, tag, "service"] if name.starts_with('_') => {
-                let tag = tag.strip_prefix('_').filter(|tag| !["tcp", "udp"].contains(tag));
-                self.instances(&name[1..], &Wanted { tag, ..Wanted::default() })
+            [name, tag] | [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
+                let tag = Some(&tag[1..]).filter(|tag| !["tcp", "udp"].contains(tag));
+                self.instances(&name[1..], &Wanted { tag, ..all })
             }
-            [tag, name, "service"] => self.instances(name, &Wanted { tag: Some(tag), ..Wanted::default() }),
+            [tag @ .., name, "service"] => self.tagged(name, tag, all),
             [name, "virtual"] => match self.service(name).filter(|service| !service.vips.is_empty()) {
                 Some(service) => Lookup::Service(Record { addresses: own_addresses(service), ..Record::default() }),
                 None => Lookup::Nothing,
@@ -173,6 +188,16 @@ impl ServiceNames {
         if exists { Lookup::Service(self.record(service, wanted)) } else { Lookup::Nothing }
     }
 
+    /// Instances with the tag that these labels spell. The end of a tag with dots is a name with others below it (RFC 8020).
+    fn tagged(&self, name: &str, labels: &[&str], wanted: Wanted<'_>) -> Lookup {
+        let tag = labels.join(".");
+        let found = self.instances(name, &Wanted { tag: Some(&tag), ..wanted });
+        let end = format!(".{tag}");
+        let is_above =
+            |service: &Arc<Service>| service.tags().iter().any(|tag| tag.to_ascii_lowercase().ends_with(&end));
+        if found == Lookup::Nothing && self.service(name).is_some_and(is_above) { Lookup::Empty } else { found }
+    }
+
     fn record(&self, service: &Service, wanted: &Wanted<'_>) -> Record {
         let fits = |port: &&ServicePort| {
             wanted.protocol.is_none_or(|protocol| port.protocol == protocol)
@@ -194,7 +219,7 @@ impl ServiceNames {
             Some(Target {
                 priority: 1,
                 weight: instance.weight.saturating_mul(256).max(1),
-                port: port?,
+                port: port.or(wanted.no_port)?,
                 address: instance.address,
             })
         };
@@ -228,6 +253,7 @@ mod tests {
         a.instances.push(Instance { tags: vec!["v1".into()], ..instance("web", "10.42.1.5", 8081, Health::Passing) });
         a.instances.push(instance("web", "10.42.1.6", 8080, Health::Critical));
         a.instances.push(instance("sick", "10.42.1.7", 80, Health::Critical));
+        a.instances.push(Instance { tags: vec!["v1.2".into()], ..instance("bare", "10.42.1.8", 0, Health::Passing) });
         a.instances.push(instance("db", "fd42::5", 5432, Health::Passing));
         let define = |ports: &[&str], mode| {
             let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
@@ -286,6 +312,8 @@ mod tests {
             ("_http._tcp.web", "instances 2+0 srv 2"),
             ("_smtp._tcp.web", "nothing"),
             ("a.b.c.web", "nothing"),
+            ("v1.2.bare", "instances 1+0 srv 0"),
+            ("2.bare", "empty"),
         ] {
             assert_eq!(shown(&names.under_svc(&leak(name))), what, "{name}");
         }
@@ -303,6 +331,22 @@ mod tests {
             ("h1.node.overlay", "node h1"),
             ("0a2a0104.addr.overlay", "address 0a2a0104"),
             ("service", "empty"),
+            ("web.service.overlay.dc", "instances 2+0 srv 2"),
+            ("web.service.default.ns.overlay.dc", "instances 2+0 srv 2"),
+            ("web.service.dc1.dc", "nothing"),
+            ("web.service.dc", "nothing"),
+            ("h1.node.overlay.dc", "node h1"),
+            ("overlay.dc", "empty"),
+            ("dc", "empty"),
+            ("web", "nothing"),
+            ("_web._tcp", "instances 2+0 srv 2"),
+            ("_web._v1.overlay", "instances 1+0 srv 1"),
+            ("_tcp", "empty"),
+            ("_tcp.service", "empty"),
+            ("bare.service", "instances 1+0 srv 1"),
+            ("v1.2.bare.service", "instances 1+0 srv 1"),
+            ("2.bare.service", "empty"),
+            ("v1.3.bare.service", "nothing"),
         ] {
             assert_eq!(shown(&names.under_consul(&leak(name)).unwrap()), what, "{name}");
         }
