@@ -5,13 +5,17 @@
 //! Clients ask for everything once, then for what changed. They are told all there is as if it were added, with the number of
 //! instances in each status: where theirs differs, as it does when one has gone, they ask for everything again.
 
+mod details;
+
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use overlay_wire::service::{CheckSpec, Health, Instance, Probe, Registration, Span, SpecError, is_service_name};
 use serde_json::{Value, json};
 
 use crate::catalogue::{Catalogue, Member, Service};
+use crate::registrant::Registrant;
+
+pub use details::secure_port;
 
 /// How long an instance may be silent when it does not say.
 const LEASE: Span = Span::from_secs(90);
@@ -23,6 +27,15 @@ const LEAST_PATIENCE: Span = Span::from_secs(60);
 pub struct Found<'a> {
     service: &'a Service,
     member: &'a Member,
+}
+
+/// Which of an instance's virtual host names is asked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Vip {
+    /// `vipAddress`.
+    Plain,
+    /// `secureVipAddress`.
+    Secure,
 }
 
 /// The id of the check that heartbeats of an instance renew.
@@ -46,6 +59,24 @@ pub fn instances<'a>(catalogue: &'a Catalogue, app: Option<&str>) -> Vec<Found<'
     services.flat_map(|service| service.members.iter().map(move |member| Found { service, member })).collect()
 }
 
+/// Every instance with a virtual host name. An instance may have several, separated by commas.
+#[must_use]
+pub fn at_vip<'a>(catalogue: &'a Catalogue, kind: Vip, name: &str) -> Vec<Found<'a>> {
+    let [plain, secure] = details::VIPS;
+    let field = if kind == Vip::Plain { plain } else { secure };
+    let mut all = instances(catalogue, None);
+    all.retain(|it| {
+        details::vip(&it.member.instance, field).split(',').any(|vip| vip.trim().eq_ignore_ascii_case(name))
+    });
+    all
+}
+
+/// Whether a client may set a key of metadata. Java's clients put the name of a class beside theirs, as `@class`.
+#[must_use]
+pub fn is_metadata_key(key: &str) -> bool {
+    !key.starts_with('@') && !details::is_detail(key)
+}
+
 impl Found<'_> {
     /// Its id.
     #[must_use]
@@ -56,6 +87,10 @@ impl Found<'_> {
     fn port(&self) -> u16 {
         let own = Some(self.member.instance.port).filter(|port| *port != 0);
         own.or_else(|| self.service.ports.first().map(|port| port.target())).unwrap_or(0)
+    }
+
+    fn metadata(&self) -> BTreeMap<&String, &String> {
+        self.member.instance.meta.iter().filter(|(key, _)| !details::is_detail(key)).collect()
     }
 
     fn status(&self) -> &'static str {
@@ -98,14 +133,17 @@ pub fn app_xml(found: &[Found<'_>]) -> String {
 /// One instance as XML.
 #[must_use]
 pub fn instance_xml(found: &Found<'_>) -> String {
-    let Instance { id, address, meta, .. } = &found.member.instance;
-    let (app, port, status) = (&found.service.name, found.port(), found.status());
+    let instance @ Instance { id, address, .. } = &found.member.instance;
+    let (app, status) = (&found.service.name, found.status());
+    let [(port, is_plain), (secure_port, is_secure)] = details::ports(instance, found.port());
+    let texts: String =
+        details::texts(instance).map(|(field, text)| format!("<{field}>{}</{field}>", escaped(&text))).collect();
     let mut text = format!(
         "<instance><instanceId>{id}</instanceId><hostName>{address}</hostName><app>{upper}</app><ipAddr>{address}</ipAddr>\
-         <status>{status}</status><overriddenstatus>UNKNOWN</overriddenstatus><port enabled=\"true\">{port}</port>\
-         <securePort enabled=\"false\">443</securePort><countryId>1</countryId>\
+         <status>{status}</status><overriddenstatus>UNKNOWN</overriddenstatus><port enabled=\"{is_plain}\">{port}</port>\
+         <securePort enabled=\"{is_secure}\">{secure_port}</securePort><countryId>1</countryId>\
          <dataCenterInfo class=\"com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo\"><name>MyOwn</name></dataCenterInfo>\
-         <vipAddress>{app}</vipAddress><secureVipAddress>{app}</secureVipAddress><metadata>",
+         {texts}<metadata>",
         id = escaped(id),
         upper = app.to_ascii_uppercase(),
     );
@@ -114,7 +152,7 @@ pub fn instance_xml(found: &Found<'_>) -> String {
         key.starts_with(|c: char| c.is_ascii_alphabetic())
             && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
     };
-    for (key, value) in meta.iter().filter(|(key, _)| is_name(key)) {
+    for (key, value) in found.metadata().into_iter().filter(|(key, _)| is_name(key)) {
         text.push_str(&format!("<{key}>{}</{key}>", escaped(value)));
     }
     text + "</metadata><actionType>ADDED</actionType></instance>"
@@ -156,33 +194,37 @@ pub fn app_json(found: &[Found<'_>]) -> Value {
 /// One instance as JSON.
 #[must_use]
 pub fn instance_json(found: &Found<'_>) -> Value {
-    let Instance { id, address, meta, .. } = &found.member.instance;
-    json!({ "instance": {
+    let instance @ Instance { id, address, .. } = &found.member.instance;
+    let [port, secure_port] = details::ports(instance, found.port())
+        .map(|(port, is_enabled)| json!({ "$": port, "@enabled": is_enabled.to_string() }));
+    let mut answer = json!({ "instance": {
         "instanceId": id,
         "hostName": address,
         "app": found.service.name.to_ascii_uppercase(),
         "ipAddr": address,
         "status": found.status(),
         "overriddenStatus": "UNKNOWN",
-        "port": { "$": found.port(), "@enabled": "true" },
-        "securePort": { "$": 443, "@enabled": "false" },
+        "port": port,
+        "securePort": secure_port,
         "countryId": 1,
         "dataCenterInfo": {
             "@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo",
             "name": "MyOwn",
         },
-        "vipAddress": &*found.service.name,
-        "secureVipAddress": &*found.service.name,
-        "metadata": meta,
+        "metadata": found.metadata(),
         "actionType": "ADDED",
-    }})
+    }});
+    for (field, text) in details::texts(instance) {
+        answer["instance"][field] = text.into();
+    }
+    answer
 }
 
 /// Reads a registration of an application's instance. Its heartbeats are a check that waits to be told.
 ///
 /// # Errors
 /// With the first field that cannot be, as Eureka calls it.
-pub fn registration(app: &str, bytes: &[u8]) -> Result<Registration, SpecError> {
+pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecError> {
     let refused = |field: &'static str, why: String| SpecError { field, why };
     let body: Value =
         serde_json::from_slice(bytes).map_err(|error| refused("body", format!("it is no JSON: {error}")))?;
@@ -192,12 +234,10 @@ pub fn registration(app: &str, bytes: &[u8]) -> Result<Registration, SpecError> 
         return Err(refused("app", SpecError::name(&name)));
     }
     let text = |field: &str| instance[field].as_str().unwrap_or_default();
-    let address: IpAddr = text("ipAddr").parse().map_err(|_| refused("ipAddr", "an address is expected".to_owned()))?;
-    // Clients write numbers as texts or as numbers.
-    let number = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
-    let port = &instance["port"];
-    let port = number(&port["$"]).or_else(|| number(port)).and_then(|port| u16::try_from(port).ok());
-    let port = port.filter(|port| *port != 0).ok_or_else(|| refused("port", "it is from 1 to 65535".to_owned()))?;
+    let written = [text("ipAddr"), text("hostName")].into_iter().find(|text| !text.is_empty());
+    let written = written.ok_or_else(|| refused("ipAddr", "an address is expected".to_owned()))?;
+    let mut registration = Registration::new(&name, by.address(written).map_err(|why| refused("ipAddr", why))?, 0);
+    details::keep_ports(instance, &mut registration)?;
     let id = [text("instanceId"), text("hostName")].into_iter().find(|id| !id.is_empty());
     let id = id.ok_or_else(|| refused("instanceId", "an instance has one".to_owned()))?.to_owned();
     let lease = number(&instance["leaseInfo"]["durationInSecs"]).filter(|secs| *secs > 0);
@@ -210,19 +250,27 @@ pub fn registration(app: &str, bytes: &[u8]) -> Result<Registration, SpecError> 
         deregister_after: lease.max(LEAST_PATIENCE),
         ..CheckSpec::new(Probe::Ttl(lease))
     };
-    let mut registration = Registration::new(&name, address, port);
     let meta = instance["metadata"].as_object().into_iter().flatten();
-    // Java's clients put the name of a class beside it.
-    let meta = meta.filter(|(key, _)| !key.starts_with('@'));
-    registration.meta = meta.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect();
+    let meta = meta.filter(|(key, _)| is_metadata_key(key));
+    registration.meta.extend(meta.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))));
     (registration.id, registration.checks) = (id, vec![check]);
-    registration.complete()
+    Ok(details::keep_texts(instance, registration.complete()?))
+}
+
+/// Clients write numbers as texts or as numbers.
+fn number(value: &Value) -> Option<u64> {
+    value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::catalogue::tests::{instance, voice};
+    use crate::registrant::tests::H1;
+
+    fn registration(app: &str, bytes: &[u8]) -> Result<Registration, SpecError> {
+        super::registration(app, bytes, Registrant::Host(&H1::new()))
+    }
 
     #[test]
     fn applications_are_told_in_both_forms() {
@@ -283,5 +331,32 @@ mod tests {
         assert_eq!(a.instances[0].check(), Ok(()), "records with them are still read");
         let catalogue = Catalogue::new(&[a], &[], &Catalogue::default());
         assert!(apps_xml(&instances(&catalogue, None)).contains("<k>aé\u{1f600}</k>"));
+    }
+
+    #[test]
+    fn ports_come_back_as_they_were_registered() {
+        for (plain, secure, listed) in
+            [("true", "false", 80), ("true", "true", 80), ("false", "true", 443), ("false", "false", 80)]
+        {
+            let body = json!({ "instance": { "instanceId": "a", "ipAddr": "10.42.1.4",
+                "port": { "$": 80, "@enabled": plain }, "securePort": { "$": 443, "@enabled": secure } }});
+            let read = registration("WEB", body.to_string().as_bytes()).unwrap();
+            assert_eq!(read.port, listed);
+            let catalogue =
+                Catalogue::new(&[voice("a", vec![read.instance(|_| Health::Passing)])], &[], &Catalogue::default());
+            let told = instance_json(&instances(&catalogue, None)[0]);
+            for field in ["port", "securePort"] {
+                assert_eq!(told["instance"][field], body["instance"][field]);
+            }
+            assert_eq!(told["instance"]["metadata"], json!({}));
+        }
+    }
+
+    #[test]
+    fn page_without_room_in_the_record_is_left_out() {
+        let body = json!({ "instance": { "instanceId": "a", "hostName": "h", "ipAddr": "10.42.1.4", "port": 80,
+            "healthCheckUrl": "http://h:81/up", "homePageUrl": format!("http://h/{}", "x".repeat(700)) }});
+        let read = registration("WEB", body.to_string().as_bytes()).unwrap();
+        assert_eq!(read.meta, [("eureka.healthCheckUrl".to_owned(), "http://:81/up".to_owned())].into());
     }
 }

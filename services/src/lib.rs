@@ -18,6 +18,7 @@ pub mod keeping;
 pub mod locality;
 mod networks;
 pub mod prometheus;
+pub mod registrant;
 mod reverse;
 mod service_names;
 mod vip;

@@ -64,7 +64,7 @@ pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec
 }
 
 /// How near a host is; `None`: further than the region.
-fn distance(own: &str, here: &Place, node: &str, there: &Place) -> Option<Nearness> {
+pub(crate) fn distance(own: &str, here: &Place, node: &str, there: &Place) -> Option<Nearness> {
     let same = |a: &str, b: &str| !a.is_empty() && a == b;
     if own == node {
         Some(Nearness::Node)

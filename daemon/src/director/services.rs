@@ -2,6 +2,7 @@
 //! packet path, to the server of names and to those who watch.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ use super::Director;
 use crate::core::{host_addresses, unix_ms};
 use crate::peers::PeerKind;
 use crate::probe::DataState;
-use crate::services::{Homeless, TableBuilder, TableInput};
+use crate::services::{Homeless, TableBuilder, TableInput, Unreachable};
 
 /// Changes within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);
@@ -41,6 +42,8 @@ pub(crate) struct ServiceDesk {
     /// When the catalogue is to be put together anew.
     pub(super) due: Option<Instant>,
     left_out: usize,
+    /// The ports of this host that were open for instances when the policy was last compiled.
+    served: BTreeSet<SocketAddr>,
     /// Members whose data path was lost.
     pub(super) lost: BTreeSet<HostId>,
     /// Whether a member's release cannot read what becomes of the connections of failed instances: then nobody is told.
@@ -99,6 +102,7 @@ impl Director {
     pub(super) fn publish_services(&mut self) {
         // One that is new may be at the address of a container.
         self.end_services();
+        self.core.registry.follow_host(&self.core.host_addresses, &self.core.config.load().node.prefixes);
         let now = Instant::now();
         let place = self.own_place();
         let instances = self.own_instances();
@@ -220,13 +224,17 @@ impl Director {
         let timeouts = [self.services.guard.poll_timeout(), self.services.resting.poll_timeout()];
         timeouts.into_iter().flatten().for_each(|at| self.services.wake_at(at));
         self.balance(&catalogue, &config, now);
+        let served = core.registry.served();
+        let mut is_policy_old = served != self.services.served;
+        self.services.served = served;
         if let Some(next) = before.next(Arc::clone(&catalogue)) {
             core.registry.note_index(next.index(&overlay_services::Part::All));
             core.catalogue.store(next);
             self.rebuild_zone();
-            if has_moved(&core.policy(), &before.catalogue, &catalogue) {
-                self.rebuild();
-            }
+            is_policy_old |= has_moved(&core.policy(), &before.catalogue, &catalogue);
+        }
+        if is_policy_old {
+            self.rebuild();
         }
         if self.is_settled(now) {
             self.tell_refused(&config.services, &catalogue);
@@ -242,9 +250,14 @@ impl Director {
         let has_right = self.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
         let mut found = refused(services, catalogue, has_right, granted);
         found.extend(core.registry.homeless().into_iter().map(|homeless| without_container(&homeless)));
+        found.extend(core.registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why)));
         let mut known = core.services_refused.lock();
         for problem in found.iter().filter(|problem| !known.contains(problem)) {
-            let kind = if problem.code == WITHOUT_CONTAINER { "instance-away" } else { "service-refused" };
+            let kind = if [WITHOUT_CONTAINER, UNREACHABLE].contains(&problem.code.as_str()) {
+                "instance-away"
+            } else {
+                "service-refused"
+            };
             core.events.warn(kind, None, format!("{}: {}", problem.what, problem.why));
         }
         *known = found;
@@ -339,6 +352,25 @@ fn without_container(homeless: &Homeless) -> Problem {
              if another container is meant"
         ),
     }
+}
+
+const UNREACHABLE: &str = "INSTANCE_UNREACHABLE";
+
+/// An instance gets no clients because none could connect to it.
+fn unreachable(id: &str, cause: Unreachable) -> Problem {
+    let (why, next) = match cause {
+        Unreachable::Stranded(address) => (
+            format!("its address {address} is no longer in this host's prefixes"),
+            format!("register it again at its new address, or remove it with `overlayctl instance rm {id}`"),
+        ),
+        Unreachable::Loopback(port) => (
+            format!(
+                "its program listens at port {port} on loopback only, which containers and other hosts cannot reach"
+            ),
+            "have the program listen on all addresses (0.0.0.0), or on this host's overlay address".to_owned(),
+        ),
+    };
+    Problem { code: UNREACHABLE.to_owned(), what: format!("the instance {id} gets no connections"), why, next }
 }
 
 /// Whether a service that a rule names has other instances.

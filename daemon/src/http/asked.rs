@@ -37,6 +37,11 @@ impl Pairs {
         self.0.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
     }
 
+    /// Every name with its value.
+    pub(super) fn into_pairs(self) -> impl Iterator<Item = (String, String)> {
+        self.0.into_iter()
+    }
+
     /// Whether a name is there and its value does not say no.
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| !["0", "f", "false"].contains(&value.to_ascii_lowercase().as_str()))
@@ -95,6 +100,7 @@ impl Question {
             tags: pairs.all("tag").into_iter().filter(|tag| !tag.is_empty()).collect(),
             node_meta: meta.map(|pair| pair.split_once(':').map_or((pair.clone(), String::new()), owned)).collect(),
             passing: pairs.is_set("passing"),
+            near: pairs.get("near").map(str::to_owned),
         };
         // 0 is what clients write that know nothing yet.
         Ok(Self { path: path.to_owned(), filter, index: index.filter(|index| *index != 0), wait: wait + jitter, pairs })
@@ -110,7 +116,13 @@ impl FromRequestParts<Arc<Face>> for Question {
 
     async fn from_request_parts(parts: &mut Parts, face: &Arc<Face>) -> Result<Self, Refusal> {
         let config = face.api.core().config.load();
-        Self::new(parts.uri.path(), Pairs::new(parts.uri.query().unwrap_or_default()), &config.services.datacenter)
+        let pairs = Pairs::new(parts.uri.query().unwrap_or_default());
+        let mut question = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
+        // Whoever asks is on this host.
+        if let Some(near) = question.filter.near.as_mut().filter(|near| ["_agent", "_ip"].contains(&near.as_str())) {
+            near.clone_from(&config.node.name);
+        }
+        Ok(question)
     }
 }
 

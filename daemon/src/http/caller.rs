@@ -52,6 +52,7 @@ pub(super) enum Client {
 pub(super) struct User {
     /// How they came, where not by the socket file.
     loopback: Option<Loopback>,
+    is_by_file: bool,
     /// What the user may do, once somebody asked: a connection belongs to one.
     right: OnceLock<Right>,
 }
@@ -59,12 +60,17 @@ pub(super) struct User {
 impl User {
     /// One who came over loopback.
     pub(super) fn over(loopback: Loopback) -> Self {
-        Self { loopback: Some(loopback), right: OnceLock::new() }
+        Self { loopback: Some(loopback), is_by_file: false, right: OnceLock::new() }
     }
 
     /// One whose rights are known.
     pub(super) fn with(right: Right) -> Self {
-        Self { loopback: None, right: right.into() }
+        Self { loopback: None, is_by_file: false, right: right.into() }
+    }
+
+    /// One who came by the socket file.
+    pub(super) fn by_file(right: Right) -> Self {
+        Self { is_by_file: true, ..Self::with(right) }
     }
 
     fn right(&self) -> Right {
@@ -130,6 +136,14 @@ pub(super) fn container(request: &Request) -> Option<IpAddr> {
         Some(Client::Container { address, .. }) => Some(*address),
         _ => None,
     }
+}
+
+/// Whether a request came by the socket file.
+pub(super) fn is_by_file(request: &Request) -> bool {
+    request
+        .extensions()
+        .get::<Arc<Client>>()
+        .is_some_and(|client| matches!(&**client, Client::User(user) if user.is_by_file))
 }
 
 /// Refuses a request to those who may not make it.

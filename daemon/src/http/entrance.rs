@@ -67,7 +67,7 @@ impl Entrance {
                 let user = stream.peer_cred()?;
                 if let Ok(place) = place_of(users, Some(user.uid())) {
                     let right = access.right(Caller { uid: user.uid(), gid: user.gid(), pid: user.pid() });
-                    return Ok((Stream::Unix(stream), Client::User(User::with(right)), place));
+                    return Ok((Stream::Unix(stream), Client::User(User::by_file(right)), place));
                 }
             },
             Self::Overlay(listener, core, guests) => loop {

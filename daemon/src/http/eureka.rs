@@ -1,16 +1,18 @@
 //! For clients of Eureka: `/eureka`, and the same below `/eureka/v2`. XML unless JSON is asked for.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use overlay_services::Part;
 use overlay_services::consul::Filter;
-use overlay_services::eureka::{self, Found};
+use overlay_services::eureka::{self, Found, Vip};
+use overlay_services::{Catalogue, Part};
 use overlay_wire::service::Health;
 use serde_json::Value;
 
@@ -35,8 +37,15 @@ pub(super) fn routes() -> Router<Arc<Face>> {
             .route(&format!("{base}/apps/{{app}}/{{id}}/status"), put(set_status).delete(reset_status))
             .route(&format!("{base}/instances/{{id}}"), get(instance_by_id))
             .route(&format!("{base}/vips/{{vip}}"), get(vip))
+            .route(&format!("{base}/svips/{{vip}}"), get(secure_vip))
+            .route(&format!("{base}/apps/{{app}}/{{id}}/metadata"), put(add_metadata))
     };
-    below(below(Router::new(), "/eureka"), "/eureka/v2")
+    below(below(Router::new(), "/eureka"), "/eureka/v2").route_layer(middleware::map_response(without_text))
+}
+
+/// Eureka answers 404 without a body. Java's clients read any body as an instance, and fail before they look at the code.
+async fn without_text(response: Response) -> Response {
+    if response.status() == StatusCode::NOT_FOUND { StatusCode::NOT_FOUND.into_response() } else { response }
 }
 
 /// How instances are told.
@@ -58,14 +67,17 @@ fn missing() -> Refusal {
     Refusal::new(StatusCode::NOT_FOUND, "there is no such application or instance")
 }
 
-/// Instances of one application or of all, in the form that is asked for.
-async fn list(face: &Face, uri: &Uri, headers: &HeaderMap, app: Option<&str>, forms: Forms) -> Answer {
+/// The instances that `find` chooses, in the form that is asked for.
+async fn list(
+    face: &Face,
+    uri: &Uri,
+    headers: &HeaderMap,
+    forms: Forms,
+    find: impl FnOnce(&Catalogue) -> Option<Vec<Found<'_>>>,
+) -> Answer {
     face.settled().await;
     let watched = face.api.core().catalogue.load();
-    let found = eureka::instances(&watched.catalogue, app);
-    if app.is_some() && found.is_empty() {
-        return Err(missing());
-    }
+    let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
     let key = Key { path, filter: Filter::default(), index: watched.index(&Part::All) };
@@ -77,15 +89,20 @@ async fn list(face: &Face, uri: &Uri, headers: &HeaderMap, app: Option<&str>, fo
 }
 
 async fn apps(State(face): State<Arc<Face>>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, None, APPS).await
+    list(&face, &uri, &headers, APPS, |all| Some(eureka::instances(all, None))).await
 }
 
 async fn app(State(face): State<Arc<Face>>, Path(app): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, Some(&app), APP).await
+    list(&face, &uri, &headers, APP, |all| Some(eureka::instances(all, Some(&app))).filter(|found| !found.is_empty()))
+        .await
 }
 
 async fn vip(State(face): State<Arc<Face>>, Path(vip): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, Some(&vip), APPS).await
+    list(&face, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Plain, &vip))).await
+}
+
+async fn secure_vip(State(face): State<Arc<Face>>, Path(vip): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
+    list(&face, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Secure, &vip))).await
 }
 
 async fn one(face: &Face, headers: &HeaderMap, app: Option<&str>, id: &str) -> Answer {
@@ -123,7 +140,8 @@ async fn register(
         let told = "registrations are taken as JSON: tell the client to encode them so";
         return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, told));
     }
-    face.register(&by, eureka::registration(&app, &body)?, UnnamedChecks::Stay).await?;
+    let registration = face.read_body(&by, move |by| eureka::registration(&app, &body, by)).await?;
+    face.register_client(&by, registration, UnnamedChecks::Stay).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -155,5 +173,21 @@ async fn set_status(
 
 async fn reset_status(State(face): State<Arc<Face>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
     face.maintain(&by, Some(&id), None).await?;
+    Ok(StatusCode::OK.into_response())
+}
+
+/// Sets the pairs of the query as metadata; others stay.
+async fn add_metadata(
+    State(face): State<Arc<Face>>,
+    by: By,
+    Path((_, id)): Path<(String, String)>,
+    pairs: Pairs,
+) -> Answer {
+    let pairs: BTreeMap<String, String> = pairs.into_pairs().filter(|(key, _)| eureka::is_metadata_key(key)).collect();
+    if pairs.values().any(|value| value.contains(eureka::is_forbidden)) {
+        return Err(Refusal::field("metadata", "a value holds a character that XML forbids: leave it out"));
+    }
+    face.api.in_registry(move |registry| registry.add_meta(by.actor(), &id, pairs)).await?;
+    face.api.services_in_force().await?;
     Ok(StatusCode::OK.into_response())
 }

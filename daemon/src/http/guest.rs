@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri};
+use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE};
 use overlay_wire::service::{CheckSpec, Probe, Registration};
 
 use super::Face;
@@ -85,9 +86,12 @@ impl By {
         self.0.map_or(Actor::Host, Actor::Container)
     }
 
-    /// Refuses checks that would reach anything but the container itself.
+    /// Refuses checks that would reach anything but the container itself, or pass for checks of the host.
     pub(super) fn check_target(&self, check: &CheckSpec) -> Result<(), Refusal> {
         let Some(own) = self.0 else { return Ok(()) };
+        if check.id == NODE_MAINTENANCE || check.id.starts_with(HOST_CHECK) {
+            return Err(forbidden("this id is reserved for checks of the host: choose another"));
+        }
         let target = match &check.probe {
             Probe::Ttl(_) => return Ok(()),
             Probe::Tcp(address) => Some(address.ip()),

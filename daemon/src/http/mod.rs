@@ -11,6 +11,7 @@ mod consul;
 mod entrance;
 mod eureka;
 mod guest;
+mod machine;
 mod memory;
 mod native;
 mod page;

@@ -21,7 +21,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::caller::{Client, container, may_ask};
+use super::caller::{Client, container, is_by_file, may_ask};
 use super::entrance::{self, Entrance, Guest, Stream};
 use super::guest;
 use super::memory::{Memory, SMALL_BYTES};
@@ -194,12 +194,20 @@ fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
             let told = "this is another host: ask by its address or as localhost";
             return Err(Refusal::new(StatusCode::FORBIDDEN, told));
         }
+        Asked::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
         Asked::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request names one host")),
     }
     if !guest::is_read(request.method()) && is_of_a_page(request.headers()) {
         return Err(Refusal::new(StatusCode::FORBIDDEN, "pages of other servers may change nothing here"));
     }
     may_ask(request)
+}
+
+/// Whether a request names no host, or a path, as programs in Go do when they ask at a socket file. No browser does either.
+fn names_a_file(headers: &HeaderMap) -> bool {
+    let mut hosts = headers.get_all(header::HOST).iter().map(header::HeaderValue::as_bytes);
+    let is_file = |host: &[u8]| host.is_empty() || host.starts_with(b"/") || host.starts_with(b"%2F");
+    hosts.next().is_some_and(is_file) && hosts.next().is_none()
 }
 
 /// Whether a page of another server in a browser makes the request: some may be sent without asking us first.

@@ -85,14 +85,14 @@ fn refusal(tables: &Tables, due: &Due) -> Option<String> {
     let tuple = Tuple { src, dst, protocol: protocol::TCP, src_port: 0, dst_port };
     let ends = direct(tables, &tuple, |_| false)?;
     let is_refused = !tables.policy.decide(&tuple, ends.0, ends.1).allows();
-    let service = &due.service;
-    is_refused.then(|| {
-        format!("needs `allow tcp/{dst_port} from {src} to service:{service}`, the policy refuses this host: ")
-    })
+    // A check of the host has no service.
+    let target = if due.service.is_empty() { dst.to_string() } else { format!("service:{}", due.service) };
+    is_refused.then(|| format!("needs `allow tcp/{dst_port} from {src} to {target}`, the policy refuses this host: "))
 }
 
 /// Writes what a restart is to find.
 fn keep_all(core: &Core, flows: &KeptFlows, saving: &mut Saving) {
+    core.registry.find_listeners();
     core.registry.settle();
     flows.save(&core.shared.translator, saving);
     if let Some(path) = &core.config.load().services.flow_log {

@@ -1,21 +1,24 @@
 //! One registered instance with its checks.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::CheckState;
 use overlay_wire::service::{CheckSpec, CheckStatus, Health, Instance, Registration};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::listener::{Listener, of_family};
 use super::registry::{Attachment, Home};
 
 /// The first part of the id of a check that stands for maintenance.
-const MAINTENANCE: &str = "_service_maintenance:";
+pub(super) const MAINTENANCE: &str = "_service_maintenance:";
 /// The first part of the id of a check that stands for a container that is not there.
 const AWAY: &str = "_service_away:";
-/// The id of the check that stands for maintenance of the whole host.
-pub(super) const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// The first part of the id of a check that stands for an address at which nobody reaches the instance.
+const UNREACHABLE: &str = "_service_unreachable:";
 /// What still runs and is well so long after its container was told to end took the signal for something else. Longer than
 /// `docker stop` is told to wait as a rule.
 const ENDS_WITHIN: Duration = Duration::from_secs(600);
@@ -55,6 +58,8 @@ pub(super) struct SavedEntry {
     attachment: Option<Attachment>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     home: Option<Home>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    listener: Option<Listener>,
     /// Only for taking a change back: a start finds it out anew.
     #[serde(skip)]
     is_away: bool,
@@ -89,6 +94,10 @@ pub(super) struct Entry {
     pub(super) home: Option<Home>,
     /// Whether that container is not there.
     pub(super) is_away: bool,
+    /// Where its program listens, if that runs on the host and registered itself as a client of Consul or Eureka.
+    pub(super) listener: Option<Listener>,
+    /// Whether its address is no longer in the host's prefixes.
+    pub(super) is_stranded: bool,
     /// Whether it finishes what it has.
     pub(super) draining: bool,
     /// When its container was told to end, where it finishes for that.
@@ -108,6 +117,7 @@ impl Entry {
         let (home, is_away) = same.map_or((None, false), |before| (before.home.clone(), before.is_away));
         let (draining, ending) = same.map_or((false, None), |before| (before.draining, before.ending));
         let maintenance = same.and_then(|before| before.maintenance.clone());
+        let listener = same.and_then(|before| before.listener);
         let mut old = before.map(|before| before.checks).unwrap_or_default();
         let checks = registration.checks.iter().map(|spec| {
             let kept = old.remove(&spec.id).filter(|check| check.spec == *spec);
@@ -121,7 +131,19 @@ impl Entry {
             (spec.id.clone(), kept.unwrap_or_else(new))
         });
         let checks = checks.collect();
-        Self { registration, origin, attachment, home, is_away, draining, ending, maintenance, checks }
+        Self {
+            registration,
+            origin,
+            attachment,
+            home,
+            is_away,
+            listener,
+            is_stranded: false,
+            draining,
+            ending,
+            maintenance,
+            checks,
+        }
     }
 
     pub(super) fn restore(saved: SavedEntry, now: Instant) -> Self {
@@ -130,6 +152,7 @@ impl Entry {
             origin,
             attachment,
             home,
+            listener,
             is_away,
             draining,
             ending,
@@ -138,7 +161,7 @@ impl Entry {
         } = saved;
         let mut entry = Self::new(registration, origin, None, now);
         (entry.attachment, entry.home, entry.is_away) = (attachment, home, is_away);
-        (entry.draining, entry.maintenance) = (draining, maintenance);
+        (entry.draining, entry.maintenance, entry.listener) = (draining, maintenance, listener);
         entry.ending = ending.then_some(now);
         for (id, check) in &mut entry.checks {
             if let Some(SavedCheck { health, left_ms, output, is_of_guest }) = known.get(id).cloned() {
@@ -161,6 +184,7 @@ impl Entry {
             origin: self.origin,
             attachment: self.attachment.clone(),
             home: self.home.clone(),
+            listener: self.listener,
             is_away: self.is_away,
             draining: self.draining,
             ending: self.ending.is_some(),
@@ -189,31 +213,50 @@ impl Entry {
     /// Gives it connections again if its container was told to end long ago and has not; whether it did.
     pub(super) fn outlast(&mut self, now: Instant) -> bool {
         let is_late = self.ending.is_some_and(|since| now.saturating_duration_since(since) >= ENDS_WITHIN);
-        let outlasts = is_late && self.instance(false).health != Health::Critical;
+        let outlasts = is_late && self.instance(&[]).health != Health::Critical;
         if outlasts {
             (self.draining, self.ending) = (false, None);
         }
         outlasts
     }
 
-    /// What others are told of it.
-    pub(super) fn instance(&self, node_maintenance: bool) -> Instance {
+    /// The instance as it was registered, with its own checks and those of the host.
+    pub(super) fn instance(&self, of_host: &[CheckStatus]) -> Instance {
         let health = |id: &str| self.checks.get(id).map_or(Health::Critical, |check| check.state.health());
         let mut instance = self.registration.instance(health);
         // Maintenance ends no connection before its time.
-        instance.draining = self.draining || self.maintenance.is_some() || node_maintenance;
-        let mut stand_in = |id: String, name: &str| {
-            instance.health = Health::Critical;
+        instance.draining =
+            self.draining || self.maintenance.is_some() || of_host.iter().any(|check| check.id == NODE_MAINTENANCE);
+        let stand_ins = [
+            (self.is_away, AWAY, "Container Not There"),
+            (self.is_stranded, UNREACHABLE, "Address Outside The Host's Prefixes"),
+            (self.listener == Some(Listener::Loopback), UNREACHABLE, "Listens On Loopback Only"),
+            (self.maintenance.is_some(), MAINTENANCE, "Service Maintenance Mode"),
+        ];
+        for (_, kind, name) in stand_ins.into_iter().filter(|(applies, ..)| *applies) {
+            let id = format!("{kind}{}", self.registration.id);
             instance.checks.push(CheckStatus { id, name: name.to_owned(), health: Health::Critical });
-        };
-        if self.is_away {
-            stand_in(format!("{AWAY}{}", self.registration.id), "Container Not There");
         }
-        if self.maintenance.is_some() {
-            stand_in(format!("{MAINTENANCE}{}", self.registration.id), "Service Maintenance Mode");
-        }
-        if node_maintenance {
-            stand_in(NODE_MAINTENANCE.to_owned(), "Node Maintenance Mode");
+        instance.checks.extend_from_slice(of_host);
+        instance.health = instance.checks.iter().map(|check| check.health).max().unwrap_or(Health::Passing);
+        instance
+    }
+
+    /// The address that others are told; `overlay` are those of the host.
+    pub(super) fn published_address(&self, overlay: &[IpAddr]) -> IpAddr {
+        let registered = self.registration.address;
+        let is_moved = self.listener == Some(Listener::Overlay) && !overlay.contains(&registered);
+        of_family(overlay, registered).filter(|_| is_moved).unwrap_or(registered)
+    }
+
+    /// What others are told of it.
+    pub(super) fn published(&self, of_host: &[CheckStatus], overlay: &[IpAddr]) -> Instance {
+        let mut instance = self.instance(of_host);
+        instance.address = self.published_address(overlay);
+        instance.external &= instance.address == self.registration.address;
+        // Others refuse a whole record for one instance that is too large. Its health still tells what the added checks say.
+        while instance.checks.len() > self.registration.checks.len() && instance.check().is_err() {
+            instance.checks.pop();
         }
         instance
     }

@@ -7,6 +7,7 @@ pub(crate) mod checks;
 mod entry;
 mod flow_log;
 mod kept_flows;
+mod listener;
 mod places;
 mod probe;
 mod registry;
@@ -20,8 +21,8 @@ use tokio::sync::watch;
 
 pub use entry::Origin;
 pub(crate) use kept_flows::KeptFlows;
-pub(crate) use registry::Homeless;
 pub use registry::{Actor, Attachment, Registry, RegistryError, UnnamedChecks};
+pub(crate) use registry::{Homeless, Unreachable};
 pub(crate) use table::{TableBuilder, TableInput};
 
 /// The catalogue as it is now, and a way to wait for the next one.

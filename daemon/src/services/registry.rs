@@ -4,9 +4,11 @@
 mod attached;
 mod guests;
 mod home;
+mod host;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
@@ -14,6 +16,7 @@ use std::time::Instant;
 use overlay_config::Services;
 use overlay_control::api::CheckInfo;
 use overlay_services::Catalogue;
+use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::Change;
 use overlay_wire::gossip::services::{Said, said_after};
 use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Probe, Registration, SpecError};
@@ -21,14 +24,16 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::entry::{Entry, Origin, SavedEntry};
+use super::entry::{Entry, MAINTENANCE, Origin, SavedEntry};
 use crate::events::EventLog;
 use crate::state::{Slots, StateDir, StateError};
+use host::HOST;
 
 pub use attached::Attachment;
 pub use guests::Actor;
 pub(super) use home::Home;
 pub(crate) use home::Homeless;
+pub(crate) use host::Unreachable;
 pub(super) use runs::Due;
 
 const FILE: &str = "services";
@@ -89,6 +94,11 @@ pub enum UnnamedChecks {
 #[serde(default)]
 struct Saved {
     instances: Vec<SavedEntry>,
+    /// The checks of the host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<SavedEntry>,
+    /// The host's addresses on the overlay.
+    addresses: Vec<IpAddr>,
     definitions: BTreeMap<String, Said>,
     /// Definitions that are kept here for other hosts.
     copies: BTreeSet<String>,
@@ -100,7 +110,9 @@ struct Saved {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Instances by id, and the checks of the host under [`HOST`].
     entries: BTreeMap<String, Entry>,
+    addresses: Vec<IpAddr>,
     /// What the change that waits for the disk has replaced or removed. These end with their containers too.
     displaced: BTreeMap<String, Entry>,
     definitions: BTreeMap<String, Said>,
@@ -134,10 +146,11 @@ impl Registry {
                 Saved::default()
             })
         });
-        let Saved { instances, definitions, copies, of_file, maintenance, index } = saved;
-        let entries = instances.into_iter().take(MAX_INSTANCES);
+        let Saved { instances, host, addresses, definitions, copies, of_file, maintenance, index } = saved;
+        let entries = instances.into_iter().take(MAX_INSTANCES).chain(host);
         let entries = entries.map(|saved| (saved.registration.id.clone(), Entry::restore(saved, now))).collect();
-        let state = State { entries, displaced: BTreeMap::new(), definitions, copies, of_file, maintenance, index };
+        let state =
+            State { entries, addresses, displaced: BTreeMap::new(), definitions, copies, of_file, maintenance, index };
         let changed = watch::Sender::new(0);
         Ok(Self {
             state: Mutex::new(state),
@@ -239,7 +252,7 @@ impl Registry {
             let is_new = place(state, whole, origin, Actor::Host)?;
             if let Some(entry) = state.entries.get_mut(&registration.id) {
                 // Who registers it means the container that is there now.
-                (entry.home, entry.is_away) = (None, false);
+                (entry.home, entry.is_away, entry.listener) = (None, false, None);
             }
             Ok(is_new)
         })
@@ -251,7 +264,7 @@ impl Registry {
     /// When there is none, it is the file's, or that cannot be kept.
     pub fn deregister(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
-            let entry = state.entries.get(id).ok_or_else(|| unknown("instance", id))?;
+            let entry = state.entries.get(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?;
             by.may_change(entry)?;
             if entry.origin == Origin::File {
                 return Err(RegistryError::OfFile { what: "instance", name: id.to_owned() });
@@ -267,7 +280,9 @@ impl Registry {
         id: &str,
         change: impl FnOnce(&mut Entry) -> Result<T, RegistryError>,
     ) -> Result<T, RegistryError> {
-        self.change(|state| change(state.entries.get_mut(id).ok_or_else(|| unknown("instance", id))?))
+        self.change(|state| {
+            change(state.entries.get_mut(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?)
+        })
     }
 
     /// Gives an instance one more check, or another one in the place of that with its id.
@@ -295,7 +310,25 @@ impl Registry {
     pub fn remove_check(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
             let owner = by.holder_of_check(state, id)?.registration.id.clone();
-            change_checks(state, by, &owner, |checks| checks.retain(|known| known.id != id))
+            let without = |checks: &mut Vec<CheckSpec>| checks.retain(|known| known.id != id);
+            if owner == HOST { host::change_checks(state, without) } else { change_checks(state, by, &owner, without) }
+        })
+    }
+
+    /// Adds metadata to an instance, in the place of pairs with the same keys.
+    ///
+    /// # Errors
+    /// When there is no such instance, it is the file's, a value cannot be, or it cannot be kept.
+    pub fn add_meta(&self, by: Actor, id: &str, pairs: BTreeMap<String, String>) -> Result<(), RegistryError> {
+        self.with(id, |entry| {
+            by.may_change(entry)?;
+            if entry.origin == Origin::File {
+                return Err(RegistryError::OfFile { what: "instance", name: id.to_owned() });
+            }
+            let mut next = entry.registration.clone();
+            next.meta.extend(pairs);
+            entry.registration = next.complete()?;
+            Ok(())
         })
     }
 
@@ -402,21 +435,21 @@ impl Registry {
         written
     }
 
-    /// Instances that others are told of, by id: their container is there.
+    /// Instances that others are told of, by id: their container is there, and their address is the host's to publish.
     #[must_use]
     pub fn published(&self) -> BTreeMap<String, Instance> {
-        let mut all = self.instances();
         let state = self.state.lock();
-        all.retain(|id, _| state.entries.get(id).is_some_and(|entry| !entry.is_away));
-        all
+        let of_host = state.host_checks();
+        let told = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_stranded);
+        told.map(|(id, entry)| (id.clone(), entry.published(&of_host, &state.addresses))).collect()
     }
 
     /// Instances as they are, by id.
     #[must_use]
     pub fn instances(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
-        let is_out = state.maintenance.is_some();
-        state.entries.iter().map(|(id, entry)| (id.clone(), entry.instance(is_out))).collect()
+        let of_host = state.host_checks();
+        state.instances().map(|(id, entry)| (id.clone(), entry.instance(&of_host))).collect()
     }
 
     /// What this host says services are, and which of them it keeps for other hosts.
@@ -429,13 +462,22 @@ impl Registry {
     /// Registrations with who made them.
     #[must_use]
     pub fn registrations(&self) -> Vec<(Registration, Origin)> {
-        self.state.lock().entries.values().map(|entry| (entry.registration.clone(), entry.origin)).collect()
+        self.state.lock().instances().map(|(_, entry)| (entry.registration.clone(), entry.origin)).collect()
     }
 
     /// Why this host is in maintenance, if it is.
     #[must_use]
     pub fn maintenance(&self) -> Option<String> {
         self.state.lock().maintenance.clone()
+    }
+
+    /// The reasons for maintenance that somebody may know, by the id of the check that stands for it.
+    pub(crate) fn reasons_for(&self, by: Actor) -> BTreeMap<String, String> {
+        let state = self.state.lock();
+        let own = state.instances().filter(|(_, entry)| by.owns(entry));
+        let own = own.filter_map(|(id, entry)| Some((format!("{MAINTENANCE}{id}"), entry.maintenance.clone()?)));
+        let of_host = state.maintenance.clone().filter(|_| by == Actor::Host);
+        own.chain(of_host.map(|reason| (NODE_MAINTENANCE.to_owned(), reason))).collect()
     }
 
     /// Every check.
@@ -564,7 +606,7 @@ fn place(state: &mut State, registration: Registration, origin: Origin, by: Acto
         return Err(RegistryError::OfFile { what: "instance", name: id });
     }
     let is_new = before.is_none();
-    if is_new && state.entries.len() >= MAX_INSTANCES {
+    if is_new && id != HOST && state.entries.len() - usize::from(state.entries.contains_key(HOST)) >= MAX_INSTANCES {
         return Err(RegistryError::Full);
     }
     guests::give_way(state, &registration);
@@ -581,7 +623,8 @@ fn change_checks(
     instance: &str,
     change: impl FnOnce(&mut Vec<CheckSpec>),
 ) -> Result<(), RegistryError> {
-    let entry = state.entries.get(instance).ok_or_else(|| unknown("instance", instance))?;
+    let entry =
+        state.entries.get(instance).filter(|_| instance != HOST).ok_or_else(|| unknown("instance", instance))?;
     by.may_change(entry)?;
     if entry.origin == Origin::File {
         return Err(RegistryError::OfFile { what: "instance", name: instance.to_owned() });
@@ -598,10 +641,11 @@ fn unknown(what: &'static str, name: &str) -> RegistryError {
 
 /// The instances of `one` that `other` lacks or has in another form. Both are sorted by id.
 fn only_in<'s>(one: &'s Saved, other: &'s Saved) -> impl Iterator<Item = &'s SavedEntry> {
-    one.instances.iter().filter(|entry| {
+    let host = one.host.iter().filter(|_| one.host != other.host);
+    host.chain(one.instances.iter().filter(|entry| {
         let found = other.instances.binary_search_by_key(&&entry.registration.id, |it| &it.registration.id);
         found.ok().and_then(|at| other.instances.get(at)) != Some(entry)
-    })
+    }))
 }
 
 fn write(file: &mut Slots, saved: &Saved) -> Result<(), StateError> {
@@ -610,7 +654,9 @@ fn write(file: &mut Slots, saved: &Saved) -> Result<(), StateError> {
 
 fn save(state: &State, now: Instant) -> Saved {
     Saved {
-        instances: state.entries.values().map(|entry| entry.save(now)).collect(),
+        instances: state.instances().map(|(_, entry)| entry.save(now)).collect(),
+        host: state.entries.get(HOST).map(|entry| entry.save(now)),
+        addresses: state.addresses.clone(),
         definitions: state.definitions.clone(),
         copies: state.copies.clone(),
         of_file: state.of_file.clone(),

@@ -1,19 +1,23 @@
 //! Answers to Consul's clients: the catalogue in Consul's words.
 //!
-//! Lists are never `null`, and instances stand in one order everywhere: by host, then by id.
+//! Lists are never `null`, and instances stand in one order everywhere: by host, then by id. With `near`, the nearest hosts come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_wire::service::{CheckStatus, Health, Instance};
+use overlay_wire::service::{CheckStatus, Health, Instance, Nearness};
 use serde::Serialize;
 
+use super::ports::{self, NamedPort};
 use crate::catalogue::{self, Catalogue, Member, Presence};
+use crate::locality::distance;
 
 /// The check that stands for the host itself.
 const SERF: &str = "serfHealth";
 /// The check that stands for maintenance of a whole host.
-const NODE_MAINTENANCE: &str = "_node_maintenance";
+pub const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// A check of a whole host is published with each of its instances, with this before its id.
+pub const HOST_CHECK: &str = "_node:";
 
 /// Which instances and hosts are asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -24,6 +28,8 @@ pub struct Filter {
     pub node_meta: Vec<(String, String)>,
     /// Only those whose every check passes.
     pub passing: bool,
+    /// The host whose neighbours come first.
+    pub near: Option<String>,
 }
 
 /// A host.
@@ -63,6 +69,8 @@ pub struct Service<'a> {
     tagged_addresses: BTreeMap<&'static str, Tagged>,
     meta: &'a BTreeMap<String, String>,
     port: u16,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<NamedPort>,
     weights: Weights,
     enable_tag_override: bool,
     datacenter: &'a str,
@@ -129,6 +137,8 @@ pub struct CatalogService<'a> {
     service_weights: Weights,
     service_meta: &'a BTreeMap<String, String>,
     service_port: u16,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    service_ports: Vec<NamedPort>,
     service_enable_tag_override: bool,
     create_index: u64,
     modify_index: u64,
@@ -146,6 +156,7 @@ pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, in
         tagged_addresses: [(tag, Tagged { address: instance.address, port })].into(),
         meta: &instance.meta,
         port,
+        ports: ports::read(&instance.meta, port),
         weights: Weights { passing: instance.weight, warning: instance.weight.div_ceil(2) },
         enable_tag_override: false,
         datacenter,
@@ -157,18 +168,24 @@ pub fn service_of<'a>(instance: &'a Instance, port: u16, datacenter: &'a str, in
 /// A check of an instance in Consul's words.
 #[must_use]
 pub fn check_of<'a>(node: &'a str, instance: &'a Instance, check: &'a CheckStatus, index: u64) -> Check<'a> {
-    // That of the host belongs to no instance.
-    let is_of_node = check.id == NODE_MAINTENANCE;
+    let of_host = check.id.strip_prefix(HOST_CHECK).or((check.id == NODE_MAINTENANCE).then_some(NODE_MAINTENANCE));
+    let shown = host_check(node, of_host.unwrap_or(&check.id).to_owned(), &check.name, check.health, index);
+    if of_host.is_some() { shown } else { shown.of(instance) }
+}
+
+/// A check that belongs to no instance, in Consul's words.
+#[must_use]
+pub fn host_check<'a>(node: &'a str, id: String, name: &'a str, health: Health, index: u64) -> Check<'a> {
     Check {
         node,
-        id: check.id.clone(),
-        name: &check.name,
-        status: check.health.name(),
+        id,
+        name,
+        status: health.name(),
         notes: String::new(),
         output: String::new(),
-        service_id: if is_of_node { "" } else { &instance.id },
-        service_name: if is_of_node { "" } else { &instance.service },
-        service_tags: if is_of_node { &[] } else { &instance.tags },
+        service_id: "",
+        service_name: "",
+        service_tags: &[],
         r#type: "",
         definition: BTreeMap::new(),
         create_index: index,
@@ -184,7 +201,7 @@ impl Service<'_> {
     }
 }
 
-impl Check<'_> {
+impl<'a> Check<'a> {
     /// Its id.
     #[must_use]
     pub fn id(&self) -> &str {
@@ -196,6 +213,10 @@ impl Check<'_> {
     pub fn with(mut self, kind: &'static str, output: String, notes: String) -> Self {
         (self.r#type, self.output, self.notes) = (kind, output, notes);
         self
+    }
+
+    fn of(self, instance: &'a Instance) -> Self {
+        Self { service_id: &instance.id, service_name: &instance.service, service_tags: &instance.tags, ..self }
     }
 
     fn is_passing(&self) -> bool {
@@ -220,7 +241,7 @@ impl<'a> Reader<'a> {
     /// Every host.
     #[must_use]
     pub fn nodes(&self) -> Vec<Node<'a>> {
-        self.catalogue.nodes.values().filter(|node| self.fits_node(node)).map(|node| self.node_of(node)).collect()
+        self.hosts().map(|node| self.node_of(node)).collect()
     }
 
     /// The names of all services with the tags of their instances.
@@ -254,6 +275,7 @@ impl<'a> Reader<'a> {
                 service_weights: own.weights,
                 service_meta: own.meta,
                 service_port: own.port,
+                service_ports: own.ports,
                 service_enable_tag_override: false,
                 create_index: self.index,
                 modify_index: self.index,
@@ -286,8 +308,7 @@ impl<'a> Reader<'a> {
     /// Every check that is so; `None`: every one.
     #[must_use]
     pub fn state(&self, health: Option<Health>) -> Vec<Check<'a>> {
-        let nodes = self.catalogue.nodes.values().filter(|node| self.fits_node(node));
-        let all = nodes.flat_map(|node| self.node_checks(node));
+        let all = self.hosts().flat_map(|node| self.node_checks(node));
         all.filter(|check| health.is_none_or(|health| check.status == health.name())).collect()
     }
 
@@ -334,7 +355,25 @@ impl<'a> Reader<'a> {
             self.filter.tags.iter().all(|asked| tags.iter().any(|tag| tag.eq_ignore_ascii_case(asked)))
         };
         let with_node = |member: &'a Member| Some((member, &**self.catalogue.nodes.get(&member.node)?));
-        service.members.iter().filter(fits_tags).filter_map(with_node).filter(|(_, node)| self.fits_node(node))
+        let all = service.members.iter().filter(fits_tags).filter_map(with_node);
+        let mut all: Vec<_> = all.filter(|(_, node)| self.fits_node(node)).collect();
+        all.sort_by_key(|(_, node)| self.remoteness(node));
+        all.into_iter()
+    }
+
+    /// The hosts asked for.
+    fn hosts(&self) -> impl Iterator<Item = &'a catalogue::Node> {
+        let mut all: Vec<_> =
+            self.catalogue.nodes.values().map(|node| &**node).filter(|node| self.fits_node(node)).collect();
+        all.sort_by_key(|node| self.remoteness(node));
+        all.into_iter()
+    }
+
+    /// What hosts are sorted by: the one that `near` names, its zone, its region, the rest. An unknown name changes nothing.
+    fn remoteness(&self, node: &catalogue::Node) -> (bool, Option<Nearness>) {
+        let from = self.filter.near.as_deref().and_then(|name| self.catalogue.nodes.get(name));
+        let nearness = from.and_then(|from| distance(&from.name, &from.place, &node.name, &node.place));
+        (nearness.is_none(), nearness)
     }
 
     fn fits_node(&self, node: &catalogue::Node) -> bool {
@@ -369,45 +408,34 @@ impl<'a> Reader<'a> {
 
     /// What is known of the host as a check.
     fn serf(&self, node: &'a catalogue::Node) -> Check<'a> {
-        let is_gone = node.presence == Presence::Gone;
-        Check {
-            node: &node.name,
-            id: SERF.to_owned(),
-            name: "Serf Health Status",
-            status: if is_gone { Health::Critical } else { Health::Passing }.name(),
-            notes: String::new(),
-            output: if is_gone { "the host does not answer" } else { "the host answers" }.to_owned(),
-            service_id: "",
-            service_name: "",
-            service_tags: &[],
-            r#type: "",
-            definition: BTreeMap::new(),
-            create_index: self.index,
-            modify_index: self.index,
-        }
+        let (health, output) = match node.presence {
+            Presence::Gone => (Health::Critical, "the host does not answer"),
+            Presence::Here | Presence::Doubted => (Health::Passing, "the host answers"),
+        };
+        let check = host_check(&node.name, SERF.to_owned(), "Serf Health Status", health, self.index);
+        Check { output: output.to_owned(), ..check }
     }
 
     fn checks_of(&self, member: &'a Member) -> Vec<Check<'a>> {
         let Member { node, instance, .. } = member;
         let mut checks: Vec<_> =
             instance.checks.iter().map(|check| check_of(node, instance, check, self.index)).collect();
+        let stand_in = |kind: &str, name, health, output: &str| {
+            let check = host_check(node, format!("_service_{kind}:{}", instance.id), name, health, self.index);
+            Check { output: output.to_owned(), ..check.of(instance) }
+        };
+        // A record may have had no room for the check that fails.
+        if instance.health > instance.checks.iter().map(|check| check.health).max().unwrap_or(Health::Passing) {
+            checks.push(stand_in("health", "Other Checks", instance.health, "its host knows the reason"));
+        }
         // Consul knows no draining: whoever asks for healthy instances is not to get this one.
         if instance.draining && checks.iter().all(Check::is_passing) {
-            checks.push(Check {
-                node,
-                id: format!("_service_draining:{}", instance.id),
-                name: "Draining",
-                status: Health::Critical.name(),
-                notes: String::new(),
-                output: "it finishes what it has and takes nothing new".to_owned(),
-                service_id: &instance.id,
-                service_name: &instance.service,
-                service_tags: &instance.tags,
-                r#type: "",
-                definition: BTreeMap::new(),
-                create_index: self.index,
-                modify_index: self.index,
-            });
+            checks.push(stand_in(
+                "draining",
+                "Draining",
+                Health::Critical,
+                "it finishes what it has and takes nothing new",
+            ));
         }
         checks
     }
@@ -483,5 +511,22 @@ mod tests {
         );
         assert_eq!(reader.node("a").unwrap().1.len(), 2);
         assert!(reader.node("none").is_none() && reader.node_health("none").is_none());
+    }
+
+    #[test]
+    fn near_puts_the_host_first_then_its_zone_then_its_region() {
+        let host = |(name, zone, region): (&str, &str, &str)| {
+            let mut voice = voice(name, vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
+            (voice.place.zone, voice.place.region) = (zone.to_owned(), region.to_owned());
+            voice
+        };
+        let voices = [("a", "", "far"), ("b", "y", "r"), ("c", "x", "r"), ("d", "x", "r")].map(host);
+        let catalogue = Catalogue::new(&voices, &[], &Catalogue::default());
+        for (near, expected) in [("d", "dcba"), ("b", "bcda"), ("nobody", "abcd")] {
+            let filter = Filter { near: Some(near.to_owned()), ..Filter::default() };
+            let reader = Reader { catalogue: &catalogue, datacenter: "overlay", index: 7, filter: &filter };
+            assert_eq!(reader.health("web").iter().map(|entry| entry.node.node).collect::<String>(), expected);
+            assert_eq!(reader.nodes().iter().map(|node| node.node).collect::<String>(), expected);
+        }
     }
 }

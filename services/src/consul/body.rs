@@ -4,19 +4,18 @@
 //! owner wrote would be worse than none. Scripts are refused above all: whoever may register could run programs.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::service::{CheckSpec, Health, MAX_CHECKS, Probe, Registration, Span, SpecError, is_service_name};
 use serde_json::Value;
 
+use super::ports::{self, NamedPort};
 use super::time;
+use crate::registrant::{Registrant, shown};
 
 /// What Consul waits for an answer when a check does not say.
 const TIMEOUT: Span = Span::from_secs(10);
 /// The shortest patience with a critical instance; a shorter one is raised, as Consul does.
 const LEAST_PATIENCE: Span = Span::from_secs(60);
-/// The longest note that is quoted or kept.
-const MAX_SHOWN: usize = 64;
 
 /// What a check with a TTL is told.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,25 +26,27 @@ pub struct Told {
     pub output: String,
 }
 
-/// Reads the body of a registration; an instance without an address is at `here`.
+/// Reads the body of a registration.
 ///
 /// # Errors
 /// With the first field that cannot be, as Consul calls it.
-pub fn service(bytes: &[u8], here: IpAddr) -> Result<Registration, SpecError> {
-    read_service(Fields::parse(bytes)?, "Name", here)
+pub fn service(bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecError> {
+    read_service(Fields::parse(bytes)?, "Name", by, "")
 }
 
 /// Reads the body of a registration in the catalogue: the node it is for, and the service if it has one.
 ///
 /// # Errors
 /// As [`service`].
-pub fn catalog(bytes: &[u8], here: IpAddr) -> Result<(String, Option<Registration>), SpecError> {
+pub fn catalog(bytes: &[u8], by: Registrant<'_>) -> Result<(String, Option<Registration>), SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let node = fields.text("Node")?;
     for field in ["Check", "Checks"] {
         fields.refuse(field, "checks are registered with their instance, at /v1/agent/service/register")?;
     }
-    let service = fields.object("Service")?.map(|inner| read_service(inner, "Service", here)).transpose()?;
+    let node_address = fields.text("Address")?;
+    let service =
+        fields.object("Service")?.map(|inner| read_service(inner, "Service", by, &node_address)).transpose()?;
     // Consul's client in Go writes 0 where nobody chose a weight, and Consul takes that for 1.
     let service = service.map(|service| Registration { external: true, weight: service.weight.max(1), ..service });
     Ok((node, service))
@@ -61,23 +62,21 @@ pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
     if id.is_empty() { Err(refused("ServiceID", "only instances are taken out: name one")) } else { Ok((node, id)) }
 }
 
-/// Reads the body of a check that is registered by itself, with the id of its instance.
+/// Reads the body of a check that is registered by itself, with the id of its instance; without one it is a check of the host.
 ///
 /// # Errors
 /// As [`service`].
-pub fn check(bytes: &[u8]) -> Result<(String, CheckSpec), SpecError> {
+pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckSpec), SpecError> {
     let mut fields = Fields::parse(bytes)?;
-    let instance = fields.text("ServiceID")?;
-    if instance.is_empty() {
-        return Err(refused("ServiceID", "only instances have checks: name one"));
-    }
-    let mut spec = read_check(fields)?.ok_or_else(|| refused("TTL", "a check has one of HTTP, TCP and TTL"))?;
+    let instance = Some(fields.text("ServiceID")?).filter(|id| !id.is_empty());
+    let mut spec = read_check(fields, by, "")?.ok_or_else(|| refused("TTL", "a check has one of HTTP, TCP and TTL"))?;
     if spec.id.is_empty() {
         spec.id.clone_from(&spec.name);
     }
     if spec.id.is_empty() {
         return Err(refused("Name", "a check has a name"));
     }
+    spec.check()?;
     Ok((instance, spec))
 }
 
@@ -91,7 +90,13 @@ pub fn told(bytes: &[u8]) -> Result<Told, SpecError> {
     Ok(Told { health, output: fields.text("Output")? })
 }
 
-fn read_service(mut fields: Fields, name_field: &'static str, here: IpAddr) -> Result<Registration, SpecError> {
+/// Reads an instance; one without an address is at that of its node.
+fn read_service(
+    mut fields: Fields,
+    name_field: &'static str,
+    by: Registrant<'_>,
+    node_address: &str,
+) -> Result<Registration, SpecError> {
     let name = fields.text(name_field)?;
     if !is_service_name(&name) {
         return Err(refused(name_field, SpecError::name(&name)));
@@ -109,22 +114,15 @@ fn read_service(mut fields: Fields, name_field: &'static str, here: IpAddr) -> R
             return Err(refused(field, "there is one only: leave it out"));
         }
     }
-    let address = fields.text("Address")?;
-    let address = match address.as_str() {
-        "" => here,
-        text => text.parse().map_err(|_| refused("Address", format!("`{}` is no IP address", shown(text))))?,
-    };
-    let port = match fields.number("Port")? {
-        None => 0,
-        Some(port) => u16::try_from(port)
-            .ok()
-            .filter(|port| *port != 0)
-            .ok_or_else(|| refused("Port", format!("{port} is no port: it is from 1 to 65535")))?,
-    };
-    let mut registration = Registration::new(&name, address, port);
+    let written =
+        Some(fields.text("Address")?).filter(|text| !text.is_empty()).unwrap_or_else(|| node_address.to_owned());
+    let address = by.address(&written).map_err(|why| refused("Address", why))?;
+    let mut registration = Registration::new(&name, address, fields.port()?);
     registration.id = fields.text("ID")?;
     registration.tags = fields.texts("Tags")?;
     registration.meta = fields.pairs("Meta")?;
+    let named = fields.objects("Ports")?.into_iter().map(read_port).collect::<Result<Vec<_>, _>>()?;
+    ports::keep(&named, &mut registration).map_err(|why| refused("Ports", why))?;
     if let Some(mut weights) = fields.object("Weights")? {
         let weight = weights.number("Passing")?.unwrap_or(1);
         registration.weight = u16::try_from(weight)
@@ -136,13 +134,18 @@ fn read_service(mut fields: Fields, name_field: &'static str, here: IpAddr) -> R
         return Err(refused("Checks", format!("an instance has at most {MAX_CHECKS} checks")));
     }
     for check in checks {
-        registration.checks.extend(read_check(check)?);
+        registration.checks.extend(read_check(check, by, &written)?);
     }
     registration.complete()
 }
 
-/// Reads one check; none where it says nothing.
-fn read_check(mut fields: Fields) -> Result<Option<CheckSpec>, SpecError> {
+fn read_port(mut fields: Fields) -> Result<NamedPort, SpecError> {
+    let default = fields.take("Default") == Some(Value::Bool(true));
+    Ok(NamedPort { name: fields.text("Name")?, port: fields.port()?, default })
+}
+
+/// Reads one check; none where it says nothing. `instance` is the address of its instance as it was written.
+fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<Option<CheckSpec>, SpecError> {
     for field in ["Script", "Args", "ScriptArgs", "DockerContainerID", "Shell"] {
         fields.refuse(field, "no programs are run for checks: use HTTP, TCP or TTL")?;
     }
@@ -160,8 +163,8 @@ fn read_check(mut fields: Fields) -> Result<Option<CheckSpec>, SpecError> {
     let timeout = fields.time("Timeout")?.filter(|timeout| !timeout.is_zero());
     let probe = match (http.is_empty(), tcp.is_empty(), ttl) {
         (true, true, None) => return Ok(None),
-        (false, true, None) => Probe::Http(http),
-        (true, false, None) => Probe::Tcp(socket(&tcp)?),
+        (false, true, None) => Probe::Http(by.url(http, instance)),
+        (true, false, None) => Probe::Tcp(by.socket(&tcp, instance).map_err(|why| refused("TCP", why))?),
         (true, true, Some(ttl)) => Probe::Ttl(ttl),
         (_, _, Some(_)) => return Err(refused("TTL", "a check either runs by itself or waits to be told")),
         (false, false, None) => return Err(refused("TCP", "a check has one of HTTP, TCP and TTL")),
@@ -187,17 +190,8 @@ fn read_check(mut fields: Fields) -> Result<Option<CheckSpec>, SpecError> {
     Ok(Some(spec))
 }
 
-fn socket(text: &str) -> Result<SocketAddr, SpecError> {
-    let text = text.strip_prefix("localhost:").map_or_else(|| text.to_owned(), |port| format!("127.0.0.1:{port}"));
-    text.parse().map_err(|_| refused("TCP", format!("`{}` is no address with a port", shown(&text))))
-}
-
 fn refused(field: &'static str, why: impl Into<String>) -> SpecError {
     SpecError { field, why: why.into() }
-}
-
-fn shown(text: &str) -> String {
-    text.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect()
 }
 
 /// A key as it is compared.
@@ -249,6 +243,13 @@ impl Fields {
     fn number(&mut self, field: &'static str) -> Result<Option<i64>, SpecError> {
         let refuse = || refused(field, "a whole number is expected");
         self.take(field).map(|value| value.as_i64().ok_or_else(refuse)).transpose()
+    }
+
+    /// The field `Port`; 0 stands for none.
+    fn port(&mut self) -> Result<u16, SpecError> {
+        let port = self.number("Port")?.unwrap_or(0);
+        u16::try_from(port)
+            .map_err(|_| refused("Port", format!("{port} is no port: it is from 1 to 65535, or 0 for none")))
     }
 
     fn time(&mut self, field: &'static str) -> Result<Option<Span>, SpecError> {
@@ -313,10 +314,25 @@ impl Fields {
 mod tests {
     use super::*;
 
+    use crate::registrant::tests::H1;
+    use std::net::IpAddr;
+
     const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 1, 1));
 
+    fn service(bytes: &[u8]) -> Result<Registration, SpecError> {
+        super::service(bytes, Registrant::Host(&H1::new()))
+    }
+
+    fn catalog(bytes: &[u8]) -> Result<(String, Option<Registration>), SpecError> {
+        super::catalog(bytes, Registrant::Host(&H1::new()))
+    }
+
+    fn check(bytes: &[u8]) -> Result<(Option<String>, CheckSpec), SpecError> {
+        super::check(bytes, Registrant::Host(&H1::new()))
+    }
+
     fn field(body: &str) -> &'static str {
-        service(body.as_bytes(), HERE).expect_err(body).field
+        service(body.as_bytes()).expect_err(body).field
     }
 
     #[test]
@@ -325,7 +341,7 @@ mod tests {
         let python =
             br#"{"name": "web", "port": 80, "tags": ["a"], "check": {"http": "http://10.42.1.1:80/", "interval": "10s",
             "DeregisterCriticalServiceAfter": "1s", "tls_skip_verify": false}}"#;
-        let python = service(python, HERE).unwrap();
+        let python = service(python).unwrap();
         assert_eq!((python.id.as_str(), python.address, python.port), ("web", HERE, 80));
         let check = &python.checks[0];
         assert_eq!((check.id.as_str(), check.fall, check.rise), ("service:web", 1, 1));
@@ -333,7 +349,7 @@ mod tests {
         let go = br#"{"ID":"fabio-1","Name":"fabio","Tags":[],"Port":9998,"Address":"10.42.1.9","Check":{"TTL":"30000000000ns"},
             "Checks":[{"HTTP":"http://10.42.1.9:9998/health","Interval":1000000000,"Timeout":"3s","SuccessBeforePassing":3}],
             "Weights":{"Passing":10,"Warning":1},"Connect":null,"Meta":{"A_b":"c"}}"#;
-        let go = service(go, HERE).unwrap();
+        let go = service(go).unwrap();
         assert_eq!((go.weight, go.meta["A_b"].as_str()), (10, "c"));
         assert_eq!(go.checks[0].probe, Probe::Ttl(Span::from_secs(30)));
         assert_eq!((go.checks[1].timeout, go.checks[1].rise), (Span::from_secs(1), 3));
@@ -347,7 +363,11 @@ mod tests {
             (r#"{"Name":"a_b"}"#, "Name"),
             (r#"{"Name":"a.b"}"#, "Name"),
             (long.as_str(), "Name"),
-            (r#"{"Name":"web","Port":0}"#, "Port"),
+            (r#"{"Name":"web","Port":-1}"#, "Port"),
+            (r#"{"Name":"web","Ports":[{"Name":"a","Port":0}]}"#, "Ports"),
+            (r#"{"Name":"web","Ports":[{"Name":"a,b","Port":1}]}"#, "Ports"),
+            (r#"{"Name":"web","Ports":[{"Name":"a","Port":1},{"Name":"a","Port":2}]}"#, "Ports"),
+            (r#"{"Name":"web","Port":2,"Ports":[{"Name":"a","Port":1}]}"#, "Ports"),
             (r#"{"Name":"web","Port":65536}"#, "Port"),
             (r#"{"Name":"web","Port":"x"}"#, "Port"),
             (r#"{"Name":"web","Address":"web.example"}"#, "Address"),
@@ -371,17 +391,17 @@ mod tests {
         ] {
             assert_eq!(field(body), expected, "{body}");
         }
-        assert_eq!(service(b"{\"Name\":\"\xff\"}", HERE).unwrap_err().field, "body");
+        assert_eq!(service(b"{\"Name\":\"\xff\"}").unwrap_err().field, "body");
         let deep = "[".repeat(100_000);
         assert_eq!(field(&deep), "body");
     }
 
     #[test]
-    fn checks_by_themselves_name_their_instance() {
+    fn checks_by_themselves_belong_to_an_instance_or_to_the_host() {
         let body = br#"{"Name":"alive","ServiceID":"web-1","TTL":"10s"}"#;
         let (instance, spec) = check(body).unwrap();
-        assert_eq!((instance.as_str(), spec.id.as_str()), ("web-1", "alive"));
-        assert_eq!(check(br#"{"Name":"alive","TTL":"10s"}"#).unwrap_err().field, "ServiceID");
+        assert_eq!((instance.as_deref(), spec.id.as_str()), (Some("web-1"), "alive"));
+        assert_eq!(check(br#"{"Name":"alive","TTL":"10s"}"#).unwrap().0, None);
         assert_eq!(check(br#"{"Name":"alive","ServiceID":"a"}"#).unwrap_err().field, "TTL");
         let word = told(br#"{"Status":"warning","Output":"busy"}"#).unwrap();
         assert_eq!((word.health, word.output.as_str()), (Health::Warning, "busy"));
@@ -392,10 +412,10 @@ mod tests {
     fn catalogue_takes_instances_outside() {
         let body =
             br#"{"Node":"h1","Address":"192.0.2.7","Service":{"Service":"db","Port":5432,"Address":"192.0.2.7"}}"#;
-        let (node, service) = catalog(body, HERE).unwrap();
+        let (node, service) = catalog(body).unwrap();
         let service = service.unwrap();
         assert_eq!((node.as_str(), service.external, service.port), ("h1", true, 5432));
         let go = br#"{"Node":"h1","Service":{"Service":"db","Port":5432,"Weights":{"Passing":0,"Warning":0}}}"#;
-        assert_eq!(catalog(go, HERE).unwrap().1.unwrap().weight, 1, "it would get no connections");
+        assert_eq!(catalog(go).unwrap().1.unwrap().weight, 1, "it would get no connections");
     }
 }

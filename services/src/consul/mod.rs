@@ -5,10 +5,13 @@
 
 mod answer;
 mod body;
+mod ports;
 mod time;
 
 pub use answer::{
-    CatalogService, Check, Filter, Node, Reader, Service, ServiceEntry, Weights, check_of, meta, service_of,
+    CatalogService, Check, Filter, HOST_CHECK, NODE_MAINTENANCE, Node, Reader, Service, ServiceEntry, Weights,
+    check_of, host_check, meta, service_of,
 };
 pub use body::{Told, catalog, catalog_end, check, service, told};
+pub use ports::named_ports;
 pub use time::{duration, span};

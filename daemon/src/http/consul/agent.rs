@@ -9,9 +9,10 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use overlay_control::ApiError;
+use overlay_control::api::CheckInfo;
 use overlay_routing::gossip::DownReason;
 use overlay_services::catalogue::Presence;
-use overlay_services::consul::{self, Check, Reader, check_of, service_of};
+use overlay_services::consul::{self, Check, HOST_CHECK, Reader, check_of, host_check, service_of};
 use overlay_services::{Catalogue, Part};
 use overlay_wire::service::{Health, Instance, Probe};
 use serde_json::{Value, json};
@@ -24,16 +25,13 @@ use crate::services::{RegistryError, UnnamedChecks};
 
 type Answer = Result<Response, Refusal>;
 
-/// The address of an instance that names none: the container's that asks, or this host's own on the overlay.
-pub(super) fn here(face: &Face, by: &By) -> Result<IpAddr, Refusal> {
-    let own = by.container().or_else(|| face.api.core().host_addresses.first().copied());
-    own.ok_or_else(|| Refusal::field("Address", "this host has no address on the overlay: name one"))
-}
+/// The release of Consul whose API is spoken. Clients compare it: Nomad places no service where it is below 1.8.0.
+const API_VERSION: &str = "1.19.0";
 
 pub(super) async fn own(State(face): State<Arc<Face>>, question: Question) -> Answer {
     let core = face.api.core();
     let config = core.config.load_full();
-    let (name, id) = (&config.node.name, core.host.to_string());
+    let (name, id, dns) = (&config.node.name, core.host.to_string(), config.services.consul_dns);
     let told = |reader: &Reader<'_>| {
         let address = core.host_addresses.first().map(IpAddr::to_string).unwrap_or_default();
         let body = json!({
@@ -43,8 +41,16 @@ pub(super) async fn own(State(face): State<Arc<Face>>, question: Question) -> An
                 "NodeName": name,
                 "NodeID": id,
                 "Server": true,
-                "Revision": "",
-                "Version": env!("CARGO_PKG_VERSION"),
+                "Revision": concat!("overlayd-", env!("CARGO_PKG_VERSION")),
+                "Version": API_VERSION,
+            },
+            // Nomad looks here for a mesh. Consul writes -1 for a port that is off.
+            "DebugConfig": {
+                "ConnectEnabled": false,
+                "GRPCPort": -1,
+                "GRPCTLSPort": -1,
+                "DNSPort": dns.map_or(-1, |at| i32::from(at.port())),
+                "DNSAddrs": dns.iter().map(|at| format!("udp://{at}")).collect::<Vec<_>>(),
             },
             "Member": member(name, &address, &id, reader.datacenter, 1),
             "Meta": reader.catalogue.nodes.get(name.as_str()).map(|node| consul::meta(node)).unwrap_or_default(),
@@ -59,7 +65,7 @@ fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> 
         "Name": name,
         "Addr": address,
         "Port": 8301,
-        "Tags": { "dc": datacenter, "id": id, "role": "consul" },
+        "Tags": { "dc": datacenter, "id": id, "role": "consul", "build": format!("{API_VERSION}:overlayd"), "segment": "" },
         "Status": status,
         "ProtocolMin": 1,
         "ProtocolMax": 5,
@@ -118,35 +124,49 @@ pub(super) async fn service(State(face): State<Arc<Face>>, Path(id): Path<String
     face.read_own(&question, Part::All, told).await
 }
 
-/// The checks of an instance, with what only this host knows of them.
-fn checks_of<'a>(
-    node: &'a str,
-    instance: &'a Instance,
-    known: &BTreeMap<String, overlay_control::api::CheckInfo>,
-    index: u64,
-) -> Vec<Check<'a>> {
-    let one = |check| {
-        let shown = check_of(node, instance, check, index);
-        let Some(info) = known.get(&check.id) else { return shown.with("maintenance", String::new(), String::new()) };
+/// What only this host knows of its checks, as far as the caller may know it.
+struct Known {
+    checks: BTreeMap<String, CheckInfo>,
+    /// Reasons for maintenance, by the id of its check.
+    reasons: BTreeMap<String, String>,
+}
+
+impl Known {
+    fn new(face: &Face, by: &By) -> Self {
+        let registry = &face.api.core().registry;
+        let checks = registry.checks_for(by.actor()).into_iter().map(|check| (check.id.clone(), check)).collect();
+        Self { checks, reasons: registry.reasons_for(by.actor()) }
+    }
+
+    fn add_to<'a>(&self, check: Check<'a>) -> Check<'a> {
+        let Some(info) = self.checks.get(check.id()) else {
+            let reason = self.reasons.get(check.id()).cloned().unwrap_or_default();
+            return check.with("maintenance", String::new(), reason);
+        };
         let kind = match info.spec.probe {
             Probe::Tcp(_) => "tcp",
             Probe::Http(_) => "http",
             Probe::Ttl(_) => "ttl",
         };
-        shown.with(kind, info.output.clone(), info.spec.notes.clone())
-    };
-    instance.checks.iter().map(one).collect()
-}
+        check.with(kind, info.output.clone(), info.spec.notes.clone())
+    }
 
-fn known_checks(face: &Face, by: &By) -> BTreeMap<String, overlay_control::api::CheckInfo> {
-    face.api.core().registry.checks_for(by.actor()).into_iter().map(|check| (check.id.clone(), check)).collect()
+    fn checks_of<'a>(&self, node: &'a str, instance: &'a Instance, index: u64) -> Vec<Check<'a>> {
+        instance.checks.iter().map(|check| self.add_to(check_of(node, instance, check, index))).collect()
+    }
 }
 
 pub(super) async fn checks(State(face): State<Arc<Face>>, by: By, question: Question) -> Answer {
     let node = face.api.core().config.load().node.name.clone();
     let told = |reader: &Reader<'_>| {
-        let (own, known) = (face.api.core().registry.instances(), known_checks(&face, &by));
-        let all = own.values().flat_map(|instance| checks_of(&node, instance, &known, reader.index));
+        let registry = &face.api.core().registry;
+        let (own, of_host, known) = (registry.instances(), registry.host_checks(), Known::new(&face, &by));
+        // The host has its checks even without an instance.
+        let of_host = of_host.iter().map(|check| {
+            let id = check.id.strip_prefix(HOST_CHECK).unwrap_or(&check.id).to_owned();
+            known.add_to(host_check(&node, id, &check.name, check.health, reader.index))
+        });
+        let all = own.values().flat_map(|instance| known.checks_of(&node, instance, reader.index)).chain(of_host);
         answer(StatusCode::OK, &all.map(|check| (check.id().to_owned(), check)).collect::<BTreeMap<_, _>>())
     };
     face.read_own(&question, Part::All, told).await
@@ -180,7 +200,7 @@ async fn health_of(
 ) -> Answer {
     let node = face.api.core().config.load().node.name.clone();
     let told = |reader: &Reader<'_>| {
-        let (own, known) = (face.api.core().registry.instances(), known_checks(face, by));
+        let (own, known) = (face.api.core().registry.instances(), Known::new(face, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
         let status = match worst {
@@ -198,7 +218,7 @@ async fn health_of(
             json!({
                 "AggregatedStatus": instance.health.name(),
                 "Service": service_of(instance, port, reader.datacenter, reader.index),
-                "Checks": checks_of(&node, instance, &known, reader.index),
+                "Checks": known.checks_of(&node, instance, reader.index),
             })
         };
         let mut all: Vec<Value> = asked.iter().map(one).collect();
@@ -208,10 +228,10 @@ async fn health_of(
 }
 
 pub(super) async fn register(State(face): State<Arc<Face>>, by: By, pairs: Pairs, body: Bytes) -> Answer {
-    let registration = consul::service(&body, here(&face, &by)?)?;
+    let registration = face.read_body(&by, move |by| consul::service(&body, by)).await?;
     let replaces = pairs.is_set("replace-existing-checks");
     let unnamed = if replaces { UnnamedChecks::Go } else { UnnamedChecks::Stay };
-    face.register(&by, registration, unnamed).await?;
+    face.register_client(&by, registration, unnamed).await?;
     Ok(StatusCode::OK.into_response())
 }
 

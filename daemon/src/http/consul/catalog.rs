@@ -16,7 +16,7 @@ use super::super::Face;
 use super::super::asked::Question;
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
-use super::{KV_INDEX, agent, text, with_index};
+use super::{KV_INDEX, text, with_index};
 use crate::services::UnnamedChecks;
 
 /// The port that Consul's servers have among themselves; nobody listens there.
@@ -128,7 +128,7 @@ fn check_node(face: &Face, node: &str) -> Result<(), Refusal> {
 
 /// Registers an instance outside of the overlay.
 pub(super) async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
-    let (node, registration) = consul::catalog(&body, agent::here(&face, &by)?)?;
+    let (node, registration) = face.read_body(&by, move |by| consul::catalog(&body, by)).await?;
     check_node(&face, &node)?;
     if let Some(registration) = registration {
         face.register(&by, registration, UnnamedChecks::Stay).await?;

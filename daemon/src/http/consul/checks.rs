@@ -71,12 +71,17 @@ pub(super) async fn update(State(face): State<Arc<Face>>, by: By, Path(id): Path
 }
 
 pub(super) async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
-    let (instance, check) = consul::check(&body)?;
+    let (instance, check) = face.read_body(&by, move |by| consul::check(&body, by)).await?;
     by.check_target(&check)?;
-    face.api
-        .in_registry(move |registry| Ok(registry.set_check(by.actor(), &instance, check)))
-        .await?
-        .map_err(refused)?;
+    if instance.is_none() && by.container().is_some() {
+        let told = "ServiceID: a check without it counts for every instance of the host; name one of your container";
+        return Err(Refusal::new(StatusCode::FORBIDDEN, told));
+    }
+    let set = face.api.in_registry(move |registry| match instance {
+        Some(instance) => Ok(registry.set_check(by.actor(), &instance, check)),
+        None => Ok(registry.set_host_check(check)),
+    });
+    set.await?.map_err(refused)?;
     face.api.services_in_force().await?;
     Ok(StatusCode::OK.into_response())
 }

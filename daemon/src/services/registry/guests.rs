@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use overlay_wire::service::{Registration, SpecError};
 
 use super::{
-    Attachment, Entry, Origin, Registry, RegistryError, State, UnnamedChecks, place, unknown, with_staying_checks,
+    Attachment, Entry, HOST, Origin, Registry, RegistryError, State, UnnamedChecks, place, unknown, with_staying_checks,
 };
 
 /// The most instances that a container registers: the host has room for 4,096 in all.
@@ -51,7 +51,8 @@ impl Actor {
                 |id: &&String| other.checks.contains_key(*id) && !(self == Self::Host && other.is_guest_check(id));
             if let Some(id) = wanted.checks.iter().map(|check| &check.id).find(is_taken) {
                 self.may_change(other)?;
-                let why = format!("the id `{id}` belongs to a check of {}", other.registration.id);
+                let holder = if other.registration.id == HOST { "the host" } else { &other.registration.id };
+                let why = format!("the id `{id}` belongs to a check of {holder}");
                 return Err(SpecError { field: "check", why }.into());
             }
         }

@@ -1,0 +1,108 @@
+//! What a registration needs to know of this host: its names and addresses, and the addresses of other names.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use overlay_services::registrant::{Machine, Registrant};
+use overlay_wire::service::{Registration, SpecError};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use tokio::runtime::Handle;
+
+use super::Face;
+use super::guest::By;
+use super::refusal::Refusal;
+use crate::core::Core;
+use crate::netlink;
+use crate::services::UnnamedChecks;
+
+/// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
+const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
+
+/// This host, for the time of one request. Its methods block.
+struct ThisHost {
+    core: Arc<Core>,
+    names: [String; 2],
+    resolved: RefCell<BTreeMap<String, Vec<IpAddr>>>,
+}
+
+impl ThisHost {
+    fn new(core: Arc<Core>) -> Self {
+        let kernel = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let names = [core.config.load().node.name.clone(), kernel.trim().to_owned()];
+        Self { core, names, resolved: RefCell::default() }
+    }
+}
+
+impl Machine for ThisHost {
+    fn overlay(&self) -> &[IpAddr] {
+        &self.core.host_addresses
+    }
+
+    fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    fn has(&self, address: IpAddr) -> bool {
+        is_local(address)
+    }
+
+    fn resolve(&self, name: &str) -> Vec<IpAddr> {
+        let look_up = async {
+            let found = tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host((name, 0))).await;
+            found.ok().and_then(Result::ok).into_iter().flatten().map(|found| found.ip()).collect()
+        };
+        self.resolved.borrow_mut().entry(name.to_owned()).or_insert_with(|| Handle::current().block_on(look_up)).clone()
+    }
+}
+
+/// Whether the kernel delivers packets for an address to this host.
+fn is_local(address: IpAddr) -> bool {
+    let (family, bits, destination) = match address {
+        IpAddr::V4(address) => (AddressFamily::Inet, 32, RouteAddress::Inet(address)),
+        IpAddr::V6(address) => (AddressFamily::Inet6, 128, RouteAddress::Inet6(address)),
+    };
+    let mut question = RouteMessage::default();
+    (question.header.address_family, question.header.destination_prefix_length) = (family, bits);
+    question.attributes.push(RouteAttribute::Destination(destination));
+    let answer = netlink::ask(RouteNetlinkMessage::GetRoute(question), 0);
+    matches!(answer, Ok(Some(RouteNetlinkMessage::NewRoute(route))) if route.header.kind == RouteType::Local)
+}
+
+impl Face {
+    /// Reads a body whose addresses depend on who sent it. For the host that may wait for the resolver, on another thread.
+    pub(super) async fn read_body<T: Send + 'static>(
+        &self,
+        by: &By,
+        read: impl FnOnce(Registrant<'_>) -> Result<T, SpecError> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        if let Some(own) = by.container() {
+            return Ok(read(Registrant::Container(own))?);
+        }
+        let core = Arc::clone(self.api.core());
+        let read = tokio::task::spawn_blocking(move || read(Registrant::Host(&ThisHost::new(core)))).await;
+        Ok(read.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??)
+    }
+
+    /// Registers what a client of Consul or Eureka sent. A program of the host may use any address that the host has.
+    pub(super) async fn register_client(
+        &self,
+        by: &By,
+        registration: Registration,
+        unnamed: UnnamedChecks,
+    ) -> Result<(), Refusal> {
+        let (core, address) = (self.api.core(), registration.address);
+        if by.container().is_some() || !(core.host_addresses.contains(&address) || is_local(address)) {
+            return self.register(by, registration, unnamed).await;
+        }
+        let external = !core.config.load().node.prefixes.iter().any(|prefix| prefix.contains(address));
+        let registration = Registration { external, ..registration };
+        self.api.may_register(&registration)?;
+        self.api.in_registry(move |registry| registry.register_on_host(registration, unnamed)).await?;
+        Ok(self.api.services_in_force().await?)
+    }
+}

@@ -1,0 +1,180 @@
+//! What belongs to the host itself: instances that its own programs serve, its address on the overlay, and checks of the whole host.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE, named_ports};
+use overlay_services::eureka::secure_port;
+use overlay_services::registrant::{split_url, url_host};
+use overlay_wire::Prefix;
+use overlay_wire::service::{CheckSpec, CheckStatus, Health, MAX_CHECKS, Probe, Registration, Span, SpecError};
+
+use super::super::listener::{Listener, of_family};
+use super::{Actor, Entry, Origin, Registry, RegistryError, State, UnnamedChecks, place, with_staying_checks};
+
+/// The key of the entry that holds the checks of the host. No instance has an empty id.
+pub(super) const HOST: &str = "";
+
+/// Why nobody can connect to an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unreachable {
+    /// Its address is no longer in the host's prefixes.
+    Stranded(IpAddr),
+    /// Its program listens at this port on loopback alone.
+    Loopback(u16),
+}
+
+impl Registry {
+    /// Registers an instance that a program of this host serves, which opens its ports; see [`Self::served`].
+    pub(crate) fn register_on_host(
+        &self,
+        registration: Registration,
+        unnamed: UnnamedChecks,
+    ) -> Result<(), RegistryError> {
+        let registration = registration.complete()?;
+        let overlay = self.state.lock().addresses.clone();
+        let found = Listener::find(&registration, &overlay);
+        self.change(|state| {
+            let whole = with_staying_checks(state, &registration, unnamed)?;
+            place(state, whole, Origin::Http, Actor::Host)?;
+            if let Some(entry) = state.entries.get_mut(&registration.id) {
+                entry.listener = Some(entry.listener.unwrap_or_default().after(found));
+            }
+            Ok(())
+        })
+    }
+
+    /// Looks where the programs of this host listen now. Many register before they start to.
+    pub(crate) fn find_listeners(&self) {
+        let state = self.state.lock();
+        let on_host = state.entries.values().filter(|entry| entry.listener.is_some());
+        let on_host: Vec<Registration> = on_host.map(|entry| entry.registration.clone()).collect();
+        let overlay = state.addresses.clone();
+        drop(state);
+        for registration in on_host {
+            let found = Listener::find(&registration, &overlay);
+            let mut state = self.state.lock();
+            let entry = state.entries.get_mut(&registration.id).filter(|entry| entry.registration == registration);
+            let Some(known) = entry.and_then(|entry| entry.listener.as_mut()) else { continue };
+            if std::mem::replace(known, known.after(found)) != *known {
+                self.is_unsaved.store(true, Relaxed);
+                self.tell();
+            }
+        }
+    }
+
+    /// The TCP ports at which programs of this host have registered instances, at the addresses that others are told.
+    #[must_use]
+    pub fn served(&self) -> BTreeSet<SocketAddr> {
+        let state = self.state.lock();
+        let mut all = BTreeSet::new();
+        for entry in state.entries.values().filter(|entry| entry.listener.is_some()) {
+            let Registration { port, meta, .. } = &entry.registration;
+            let address = entry.published_address(&state.addresses);
+            let ports = [*port].into_iter().chain(secure_port(meta)).chain(named_ports(meta));
+            all.extend(ports.filter(|port| *port != 0).map(|port| SocketAddr::new(address, port)));
+        }
+        all
+    }
+
+    /// Takes the host's addresses and prefixes as they are now. Instances and checks at an address that the host had before move to
+    /// its new one; other instances outside its prefixes are stranded.
+    pub(crate) fn follow_host(&self, addresses: &[IpAddr], prefixes: &[Prefix]) {
+        let mut state = self.state.lock();
+        if state.addresses != addresses {
+            let before = std::mem::replace(&mut state.addresses, addresses.to_vec());
+            for old in before.into_iter().filter(|old| !addresses.contains(old)) {
+                let Some(new) = of_family(addresses, old).or(addresses.first().copied()) else { continue };
+                let movable = state.entries.values_mut().filter(|entry| entry.origin != Origin::File);
+                movable.for_each(|entry| move_entry(entry, old, new));
+            }
+            self.is_unsaved.store(true, Relaxed);
+        }
+        for (_, entry) in state.entries.iter_mut().filter(|(id, _)| *id != HOST) {
+            let Registration { address, external, .. } = entry.registration;
+            entry.is_stranded = !external && !prefixes.iter().any(|prefix| prefix.contains(address));
+        }
+    }
+
+    /// The instances that nobody can connect to, by id. Those that wait for their container are not among them.
+    pub(crate) fn unreachable(&self) -> Vec<(String, Unreachable)> {
+        let why = |entry: &Entry| match entry.listener {
+            _ if entry.is_stranded && !entry.is_away => Some(Unreachable::Stranded(entry.registration.address)),
+            Some(Listener::Loopback) => Some(Unreachable::Loopback(entry.registration.port)),
+            _ => None,
+        };
+        self.state.lock().instances().filter_map(|(id, entry)| Some((id.clone(), why(entry)?))).collect()
+    }
+
+    /// Gives the host a check, which counts for each of its instances.
+    pub(crate) fn set_host_check(&self, check: CheckSpec) -> Result<(), RegistryError> {
+        check.check()?;
+        self.change(|state| {
+            change_checks(state, |checks| {
+                checks.retain(|known| known.id != check.id);
+                // It removes no instance, however long it fails.
+                checks.push(CheckSpec { deregister_after: Span::ZERO, ..check });
+            })
+        })
+    }
+
+    /// The checks of the host and its maintenance, as they stand beside each instance.
+    pub(crate) fn host_checks(&self) -> Vec<CheckStatus> {
+        self.state.lock().host_checks()
+    }
+}
+
+impl State {
+    /// The entries that are instances.
+    pub(super) fn instances(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        self.entries.iter().filter(|(id, _)| *id != HOST)
+    }
+
+    pub(super) fn host_checks(&self) -> Vec<CheckStatus> {
+        let maintenance = self.maintenance.iter().map(|_| CheckStatus {
+            id: NODE_MAINTENANCE.to_owned(),
+            name: "Node Maintenance Mode".to_owned(),
+            health: Health::Critical,
+        });
+        let checks = self.entries.get(HOST).into_iter().flat_map(|entry| entry.instance(&[]).checks);
+        maintenance
+            .chain(checks.map(|check| CheckStatus { id: format!("{HOST_CHECK}{}", check.id), ..check }))
+            .collect()
+    }
+}
+
+/// Changes the checks of the host; those that stay go on as they were.
+pub(super) fn change_checks(state: &mut State, change: impl FnOnce(&mut Vec<CheckSpec>)) -> Result<(), RegistryError> {
+    let mut checks = state.entries.get(HOST).map(|entry| entry.registration.checks.clone()).unwrap_or_default();
+    change(&mut checks);
+    if checks.len() > MAX_CHECKS {
+        return Err(
+            SpecError { field: "check", why: format!("a host has at most {MAX_CHECKS} checks of its own") }.into()
+        );
+    }
+    if checks.is_empty() {
+        state.entries.remove(HOST);
+        return Ok(());
+    }
+    let holder = Registration { checks, ..Registration::new(HOST, Ipv4Addr::UNSPECIFIED.into(), 0) };
+    place(state, holder, Origin::Http, Actor::Host).map(drop)
+}
+
+fn move_entry(entry: &mut Entry, old: IpAddr, new: IpAddr) {
+    if entry.registration.address == old {
+        entry.registration.address = new;
+    }
+    let running = entry.checks.values_mut().map(|check| &mut check.spec);
+    for spec in entry.registration.checks.iter_mut().chain(running) {
+        match &mut spec.probe {
+            Probe::Tcp(target) if target.ip() == old => target.set_ip(new),
+            Probe::Http(url) => {
+                if let Some((scheme, _, rest)) = split_url(url).filter(|(_, host, _)| *host == url_host(old)) {
+                    *url = format!("{scheme}{}{rest}", url_host(new));
+                }
+            }
+            Probe::Tcp(_) | Probe::Ttl(_) => {}
+        }
+    }
+}
