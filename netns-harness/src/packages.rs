@@ -122,6 +122,82 @@ pub fn python_with(package: &str, version: &str) -> Result<PathBuf> {
     Ok(python)
 }
 
+/// Installs a package of conda-forge with py-rattler. The arguments are the package, the prefix and the cache.
+const RATTLER: &str = "
+import asyncio, os, sys, rattler
+async def main(wanted, prefix, cache):
+    gateway, virtual = rattler.Gateway(cache_dir=cache), rattler.VirtualPackage.detect()
+    records = await rattler.solve(['conda-forge'], [wanted], gateway=gateway, virtual_packages=virtual)
+    await rattler.install(records, prefix, cache_dir=cache, show_progress=False)
+asyncio.run(main(*sys.argv[1:]))
+os._exit(0)  # Its threads can crash an interpreter that shuts down.
+";
+
+/// A program from conda-forge, installed into the build directory once: by micromamba where the machine has it, else by py-rattler.
+pub fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
+    let tools = target_directory()?.join("tools");
+    let (root, cache) = (tools.join(format!("{name}-{version}")), tools.join("conda-cache"));
+    let done = root.join("installed");
+    if !done.is_file() {
+        println!("installing {name} {version} (once)");
+        if root.exists() {
+            std::fs::remove_dir_all(&root).with_context(|| format!("removing {}", root.display()))?;
+        }
+        let wanted = format!("{name}=={version}");
+        if exists("micromamba") {
+            let mut command = Command::new("micromamba");
+            command.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", &wanted]);
+            run(command.arg("--root-prefix").arg(&cache).arg("--prefix").arg(&root))?;
+        } else {
+            run(Command::new(python_with("py-rattler", "0.28.0")?)
+                .args(["-c", RATTLER, &wanted])
+                .arg(&root)
+                .arg(&cache))?;
+        }
+        File::create(&done).with_context(|| format!("writing {}", done.display()))?;
+    }
+    Ok(root.join("bin").join(name))
+}
+
+/// Options for a Java machine that runs for seconds: it starts with less work.
+pub const SHORT_JAVA: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
+
+/// The libraries that a `pom.xml` names, with all they need, fetched into the build directory once. Installs Java and Maven where they
+/// are missing.
+pub fn maven_libraries(name: &str, pom: &str) -> Result<Vec<PathBuf>> {
+    for (program, package) in [("javac", "default-jdk-headless"), ("mvn", "maven")] {
+        if !exists(program) {
+            install(&[package])?;
+        }
+    }
+    let tools = target_directory()?.join("tools");
+    let root = tools.join(name);
+    let (libraries, done) = (root.join("lib"), root.join("installed"));
+    if !std::fs::read_to_string(&done).is_ok_and(|known| known == pom) {
+        println!("fetching the libraries of {name} (once)");
+        if root.exists() {
+            std::fs::remove_dir_all(&root).with_context(|| format!("removing {}", root.display()))?;
+        }
+        std::fs::create_dir_all(&root)?;
+        std::fs::write(root.join("pom.xml"), pom)?;
+        let options = format!("{} {}", std::env::var("MAVEN_OPTS").unwrap_or_default(), SHORT_JAVA.join(" "));
+        let mut command = Command::new("mvn");
+        command.current_dir(&root).env("MAVEN_OPTS", options);
+        command.arg(format!("-Dmaven.repo.local={}", tools.join("maven").display()));
+        run(command.args([
+            "-B",
+            "-q",
+            "dependency:copy-dependencies",
+            "-DincludeScope=runtime",
+            "-DoutputDirectory=lib",
+        ]))?;
+        std::fs::write(&done, pom).with_context(|| format!("writing {}", done.display()))?;
+    }
+    let mut all = std::fs::read_dir(libraries)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    all.sort();
+    Ok(all)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

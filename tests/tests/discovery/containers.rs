@@ -84,10 +84,21 @@ fn containers_find_services_and_register_themselves_where_they_may() {
     let gateway = h2.ip();
     for refused in [
         format!(r#"{{"Name":"other","Address":"{gateway}"}}"#),
-        r#"{"Name":"other","Check":{"HTTP":"http://127.0.0.1:8500/v1/overlay/status","Interval":"1s"}}"#.to_owned(),
+        r#"{"Name":"other","Address":"192.0.2.2"}"#.to_owned(),
+        r#"{"Name":"other","Check":{"HTTP":"http://h2:8500/v1/overlay/status","Interval":"1s"}}"#.to_owned(),
+        r#"{"Name":"other","Check":{"TTL":"1m","CheckID":"_node:serfHealth"}}"#.to_owned(),
         format!(r#"{{"Name":"other","Check":{{"TCP":"{gateway}:22","Interval":"1s"}}}}"#),
     ] {
         assert_eq!(register(&refused), Some(403), "{refused}");
+    }
+    assert_eq!(status(writer, h2, "PUT", "/v1/agent/check/register", r#"{"Name":"all","TTL":"1m"}"#), Some(403));
+    // By its name and by loopback it means itself, and never the host.
+    for own in ["3f2a9c1b7d4e", "127.0.0.1"] {
+        let check = format!(r#"{{"HTTP":"http://{own}:8500/healthz","Interval":"1m"}}"#);
+        assert_eq!(register(&format!(r#"{{"Name":"inside","Address":"{own}","Check":{check}}}"#)), Some(200));
+        let known = &get(lab, "h2", "/v1/overlay/instances/inside").json()["registration"];
+        assert_eq!(known["address"], writer.v4.to_string());
+        assert_eq!(known["check"][0]["http"], format!("http://{}:8500/healthz", writer.v4));
     }
     assert_eq!(ask(lab, "h2", "PUT", "/v1/agent/service/register", r#"{"Name":"of-host","Port":1}"#).status, 200);
     for path in ["/v1/agent/service/deregister/of-host", "/v1/agent/service/maintenance/of-host?enable=true"] {
@@ -171,6 +182,7 @@ fn container_learns_neither_url_nor_notes_of_the_hosts_checks() {
     let (lab, h1) = (&overlay.lab, gateway(&overlay, "h1"));
     let body = r#"{"Name":"vault","Port":1,"Check":{"HTTP":"http://127.0.0.1:1/up?key=hidden","Interval":"9s","Notes":"hidden"}}"#;
     assert_eq!(ask(lab, "h1", "PUT", "/v1/agent/service/register", body).status, 200);
+    assert_eq!(ask(lab, "h1", "PUT", "/v1/agent/service/maintenance/vault?enable=true&reason=hidden", "").status, 200);
     assert!(get(lab, "h1", "/v1/overlay/instances/vault").body.contains("key=hidden"), "the host sees it");
     for path in ["/v1/overlay/instances/vault", "/v1/overlay/instances", "/v1/agent/checks", "/v1/health/service/vault"]
     {

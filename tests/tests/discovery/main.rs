@@ -1,12 +1,17 @@
-//! Services by HTTP, asked by real clients: py-consul, Prometheus, and many at once.
+//! Services by HTTP, asked by real clients: py-consul, Spring, Nomad, Prometheus, and many at once.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod consul;
 mod containers;
+mod forms;
+mod hashicorp;
+mod on_host;
 mod prometheus;
 mod refusals;
 mod replay;
+mod site;
+mod spring;
 mod watch;
 
 use overlay_netns_harness::{HostSpec, Lab};

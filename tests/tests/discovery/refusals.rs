@@ -21,7 +21,7 @@ fn wrong_registrations_name_their_field_and_register_nothing() {
         (r#"{"Name":"a_b"}"#, 400, "Name"),
         (r#"{"Name":"a.b"}"#, 400, "Name"),
         (long.as_str(), 400, "Name"),
-        (r#"{"Name":"a","Port":0}"#, 400, "Port"),
+        (r#"{"Name":"a","Port":-1}"#, 400, "Port"),
         (r#"{"Name":"a","Port":65536}"#, 400, "Port"),
         (r#"{"Name":"a","Port":"x"}"#, 400, "Port"),
         (r#"{"Name":"a","Address":"192.0.2.77"}"#, 400, "address"),
@@ -71,6 +71,7 @@ fn only_this_host_is_served_under_its_own_name() {
         |line: &str, fields: &str| send(lab, "h1", &format!("{line} HTTP/1.1\r\n{fields}"), b"").unwrap().status;
     assert_eq!(asked("GET /v1/catalog/nodes", "Host: localhost"), 200, "the control");
     assert_eq!(asked("GET /v1/catalog/nodes", "Host: evil"), 403);
+    assert_eq!(asked("GET /v1/catalog/nodes", "Host: /run/overlay/http.sock"), 400, "only at the socket file");
     assert_eq!(asked("PUT /v1/agent/maintenance?enable=true", "Host: evil"), 403);
     assert_eq!(asked("POST /eureka/apps/A", "Host: localhost\r\nOrigin: http://evil"), 403);
     // Some libraries write by GET. A page can make a browser do that, and a browser says what it is.
