@@ -43,7 +43,7 @@ pub(super) fn routes() -> Router<Arc<Face>> {
     below(below(Router::new(), "/eureka"), "/eureka/v2").route_layer(middleware::map_response(without_text))
 }
 
-/// Eureka answers 404 without a body. Java's clients read any body as an instance, and fail before they look at the code.
+/// Eureka answers 404 without a body. Netflix's client reads any body as an instance, and fails before it looks at the code.
 async fn without_text(response: Response) -> Response {
     if response.status() == StatusCode::NOT_FOUND { StatusCode::NOT_FOUND.into_response() } else { response }
 }
