@@ -339,10 +339,12 @@ impl Builder<'_> {
         let Openings { published, kept } = self.core.plumbing.openings().borrow().clone();
         let names = Names::new(self.config, known).without(&kept, self.config);
         let in_force = self.core.policy();
-        let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes);
+        let served = overlay_dataplane::Served::new(self.core.registry.served(), &in_force, &names);
+        let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served);
         let policy = CompiledPolicy::compile(&in_force, &names)
             .with_hits_of(&self.core.shared.snapshot.load().tables.policy)
             .with_published(published)
+            .with_served(served)
             .with_networks(networks)
             .with_hosts(hosts);
         let mut snapshot = Snapshot {
