@@ -82,6 +82,7 @@ const REASONS = {
   device: 'the overlay device refused it',
   loop: 'the network below is routed into the overlay',
   checksum: 'damaged before it reached the overlay',
+  udp_joined: 'datagrams that the network interface joined',
   offload: 'a large packet that cannot be cut',
 };
 
@@ -257,6 +258,7 @@ function drawProblems() {
       const more = rest > 0 ? ` and ${count(rest)} more` : '';
       told.push(problem(levelOfPeer(peer), one, peer.name, names && `The same with ${names}${more}.`));
     }
+    told.push(...status.fallbacks.map((one) => problem('warn', one)));
   }
   show('problems', told);
   document.body.classList.toggle('stale', Boolean(silent));
