@@ -1,0 +1,135 @@
+//! Other programs' firewall rules, read from the text that `nft list` prints (nft(8)).
+//!
+//! [`tables`] splits a listing into tables, chains and rules. [`Table::fates`] follows a [`Packet`] through them. Text that is not
+//! understood is never an error: a condition of that kind may or may not hold.
+
+mod fates;
+
+use std::collections::BTreeMap;
+
+pub use fates::{Destination, Fates, Link, Packet, Tracking, network};
+
+/// The words of a rule, without quotes.
+pub type Rule<'a> = Vec<&'a str>;
+
+/// A table of a listing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Table<'a> {
+    /// Its family, such as `ip` or `inet`.
+    pub family: &'a str,
+    /// Its name.
+    pub name: &'a str,
+    /// Its chains by name.
+    pub chains: BTreeMap<&'a str, Chain<'a>>,
+}
+
+/// A chain of a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Chain<'a> {
+    /// Where the kernel calls it, for a base chain of type `filter`.
+    pub hook: Option<&'a str>,
+    /// Whether its policy is `drop`.
+    pub policy_drops: bool,
+    /// Its rules, in order.
+    pub rules: Vec<Rule<'a>>,
+}
+
+impl Chain<'_> {
+    /// Says whether the chain drops what none of its rules accepts, by its policy or by a rule without conditions.
+    #[must_use]
+    pub fn drops_by_default(&self) -> bool {
+        self.policy_drops || self.rules.iter().any(|rule| only_drops(rule))
+    }
+}
+
+impl<'a> Table<'a> {
+    /// Says whether IPv4 packets, or else IPv6 packets, pass this table.
+    #[must_use]
+    pub fn sees(&self, ipv4: bool) -> bool {
+        self.family == "inet" || self.family == if ipv4 { "ip" } else { "ip6" }
+    }
+
+    /// Returns the filter chains at a hook, with their names.
+    pub fn chains_at(&self, hook: &str) -> impl Iterator<Item = (&'a str, &Chain<'a>)> {
+        self.chains.iter().filter(move |(_, chain)| chain.hook == Some(hook)).map(|(name, chain)| (*name, chain))
+    }
+
+    /// Returns the rules of all chains.
+    pub fn rules(&self) -> impl Iterator<Item = &[&'a str]> {
+        self.chains.values().flat_map(|chain| chain.rules.iter().map(Vec::as_slice))
+    }
+}
+
+/// Says whether the words of a rule drop or reject a packet without asking anything about it.
+#[must_use]
+pub fn only_drops(words: &[&str]) -> bool {
+    match words {
+        ["counter", "packets", _, "bytes", _, rest @ ..] | ["counter", rest @ ..] => is_drop(rest),
+        _ => is_drop(words),
+    }
+}
+
+/// An `nft` that was built without the libraries of iptables prints only the name of a target.
+fn is_drop(words: &[&str]) -> bool {
+    matches!(words, ["drop" | "reject", ..] | ["xt", "target", "REJECT", ..])
+}
+
+/// Splits a listing into its tables.
+#[must_use]
+pub fn tables(listing: &str) -> Vec<Table<'_>> {
+    let mut tables: Vec<Table<'_>> = Vec::new();
+    // The chain that is being read, and how many chains without a name are open inside it.
+    let (mut current, mut nested) = (None, 0_usize);
+    for line in listing.lines() {
+        let words = words(line);
+        if let ["table", family, name, "{", ..] = words[..] {
+            tables.push(Table { family, name, chains: BTreeMap::new() });
+            (current, nested) = (None, 0);
+            continue;
+        }
+        let Some(table) = tables.last_mut() else { continue };
+        if let ["chain", name, "{", ..] = words[..] {
+            table.chains.insert(name, Chain::default());
+            current = Some(name);
+            continue;
+        }
+        let Some(chain) = current.and_then(|name| table.chains.get_mut(name)) else { continue };
+        let opens = usize::from(words.last() == Some(&"{"));
+        match words[..] {
+            [] => {}
+            ["}", ..] if nested > 0 => nested -= 1,
+            ["}", ..] => current = None,
+            _ if nested > 0 => nested += opens,
+            ["type", kind, "hook", hook, ..] => {
+                chain.hook = (kind == "filter").then_some(hook);
+                chain.policy_drops = words.contains(&"drop;");
+            }
+            _ => {
+                nested = opens;
+                chain.rules.push(words);
+            }
+        }
+    }
+    tables
+}
+
+/// The words of a line. Text in quotes is one word, and so is a brace right behind a value.
+fn words(line: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (at, part) in line.split('"').enumerate() {
+        if at % 2 == 1 {
+            words.push(part);
+            continue;
+        }
+        for word in part.split_whitespace() {
+            match word.strip_suffix('}') {
+                Some(value) if !value.is_empty() => words.extend([value, "}"]),
+                _ => words.push(word),
+            }
+        }
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,236 @@
+//! What the rules of a table may do with the first packet of a UDP flow.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use super::{Table, is_drop};
+use crate::Prefix;
+
+/// The ports that clients send from.
+const CLIENT_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
+/// The kernel refuses chains that are nested deeper (`NFT_JUMP_STACK_SIZE`).
+const DEEPEST: usize = 16;
+
+/// What is known of an interface that a packet passes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Link<'a> {
+    /// It has this name.
+    Named(&'a str),
+    /// Its name begins with one of these.
+    StartingWith(&'a [&'a str]),
+    /// No rule names it.
+    Other,
+}
+
+/// Where a packet goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// To this address of the host.
+    Local(IpAddr),
+    /// To some IPv4 address elsewhere.
+    ForwardedV4,
+    /// To some IPv6 address elsewhere.
+    ForwardedV6,
+}
+
+/// What connection tracking says of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tracking {
+    /// It is not tracked.
+    Untracked,
+    /// It is new, and its destination was translated.
+    Translated,
+}
+
+/// A UDP packet, as far as it is known.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Packet<'a> {
+    /// The interface it arrived on.
+    pub input: Link<'a>,
+    /// The interface it leaves by.
+    pub output: Link<'a>,
+    /// The networks it may come from; any, where there is none.
+    pub sources: &'a [Prefix],
+    /// Where it goes.
+    pub destination: Destination,
+    /// The ports it may go to.
+    pub ports: RangeInclusive<u16>,
+    /// Its state.
+    pub tracking: Tracking,
+}
+
+/// What may become of a packet.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Fates {
+    /// It may be accepted.
+    pub accepted: bool,
+    /// It may be dropped. A rule that drops on a condition that is not understood is taken for an exception, and does not count.
+    pub dropped: bool,
+    /// It may reach the end of a chain, or be sent back from it.
+    passed: bool,
+}
+
+impl Table<'_> {
+    /// Follows a packet through a base chain and the chains it leads to. A table of another family accepts it.
+    #[must_use]
+    pub fn fates(&self, chain: &str, packet: &Packet<'_>) -> Fates {
+        if !self.sees(packet.is_ipv4()) {
+            return Fates { accepted: true, ..Fates::default() };
+        }
+        let Fates { accepted, dropped, passed } = self.follow(chain, packet, 0, &mut BTreeMap::new());
+        let drops = self.chains.get(chain).is_some_and(|chain| chain.policy_drops);
+        Fates { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
+    }
+
+    fn follow<'s>(
+        &'s self,
+        chain: &str,
+        packet: &Packet<'_>,
+        depth: usize,
+        known: &mut BTreeMap<&'s str, Fates>,
+    ) -> Fates {
+        const ANY: Fates = Fates { accepted: true, dropped: true, passed: true };
+        let mut fates = Fates::default();
+        for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
+            let Some((is_sure, verdict)) = packet.decide(rule) else { continue };
+            let next = match verdict {
+                ["vmap", ..] | ["jump" | "goto", "{", ..] => ANY,
+                ["jump" | "goto", to, ..] => match known.get(to) {
+                    Some(next) => *next,
+                    None if depth >= DEEPEST => ANY,
+                    None => {
+                        let next = self.follow(to, packet, depth + 1, known);
+                        known.insert(to, next);
+                        next
+                    }
+                },
+                ["accept", ..] => Fates { accepted: true, ..Fates::default() },
+                ["return", ..] => Fates { passed: true, ..Fates::default() },
+                _ => Fates { dropped: true, ..Fates::default() },
+            };
+            let comes_back = next.passed && matches!(verdict, ["jump", ..]);
+            fates.accepted |= next.accepted;
+            fates.dropped |= next.dropped && is_sure;
+            fates.passed |= next.passed && !comes_back;
+            if is_sure && !comes_back {
+                return fates;
+            }
+        }
+        Fates { passed: true, ..fates }
+    }
+}
+
+impl Link<'_> {
+    /// Whether a rule that has this name, or a pattern that ends in `*`, means this interface.
+    fn is(self, name: &str) -> Option<bool> {
+        match (self, name.strip_suffix('*')) {
+            (Self::Other, _) => Some(false),
+            (Self::Named(own), Some(stem)) => Some(own.starts_with(stem)),
+            (Self::Named(own), None) => Some(own == name),
+            (Self::StartingWith(starts), stem) => {
+                let may = |start: &&str| name.starts_with(start) || stem.is_some_and(|stem| start.starts_with(stem));
+                (!starts.iter().any(may)).then_some(false)
+            }
+        }
+    }
+}
+
+impl Packet<'_> {
+    fn is_ipv4(&self) -> bool {
+        match self.destination {
+            Destination::Local(address) => address.is_ipv4(),
+            forwarded => forwarded == Destination::ForwardedV4,
+        }
+    }
+
+    /// The verdict of a rule with what follows it, and whether its conditions hold for sure. `None` where they do not, or the rule
+    /// has no verdict.
+    fn decide<'r, 'w>(&self, rule: &'r [&'w str]) -> Option<(bool, &'r [&'w str])> {
+        let is_translated = self.tracking == Tracking::Translated;
+        let state = if is_translated { "new" } else { "untracked" };
+        let local = if let Destination::Local(address) = self.destination { Some(address) } else { None };
+        let (mut words, mut is_sure) = (rule, true);
+        loop {
+            let (holds, rest) = match words {
+                [] | ["tcp" | "icmp" | "icmpv6", ..] => return None,
+                ["accept" | "return" | "jump" | "goto", ..] => return Some((is_sure, words)),
+                _ if is_drop(words) => return Some((is_sure, words)),
+                ["ct", "state", "vmap", "{", map @ ..] if !map.contains(&state) => return None,
+                ["vmap", ..] => return Some((false, words)),
+                ["counter" | "log" | "}", rest @ ..]
+                | ["prefix" | "level" | "group" | "flags" | "comment" | "packets" | "bytes", _, rest @ ..]
+                | ["xt", "match", "comment", rest @ ..] => (Some(true), rest),
+                [family @ ("ip" | "ip6"), ..] if (*family == "ip") != self.is_ipv4() => return None,
+                ["meta", "nfproto", rest @ ..] => compare(rest, |name| Some((name == "ipv4") == self.is_ipv4())),
+                ["ip" | "ip6", "daddr", rest @ ..] => compare(rest, |text| Some(network(text)?.contains(local?))),
+                ["ip" | "ip6", "saddr", rest @ ..] => compare(rest, |text| {
+                    let from = network(text)?;
+                    (!self.sources.is_empty() && !self.sources.iter().any(|own| own.overlaps(&from))).then_some(false)
+                }),
+                ["fib", "daddr", "type", rest @ ..] => {
+                    compare(rest, |kind| Some(kind == if local.is_some() { "local" } else { "unicast" }))
+                }
+                ["iif" | "iifname", rest @ ..] => compare(rest, |name| self.input.is(name)),
+                ["oif" | "oifname", rest @ ..] => compare(rest, |name| self.output.is(name)),
+                ["ct", "state", rest @ ..] => compare(rest, |name| Some(name == state)),
+                ["ct", "status", rest @ ..] => {
+                    compare(rest, |status| (status == "dnat" || !is_translated).then_some(is_translated))
+                }
+                ["meta", "l4proto", rest @ ..] | ["ip", "protocol", rest @ ..] | ["ip6", "nexthdr", rest @ ..] => {
+                    compare(rest, |protocol| Some(matches!(protocol, "udp" | "17")))
+                }
+                ["udp" | "th", "dport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &self.ports)),
+                ["udp" | "th", "sport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &CLIENT_PORTS)),
+                [_, rest @ ..] => (None, rest),
+            };
+            match holds {
+                Some(true) => {}
+                Some(false) => return None,
+                None => is_sure = false,
+            }
+            words = rest;
+        }
+    }
+}
+
+/// Whether a condition holds whose values are the first of the words, by what is known of each; and the words behind them.
+fn compare<'r, 'w>(words: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) -> (Option<bool>, &'r [&'w str]) {
+    let (is_negated, words) = match words {
+        ["!=", rest @ ..] => (true, rest),
+        _ => (false, words),
+    };
+    let (values, rest) = match words {
+        // Several conditions in one, several verdicts, or the result of `fib`.
+        [] | ["." | "vmap" | "oif" | "check" | "missing" | "exists", ..] => return (None, words),
+        ["{", rest @ ..] => rest.split_at(rest.iter().position(|word| *word == "}").unwrap_or(rest.len())),
+        _ => words.split_at(1),
+    };
+    let values = values.iter().flat_map(|word| word.split(',')).filter(|value| !value.is_empty());
+    // Sets by name, and whatever else is no plain value, say nothing.
+    let known = values.map(|value| value.starts_with(char::is_alphanumeric).then(|| is_own(value)).flatten());
+    let known: Vec<Option<bool>> = known.collect();
+    let holds =
+        if known.contains(&Some(true)) { Some(true) } else { known.iter().all(Option::is_some).then_some(false) };
+    (holds.map(|holds| holds != is_negated), rest)
+}
+
+/// Reads a network as `nft` and `ip` print it; an address without a length is alone in its network.
+#[must_use]
+pub fn network(text: &str) -> Option<Prefix> {
+    let Some((ip, length)) = text.split_once('/') else { return text.parse().ok().map(Prefix::host) };
+    Prefix::truncating(ip.parse().ok()?, length.parse().ok()?).ok()
+}
+
+fn ports(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}
+
+/// Whether a port is one of those that a rule names, where it may be any of `own`.
+fn has(ports: &RangeInclusive<u16>, own: &RangeInclusive<u16>) -> Option<bool> {
+    if ports.end() < own.start() || own.end() < ports.start() {
+        return Some(false);
+    }
+    (ports.contains(own.start()) && ports.contains(own.end())).then_some(true)
+}
