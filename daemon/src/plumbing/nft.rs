@@ -21,6 +21,9 @@ use super::{LearnedRoutes, Masquerade, PlumbingConfig, PlumbingError, UnderlayTr
 /// What arrived from a container of another engine on this host, as from those on Docker's own networks.
 pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
 
+/// Where the programs of firewalls are, whatever the environment says.
+pub(super) const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
+
 /// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, also those that gave way to a network of
 /// the host. From the bridges in `unheard` nobody is told names.
 #[must_use]
@@ -417,11 +420,17 @@ impl Installation {
     }
 }
 
-/// A listing without the elements of dynamic sets, which come and go with packets.
+/// A listing without the elements of dynamic sets, which come and go with packets, and without their number, which `nft` 1.1.4 and later
+/// print behind the size.
 fn without_memory(listing: &str) -> String {
     let (mut dynamic, mut inside) = (false, false);
     let mut text = String::with_capacity(listing.len());
     for line in listing.lines() {
+        let line = if line.trim_start().starts_with("size ") {
+            line.split('#').next().unwrap_or(line).trim_end()
+        } else {
+            line
+        };
         let content = line.trim();
         match content {
             "}" => dynamic = false,
@@ -464,7 +473,7 @@ pub(super) fn is_own(process: u32) -> bool {
 pub(super) fn run(arguments: &[&str], input: &str) -> Result<Output, PlumbingError> {
     let mut child = Command::new("nft")
         .args(arguments)
-        .env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin")
+        .env("PATH", PATH)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -510,6 +519,15 @@ mod tests {
             assert_eq!(without_memory(&kept.replace(dynamic, &filled)), kept);
         }
         assert_eq!(without_memory(kept), kept);
+    }
+
+    #[test]
+    fn number_of_elements_behind_the_size_of_a_set_is_no_change() {
+        // As nft 1.1.7 lists it.
+        let listing =
+            |size: &str| without_memory(&format!("\tset seen {{\n\t\tsize {size}\n\t\tflags dynamic,timeout\n\t}}\n"));
+        assert_eq!(listing("16384\t# count 17"), listing("16384"));
+        assert_ne!(listing("8\t# count 1"), listing("16384"));
     }
 
     #[test]
