@@ -14,6 +14,8 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use overlay_netns_harness::{Binaries, Profile, target_directory, workspace};
 
+use crate::packages;
+
 /// Time stamp of every packed file: 2024-01-01, so that packages can be compared.
 const PACKED_AT: &str = "@1704067200";
 
@@ -23,6 +25,16 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("zsh", "_overlayctl", "usr/share/zsh/vendor-completions/_overlayctl"),
     ("fish", "overlayctl.fish", "usr/share/fish/vendor_completions.d/overlayctl.fish"),
 ];
+
+/// Files that configure the host's other programs, by their places below `dist/`, and where the Debian package has them.
+const SETTINGS: [(&str, &str); 4] = [
+    ("sysctl.d/60-overlayd.conf", "usr/lib"),
+    ("sysusers.d/overlayd.conf", "usr/lib"),
+    ("networkd.conf.d/60-overlayd.conf", "usr/lib/systemd"),
+    ("network/05-overlayd.network", "usr/lib/systemd"),
+];
+
+const PROGRAMS: [&str; 4] = ["overlayd", "overlayctl", "overlay-cni", "overlay-docker"];
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -66,7 +78,7 @@ pub(crate) fn build(binaries: &Binaries, out: &Path) -> Result<Vec<PathBuf>> {
 /// The content of the tarball.
 fn fill(binaries: &Binaries, stage: &Path) -> Result<()> {
     let dist = workspace().join("dist");
-    for program in ["overlayd", "overlayctl", "overlay-cni", "overlay-docker"] {
+    for program in PROGRAMS {
         let target = stage.join("bin").join(program);
         copy(Path::new(&binaries.path(program)), &target, 0o755)?;
         // Without symbols a third of the size; a host without `strip` packs them as they are.
@@ -76,7 +88,7 @@ fn fill(binaries: &Binaries, stage: &Path) -> Result<()> {
     for file in ["overlayd.service", "overlay-docker.socket", "overlay-docker.service"] {
         copy(&dist.join(file), &stage.join(file), 0o644)?;
     }
-    for file in ["sysctl.d/60-overlayd.conf", "sysusers.d/overlayd.conf"] {
+    for (file, _) in SETTINGS {
         copy(&dist.join(file), &stage.join(file), 0o644)?;
     }
     let overlayctl = stage.join("bin/overlayctl");
@@ -128,9 +140,8 @@ fn debian(stage: &Path, out: &Path, version: &str) -> Result<PathBuf> {
         (stage.join("overlayd.service"), "lib/systemd/system/overlayd.service".into(), 0o644),
         (stage.join("overlay-docker.socket"), "lib/systemd/system/overlay-docker.socket".into(), 0o644),
         (stage.join("overlay-docker.service"), "lib/systemd/system/overlay-docker.service".into(), 0o644),
-        (stage.join("sysctl.d/60-overlayd.conf"), "usr/lib/sysctl.d/60-overlayd.conf".into(), 0o644),
-        (stage.join("sysusers.d/overlayd.conf"), "usr/lib/sysusers.d/overlayd.conf".into(), 0o644),
     ];
+    placed.extend(SETTINGS.map(|(file, directory)| (stage.join(file), format!("{directory}/{file}"), 0o644)));
     for (_, file, target) in COMPLETIONS {
         placed.push((stage.join("completions").join(file), target.into(), 0o644));
     }
@@ -146,9 +157,11 @@ fn debian(stage: &Path, out: &Path, version: &str) -> Result<PathBuf> {
     }
     let kib: u64 =
         placed.iter().filter_map(|(source, ..)| source.metadata().ok()).map(|data| data.len() / 1024 + 1).sum();
+    let libraries = libraries(stage)?;
     let control = format!(
         "Package: overlayd\nVersion: {version}\nArchitecture: {architecture}\nMaintainer: overlayd <overlayd@localhost>\n\
-         Installed-Size: {kib}\nDepends: libc6, nftables, iproute2, systemd\nSection: net\nPriority: optional\n\
+         Installed-Size: {kib}\nDepends: {libraries}, init-system-helpers, nftables, iproute2, systemd\n\
+         Section: net\nPriority: optional\n\
          Description: container overlay network daemon\n Carries container packets between hosts inside WireGuard, GRE or \
          IP-in-IP,\n learns subnets by signed gossip and filters every packet.\n"
     );
@@ -164,6 +177,19 @@ fn debian(stage: &Path, out: &Path, version: &str) -> Result<PathBuf> {
     output(&mut command)?;
     fs::remove_dir_all(&tree)?;
     Ok(package)
+}
+
+/// The packages of the libraries that the programs were linked against, with the least versions that will do (Debian Policy 8.6).
+fn libraries(stage: &Path) -> Result<String> {
+    packages::provide(packages::DIST)?;
+    // The program works only in what looks like a source package.
+    let source = tempfile::tempdir()?;
+    write(&source.path().join("debian/control"), b"Source: overlayd\n\nPackage: overlayd\nArchitecture: any\n")?;
+    let stage = stage.canonicalize()?;
+    let mut command = Command::new("dpkg-shlibdeps");
+    command.arg("-O").args(PROGRAMS.map(|program| stage.join("bin").join(program))).current_dir(source.path());
+    let said = String::from_utf8(output(&mut command)?)?;
+    Ok(said.trim().strip_prefix("shlibs:Depends=").context("dpkg-shlibdeps names no library")?.to_owned())
 }
 
 fn copy(source: &Path, target: &Path, mode: u32) -> Result<()> {

@@ -39,7 +39,10 @@ pub(crate) const TEST: &[Need] = &[
     ("python3-scapy", "python3-scapy"),
     ("python3-venv", "python3-venv"),
     ("kmod", "kmod"),
+    ("dpkg-shlibdeps", "dpkg-dev"),
 ];
+/// What builds the Debian package.
+pub(crate) const DIST: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
 /// What counts instructions.
 pub(crate) const STAGES: &[Need] = &[("valgrind", "valgrind")];
 /// What the measurements need; each of the other programs that are measured has a package of its own.

@@ -32,6 +32,9 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         assert!(content.contains(file), "{file} is missing: {content}");
     }
     assert!(content.lines().all(|line| line.contains("root/root")), "{content}");
+    let newest = "objdump -T overlayd-*/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1 | cut -d_ -f2";
+    let depends = sh(out.path(), "dpkg-deb --field *.deb Depends")?;
+    assert!(depends.contains(&format!("libc6 (>= {})", sh(out.path(), newest)?.trim())), "{depends}");
     let unpacked = tempfile::tempdir()?;
     sh(unpacked.path(), &format!("tar --strip-components=1 -xf {}", packages[0].display()))?;
     let root = tempfile::tempdir()?;
