@@ -1,13 +1,15 @@
 //! The checks: pure functions from [`Facts`] to a verdict with its reason, fix and undo.
 
 use overlay_control::api::{FindingStatus, Problem};
+use overlay_wire::ruleset::tables;
 
 use super::asked;
 use super::facts::{Facts, Inputs, Machine};
 use super::remedy::Action;
+use crate::plumbing::PlumbingConfig;
 use crate::plumbing::desired::{Family, uses};
+use crate::plumbing::firewall::forward::{Obstacle, obstacles};
 use crate::plumbing::interfaces::tunnels_in_the_way;
-use crate::plumbing::{PlumbingConfig, firewall};
 use crate::state::EARLIEST_UNIX;
 
 /// Clocks further apart than this make certificates and logs hard to judge, in seconds.
@@ -76,6 +78,8 @@ pub fn all(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
     let mut checks = vec![forwarding_v4(config, facts), forwarding_v6(config, facts), rp_filter(config, facts)];
     checks.extend(forward_chains(config, facts));
     checks.extend(input_chains(facts));
+    checks.extend(routing_rules(facts));
+    checks.extend(facts.networkd.as_ref().map(|networkd| networkd.check(&config.interface)));
     match &facts.inputs.asked {
         Some(peer) => checks.extend(asked::checks(peer)),
         None => checks.push(reach(config, facts)),
@@ -132,22 +136,28 @@ fn forward_chains(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
         Some(Err(why)) => return vec![Check::skipped(name, why.clone())],
         None => return vec![Check::skipped(name, "the ruleset was not read")],
     };
-    let (ours, tun) = (&config.nft_table, &config.interface);
-    let dropping: Vec<_> = firewall::dropping_chains(ruleset, ours)
-        .into_iter()
-        .filter(|chain| !firewall::accepts(ruleset, &chain.family, ours, tun))
-        .collect();
+    let dropping = obstacles(&tables(ruleset), &config.nft_table, &config.interface);
     if dropping.is_empty() {
         return vec![Check::ok(name, "no other firewall drops forwarded overlay packets")];
     }
-    let check = |chain: &firewall::DroppingChain| {
-        let why = format!(
-            "chain {} of table {} {} drops what it does not know: packets between containers and the overlay die there",
-            chain.chain, chain.family, chain.table
-        );
-        Check::fixable(name, why, Action::admit(chain, firewall::keeper(ruleset, chain), tun))
+    let check = |Obstacle { chain, remedy }: &Obstacle| {
+        let why = format!("{chain} drops what it does not know: packets between containers and the overlay die there");
+        Check::fixable(name, why, Action::admit(remedy))
     };
     dropping.iter().map(check).collect()
+}
+
+fn routing_rules(facts: &Facts) -> Vec<Check> {
+    let name = "routing-rules";
+    let bad = |Problem { what, why, next, .. }: &Problem| Check::advised(name, format!("{what}: {why}"), next);
+    match &facts.rule_conflicts {
+        Some(Ok(found)) if found.is_empty() => {
+            vec![Check::ok(name, "no routing rule of another program takes the overlay's packets")]
+        }
+        Some(Ok(found)) => found.iter().map(bad).collect(),
+        Some(Err(why)) => vec![Check::skipped(name, why.clone())],
+        None => Vec::new(),
+    }
 }
 
 /// Opening a port is the administrator's decision, so `--fix` leaves it alone.

@@ -8,12 +8,13 @@ use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use overlay_control::api::Problem;
-use overlay_wire::HostId;
+use overlay_wire::{HostId, ruleset};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use serde::{Deserialize, Serialize};
 
 use super::asked::{Asked, Sizes};
+use super::networkd::Networkd;
 use crate::netlink;
 use crate::plumbing::interfaces::Interface;
 use crate::plumbing::lease::write_durably;
@@ -98,6 +99,10 @@ pub struct Facts {
     pub ruleset: Option<Result<String, String>>,
     /// Firewalls of this host that do not open the UDP port.
     pub closed_input: Vec<Problem>,
+    /// Routing rules of others that take the overlay's packets, or why they cannot be read.
+    pub rule_conflicts: Option<Result<Vec<Problem>, String>>,
+    /// systemd-networkd, where the host uses it.
+    pub networkd: Option<Networkd>,
     /// Interfaces.
     pub interfaces: Vec<Interface>,
     /// Names of the interfaces that lead to peers.
@@ -114,11 +119,10 @@ pub struct Facts {
     pub inputs: Inputs,
 }
 
-/// Looks at the host, and waits for the programs that it asks. The machine is remembered in the state directory when it is not
+/// Adds to what is known already: looks at the host, and waits for the programs that it asks. The machine is remembered in the state directory when it is not
 /// yet.
 #[must_use]
-pub fn gather(config: &PlumbingConfig, interfaces: Vec<Interface>, inputs: Inputs) -> Facts {
-    let mut facts = Facts { interfaces, inputs, ..Facts::default() };
+pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
     if let Ok(sysctl) = Sysctl::open(&config.state_dir) {
         facts.ip_forward = sysctl.get("net/ipv4/ip_forward");
         facts.ipv6_forwarding = sysctl.get("net/ipv6/conf/all/forwarding");
@@ -126,9 +130,13 @@ pub fn gather(config: &PlumbingConfig, interfaces: Vec<Interface>, inputs: Input
         facts.rp_filter = sysctl.get(&format!("net/ipv4/conf/{}/rp_filter", config.interface));
     }
     facts.ruleset = Some(firewall::ruleset().map_err(|error| error.to_string()));
-    if let Some(Ok(ruleset)) = &facts.ruleset {
-        facts.closed_input = firewall::input::find_problems(ruleset, &config.nft_table, config.listen_port);
+    if let Some(Ok(text)) = &facts.ruleset {
+        facts.closed_input =
+            firewall::input::port_problems(&ruleset::tables(text), &config.nft_table, config.listen_port);
     }
+    let names = facts.interfaces.iter().map(|interface| interface.name.as_str());
+    facts.networkd =
+        Networkd::read(Path::new("/"), names.filter(|name| *name == config.interface || is_link_name(name)));
     facts.underlay = outgoing_interfaces(&facts.inputs.endpoints, config.mark_socket);
     facts.now_unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     facts.clock_synchronised = clock_synchronised();
@@ -139,6 +147,12 @@ pub fn gather(config: &PlumbingConfig, interfaces: Vec<Interface>, inputs: Input
     };
     facts.first_machine = first_machine(&config.state_dir, &facts.machine);
     facts
+}
+
+/// Whether a name is one that the host end of a container's link, or a bridge of ours, would have.
+fn is_link_name(name: &str) -> bool {
+    let number = name.strip_prefix("ov").or(name.strip_prefix("ob"));
+    number.is_some_and(|number| number.len() == 10 && number.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
 /// The names of the interfaces by which packets to these addresses leave.

@@ -6,6 +6,7 @@
 pub mod asked;
 pub mod checks;
 pub mod facts;
+pub mod networkd;
 pub mod remedy;
 #[cfg(test)]
 mod tests;
@@ -20,8 +21,8 @@ pub use checks::{Check, Outcome};
 pub use facts::{Facts, Inputs, Reach, gather, route_words};
 pub use remedy::{Action, Remedies};
 
-use crate::plumbing::PlumbingConfig;
-use crate::plumbing::interfaces::{Interface, interfaces};
+use crate::plumbing::interfaces::interfaces;
+use crate::plumbing::{PlumbingConfig, foreign_rules};
 
 /// What the largest encapsulation adds: WireGuard in UDP over IPv6 with its padding, in bytes.
 pub const OVERHEAD_BYTES: u32 = 80;
@@ -33,21 +34,22 @@ static RUNNING: Mutex<()> = Mutex::new(());
 /// else of the runtime is held up.
 pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> Vec<Finding> {
     let interfaces = interfaces().await.unwrap_or_default();
-    let config = config.clone();
-    let found = tokio::task::spawn_blocking(move || look(mode, &config, interfaces, inputs)).await;
+    let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
+    let (config, known) = (config.clone(), Facts { interfaces, rule_conflicts, inputs, ..Facts::default() });
+    let found = tokio::task::spawn_blocking(move || look(mode, &config, known)).await;
     found.unwrap_or_else(|error| {
         let why = format!("it ended before it had looked at everything: {error}");
         vec![Finding { check: "doctor".to_owned(), status: FindingStatus::Bad, why, fix: None, undo: None }]
     })
 }
 
-fn look(mode: DoctorMode, config: &PlumbingConfig, interfaces: Vec<Interface>, inputs: Inputs) -> Vec<Finding> {
+fn look(mode: DoctorMode, config: &PlumbingConfig, known: Facts) -> Vec<Finding> {
     let _running = RUNNING.lock();
     let mut remedies = Remedies::open(&config.state_dir);
     if mode == DoctorMode::Undo {
         return undo(&mut remedies);
     }
-    let facts = gather(config, interfaces, inputs);
+    let facts = gather(config, known);
     let found = checks::all(config, &facts);
     if mode == DoctorMode::Check {
         return found.into_iter().map(|check| finding(&check, check.status())).collect();

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 
-use crate::plumbing::firewall::{DroppingChain, Keeper, remedy};
+use crate::plumbing::firewall::forward::Remedy;
 
 /// Where system programs are, whatever the caller's environment says.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -54,19 +54,17 @@ impl Action {
 
     /// What admits the TUN's packets in a chain that drops by default.
     #[must_use]
-    pub fn admit(chain: &DroppingChain, keeper: Keeper, tun: &str) -> Vec<Self> {
-        if keeper == Keeper::Other {
-            let place = [&chain.family, &chain.table, &chain.chain].map(Clone::clone).to_vec();
-            let accept = |side: &str| Self::Accept {
-                chain: place.clone(),
-                matches: vec![side.to_owned(), tun.to_owned()],
-                handle: None,
-            };
-            return vec![accept("iifname"), accept("oifname")];
-        }
+    pub fn admit(remedy: &Remedy) -> Vec<Self> {
         let words = |command: &String| command.split_whitespace().map(str::to_owned).collect();
-        let (apply, undo) = remedy(chain, keeper, tun);
-        apply.iter().zip(&undo).map(|(apply, undo)| Self::Run { apply: words(apply), undo: words(undo) }).collect()
+        match remedy {
+            Remedy::Commands(pairs) => {
+                pairs.iter().map(|(apply, undo)| Self::Run { apply: words(apply), undo: words(undo) }).collect()
+            }
+            Remedy::Rules { place, matches } => matches
+                .iter()
+                .map(|on| Self::Accept { chain: words(place), matches: words(on), handle: None })
+                .collect(),
+        }
     }
 
     /// The command a person would type.

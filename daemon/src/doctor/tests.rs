@@ -27,6 +27,8 @@ fn healthy() -> Facts {
         rp_filter: Some("2".into()),
         ruleset: Some(Ok(String::new())),
         closed_input: Vec::new(),
+        rule_conflicts: None,
+        networkd: None,
         interfaces: vec![interface("eth0", 1500)],
         underlay: ["eth0".to_owned()].into(),
         now_unix: 1_800_000_000,

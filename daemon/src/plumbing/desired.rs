@@ -49,8 +49,15 @@ impl Mark {
     /// Returns the mark of what containers send: the configured bit and the signature.
     #[must_use]
     pub fn of_containers(config: &PlumbingConfig) -> Self {
-        let with_bit = |bits: u32| (bits | config.mark_container) & !config.mark_socket;
-        Self { value: with_bit(Self::SIGNATURE.value), mask: with_bit(Self::SIGNATURE.mask) }
+        let Self { value, mask } = Self::of_bit(config.mark_container);
+        Self { value: (Self::SIGNATURE.value | value) & !config.mark_socket, mask: Self::SIGNATURE.mask | mask }
+    }
+
+    /// Returns the mark that has this bit and no other in its hexadecimal digit. Cilium counts through a whole digit, so half of its marks
+    /// have any one bit of it.
+    #[must_use]
+    pub fn of_bit(bit: u32) -> Self {
+        Self { value: bit, mask: 0xf << (bit.trailing_zeros() & 0x1c) }
     }
 }
 
@@ -61,8 +68,8 @@ pub enum Selector {
     Arrived(String),
     /// Packets with a mark.
     Marked(Mark),
-    /// Packets that lack one of these bits in their mark.
-    NotMarked(u32),
+    /// Packets without a mark.
+    NotMarked(Mark),
 }
 
 /// One policy routing rule.
@@ -146,7 +153,7 @@ pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
         (base, Selector::Arrived(config.interface.clone()), config.tables.local),
         (base + 1, Selector::Arrived("lo".into()), config.tables.local),
         (base + 10, Selector::Marked(Mark::of_containers(config)), config.tables.egress),
-        (base + 20, Selector::NotMarked(config.mark_socket), config.tables.overlay),
+        (base + 20, Selector::NotMarked(Mark::of_bit(config.mark_socket)), config.tables.overlay),
     ];
     let families = Family::ALL.into_iter().filter(|family| uses(config, *family));
     families

@@ -10,6 +10,7 @@ pub mod desired;
 pub mod endpoint;
 mod error;
 pub mod firewall;
+pub mod foreign_rules;
 pub mod held;
 pub(crate) mod host_networks;
 pub mod host_policy;

@@ -3,12 +3,15 @@
 //! Only this file speaks netlink messages; the rest of the module deals in the values of [`super::desired`]. Requests that
 //! find their work already done (an address that exists, a route that is gone) succeed.
 
+mod listing;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use overlay_wire::Prefix;
-use rtnetlink::packet_route::AddressFamily;
+use rand_core::{OsRng, RngCore as _};
+use rtnetlink::Handle;
+use rtnetlink::packet_core::NLM_F_ACK;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo,
@@ -18,7 +21,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
-use rtnetlink::{Handle, IpVersion};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
 use super::error::{PlumbingError, errno};
@@ -27,7 +30,7 @@ use super::error::{PlumbingError, errno};
 const IPV6_METRIC: u32 = 1024;
 
 /// The kernel's table of the host's own addresses (`RT_TABLE_LOCAL`).
-const LOCAL_TABLE: u32 = 255;
+pub(super) const LOCAL_TABLE: u32 = 255;
 
 /// The hardware address of every bridge of ours, locally administered: no two of them share a wire.
 const BRIDGE_ADDRESS: [u8; 6] = [0x02, 0x42, 0x6f, 0x76, 0x6c, 0x01];
@@ -94,30 +97,45 @@ pub(crate) struct Kernel {
 impl Kernel {
     /// Opens a connection; must run inside a tokio runtime.
     pub(crate) fn open() -> Result<Self, PlumbingError> {
-        let (connection, handle, _) =
+        let (mut connection, handle, _) =
             rtnetlink::new_connection_with_strict_check().map_err(PlumbingError::NetlinkSocket)?;
+        // The closing message of a list says whether it is whole.
+        connection.set_forward_done(true);
         tokio::spawn(connection);
         Ok(Self { handle })
     }
 
+    /// Asks for one link. It is absent only if the kernel says so: an answer that cannot be read is an error.
     pub(crate) async fn link(&self, name: &str) -> Result<Option<Link>, PlumbingError> {
-        match self.handle.link().get().match_name(name).execute().try_next().await {
-            Ok(message) => Ok(message.map(|m| parse_link(&m))),
+        let mut question = LinkMessage::default();
+        question.attributes.push(LinkAttribute::IfName(name.into()));
+        let answers = listing::ask(&self.handle, RouteNetlinkMessage::GetLink(question), NLM_F_ACK).await;
+        match answers.and_then(|answers| links_of(&answers).pop().ok_or(rtnetlink::Error::RequestFailed)) {
+            Ok(link) => Ok(Some(link)),
             Err(error) if matches!(errno(&error), Some(libc::ENODEV | libc::ENXIO)) => Ok(None),
             Err(error) => Err(PlumbingError::netlink(format!("show interface {name}"))(error)),
         }
     }
 
+    /// Lists the links. While links come and go without a pause, one may be left out: see [`Self::complete`].
     pub(crate) async fn links(&self) -> Result<Vec<Link>, PlumbingError> {
-        let messages: Vec<LinkMessage> = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .map_err(PlumbingError::netlink("list interfaces"))?;
-        Ok(messages.iter().map(parse_link).collect())
+        let listed = listing::all(&self.handle, RouteNetlinkMessage::GetLink(LinkMessage::default())).await;
+        Ok(links_of(&listed.map_err(PlumbingError::netlink("list interfaces"))?))
+    }
+
+    /// Adds to a list those of the expected links that exist and are not in it.
+    pub(crate) async fn complete(
+        &self,
+        mut links: Vec<Link>,
+        mut expected: BTreeSet<&str>,
+    ) -> Result<Vec<Link>, PlumbingError> {
+        for link in &links {
+            expected.remove(link.name.as_str());
+        }
+        for name in expected {
+            links.extend(self.link(name).await?);
+        }
+        Ok(links)
     }
 
     pub(crate) async fn change_link(&self, index: u32, changes: Vec<LinkAttribute>) -> Result<(), PlumbingError> {
@@ -167,6 +185,7 @@ impl Kernel {
         self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
     }
 
+    /// Both ends are given a hardware address. udev replaces one that the kernel chose, a moment later, when a container may have learned it.
     pub(crate) async fn add_veth(
         &self,
         host: &str,
@@ -176,10 +195,11 @@ impl Kernel {
         alias: &str,
     ) -> Result<(), PlumbingError> {
         let mut other = LinkMessage::default();
-        other.attributes = vec![LinkAttribute::IfName(peer.into()), LinkAttribute::Mtu(mtu)];
+        other.attributes = vec![LinkAttribute::IfName(peer.into()), LinkAttribute::Mtu(mtu), random_address()];
         let mut message = LinkMessage::default();
         message.attributes = vec![
             LinkAttribute::IfName(host.into()),
+            random_address(),
             LinkAttribute::Mtu(mtu),
             LinkAttribute::Group(group),
             LinkAttribute::LinkInfo(vec![
@@ -220,17 +240,25 @@ impl Kernel {
     }
 
     pub(crate) async fn addresses(&self, index: u32) -> Result<Vec<(IpAddr, u8)>, PlumbingError> {
-        let request = self.handle.address().get().set_link_index_filter(index);
-        let messages: Vec<AddressMessage> =
-            request.execute().try_collect().await.map_err(PlumbingError::netlink("list addresses"))?;
-        Ok(messages.iter().filter_map(|m| Some((message_address(m)?, m.header.prefix_len))).collect())
+        let messages = self.address_messages(index).await?;
+        let own = messages.iter().filter(|message| message.header.index == index);
+        Ok(own.filter_map(|m| Some((message_address(m)?, m.header.prefix_len))).collect())
     }
 
     pub(crate) async fn all_addresses(&self) -> Result<Vec<KernelAddress>, PlumbingError> {
-        let request = self.handle.address().get();
-        let messages: Vec<AddressMessage> =
-            request.execute().try_collect().await.map_err(PlumbingError::netlink("list addresses"))?;
-        Ok(messages.iter().filter_map(parse_address).collect())
+        Ok(self.address_messages(0).await?.iter().filter_map(parse_address).collect())
+    }
+
+    /// The addresses of one link, or of all for the index 0.
+    async fn address_messages(&self, index: u32) -> Result<Vec<AddressMessage>, PlumbingError> {
+        let mut question = AddressMessage::default();
+        question.header.index = index;
+        let address = |entry| if let RouteNetlinkMessage::NewAddress(message) = entry { Some(message) } else { None };
+        match listing::all(&self.handle, RouteNetlinkMessage::GetAddress(question)).await {
+            Ok(entries) => Ok(entries.into_iter().filter_map(address).collect()),
+            Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(Vec::new()),
+            Err(error) => Err(PlumbingError::netlink("list addresses")(error)),
+        }
     }
 
     /// The interfaces to which a route leads through a gateway, in the tables that rules name, without those of rules of the
@@ -300,13 +328,11 @@ impl Kernel {
     }
 
     pub(crate) async fn rules(&self, family: Family) -> Result<Vec<KernelRule>, PlumbingError> {
-        let version = match family {
-            Family::V4 => IpVersion::V4,
-            Family::V6 => IpVersion::V6,
-        };
-        let found: Result<Vec<RuleMessage>, _> = self.handle.rule().get(version).execute().try_collect().await;
-        match found {
-            Ok(messages) => Ok(messages.into_iter().map(|m| parse_rule(family, m)).collect()),
+        let mut question = RuleMessage::default();
+        question.header.family = address_family(family);
+        let rule = |entry| if let RouteNetlinkMessage::NewRule(message) = entry { Some(message) } else { None };
+        match listing::all(&self.handle, RouteNetlinkMessage::GetRule(question)).await {
+            Ok(entries) => Ok(entries.into_iter().filter_map(rule).map(|m| parse_rule(family, m)).collect()),
             Err(error) if errno(&error) == Some(libc::EAFNOSUPPORT) => Ok(Vec::new()),
             Err(error) => Err(PlumbingError::netlink("list rules")(error)),
         }
@@ -323,12 +349,8 @@ impl Kernel {
         message.attributes.push(RuleAttribute::Protocol(RouteProtocol::from(protocol)));
         match &rule.selector {
             Selector::Arrived(name) => message.attributes.push(RuleAttribute::Iifname(name.clone())),
-            Selector::Marked(Mark { value, mask }) => {
+            Selector::Marked(Mark { value, mask }) | Selector::NotMarked(Mark { value, mask }) => {
                 message.attributes.extend([RuleAttribute::FwMark(*value), RuleAttribute::FwMask(*mask)]);
-            }
-            Selector::NotMarked(mark) => {
-                message.attributes.push(RuleAttribute::FwMark(*mark));
-                message.attributes.push(RuleAttribute::FwMask(*mark));
             }
         }
         if matches!(rule.selector, Selector::NotMarked(_)) {
@@ -346,9 +368,9 @@ impl Kernel {
         let mut filter = RouteMessage::default();
         filter.header.address_family = address_family(family);
         set_table(&mut filter, table);
-        let found: Result<Vec<RouteMessage>, _> = self.handle.route().get(filter).execute().try_collect().await;
-        match found {
-            Ok(messages) => Ok(routes_of(messages, family, table)),
+        let route = |entry| if let RouteNetlinkMessage::NewRoute(message) = entry { Some(message) } else { None };
+        match listing::all(&self.handle, RouteNetlinkMessage::GetRoute(filter)).await {
+            Ok(entries) => Ok(routes_of(entries.into_iter().filter_map(route).collect(), family, table)),
             // The table does not exist yet, or the kernel has no IPv6.
             Err(error) if matches!(errno(&error), Some(libc::ENOENT | libc::EAFNOSUPPORT)) => Ok(Vec::new()),
             Err(error) => Err(PlumbingError::netlink(format!("list routes of table {table}"))(error)),
@@ -415,6 +437,20 @@ fn set_table(message: &mut RouteMessage, table: u32) {
         Ok(small) => message.header.table = small,
         Err(_) => message.attributes.push(RouteAttribute::Table(table)),
     }
+}
+
+/// A hardware address that is locally administered and not a group's (IEEE 802).
+fn random_address() -> LinkAttribute {
+    let mut bytes = vec![0; 6];
+    OsRng.fill_bytes(&mut bytes);
+    bytes[0] = (bytes[0] & !0x01) | 0x02;
+    LinkAttribute::Address(bytes)
+}
+
+fn links_of(entries: &[RouteNetlinkMessage]) -> Vec<Link> {
+    let link =
+        |entry: &_| if let RouteNetlinkMessage::NewLink(message) = entry { Some(parse_link(message)) } else { None };
+    entries.iter().filter_map(link).collect()
 }
 
 fn parse_link(message: &LinkMessage) -> Link {
@@ -554,7 +590,7 @@ fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
     let selector = match (arrived, mark) {
         (Some(name), None) if !invert => Some(Selector::Arrived(name)),
         (None, Some(value)) if !invert => mask.map(|mask| Selector::Marked(Mark { value, mask })),
-        (None, Some(mark)) if mask == Some(mark) => Some(Selector::NotMarked(mark)),
+        (None, Some(value)) => mask.map(|mask| Selector::NotMarked(Mark { value, mask })),
         _ => None,
     };
     let plain = !other && message.header.action == RuleAction::ToTable;

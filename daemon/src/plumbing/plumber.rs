@@ -47,7 +47,8 @@ use super::ports::table::OwnServer;
 use super::ports::{self, Ports};
 use super::sysctl::Sysctl;
 use super::{
-    LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, UnderlayTracking, firewall, host_policy, nft,
+    LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, UnderlayTracking, firewall, foreign_rules,
+    host_policy, nft,
 };
 
 /// The least MTU of IPv6, in bytes.
@@ -121,6 +122,7 @@ pub struct Plumber {
     /// The bridges from which nobody's questions go there, found when other engines' bridges and ports were these.
     unheard: BTreeSet<String>,
     bridged: BTreeMap<String, Option<u32>>,
+    firewalls: firewalls::Firewalls,
     /// Problems found only by a full look, kept between cheap ones.
     standing: Vec<Problem>,
     /// Interfaces of ours on which IPv6 is off and cannot be switched on.
@@ -175,6 +177,7 @@ impl Plumber {
             virtuals: Vec::new(),
             host_networks: HostNetworks::default(),
             kept: KeptNetworks::default(),
+            firewalls: firewalls::Firewalls::default(),
             standing: Vec::new(),
             without_ipv6: BTreeSet::new(),
             unguarded: 0,
@@ -258,9 +261,19 @@ impl Plumber {
 
     /// Repairs the host. Failures become problems; everything that can be done is done.
     pub async fn reconcile(&mut self, scope: Scope) -> Reconciled {
+        let listed = self.kernel.links().await;
+        self.reconcile_listed(scope, listed).await
+    }
+
+    /// The same from a list of links, which may lack some that exist.
+    pub(super) async fn reconcile_listed(
+        &mut self,
+        scope: Scope,
+        listed: Result<Vec<Link>, PlumbingError>,
+    ) -> Reconciled {
         let mut outcome = Reconciled::default();
         self.footprints.enter(&self.config);
-        let links = match self.kernel.links().await {
+        let links = match self.with_own_links(listed).await {
             Ok(links) => links,
             Err(error) => {
                 outcome.problems.push(Problem::from(&error));
@@ -306,8 +319,17 @@ impl Plumber {
             self.remove_former(&mut outcome).await;
         }
         outcome.problems.extend(self.standing.iter().cloned());
+        outcome.problems.extend(self.dropped_by_firewalls());
+        let conflicts = foreign_rules::find(&self.kernel, &self.config).await;
+        outcome.problems.extend(conflicts.unwrap_or_else(|error| vec![Problem::from(&error)]));
         outcome.problems.extend(self.shadowed());
         outcome
+    }
+
+    /// Asks by name for each link of ours that a list lacks, because a link that is taken for gone loses its lease and its routes.
+    async fn with_own_links(&self, listed: Result<Vec<Link>, PlumbingError>) -> Result<Vec<Link>, PlumbingError> {
+        let leased = self.journal.lives().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
+        self.kernel.complete(listed?, leased.chain([&self.config.interface]).map(String::as_str).collect()).await
     }
 
     fn attachments(&self, links: &[Link]) -> Vec<Attachment> {

@@ -38,6 +38,9 @@ const GATHER: Duration = Duration::from_millis(50);
 /// Least time between two looks caused by notifications.
 const LEAST_GAP: Duration = Duration::from_secs(1);
 
+/// Least time between two looks caused by rules of a firewall that is in the way. Some programs change theirs all the time.
+const FOREIGN_GAP: Duration = Duration::from_secs(3);
+
 /// Commands that may wait for the thread.
 const QUEUE: usize = 64;
 
@@ -466,6 +469,8 @@ async fn serve(
     // So long after a look the next one is due while links wait for their tables: `nft` may fail just at the start. It doubles
     // until the full check is sooner.
     let mut patience = LEAST_GAP;
+    // When to see whether changed rules of another firewall have ended a problem.
+    let mut recheck: Option<Instant> = None;
     loop {
         let due = match pending {
             Some((at, Scope::Routing)) => at.max(made + SETTLING),
@@ -512,6 +517,10 @@ async fn serve(
                 if change == Change::HostRoutes && !plumber.minds_host_routes() {
                     continue;
                 }
+                if change == Change::ForeignRules {
+                    recheck = recheck.or(plumber.minds_foreign_rules().then(|| Instant::now() + FOREIGN_GAP));
+                    continue;
+                }
                 let scope = if change == Change::Nft { Scope::Everything } else { Scope::Routing };
                 pending = Some(match pending {
                     Some((at, Scope::Routing)) => (at, scope),
@@ -532,6 +541,10 @@ async fn serve(
                 look(&mut plumber, Scope::Routing, told).await;
                 last = Instant::now();
                 patience *= 2;
+            }
+            () = sleep_until(recheck.unwrap_or(due)), if recheck.is_some() => {
+                recheck = None;
+                full.reset_immediately();
             }
             _ = full.tick() => {
                 pending = None;

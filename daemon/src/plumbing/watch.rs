@@ -10,7 +10,6 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
-use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::mpsc;
@@ -23,6 +22,9 @@ const NFNLGRP_NFTABLES: u32 = 7;
 /// The message about a new chain, or a chain whose policy changed: `NFNL_SUBSYS_NFTABLES`, `NFT_MSG_NEWCHAIN`.
 const NEW_CHAIN: u16 = (10 << 8) | 3;
 
+/// The messages about a rule that was added or deleted: `NFT_MSG_NEWRULE`, `NFT_MSG_DELRULE`.
+const RULE_CHANGES: [u16; 2] = [(10 << 8) | 6, (10 << 8) | 8];
+
 /// Length of the netlink header and of the nfgenmsg behind it, in bytes.
 const HEADERS: usize = 16 + 4;
 
@@ -31,10 +33,12 @@ const HEADERS: usize = 16 + 4;
 pub(super) enum Change {
     /// Links, addresses, rules or routes.
     Routing,
-    /// Rules or routes that are not ours.
+    /// Routes that are not ours.
     HostRoutes,
     /// One of our nft tables.
     Nft,
+    /// Rules in another nft table.
+    ForeignRules,
 }
 
 /// Starts watching; must run inside a tokio runtime. A full channel is fine: a change is pending already.
@@ -100,7 +104,7 @@ fn concerns(message: &RouteNetlinkMessage, tables: Tables) -> bool {
     let ours = |table: u32| [tables.local, tables.overlay, tables.egress].contains(&table);
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => ours(route_table(route)),
-        RouteNetlinkMessage::NewRule(rule) | RouteNetlinkMessage::DelRule(rule) => ours(rule_table(rule)),
+        // A rule of anybody may come before ours.
         _ => true,
     }
 }
@@ -121,29 +125,26 @@ fn route_table(route: &RouteMessage) -> u32 {
     attribute.unwrap_or(u32::from(route.header.table))
 }
 
-fn rule_table(rule: &RuleMessage) -> u32 {
-    let attribute = rule.attributes.iter().find_map(|a| match a {
-        RuleAttribute::Table(table) => Some(*table),
-        _ => None,
-    });
-    attribute.unwrap_or(u32::from(rule.header.table))
-}
-
 fn watch_nft(tables: [String; 3], changes: mpsc::Sender<Change>) -> io::Result<()> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
     socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;
     tokio::spawn(async move {
         loop {
-            let relevant = match socket.recv_from_full().await {
-                Ok((bytes, _)) => tables.iter().any(|table| mentions_table(&bytes, table)),
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => true,
+            let change = match socket.recv_from_full().await {
+                Ok((bytes, _)) if tables.iter().any(|table| mentions_table(&bytes, table)) => Change::Nft,
+                // A busy firewall must not fill the channel with changes that may be ignored.
+                Ok((bytes, _)) if changes_rules(&bytes) && changes.capacity() == changes.max_capacity() => {
+                    Change::ForeignRules
+                }
+                Ok(_) => continue,
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Change::Nft,
                 Err(error) => {
                     tracing::warn!(%error, "nft notifications ended; the table is still checked every 30 s");
                     return;
                 }
             };
-            if relevant && changes.try_send(Change::Nft).is_err() && changes.is_closed() {
+            if changes.try_send(change).is_err() && changes.is_closed() {
                 return;
             }
         }
@@ -155,21 +156,27 @@ fn watch_nft(tables: [String; 3], changes: mpsc::Sender<Change>) -> io::Result<(
 /// way, or names a table in a change that is not our own. In messages about tables, chains,
 /// rules, sets and elements attribute 1 is the table's name; the header has the port of who made the change, which is the
 /// number of its process.
-fn mentions_table(mut bytes: &[u8], table: &str) -> bool {
-    while let Some(length) = bytes.get(..4).map(|b| u32::from_ne_bytes([b[0], b[1], b[2], b[3]]) as usize) {
-        if length < 16 || length > bytes.len() {
-            return false;
-        }
-        let maker = bytes.get(12..16).map_or(0, |b| u32::from_ne_bytes([b[0], b[1], b[2], b[3]]));
-        let attributes = bytes.get(HEADERS..length).unwrap_or_default();
-        let is_named = first_attribute(attributes).is_some_and(|name| name == table.as_bytes());
-        let is_chain = bytes.get(4..6).is_some_and(|kind| kind == NEW_CHAIN.to_ne_bytes());
-        if (is_named || is_chain) && !nft::is_own(maker) {
-            return true;
-        }
+fn mentions_table(bytes: &[u8], table: &str) -> bool {
+    of_others(bytes)
+        .any(|(kind, attributes)| kind == NEW_CHAIN || first_attribute(attributes) == Some(table.as_bytes()))
+}
+
+/// Whether a datagram tells of a rule that somebody else added or deleted.
+fn changes_rules(bytes: &[u8]) -> bool {
+    of_others(bytes).any(|(kind, _)| RULE_CHANGES.contains(&kind))
+}
+
+/// The type and the attributes of each message in a datagram that is not about a change of our own.
+fn of_others(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    let messages = std::iter::from_fn(move || {
+        let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
+        let message = bytes.get(..length)?;
+        let kind = u16::from_ne_bytes(*message.get(4..)?.first_chunk()?);
+        let maker = u32::from_ne_bytes(*message.get(12..)?.first_chunk()?);
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    false
+        Some((maker, kind, message.get(HEADERS..).unwrap_or_default()))
+    });
+    messages.filter(|(maker, ..)| !nft::is_own(*maker)).map(|(_, kind, attributes)| (kind, attributes))
 }
 
 fn first_attribute(mut attributes: &[u8]) -> Option<&[u8]> {

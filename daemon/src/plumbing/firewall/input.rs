@@ -1,68 +1,102 @@
-//! Other people's input chains that drop by default and have no rule for the underlay's UDP port.
+//! Other people's input chains that drop by default and have no rule for the underlay's UDP port, or for the servers that containers ask.
 //!
 //! Such a chain usually admits answers, which it recognises only if the kernel tracks our datagrams. A rule that admits a whole
-//! interface or network is not understood here, so a finding is a problem only while a peer does not answer.
+//! interface or network is not counted for the UDP port, so that finding is a problem only while a peer does not answer.
+
+use std::net::SocketAddr;
 
 use overlay_control::api::Problem;
+use overlay_wire::ruleset::{Destination, Link, Packet, Table, Tracking};
 
-use super::{COMMENT, DroppingChain, Keeper, chains_at, keeper, list, problem};
+use super::forward::{ALLOW_TRANSLATED, CONTAINER};
+use super::{COMMENT, FIREWALL, Foreign, Keeper, chains_at, problem};
 
-/// The code of the problem.
+/// The code of the problem with the UDP port.
 pub const INPUT_DROPPED: &str = "INPUT_DROPPED";
 
-/// Looks for them among the host's [`super::chains`]. One that was removed meanwhile is no problem.
+/// Finds the chains whose table has no rule that opens the UDP port.
 #[must_use]
-pub fn find_problems(chains: &str, ours: &str, port: u16) -> Vec<Problem> {
-    let closed = |(chain, drops): (DroppingChain, bool)| {
-        let place = format!("{} {}", chain.family, chain.table);
-        let ends_in_drop = |text: String| chains_at("input", &text, ours).iter().any(|(_, drops)| *drops);
-        let drops = drops || list(&format!("chain {place} {}", chain.chain)).is_ok_and(ends_in_drop);
-        if drops { judge(&chain, &list(&format!("table {place}")).ok()?, port) } else { None }
+pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem> {
+    let told = |found: Foreign<'_>| {
+        let command = match found.keeper() {
+            Keeper::Ufw => format!("ufw allow {port}/udp"),
+            Keeper::Firewalld => format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload"),
+            _ => insert(&found, &format!("-p udp --dport {port}"), &format!("udp dport {port}")),
+        };
+        problem(
+            INPUT_DROPPED,
+            format!("{} on this host has no rule that opens UDP port {port}", firewall(&found)),
+            "it drops by default, so hosts that join here or call from a new address may not get through",
+            command,
+        )
     };
-    let of_ip = |(chain, _): &(DroppingChain, bool)| matches!(chain.family.as_str(), "ip" | "ip6" | "inet");
-    let mut found: Vec<Problem> =
-        chains_at("input", chains, ours).into_iter().filter(of_ip).filter_map(closed).collect();
+    let closed = dropping(tables, ours).filter(|found| !found.table.rules().any(|rule| opens(rule, port)));
+    let mut all: Vec<Problem> = closed.map(told).collect();
     // ufw has a chain for each family and one command for both.
-    found.dedup_by(|one, other| one.next == other.next);
-    found
+    all.dedup();
+    all
 }
 
-/// The problem that a dropping chain makes, unless a rule of its table opens the port.
-fn judge(chain: &DroppingChain, table: &str, port: u16) -> Option<Problem> {
-    if table.lines().any(|rule| opens(rule, port)) {
-        return None;
-    }
-    let DroppingChain { family, table: name, chain: hooked } = chain;
-    let (firewall, command) = match keeper(table, chain) {
-        Keeper::Ufw => ("ufw".to_owned(), format!("ufw allow {port}/udp")),
-        Keeper::Firewalld => {
-            ("firewalld".to_owned(), format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload"))
-        }
-        Keeper::Docker | Keeper::Other => {
-            let command = match (family.as_str(), hooked.as_str()) {
-                ("ip" | "ip6", "INPUT") => format!("{family}tables -I INPUT -p udp --dport {port} -j ACCEPT"),
-                _ => format!("nft insert rule {family} {name} {hooked} udp dport {port} accept comment {COMMENT}"),
-            };
-            (format!("chain {hooked} of table {family} {name}"), command)
-        }
+/// Finds the chains that drop all that containers ask a server of this daemon. They see the port it listens on, not port 53.
+pub fn server_problems<'a>(
+    tables: &'a [Table<'a>],
+    ours: &'a str,
+    server: SocketAddr,
+) -> impl Iterator<Item = Problem> {
+    let address = server.ip();
+    let question = Packet {
+        input: CONTAINER,
+        output: Link::Other,
+        sources: &[],
+        destination: Destination::Local(address),
+        ports: server.port()..=server.port(),
+        tracking: Tracking::Translated,
     };
-    Some(problem(
-        INPUT_DROPPED,
-        format!("{firewall} on this host has no rule that opens UDP port {port}"),
-        "it drops by default, so hosts that join here or call from a new address may not get through",
-        command,
-    ))
+    dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &question).accepted).map(move |found| {
+        let family = if address.is_ipv4() { "ip" } else { "ip6" };
+        let command = match found.keeper() {
+            Keeper::Ufw => format!("ufw allow to {address}"),
+            Keeper::Firewalld => ALLOW_TRANSLATED.to_owned(),
+            _ => insert(&found, &format!("-d {address}"), &format!("{family} daddr {address}")),
+        };
+        problem(
+            FIREWALL,
+            format!("{} drops what containers ask {address}", firewall(&found)),
+            "they get no answers from this host about names and services",
+            command,
+        )
+    })
+}
+
+fn dropping<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+    chains_at("input", tables, ours).filter(|found| found.chain.drops_by_default())
+}
+
+fn firewall(found: &Foreign<'_>) -> String {
+    match found.keeper() {
+        Keeper::Ufw => "ufw".to_owned(),
+        Keeper::Firewalld => "firewalld".to_owned(),
+        Keeper::Docker | Keeper::Other => found.to_string(),
+    }
+}
+
+/// The command that puts an accept rule at the head of a chain, given its conditions for both programs.
+fn insert(found: &Foreign<'_>, iptables: &str, nft: &str) -> String {
+    match (found.table.family, found.name) {
+        ("ip" | "ip6", "INPUT") => format!("{} -I INPUT {iptables} -j ACCEPT", found.iptables()),
+        _ => format!("nft insert rule {} {nft} accept comment {COMMENT}", found.place()),
+    }
 }
 
 /// Whether a rule accepts UDP to a port, alone, in a set or in a range.
-fn opens(rule: &str, port: u16) -> bool {
-    let Some((_, rest)) = rule.split_once("udp dport ").or_else(|| rule.split_once("th dport ")) else { return false };
+fn opens(rule: &[&str], port: u16) -> bool {
+    let Some(at) = rule.windows(2).position(|pair| matches!(pair, ["udp" | "th", "dport"])) else { return false };
     let range = |word: &str| {
         let (first, last) = word.split_once('-').unwrap_or((word, word));
         Some(first.parse::<u16>().ok()?..=last.parse().ok()?)
     };
-    let words = || rest.split([' ', ',', '{', '}']).filter(|word| !word.is_empty());
-    words().any(|word| word == "accept") && words().map_while(range).any(|range| range.contains(&port))
+    let values = rule.iter().skip(at + 2).flat_map(|word| word.split([',', '{'])).filter(|word| !word.is_empty());
+    rule.contains(&"accept") && values.map_while(range).any(|range| range.contains(&port))
 }
 
 #[cfg(test)]
@@ -72,12 +106,12 @@ mod tests {
     #[test]
     fn only_a_rule_that_accepts_the_udp_port_opens_it() {
         for rule in ["udp dport 51821 counter accept", "udp dport { 53, 51000-52000 } ct state new accept"] {
-            assert!(opens(rule, 51821), "{rule}");
+            assert!(opens(&rule.split(' ').collect::<Vec<_>>(), 51821), "{rule}");
         }
         for rule in
             ["tcp dport 51821 accept", "udp dport 51821 drop", "udp dport != 51821 accept", "udp dport 5182 accept"]
         {
-            assert!(!opens(rule, 51821), "{rule}");
+            assert!(!opens(&rule.split(' ').collect::<Vec<_>>(), 51821), "{rule}");
         }
     }
 
@@ -86,11 +120,14 @@ mod tests {
         for (place, text, command) in [
             (["ip", "filter", "INPUT"], "chain ufw-user-input {", "ufw allow 7/udp"),
             (["ip6", "filter", "INPUT"], "", "ip6tables -I INPUT -p udp --dport 7 -j ACCEPT"),
+            (["ip", "legacy-filter", "INPUT"], "", "iptables-legacy -I INPUT -p udp --dport 7 -j ACCEPT"),
             (["inet", "firewalld", "filter_INPUT"], "", "firewall-cmd --permanent --add-port=7/udp"),
             (["inet", "mine", "in"], "", "nft insert rule inet mine in udp dport 7 accept"),
         ] {
-            let [family, table, chain] = place.map(str::to_owned);
-            let next = judge(&DroppingChain { family, table, chain }, text, 7).unwrap().next;
+            let [family, table, chain] = place;
+            let hook = "type filter hook input priority 0; policy drop;";
+            let listing = format!("table {family} {table} {{\nchain {chain} {{\n{hook}\n}}\n{text}");
+            let next = port_problems(&overlay_wire::ruleset::tables(&listing), "overlay", 7).remove(0).next;
             assert!(next.starts_with(command), "{next}");
         }
     }

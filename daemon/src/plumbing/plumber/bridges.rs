@@ -63,7 +63,7 @@ impl Plumber {
         if !changed {
             return links;
         }
-        match self.kernel.links().await {
+        match self.with_own_links(self.kernel.links().await).await {
             Ok(links) => links,
             Err(error) => {
                 outcome.problems.push(Problem::from(&error));

@@ -65,7 +65,7 @@ impl Plumber {
     }
 
     /// Finds the bridges from which questions about names are not answered: those by which others than containers come, and those of
-    /// Docker's internal networks, for which a name that is passed on would be a way out.
+    /// other engines' internal networks, for which a name that is passed on would be a way out.
     pub(super) async fn find_unheard(&mut self, scope: Scope, links: &[Link], outcome: &mut Reconciled) {
         let is_bridged = |link: &&Link| link.kind == Some(InfoKind::Bridge) || link.controller.is_some();
         let foreign = links.iter().filter(|link| link.group != self.config.group);
@@ -77,10 +77,15 @@ impl Plumber {
         }
         match self.kernel.default_links().await {
             Ok(default) => {
-                let internal = firewall::internal_bridges();
+                let internal = firewall::internal::bridges();
+                // podman's netavark keeps an internal network in by this setting, without any rule.
+                let is = |key: &str, value| self.sysctl.get(&format!("net/ipv4/{key}")).as_deref() == Some(value);
+                let is_internal = |link: &Link| {
+                    let stays = || is(&format!("conf/{}/forwarding", link.name), "0") && is("ip_forward", "1");
+                    internal.contains(&link.name) || link.kind == Some(InfoKind::Bridge) && stays()
+                };
                 let outward = outward_bridges(links, &default);
-                let unheard =
-                    links.iter().filter(|link| outward.contains(&link.index) || internal.contains(&link.name));
+                let unheard = links.iter().filter(|link| outward.contains(&link.index) || is_internal(link));
                 self.unheard = unheard.map(|link| link.name.clone()).collect();
                 self.bridged = bridged;
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_control::api::Problem;
+use overlay_wire::ruleset::tables;
 
 use super::{Plumber, Reconciled, Scope};
 use crate::plumbing::desired::Attachment;
@@ -39,7 +40,7 @@ impl Shortcut {
 
     /// Notes whether a forward chain of somebody else stops the overlay's packets; one that does is asked at once.
     pub(super) fn bar(&mut self, is_barred: bool) {
-        self.is_barred = is_barred || firewall::may_have_legacy_filter() || firewall::saved::forbids_netdev();
+        self.is_barred = is_barred || firewall::legacy::may_have_filter() || firewall::saved::forbids_netdev();
         if self.is_barred {
             self.install(Look::Known);
         }
@@ -68,9 +69,10 @@ impl Shortcut {
         let Some(look) = self.due.take() else { return };
         if self.wanted.is_some() && !self.is_barred {
             // A firewall may have come since the last look at everything. Where nobody can tell, there may be one.
-            let found = firewall::chains()
-                .and_then(|chains| firewall::find_problems(&chains, &config.nft_table, &config.interface));
-            self.is_barred = found.map_or(true, |found| !found.is_empty());
+            let (ours, tun) = (&config.nft_table, &config.interface);
+            let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
+            self.is_barred =
+                found.map_or(true, |text| !firewall::forward::obstacles(&tables(&text), ours, tun).is_empty());
         }
         self.install(look);
     }

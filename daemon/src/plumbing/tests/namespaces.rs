@@ -176,7 +176,7 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
         let installed = snapshot();
         for expected in [
             "from all iif overlay0 lookup 1001",
-            "not from all fwmark 0x200/0x200 lookup 1002",
+            "not from all fwmark 0x200/0xf00 lookup 1002",
             "10.42.1.0/24 table 1001 proto 99",
             "10.42.0.0/16 dev overlay0 table 1002 proto 99",
             "src 10.42.1.1",
@@ -202,6 +202,26 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
         assert_eq!(snapshot(), installed);
         adopted.remove_all().await.unwrap();
         assert_eq!(difference(&snapshot(), &before.join("\n")), Vec::<String>::new());
+    });
+}
+
+#[test]
+fn links_that_are_missing_from_one_listing_keep_their_leases_and_routes() {
+    on_host(|config| async move {
+        let mut plumber = Plumber::open(config).unwrap();
+        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        let one = Namespace::new("one");
+        let lease = attach(&mut plumber, &one, "one").await;
+        plumber.reconcile(Scope::Routing).await;
+        let mut listed = Kernel::open().unwrap().links().await.unwrap();
+        listed.retain(|link| link.name == "lo");
+        let outcome = plumber.reconcile_listed(Scope::Routing, Ok(listed.clone())).await;
+        assert_eq!((outcome.changes, outcome.problems), (Vec::new(), Vec::new()));
+        assert!(one.succeeds("ip link show eth0"));
+        // The control: a link that is really gone ends its lease.
+        sh(&format!("ip link del {}", lease.host_ifname));
+        plumber.reconcile_listed(Scope::Routing, Ok(listed)).await;
+        assert_eq!(plumber.endpoints(), []);
     });
 }
 

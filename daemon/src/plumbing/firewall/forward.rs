@@ -1,0 +1,212 @@
+//! Other people's forward chains that drop what they do not know, and the commands that make room for the overlay in them.
+
+use overlay_control::api::Problem;
+use overlay_wire::ruleset::{Destination, Link, Packet, Table, Tracking};
+
+use super::{COMMENT, FIREWALL, Foreign, Keeper, chains_at, problem};
+
+/// Stands for the link of any container.
+pub(super) const CONTAINER: Link<'static> = Link::Named("ov0000000000");
+
+/// What a person runs so that firewalld lets packets pass whose destination another program has translated.
+pub(super) const ALLOW_TRANSLATED: &str =
+    "sed -i 's/^StrictForwardPorts=.*/StrictForwardPorts=no/' /etc/firewalld/firewalld.conf && firewall-cmd --reload";
+
+/// How a chain is made to accept some packets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remedy {
+    /// Commands, each with the one that takes it back. Those are run from the last to the first.
+    Commands(Vec<(String, String)>),
+    /// Accept rules at the head of a chain of `nft`.
+    Rules {
+        /// Family, table and chain.
+        place: String,
+        /// What each rule matches.
+        matches: Vec<String>,
+    },
+}
+
+impl Remedy {
+    /// The commands as one line for a shell.
+    fn line(&self) -> String {
+        let commands: Vec<String> = match self {
+            Self::Commands(pairs) => pairs.iter().map(|(apply, _)| apply.clone()).collect(),
+            Self::Rules { place, matches } => matches
+                .iter()
+                .map(|on| format!("nft insert rule {place} {on} counter accept comment {COMMENT}"))
+                .collect(),
+        };
+        commands.join(" && ")
+    }
+}
+
+/// A chain that drops packets between containers and the overlay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    /// The chain, in words.
+    pub chain: String,
+    /// What opens it.
+    pub remedy: Remedy,
+}
+
+/// Finds the forward chains of others that do not let packets from and to the TUN pass.
+#[must_use]
+pub fn obstacles(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
+    let is_open = |found: &Foreign<'_>| {
+        let ways = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
+        let passes = |(input, output)| !drops(found, input, output, Tracking::Untracked);
+        has_rules_for(found.table, tun) && ways.into_iter().all(passes)
+    };
+    let closed = dropping(tables, ours).filter(|found| !is_open(found));
+    let ways = [(Some(tun), None), (None, Some(tun))];
+    let mut all: Vec<Obstacle> =
+        closed.map(|found| Obstacle { chain: found.to_string(), remedy: remedy(&found, tun, &ways) }).collect();
+    // ufw has a chain for each family and one command for both.
+    all.dedup_by(|one, other| one.remedy == other.remedy);
+    all
+}
+
+/// The problems that those chains make.
+#[must_use]
+pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
+    let told = |Obstacle { chain, remedy }| {
+        problem(
+            "FORWARD_DROPPED",
+            format!("{chain} drops forwarded packets"),
+            "packets between containers and the overlay die in it",
+            format!("overlayctl doctor --fix, or: {}", remedy.line()),
+        )
+    };
+    obstacles(tables, ours, tun).into_iter().map(told).collect()
+}
+
+/// Finds the chains that drop what neighbours on a bridge send each other. They see it only where `br_netfilter` shows it to them.
+pub fn bridge_problems<'a>(tables: &'a [Table<'a>], ours: &'a str, bridge: &'a str) -> impl Iterator<Item = Problem> {
+    let link = Link::Named(bridge);
+    dropping(tables, ours).filter(move |found| drops(found, link, link, Tracking::Untracked)).map(move |found| {
+        problem(
+            FIREWALL,
+            format!("{found} drops packets between the containers on bridge {bridge}"),
+            "br_netfilter shows bridged packets to the firewall, which has no rule for them",
+            remedy(&found, bridge, &[(Some(bridge), Some(bridge))]).line(),
+        )
+    })
+}
+
+/// Says so if firewalld rejects packets to published ports, whatever its zones allow.
+#[must_use]
+pub fn port_problem(tables: &[Table<'_>], ours: &str, tun: &str) -> Option<Problem> {
+    let rejects = |found: &Foreign<'_>| drops(found, Link::Other, Link::Named(tun), Tracking::Translated);
+    dropping(tables, ours).filter(|found| found.keeper() == Keeper::Firewalld).find(rejects).map(|_| {
+        problem(
+            FIREWALL,
+            "firewalld rejects packets to published ports",
+            "with StrictForwardPorts=yes it forwards only the ports that it has translated itself",
+            ALLOW_TRANSLATED,
+        )
+    })
+}
+
+fn dropping<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
+    chains_at("forward", tables, ours).filter(|found| found.chain.drops_by_default())
+}
+
+/// Whether a chain drops every such packet of a family.
+fn drops(found: &Foreign<'_>, input: Link<'_>, output: Link<'_>, tracking: Tracking) -> bool {
+    [Destination::ForwardedV4, Destination::ForwardedV6].into_iter().any(|destination| {
+        let packet = Packet { input, output, sources: &[], destination, ports: 1..=u16::MAX, tracking };
+        !found.table.fates(found.name, &packet).accepted
+    })
+}
+
+/// Whether a table has rules that let packets from and to the TUN go on. How much they admit is the administrator's decision.
+fn has_rules_for(table: &Table<'_>, tun: &str) -> bool {
+    let is_tun = |name: &&str| {
+        let name = name.trim_end_matches(',');
+        name == tun || name.strip_suffix('*').is_some_and(|stem| tun.starts_with(stem))
+    };
+    let goes_on = |rule: &&[&str]| rule.iter().any(|word| matches!(*word, "accept" | "jump" | "goto"));
+    [["iif", "iifname"], ["oif", "oifname"]].iter().all(|side| {
+        let names_it = |rule: &[&str]| rule.iter().skip_while(|word| !side.contains(word)).any(is_tun);
+        table.rules().filter(goes_on).any(names_it)
+    })
+}
+
+/// What admits the packets of an interface. Each way names where packets come in, where they go out, or both.
+fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&str>)]) -> Remedy {
+    let matches = |[from, to]: [&'static str; 2]| {
+        ways.iter().map(move |(input, output)| {
+            let sides = [input.map(|name| format!("{from} {name}")), output.map(|name| format!("{to} {name}"))];
+            sides.into_iter().flatten().collect::<Vec<_>>().join(" ")
+        })
+    };
+    let iptables = |chain: &str| {
+        let rule = |verb, on: &str| {
+            format!("{} -{verb} {chain} {on} -m comment --comment {COMMENT} -j ACCEPT", found.iptables())
+        };
+        Remedy::Commands(matches(["-i", "-o"]).map(|on| (rule("I", &on), rule("D", &on))).collect())
+    };
+    match found.keeper() {
+        Keeper::Docker => iptables("DOCKER-USER"),
+        Keeper::Other if found.is_legacy() => iptables(found.name),
+        Keeper::Other => Remedy::Rules { place: found.place(), matches: matches(["iifname", "oifname"]).collect() },
+        Keeper::Ufw => {
+            let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));
+            Remedy::Commands(matches(["in on", "out on"]).map(pair).collect())
+        }
+        Keeper::Firewalld => Remedy::Commands(firewalld(found.table, interface)),
+    }
+}
+
+/// A zone that lets the packets of an interface pass, and a policy for what others send into that zone. firewalld refuses to make
+/// either a second time, so what its table shows already is left out.
+fn firewalld(table: &Table<'_>, interface: &str) -> Vec<(String, String)> {
+    let permanent = |words: String| format!("firewall-cmd --permanent {words}");
+    let pair = |apply, undo| (permanent(apply), permanent(undo));
+    let reload = || "firewall-cmd --reload".to_owned();
+    let (zone, policy) = (format!("--zone={COMMENT}"), format!("--policy={COMMENT}-in"));
+    let mut pairs = Vec::new();
+    if !table.chains.contains_key(format!("filter_FWD_{COMMENT}").as_str()) {
+        pairs.push((permanent(format!("--new-zone={COMMENT}")), reload()));
+        pairs.push(pair(format!("{zone} --set-target=ACCEPT"), format!("--delete-zone={COMMENT}")));
+    } else {
+        pairs.push((permanent(format!("{zone} --set-target=ACCEPT")), reload()));
+    }
+    match zone_of(table, interface) {
+        Some(COMMENT) => {}
+        Some(old) => {
+            pairs.push(pair(
+                format!("{zone} --change-interface={interface}"),
+                format!("--zone={old} --change-interface={interface}"),
+            ));
+        }
+        None => pairs.push(pair(
+            format!("{zone} --add-interface={interface}"),
+            format!("{zone} --remove-interface={interface}"),
+        )),
+    }
+    if !table.chains.contains_key(format!("filter_FWD_policy_{COMMENT}-in").as_str()) {
+        pairs.extend([
+            pair(format!("--new-policy={COMMENT}-in"), format!("--delete-policy={COMMENT}-in")),
+            pair(format!("{policy} --set-target=ACCEPT"), format!("{policy} --set-target=CONTINUE")),
+            pair(format!("{policy} --add-ingress-zone=ANY"), format!("{policy} --remove-ingress-zone=ANY")),
+            pair(format!("{policy} --add-egress-zone={COMMENT}"), format!("{policy} --remove-egress-zone={COMMENT}")),
+        ]);
+    }
+    pairs.push((reload(), reload()));
+    pairs
+}
+
+/// The zone that firewalld has put an interface in.
+fn zone_of<'a>(table: &Table<'a>, interface: &str) -> Option<&'a str> {
+    table.rules().find_map(|rule| match rule {
+        ["iifname", name, "jump" | "goto", chain] if *name == interface => {
+            let zone = chain.strip_prefix("filter_FWD_").filter(|zone| !zone.starts_with("policy_"))?;
+            Some(zone.trim_end_matches("_dispatch_stage2"))
+        }
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+//! Forward chains as Docker and firewalld write them.
+
+use overlay_wire::ruleset::tables;
+
+use super::*;
+
+fn problems(ruleset: &str, ours: &str, tun: &str) -> Vec<Problem> {
+    super::problems(&tables(ruleset), ours, tun)
+}
+
+const DOCKER: &str = r#"table ip filter {
+	chain DOCKER-USER {
+		counter packets 0 bytes 0 return
+	}
+
+	chain FORWARD {
+		type filter hook forward priority filter; policy drop;
+		counter packets 0 bytes 0 jump DOCKER-USER
+	}
+}
+table inet overlay {
+	chain forward {
+		type filter hook forward priority filter; policy drop;
+	}
+}
+"#;
+
+#[test]
+fn docker_drop_policy_is_named_with_its_remedy() {
+    let found = problems(DOCKER, "overlay", "overlay0");
+    assert_eq!(found.len(), 1);
+    assert!(found[0].next.contains("iptables -I DOCKER-USER -i overlay0"), "{}", found[0].next);
+}
+
+#[test]
+fn accepting_rules_silence_the_problem() {
+    let accepted = DOCKER.replace(
+        "		counter packets 0 bytes 0 return\n",
+        "		iifname \"overlay0\" counter packets 0 bytes 0 accept\n		oifname \"overlay0\" counter packets 0 bytes 0 accept\n",
+    );
+    assert_eq!(problems(&accepted, "overlay", "overlay0"), []);
+    let half = accepted.replace("		oifname \"overlay0\" counter packets 0 bytes 0 accept\n", "");
+    assert_eq!(problems(&half, "overlay", "overlay0").len(), 1);
+}
+
+/// As firewalld 1.3 writes it, shortened.
+const FIREWALLD: &str = r#"table inet firewalld {
+	chain filter_FORWARD {
+		type filter hook forward priority filter + 10; policy accept;
+		ct state { established, related } accept
+		ip6 daddr { ::/96, 2002::/24 } reject with icmpv6 addr-unreachable
+		jump filter_FORWARD_POLICIES_pre
+		jump filter_FORWARD_ZONES
+		reject with icmpx admin-prohibited
+	}
+	chain filter_FWD_overlayd {
+		accept
+	}
+	chain filter_FWD_policy_overlayd-in {
+		accept
+	}
+	chain filter_FORWARD_POLICIES_pre {
+		oifname "overlay0" jump filter_FWD_policy_overlayd-in
+	}
+	chain filter_FORWARD_ZONES {
+		iifname "overlay0" goto filter_FWD_overlayd
+		goto filter_FWD_public
+	}
+}
+"#;
+
+#[test]
+fn firewalld_that_rejects_what_it_does_not_know_is_named_until_it_has_zone_and_policy() {
+    assert_eq!(problems(FIREWALLD, "overlay", "overlay0"), []);
+    for line in [
+        "		oifname \"overlay0\" jump filter_FWD_policy_overlayd-in\n",
+        "		iifname \"overlay0\" goto filter_FWD_overlayd\n",
+    ] {
+        let found = problems(&FIREWALLD.replace(line, ""), "overlay", "overlay0");
+        assert_eq!(found.len(), 1, "{line}");
+        assert_eq!(found[0].next.contains("--add-interface=overlay0"), line.contains("goto"), "{}", found[0].next);
+        assert!(!found[0].next.contains("--new-"), "{}", found[0].next);
+    }
+    let open = FIREWALLD.replace("		reject with icmpx admin-prohibited\n", "").replace("overlay0", "x");
+    assert_eq!(problems(&open, "overlay", "overlay0"), [], "a reject with a condition is no end");
+}
+
+#[test]
+fn table_that_names_its_program_is_read_too() {
+    let owned = FIREWALLD.replace("firewalld {", "firewalld { # progname firewalld");
+    let text = format!("table inet overlay {{\n}}\n{owned}");
+    assert_eq!(problems(&text, "overlay", "overlay0"), []);
+    let found = problems(&text.replace("overlay0", "x"), "overlay", "overlay0");
+    assert!(found.len() == 1 && found[0].next.contains("firewall-cmd"), "{found:?}");
+}
+
+#[test]
+fn accept_policy_is_no_problem() {
+    let open = DOCKER.replace("policy drop", "policy accept");
+    assert_eq!(problems(&open, "overlay", "overlay0"), []);
+}
+
+#[test]
+fn interface_in_another_zone_is_moved_and_the_undo_moves_it_back() {
+    let trusted = FIREWALLD.replace("filter_FWD_overlayd", "filter_FWD_trusted").replace("policy_overlayd-in", "x");
+    let pairs = firewalld(&tables(&trusted)[0], "overlay0");
+    for (made, removed) in [
+        ("--new-zone", "--delete-zone"),
+        ("--new-policy", "--delete-policy"),
+        ("--zone=overlayd --change-interface", "--zone=trusted --change-interface"),
+    ] {
+        assert!(pairs.iter().any(|(apply, _)| apply.contains(made)), "{made}");
+        assert!(pairs.iter().any(|(_, undo)| undo.contains(removed)), "{removed}");
+    }
+    assert!(pairs.last().is_some_and(|(apply, _)| apply.ends_with("--reload")));
+    assert!(pairs.first().is_some_and(|(_, undo)| undo.ends_with("--reload")), "run last");
+}
+
+#[test]
+fn rules_and_keeper_of_one_table_say_nothing_of_another() {
+    let mine = "table inet mine {\n\tchain f {\n\t\ttype filter hook forward priority 0; policy drop;\n\t}\n}\n";
+    let found = problems(
+        &format!("{}{FIREWALLD}{mine}", DOCKER.replace("policy drop", "policy accept")),
+        "overlay",
+        "overlay0",
+    );
+    assert!(found.len() == 1 && found[0].next.contains("nft insert rule inet mine f iifname overlay0"), "{found:?}");
+}

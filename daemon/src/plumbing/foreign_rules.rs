@@ -1,0 +1,150 @@
+//! Routing rules of other programs that take packets which the overlay needs (ip-rule(8)).
+//!
+//! Two kinds do harm. A rule for a mark that the daemon's own packets match sends them elsewhere. A rule ahead of ours that applies to
+//! containers' packets routes them around the filter, where our forward chain drops them. Nothing is changed from here.
+
+use overlay_control::api::Problem;
+use overlay_wire::Prefix;
+use rtnetlink::packet_route::route::{RouteHeader, RouteType};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags};
+
+use super::desired::{Family, Mark, uses};
+use super::error::problem;
+use super::netlink::{Kernel, KernelRule, LOCAL_TABLE};
+use super::{PlumbingConfig, PlumbingError};
+
+/// The code of the problems.
+pub const RULE_CONFLICT: &str = "RULE_CONFLICT";
+
+/// What a rule asks of a packet.
+#[derive(Debug, Default)]
+struct Conditions {
+    priority: u32,
+    mark: Option<Mark>,
+    is_inverted: bool,
+    source: Option<Prefix>,
+    destination: Option<Prefix>,
+    /// Routes with a prefix of at most this length are passed over.
+    suppressed: Option<u32>,
+}
+
+impl Conditions {
+    /// `None` for a rule that also asks for an interface, a user, a port or the like: it was meant for particular packets.
+    fn of(rule: &KernelRule) -> Option<Self> {
+        let header = &rule.message.header;
+        let mut found = Self { is_inverted: header.flags.contains(RuleFlags::Invert), ..Self::default() };
+        let (mut value, mut mask) = (0, None);
+        for attribute in &rule.message.attributes {
+            match attribute {
+                RuleAttribute::Priority(priority) => found.priority = *priority,
+                RuleAttribute::FwMark(bits) => value = *bits,
+                RuleAttribute::FwMask(bits) => mask = Some(*bits),
+                RuleAttribute::Source(ip) => found.source = Prefix::truncating(*ip, header.src_len).ok(),
+                RuleAttribute::Destination(ip) => found.destination = Prefix::truncating(*ip, header.dst_len).ok(),
+                RuleAttribute::SuppressPrefixLen(length) => found.suppressed = Some(*length).filter(|n| *n != u32::MAX),
+                RuleAttribute::Table(_) | RuleAttribute::Protocol(_) => {}
+                _ => return None,
+            }
+        }
+        found.mark = mask.map(|mask| Mark { value, mask });
+        (header.tos == 0).then_some(found)
+    }
+
+    fn takes_mark(&self, mark: u32) -> bool {
+        self.mark.is_none_or(|asked| (mark ^ asked.value) & asked.mask == 0)
+    }
+
+    /// Whether the rule takes the daemon's own packets because of their mark.
+    fn takes_sockets(&self, config: &PlumbingConfig) -> bool {
+        !self.is_inverted && self.takes_mark(config.mark_socket) && !self.takes_mark(0)
+    }
+
+    fn takes_containers(&self, config: &PlumbingConfig) -> bool {
+        let is_from_here = self.source.is_none_or(|from| config.own_prefixes.iter().any(|own| own.overlaps(&from)));
+        let is_to_overlay = self.destination.is_none_or(|to| config.pool.iter().any(|pool| pool.overlaps(&to)));
+        (self.takes_mark(Mark::of_containers(config).value) && is_from_here && is_to_overlay) != self.is_inverted
+    }
+}
+
+/// Finds such rules in this thread's network namespace; must run inside a tokio runtime.
+///
+/// # Errors
+/// When the kernel cannot be asked.
+pub async fn conflicts(config: &PlumbingConfig) -> Result<Vec<Problem>, PlumbingError> {
+    find(&Kernel::open()?, config).await
+}
+
+pub(super) async fn find(kernel: &Kernel, config: &PlumbingConfig) -> Result<Vec<Problem>, PlumbingError> {
+    let mut problems = Vec::new();
+    for family in Family::ALL.into_iter().filter(|family| uses(config, *family)) {
+        let mut is_ahead = true;
+        for rule in kernel.rules(family).await? {
+            if rule.protocol == config.route_protocol {
+                is_ahead &= rule.table != config.tables.egress;
+                continue;
+            }
+            let Some(asked) = Conditions::of(&rule) else { continue };
+            let name =
+                format!("{} routing rule {}", if family == Family::V4 { "IPv4" } else { "IPv6" }, asked.priority);
+            if asked.takes_sockets(config) && swallows(kernel, family, &rule).await? {
+                problems.push(problem(
+                    RULE_CONFLICT,
+                    format!("{name} of another program takes packets with the mark {:#x}", config.mark_socket),
+                    "the daemon's own packets have that mark, so they do not reach other hosts",
+                    format!("set mark_socket = {:#x} under [plumbing] and restart overlayd", free_bit(config, &asked)),
+                ));
+            }
+            let is_ahead = is_ahead && asked.priority <= config.rule_priority + 10;
+            if is_ahead && asked.takes_containers(config) && decides(kernel, family, &rule, &asked).await? {
+                let last = config.rule_priority + 20;
+                let ours_first = asked.priority.checked_sub(22).filter(|first| *first > 0);
+                let or = ours_first
+                    .map(|first| format!(", or set rule_priority = {first} under [plumbing] and restart overlayd"));
+                problems.push(problem(
+                    RULE_CONFLICT,
+                    format!("{name} of another program comes before the overlay's rules"),
+                    "it routes packets of containers around the filter, and they are dropped",
+                    format!("give that rule a priority above {last}{}", or.unwrap_or_default()),
+                ));
+            }
+        }
+    }
+    Ok(problems)
+}
+
+fn refuses(rule: &KernelRule) -> bool {
+    matches!(rule.message.header.action, RuleAction::Blackhole | RuleAction::Unreachable | RuleAction::Prohibit)
+}
+
+/// Whether packets that match a rule never leave the host, as with a transparent proxy. A rule that picks an uplink may be meant for ours.
+async fn swallows(kernel: &Kernel, family: Family, rule: &KernelRule) -> Result<bool, PlumbingError> {
+    if rule.message.header.action != RuleAction::ToTable || rule.table == u32::from(RouteHeader::RT_TABLE_MAIN) {
+        return Ok(refuses(rule));
+    }
+    let routes = kernel.routes(family, rule.table).await?;
+    let mut defaults = routes.iter().filter(|route| route.key.destination.len() == 0);
+    Ok(defaults.any(|route| !matches!(route.message.header.kind, RouteType::Unicast | RouteType::Throw)))
+}
+
+/// Whether a rule ends the search for some destination that is not this host.
+async fn decides(
+    kernel: &Kernel,
+    family: Family,
+    rule: &KernelRule,
+    asked: &Conditions,
+) -> Result<bool, PlumbingError> {
+    if rule.message.header.action != RuleAction::ToTable || rule.table == LOCAL_TABLE {
+        return Ok(refuses(rule));
+    }
+    Ok(kernel.routes(family, rule.table).await?.iter().any(|route| {
+        let to = route.key.destination;
+        let is_suppressed = asked.suppressed.is_some_and(|length| u32::from(to.len()) <= length);
+        route.message.header.kind != RouteType::Throw && !is_suppressed && !to.is_reserved()
+    }))
+}
+
+/// A bit for the daemon's sockets that a rule does not take. Cilium, Kubernetes, Calico and Tailscale leave the lowest ones alone.
+fn free_bit(config: &PlumbingConfig, asked: &Conditions) -> u32 {
+    let mut bits = [0x10, 0x20, 0x40].into_iter();
+    bits.find(|bit| *bit != config.mark_container && !asked.takes_mark(*bit)).unwrap_or(0x8)
+}
