@@ -19,6 +19,7 @@ mod lab;
 pub mod load;
 mod nat;
 pub mod netns;
+pub mod newest;
 pub mod packages;
 mod ping;
 mod plain;

@@ -2,10 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+mod engines;
 mod firewall;
+mod firewall_managers;
 mod ipv6;
 mod marks;
 mod networks;
+mod systemd;
 
 use overlay_control::api::Problem;
 use overlay_netns_harness::netns::View;

@@ -14,7 +14,7 @@ snapshot() {
     nft list ruleset
     cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding
     getent passwd overlay || true
-    find /usr/local /etc/overlay /etc/sysctl.d /etc/sysusers.d /etc/systemd/system /var/lib/overlay /run/overlay 2>/dev/null | sort
+    find /usr/local /etc/overlay /etc/sysctl.d /etc/sysusers.d /etc/systemd /var/lib/overlay /run/overlay 2>/dev/null | sort
 }
 
 wait_active() {
@@ -68,6 +68,48 @@ confined() {
     fails setpriv --reuid=nobody --regid=overlay --clear-groups touch /run/wireguard/probe
     fails setpriv --reuid=nobody --regid=overlay --clear-groups rm -f /run/wireguard/overlay0.sock
     test "$(stat -c '%U %a' /var/log/overlay)" = 'overlay 750'
+}
+
+# Starts systemd-networkd with a file that matches the link `uplink` and, by accident, all of ours.
+start_networkd() {
+    mkdir -p /run/systemd/network /run/systemd/system/systemd-networkd.service.d
+    printf '[Match]\nName=uplink ov*\n[Network]\nConfigureWithoutCarrier=yes\nLinkLocalAddressing=no\nAddress=192.0.2.1/24\n' \
+        >/run/systemd/network/10-netplan-all.network
+    # No udev runs here, and networkd waits for it unless /sys is read-only.
+    printf '[Service]\nReadOnlyPaths=/sys\n' >/run/systemd/system/systemd-networkd.service.d/sys.conf
+    systemctl daemon-reload
+    ip link del uplink 2>/dev/null || true
+    ip link add uplink type bridge
+    systemctl restart systemd-networkd
+    for _ in $(seq 600); do
+        ! grep -qx ADMIN_STATE=configured "/run/systemd/netif/links/$(cat /sys/class/net/uplink/ifindex)" || return 0
+        sleep 0.1
+    done
+    exit 1
+}
+
+# With a running daemon and containers: the installed files keep networkd away from what is ours, also while the daemon is stopped.
+lives_with_networkd() {
+    ours() {
+        for family in -4 -6; do
+            ip $family rule
+            ip $family route show table all proto 99 | sed 's/ linkdown//'
+        done
+        ip -o address show overlay0 scope global
+    }
+    systemctl stop overlayd
+    ours >/tmp/ours
+    start_networkd
+    ours | diff /tmp/ours -
+    ping -c 1 -W 2 10.42.1.5
+    systemctl start overlayd
+    wait_active
+    (overlayctl doctor || true) | grep 'systemd-networkd leaves'
+}
+
+stop_networkd() {
+    systemctl stop systemd-networkd.socket systemd-networkd
+    ip link del uplink
 }
 
 ip link set lo up

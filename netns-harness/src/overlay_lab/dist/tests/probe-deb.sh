@@ -17,14 +17,22 @@ accept_ra() {
 ip link add card type veth peer name other
 accept_ra 1
 
+# Image builders forbid the start of services this way.
+printf '#!/bin/sh\n[ ! -e /run/forbidden ] || exit 101\n' >/usr/sbin/policy-rc.d
+chmod +x /usr/sbin/policy-rc.d
+
 snapshot >/tmp/before
 files >/tmp/files-before
 
 # A reboot in the middle of the installation leaves nothing in /run, and somebody installs the package again.
 dpkg --unpack overlayd_*.deb
 find /run -maxdepth 1 -name 'overlayd*' -delete
+touch /run/forbidden
 dpkg -i overlayd_*.deb
 systemctl is-enabled overlayd
+fails systemctl is-active overlayd
+rm /run/forbidden
+systemctl start overlayd
 test "$(cat /proc/sys/net/ipv4/ip_forward)" = 1
 accept_ra 2
 # The control of the comparisons below.
@@ -41,6 +49,7 @@ ip netns add two
 overlayctl endpoint add --netns one
 overlayctl endpoint add --netns two
 ip netns exec one ping -c 1 -W 2 10.42.1.5
+lives_with_networkd
 
 # The same package once more is an upgrade: the daemon is another, the containers go on.
 first=$(systemctl show --property=MainPID --value overlayd)
@@ -48,6 +57,9 @@ dpkg -i overlayd_*.deb
 wait_active
 test "$first" != "$(systemctl show --property=MainPID --value overlayd)"
 ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5
+# The upgrade has replaced the files for networkd, which need not read them again.
+(overlayctl doctor || true) | grep 'systemd-networkd leaves'
+stop_networkd
 # The card is still to listen after the next boot, and interfaces of ours are nobody's.
 grep -q '/card/accept_ra = 2$' /etc/sysctl.d/61-overlayd-accept-ra.conf
 fails grep -q '/ov' /etc/sysctl.d/61-overlayd-accept-ra.conf

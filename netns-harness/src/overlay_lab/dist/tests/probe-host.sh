@@ -97,6 +97,10 @@ whole_after() {
     echo "whole after $((($(date +%s%N) - began) / 1000000)) ms: $*"
 }
 whole
+# The confined daemon reads the rules of the old iptables too.
+iptables-legacy -P FORWARD DROP
+(overlayctl doctor || true) | grep 'iptables-legacy -I FORWARD -i overlay0'
+iptables-legacy -P FORWARD ACCEPT
 whole_after nft flush ruleset
 whole_after nft delete table inet overlay
 whole_after systemctl start firewalld
@@ -112,15 +116,15 @@ for _ in $(seq 400); do
     ! overlayctl status | grep -q FORWARD_DROPPED || break
     sleep 0.1
 done
-overlayctl status | grep -o 'firewall-cmd.*' >/tmp/commands
+overlayctl status | grep -o 'firewall-cmd --permanent.*' >/tmp/commands
 cat /tmp/commands
 sh -e /tmp/commands
 ip netns exec one ping -c 2 -W 2 10.42.1.5
 ip netns exec one ping -c 2 -W 2 10.42.1.1
-# Its strict check of IPv6 sources does not know the way between two containers of one host; see docs/containerd.md.
+# Its strict check of IPv6 sources does not know the way between two containers of one host.
 fails ip netns exec two ping -c 1 -W 1 fd42:0:0:1::4
-sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf
-firewall-cmd --reload
+overlayctl status | grep -o 'sed .*IPv6_rpfilter.*' >/tmp/commands
+sh -e /tmp/commands
 ip netns exec two ping -c 2 -W 2 fd42:0:0:1::4
 (overlayctl doctor || true) | grep 'no other firewall drops forwarded overlay packets'
 whole_after firewall-cmd --reload

@@ -2,12 +2,18 @@
 . /package/parts.sh
 
 snapshot >/tmp/before
-./install
+start_networkd
+./install | tee /tmp/said
+grep -q 'systemctl restart systemd-networkd' /tmp/said
 standby
 runuser -u overlay -- overlayctl key generate --out /var/lib/overlay/identity.key
 configure
 systemctl restart overlayd
 confined
+(overlayctl doctor || true) | grep 'systemd-networkd has not read'
+# It has taken overlay0 meanwhile.
+systemctl restart systemd-networkd
+ip address flush dev overlay0 to 192.0.2.0/24
 
 ip netns add one
 ip netns add two
@@ -23,6 +29,11 @@ kill -9 "$(systemctl show --property=MainPID --value overlayd)"
 sleep 0.2
 wait_active
 ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5
+lives_with_networkd
+./install
+wait_active
+(overlayctl doctor || true) | grep 'systemd-networkd leaves'
+stop_networkd
 
 # A reload fails on a bad file, and so does a start; status names the line both times.
 cp /etc/overlay/overlayd.toml /tmp/good.toml

@@ -1,0 +1,137 @@
+//! The newest nft, firewalld, ufw, systemd-networkd and udev that Debian has, for hosts of a lab.
+//!
+//! The packages are unpacked once below the build directory; none is installed and none of their scripts runs. A program is run with that
+//! tree as its root, in the namespaces of a host, with the host's own `/run`, an `/etc` and a `/dev` of its own, and `/sys` read-only.
+
+use anyhow::{Context as _, Result};
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use crate::binaries::target_directory;
+use crate::command::{run, run_in};
+use crate::lab::Host;
+use crate::netns::{self, View};
+
+/// Debian 14. Debian 13 has nft 1.1.3, the last release that lists sets as Debian 12's does.
+const SUITE: &str = "forky";
+const PACKAGES: &str = "nftables firewalld ufw iptables dbus-daemon systemd udev dash coreutils grep sed procps";
+
+/// Fetches and unpacks them with package lists of its own. Arguments: SUITE PACKAGES.
+const UNPACK: &str = r#"
+rm -rf apt root
+mkdir -p apt/lists/partial apt/archives/partial apt/none root/usr root/run root/proc root/sys root/dev root/tmp root/var
+mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Created-By: Packages' 'Component: main' | grep -m 1 '/debian/$')
+echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $1 main" >apt/sources.list
+: >apt/status
+apt() {
+    apt-get -qq -y -o "Dir::Etc::sourcelist=$PWD/apt/sources.list" -o "Dir::Etc::sourceparts=$PWD/apt/none" -o "Dir::Cache=$PWD/apt" \
+        -o "Dir::State::lists=$PWD/apt/lists" -o "Dir::State::status=$PWD/apt/status" -o Acquire::Retries=3 "$@"
+}
+apt update
+apt --no-install-recommends --download-only install $2
+for package in apt/archives/*.deb; do dpkg -x "$package" root; done
+rm -rf apt
+cd root
+# What the packages' scripts would do.
+for directory in bin sbin lib lib64; do ln -s usr/$directory $directory; done
+ln -s /run var/run
+for program in iptables ip6tables; do
+    for suffix in '' -save -restore; do ln -s xtables-nft-multi usr/sbin/$program$suffix; done
+done
+cp usr/share/ufw/ufw.conf usr/share/ufw/iptables/*.rules etc/ufw/
+printf '%s:x:%s:%s::/:/bin/sh\n' root 0 0 messagebus 101 101 systemd-network 102 102 polkitd 103 103 >etc/passwd
+cut -d: -f1-3 etc/passwd | sed 's/$/:/' >etc/group
+echo 0123456789abcdef0123456789abcdef >etc/machine-id
+"#;
+
+/// Runs a script in the tree; the mounts end with the process. Arguments: ROOT SCRIPT.
+const ENTER: &str = r#"
+mount --bind /run/newest/etc "$1/etc"
+mount --bind /run "$1/run"
+mount -t proc proc "$1/proc"
+mount -t sysfs -o ro sysfs "$1/sys"
+mount -t tmpfs tmpfs "$1/tmp"
+mount -t tmpfs tmpfs "$1/dev"
+cp -a /dev/null /dev/urandom "$1/dev"
+exec env -i PATH=/usr/sbin:/usr/bin container=other chroot "$1" sh -ec "$2"
+"#;
+
+/// These programs on one host. Those that were started end when it is dropped.
+#[derive(Debug)]
+pub struct Newest {
+    root: String,
+    view: View,
+    etc: PathBuf,
+    started: Vec<Child>,
+}
+
+impl Newest {
+    /// What to start a daemon under so that it runs this `nft`.
+    pub const WITH_NFT: [&'static str; 4] =
+        ["sh", "-ec", "mount --bind /run/newest/nft /usr/sbin/nft; exec \"$@\"", "sh"];
+
+    /// Gives a host the programs, and fetches them where that has not been done yet.
+    pub fn on(host: &Host) -> Result<Newest> {
+        let root = unpacked()?.to_str().context("the build directory has a plain name")?.to_owned();
+        run_in(host.view(), &["sh", "-ec", "mkdir -p /run/newest /run/dbus; cp -a \"$0/etc\" /run/newest", &root])?;
+        // With `exec` the process keeps its number, by which the daemon tells its own changes.
+        let nft = host.path("/run/newest/nft");
+        fs::write(&nft, format!("#!/bin/sh\nexec /usr/sbin/chroot '{root}' /usr/sbin/nft \"$@\"\n"))?;
+        fs::set_permissions(&nft, fs::Permissions::from_mode(0o755))?;
+        Ok(Newest { root, view: host.view().clone(), etc: host.path("/run/newest/etc"), started: Vec::new() })
+    }
+
+    /// Runs a script and returns what it printed.
+    pub fn sh(&self, script: &str) -> Result<String> {
+        run_in(&self.view, &["sh", "-ec", ENTER, "sh", &self.root, script])
+    }
+
+    /// Starts a program that stays in the foreground; returns the number of its process.
+    pub fn start(&mut self, program: &str) -> Result<u32> {
+        let mut command =
+            netns::command(&self.view, &["sh", "-ec", ENTER, "sh", &self.root, &format!("exec {program}")])?;
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+        let id = child.id();
+        self.started.push(child);
+        Ok(id)
+    }
+
+    /// Ends the program that was started last.
+    pub fn kill_last(&mut self) {
+        if let Some(mut child) = self.started.pop() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// Writes a file below the programs' `/etc`.
+    pub fn write(&self, file: &str, text: &str) -> Result<()> {
+        let file = self.etc.join(file);
+        fs::create_dir_all(file.parent().unwrap_or(&self.etc))?;
+        fs::write(&file, text).with_context(|| format!("writing {}", file.display()))
+    }
+}
+
+impl Drop for Newest {
+    fn drop(&mut self) {
+        while !self.started.is_empty() {
+            self.kill_last();
+        }
+    }
+}
+
+fn unpacked() -> Result<PathBuf> {
+    let directory = target_directory()?.join("tools").join(SUITE);
+    fs::create_dir_all(&directory)?;
+    let turn = File::create(directory.join("turn"))?;
+    turn.lock()?;
+    let (done, recipe) = (directory.join("unpacked"), [PACKAGES, UNPACK].concat());
+    if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
+        println!("unpacking {PACKAGES} of Debian {SUITE} (once)");
+        run(Command::new("sh").args(["-ec", UNPACK, "sh", SUITE, PACKAGES]).current_dir(&directory))?;
+        fs::write(&done, recipe)?;
+    }
+    Ok(directory.join("root"))
+}
