@@ -87,7 +87,7 @@ pub const TABLE: &[Default] = &[
     default("plumbing.tables.egress", "1003", "next to plumbing.tables.local"),
     default("plumbing.rule_priority", "100", "before the main table (32766), room for the user in front"),
     default("plumbing.route_protocol", "99", "not assigned in rt_protos"),
-    default("plumbing.mark_container", "0x100", "a bit that Docker, Kubernetes and WireGuard do not use"),
+    default("plumbing.mark_container", "0x100", "with 0x4b in the top byte, a mark that no other program uses"),
     default("plumbing.mark_socket", "0x200", "next to plumbing.mark_container"),
     default("plumbing.group", "42", "a device group number of our own"),
     default("plumbing.nft_table", "overlay", "says what it is"),

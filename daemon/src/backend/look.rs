@@ -17,6 +17,7 @@ use super::status::PRESHARED_KEY;
 use super::{Api, ask, fallbacks, not_found};
 use crate::doctor::{self, Reach};
 use crate::plumbing::firewall::input::INPUT_DROPPED;
+use crate::plumbing::foreign_rules::RULE_CONFLICT;
 use crate::rebuild::foreign_address;
 use crate::sizes;
 use crate::start::plumbing_config;
@@ -25,12 +26,13 @@ use crate::start::plumbing_config;
 const MOST: usize = 2000;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are as somebody wants them.
-const ASKED_FOR: [&str; 9] = [
+const ASKED_FOR: [&str; 10] = [
     "ALONE",
     "BRIDGE_UNFILTERED",
     "CLOCK",
     "FORWARD_DROPPED",
     INPUT_DROPPED,
+    RULE_CONFLICT,
     "SYSCTL",
     "MTU_IPV6",
     "NO_BACKUP",
