@@ -52,12 +52,7 @@ pub struct Obstacle {
 /// Finds the forward chains of others that do not let packets from and to the TUN pass.
 #[must_use]
 pub fn obstacles(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
-    let is_open = |found: &Foreign<'_>| {
-        let ways = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
-        let passes = |(input, output)| !drops(found, input, output, Tracking::Untracked);
-        has_rules_for(found.table, tun) && ways.into_iter().all(passes)
-    };
-    let closed = dropping(tables, ours).filter(|found| !is_open(found));
+    let closed = dropping(tables, ours).filter(|found| !is_open(found, tun));
     let ways = [(Some(tun), None), (None, Some(tun))];
     let mut all: Vec<Obstacle> =
         closed.map(|found| Obstacle { chain: found.to_string(), remedy: remedy(&found, tun, &ways) }).collect();
@@ -66,15 +61,35 @@ pub fn obstacles(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
     all
 }
 
+/// Whether a chain must see the overlay's packets, so that no shortcut may skip it: it stops them, or hands them to a chain that
+/// picks among them. A zone of firewalld picks by the ends of a packet alone, and those are known.
+#[must_use]
+pub fn must_see(tables: &[Table<'_>], ours: &str, tun: &str) -> bool {
+    let admits = |word: &str| word == "accept" || word.starts_with("filter_FWD_");
+    dropping(tables, ours).any(|found| !is_open(&found, tun) || !has_rules_for(found.table, tun, admits))
+}
+
+/// Whether a chain has made room for the TUN. How much an `accept` rule admits is the administrator's decision.
+fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
+    let ways = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
+    let passes = |(input, output)| !drops(found, input, output, Tracking::Untracked);
+    has_rules_for(found.table, tun, |word| word == "accept")
+        || has_rules_for(found.table, tun, |word| matches!(word, "accept" | "jump" | "goto"))
+            && ways.into_iter().all(passes)
+}
+
 /// The problems that those chains make.
 #[must_use]
 pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
     let told = |Obstacle { chain, remedy }| {
+        // The daemon may not take the lock of the old iptables under its unit.
+        let line = remedy.line();
+        let how = if line.contains("tables-legacy ") { "as root" } else { "overlayctl doctor --fix, or" };
         problem(
             "FORWARD_DROPPED",
             format!("{chain} drops forwarded packets"),
             "packets between containers and the overlay die in it",
-            format!("overlayctl doctor --fix, or: {}", remedy.line()),
+            format!("{how}: {line}"),
         )
     };
     obstacles(tables, ours, tun).into_iter().map(told).collect()
@@ -119,13 +134,13 @@ fn drops(found: &Foreign<'_>, input: Link<'_>, output: Link<'_>, tracking: Track
     })
 }
 
-/// Whether a table has rules that let packets from and to the TUN go on. How much they admit is the administrator's decision.
-fn has_rules_for(table: &Table<'_>, tun: &str) -> bool {
+/// Whether a table has rules for packets from and to the TUN, each with a word that `is_verdict` picks.
+fn has_rules_for(table: &Table<'_>, tun: &str, is_verdict: impl Fn(&str) -> bool) -> bool {
     let is_tun = |name: &&str| {
         let name = name.trim_end_matches(',');
         name == tun || name.strip_suffix('*').is_some_and(|stem| tun.starts_with(stem))
     };
-    let goes_on = |rule: &&[&str]| rule.iter().any(|word| matches!(*word, "accept" | "jump" | "goto"));
+    let goes_on = |rule: &&[&str]| rule.iter().any(|word| is_verdict(word));
     [["iif", "iifname"], ["oif", "oifname"]].iter().all(|side| {
         let names_it = |rule: &[&str]| rule.iter().skip_while(|word| !side.contains(word)).any(is_tun);
         table.rules().filter(goes_on).any(names_it)

@@ -54,13 +54,14 @@ impl Plumber {
         let tables = ruleset::tables(&suspects);
         let mut problems = firewall::forward::problems(&tables, ours, tun);
         self.shortcut.remove_stale(&chains, &self.config);
-        self.shortcut.bar(!problems.is_empty());
+        self.shortcut.bar(firewall::forward::must_see(&tables, ours, tun));
         let closed = firewall::input::port_problems(&tables, ours, self.config.listen_port);
         // The old iptables tells nobody when its rules change.
         let may_drop = !closed.is_empty() || firewall::legacy::may_have_filter();
         self.tracking = if may_drop { UnderlayTracking::Track } else { self.config.underlay_tracking };
-        problems.extend(closed);
+        // A closed port may stay for good, and is no reason to look again at every change of a busy firewall.
         self.firewalls = Firewalls { suspects, judged: None, are_in_the_way: !problems.is_empty() };
+        problems.extend(closed);
         problems.extend(firewall::saved::find_problems(ours));
         problems
     }

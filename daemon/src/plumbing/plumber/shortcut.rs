@@ -71,8 +71,7 @@ impl Shortcut {
             // A firewall may have come since the last look at everything. Where nobody can tell, there may be one.
             let (ours, tun) = (&config.nft_table, &config.interface);
             let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
-            self.is_barred =
-                found.map_or(true, |text| !firewall::forward::obstacles(&tables(&text), ours, tun).is_empty());
+            self.is_barred = found.map_or(true, |text| firewall::forward::must_see(&tables(&text), ours, tun));
         }
         self.install(look);
     }

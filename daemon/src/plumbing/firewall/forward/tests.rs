@@ -126,3 +126,27 @@ fn rules_and_keeper_of_one_table_say_nothing_of_another() {
     );
     assert!(found.len() == 1 && found[0].next.contains("nft insert rule inet mine f iifname overlay0"), "{found:?}");
 }
+
+/// A table that drops what these rules do not take, and a chain `vet` that admits DNS.
+fn dropping_with(rules: &str) -> String {
+    let vet = "\tchain vet {\n\t\tudp dport 53 accept\n\t}\n";
+    let rules = format!("iifname \"overlay0\" {rules}\n\t\toifname \"overlay0\" {rules}");
+    format!(
+        "table inet mine {{\n{vet}\tchain f {{\n\t\ttype filter hook forward priority 0; policy drop;\n\t\t{rules}\n\t}}\n}}\n"
+    )
+}
+
+#[test]
+fn rules_that_admit_one_family_or_protocol_are_no_problem() {
+    for rules in ["ip saddr 10.42.0.0/16 accept", "meta l4proto tcp accept"] {
+        assert_eq!(problems(&dropping_with(rules), "overlay", "overlay0"), [], "{rules}");
+    }
+}
+
+#[test]
+fn chain_that_picks_among_our_packets_is_not_skipped() {
+    let must_see = |text: &str| must_see(&tables(text), "overlay", "overlay0");
+    assert_eq!(problems(&dropping_with("jump vet"), "overlay", "overlay0"), []);
+    assert!(must_see(&dropping_with("jump vet")) && must_see(DOCKER));
+    assert!(!must_see(&dropping_with("accept")) && !must_see(FIREWALLD));
+}
