@@ -22,7 +22,8 @@ const PACKAGES: &str = "nftables firewalld ufw iptables dbus-daemon systemd udev
 const UNPACK: &str = r#"
 rm -rf apt root
 mkdir -p apt/lists/partial apt/archives/partial apt/none root/usr root/run root/proc root/sys root/dev root/tmp root/var
-mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Created-By: Packages' 'Component: main' | grep -m 1 '/debian/$')
+mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI) $(RELEASE)' 'Created-By: Packages' 'Component: main' |
+    awk '$1 ~ /debian[^\/]*\/$/ && $0 !~ /security/ && $2 !~ /-/ { print $1; exit }')
 echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $1 main" >apt/sources.list
 : >apt/status
 apt() {

@@ -104,7 +104,11 @@ pub(super) async fn find(kernel: &Kernel, config: &PlumbingConfig) -> Result<Vec
                     RULE_CONFLICT,
                     format!("{name} of another program comes before the overlay's rules"),
                     "it routes packets of containers around the filter, and they are dropped",
-                    format!("give that rule a priority above {last}{}", or.unwrap_or_default()),
+                    format!(
+                        "give that rule a priority above {last} (wg-quick names none and always goes first, so use \
+                         `Table = off` and rules of your own there){}",
+                        or.unwrap_or_default()
+                    ),
                 ));
             }
         }
