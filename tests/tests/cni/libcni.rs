@@ -13,21 +13,29 @@ use super::overlay;
 /// The release of libcni.
 const VERSION: &str = "v1.3.0";
 
-/// Builds `cnitool`, once. Debian 12's Go is too old for it, so a machine without Go gets that of conda-forge.
+/// The oldest minor release of Go 1 that builds it. Debian 12 has 1.19.
+const OLDEST_GO: u32 = 21;
+/// The release of Go for machines without a recent one.
+const GO: &str = "1.24.13";
+
+/// The machine's Go if it is new enough, or else that of conda-forge.
+fn go() -> Result<PathBuf> {
+    let version = run(Command::new("go").args(["env", "GOVERSION"])).unwrap_or_default();
+    let minor = version.trim().split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
+    if minor.is_some_and(|minor| minor >= OLDEST_GO) { Ok("go".into()) } else { packages::conda_program("go", GO) }
+}
+
+/// Builds `cnitool`, once.
 fn cnitool() -> Result<PathBuf> {
     let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("cnitool-{VERSION}"));
     let program = root.join("cnitool");
     if !program.is_file() {
-        let mut go = PathBuf::from("go");
-        if !packages::exists("go") {
-            let prefix = root.join("go");
-            run(Command::new("micromamba")
-                .args(["create", "-qy", "-c", "conda-forge", "go-nocgo", "-p"])
-                .arg(&prefix))?;
-            go = prefix.join("bin/go");
-        }
         let module = format!("github.com/containernetworking/cni/cnitool@{VERSION}");
-        run(Command::new(go).args(["install", &module]).env("GOBIN", &root).env("CGO_ENABLED", "0"))?;
+        run(Command::new(go()?)
+            .args(["install", &module])
+            .env("GOBIN", &root)
+            .env("CGO_ENABLED", "0")
+            .env_remove("GOROOT"))?;
     }
     Ok(program)
 }
