@@ -50,11 +50,16 @@ impl State {
     }
 
     /// Whether an endpoint leads in its container. Only there are its services reached by everybody, the host's checks included.
+    ///
+    /// Among links that an earlier release joined, the one that it chose keeps the lead, because it has the routes.
     pub(super) fn is_leading(&self, id: &str) -> bool {
-        let place = |id: &str, one: &Endpoint| Some((self.network(&one.network)?.place(one.priority), id.to_owned()));
         let Some(own) = self.endpoints.get(id) else { return false };
-        let (Some(sandbox), Some(own)) = (&own.sandbox, place(id, own)) else { return false };
-        self.siblings(id, sandbox).filter_map(|(id, one)| place(id, one)).all(|other| own < other)
+        let Some(sandbox) = &own.sandbox else { return false };
+        let links = || self.siblings(id, sandbox).map(|(id, one)| (id.as_str(), one)).chain([(id, own)]);
+        let placed = links().filter_map(|(id, one)| Some(((self.network(&one.network)?.place(one.priority), id), one)));
+        let Some(((_, best), link)) = placed.min_by(|a, b| a.0.cmp(&b.0)) else { return false };
+        let chosen = links().find(|(_, one)| !link.ranked && !one.ranked && one.leads);
+        chosen.map_or(best, |(id, _)| id) == id
     }
 
     /// How often the routes to other hosts are halved for an endpoint that joins; `None` where it gets none.
@@ -73,7 +78,9 @@ impl State {
         let (better, lesser): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
         let holders = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
         let holders: Vec<(bool, u8)> = holders.map(|(_, one)| (is_better(&one.network), one.splits)).collect();
-        splits(better.len(), lesser.len(), &holders)
+        // If dockerd does not say which networks are to come, there may be a better one and a lesser one.
+        let (better, lesser) = if container.is_some() { (better.len(), lesser.len()) } else { (1, 1) };
+        splits(better, lesser, &holders)
     }
 }
 
@@ -151,7 +158,7 @@ mod tests {
             state.networks.put(&format!("id{name}"), network).unwrap();
         }
         for name in order {
-            let endpoint = json!({ "network": format!("id{name}"), "addresses": [], "since": 0, "sandbox": "box" });
+            let endpoint = json!({ "network": format!("id{name}"), "addresses": [], "since": 0, "sandbox": "box", "ranked": true });
             state.endpoints.put(name, serde_json::from_value(endpoint).unwrap()).unwrap();
             let splits = state.splits_for(name, "box", told);
             state
@@ -183,9 +190,30 @@ mod tests {
     }
 
     #[test]
-    fn better_link_leads_also_where_dockerd_tells_nothing() {
-        assert_eq!(joined(&["b", "a"], None), (vec![Some(1), Some(0)], "a".to_owned()));
-        assert_eq!(joined(&["a", "b"], None), (vec![Some(0), None], "a".to_owned()));
+    fn two_links_have_their_routes_in_order_also_where_dockerd_tells_nothing() {
+        assert_eq!(joined(&["b", "a"], None), (vec![Some(2), Some(1)], "a".to_owned()));
+        assert_eq!(joined(&["a", "b"], None), (vec![Some(1), Some(0)], "a".to_owned()));
+    }
+
+    #[test]
+    fn link_that_an_earlier_release_chose_leads_until_it_leaves_or_a_better_one_is_connected() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut state = State::open(directory.path()).unwrap();
+        let leading =
+            |state: &State| ["a", "b", "c", "d"].into_iter().filter(|id| state.is_leading(id)).collect::<String>();
+        for (name, ranked, wanted) in [("c", false, "c"), ("b", false, "c"), ("d", true, "c"), ("a", true, "a")] {
+            state.networks.put(name, Network { name: Some(name.to_owned()), ..Network::default() }).unwrap();
+            let stored =
+                json!({ "network": name, "addresses": [], "since": 0, "sandbox": "box", "leads": name != "b" });
+            let mut endpoint: Endpoint = serde_json::from_value(stored).unwrap();
+            endpoint.ranked |= ranked;
+            state.endpoints.put(name, endpoint).unwrap();
+            assert_eq!(leading(&state), wanted, "with {name}");
+        }
+        for (name, wanted) in [("a", "c"), ("c", "b")] {
+            state.endpoints.change(name, |one| one.sandbox = None).unwrap();
+            assert_eq!(leading(&state), wanted, "without {name}");
+        }
     }
 
     #[test]

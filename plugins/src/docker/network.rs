@@ -210,6 +210,7 @@ impl Driver {
             since: now_unix(),
             leads: false,
             splits: 0,
+            ranked: false,
             priority: 0,
             accompanied: false,
             serves: false,
@@ -244,6 +245,7 @@ impl Driver {
             // Before anything is made, so that it can be found again.
             state.endpoints.change(&call.endpoint, |endpoint| {
                 endpoint.sandbox = Some(call.sandbox_key.clone());
+                endpoint.ranked = true;
                 (endpoint.leads, endpoint.splits) = (splits.is_some(), splits.unwrap_or_default());
             })?;
             splits

@@ -136,6 +136,9 @@ pub(super) struct Endpoint {
     /// How often those routes were halved; of a container's links, the one with the most splits carries the traffic.
     #[serde(default)]
     pub(super) splits: u8,
+    /// Whether it joined under the rule of [`crate::lead`]. In earlier releases the first link to join had the routes and services.
+    #[serde(default)]
+    pub(super) ranked: bool,
     /// Its `gw-priority`.
     #[serde(default)]
     pub(super) priority: i64,
