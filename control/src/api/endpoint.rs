@@ -17,6 +17,13 @@ pub fn link_alias(endpoint: &str, interface: &str) -> String {
     format!("{endpoint} {interface}")
 }
 
+/// The start of the container's id in the name of an endpoint that the CNI plugin made: `ID-INTERFACE-HASH`.
+#[must_use]
+pub fn cni_container<'a>(endpoint: &'a str, interface: &str) -> Option<&'a str> {
+    let (rest, _) = endpoint.rsplit_once('-').filter(|(_, hash)| hash.len() == 32)?;
+    rest.strip_suffix(interface)?.strip_suffix('-')
+}
+
 /// What is to be attached.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct EndpointRequest {

@@ -9,7 +9,7 @@ mod recent;
 pub mod table;
 mod tracked;
 
-pub use recent::Recent;
+pub use recent::{Ended, Recent};
 pub use tracked::{Flow, forget};
 
 use std::io::ErrorKind;

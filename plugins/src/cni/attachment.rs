@@ -25,6 +25,8 @@ pub(super) fn endpoint(network: &str, container: &str, interface: &str) -> Strin
 
 #[cfg(test)]
 mod tests {
+    use overlay_control::api::cni_container;
+
     use super::*;
 
     #[test]
@@ -32,6 +34,8 @@ mod tests {
         let name = endpoint("overlay", "abc", "eth0");
         assert_eq!(name, endpoint("overlay", "abc", "eth0"));
         assert!(name.starts_with("abc-eth0-"));
+        assert_eq!(cni_container(&endpoint("overlay", "a-b", "e-0"), "e-0"), Some("a-b"));
+        assert_eq!(cni_container("web-eth0-1", "eth0"), None);
         for other in [("overlay2", "abc", "eth0"), ("overlay", "abcd", "eth0"), ("overlay", "abc", "eth1")] {
             assert_ne!(name, endpoint(other.0, other.1, other.2));
         }

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort};
+use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container};
 use overlay_dataplane::Published;
 
 use super::super::desired::{self, Attachment};
 use super::super::endpoint::check_owner;
-use super::super::lease::LeaseState;
+use super::super::lease::{Lease, LeaseState};
 use super::super::netlink::{KernelAddress, Link};
 use super::super::nft::Look;
-use super::super::ports::listeners::{Listener, find, listeners};
-use super::super::ports::{Flow, Ports, Publication, forget, host_address, own, table};
+use super::super::ports::listeners::{Listener, find, in_the_way, listeners};
+use super::super::ports::{Ended, Flow, Ports, Publication, forget, host_address, own, table};
 use super::{Plumber, PlumbingError, Problem, Reconciled, Scope};
 
 /// The owners that are networks of CNI engines begin with it.
@@ -84,15 +84,19 @@ impl Plumber {
                 && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
                 && [&port.owner, &request.owner].iter().all(|owner| owner.starts_with(CNI))
         };
-        let had_it = self.namespace_of(endpoint.as_deref()).is_some_and(|netns| {
+        let moves = self.namespace_of(endpoint.as_deref()).is_some_and(|netns| {
             all.withdraw(|port| is_this(port) && self.namespace_of(port.endpoint.as_deref()) == Some(netns))
-                || self.ports.recent.of(netns, Instant::now()).any(is_this)
         });
         if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
             return Err(held(format!("{} publishes {holder}", holder.owner)));
         }
         // podman opens a socket on each port once it is published, to keep others away.
-        if !had_it && let Some(listener) = find(listening, host_ip, ipv4, host_port) {
+        let container = endpoint.as_deref().and_then(|name| container_of(self.journal.live(name)?));
+        let is_excused = |socket: &Listener| {
+            let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
+            had.any(|ended| Some(&ended.container) == container.as_ref() && ended.sockets.contains(socket))
+        };
+        if !moves && let Some(listener) = in_the_way(listening, host_ip, ipv4, host_port).find(|one| !is_excused(one)) {
             return Err(held(format!("{} listens on it", listener.describe())));
         }
         let port = PublishedPort {
@@ -186,12 +190,7 @@ impl Plumber {
             outcome.problems.push(Problem::from(&error));
             Vec::new()
         });
-        for port in gone.iter().filter(|port| port.owner.starts_with(CNI)) {
-            let its = self.journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
-            if let Some(lease) = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id) {
-                self.ports.recent.insert(port.clone(), lease.netns.clone(), Instant::now());
-            }
-        }
+        self.remember(&gone);
         outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
         match self.install_ports(look) {
             Ok(false) => {}
@@ -199,6 +198,19 @@ impl Plumber {
             Err(error) => outcome.problems.push(Problem::from(&error)),
         }
         forget_translated(&gone);
+    }
+
+    /// Remembers the ports of CNI engines that ended with their link, and who listens on them at this moment.
+    fn remember(&mut self, gone: &[PublishedPort]) {
+        let mut listening = BTreeMap::new();
+        for port in gone.iter().filter(|port| port.owner.starts_with(CNI)) {
+            let its = self.journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
+            let lease = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id);
+            let Some(container) = lease.and_then(container_of) else { continue };
+            let all = listening.entry(port.protocol).or_insert_with(|| listeners(port.protocol));
+            let sockets = in_the_way(all, port.host_ip, port.target.is_ipv4(), port.host_port).cloned().collect();
+            self.ports.recent.insert(Ended { port: port.clone(), container, sockets }, Instant::now());
+        }
     }
 
     /// Lets interfaces take answers to packets that the host sent to a published port from a loopback address. The table
@@ -218,6 +230,11 @@ impl Plumber {
             }
         }
     }
+}
+
+/// The id and namespace of the container of a link that the CNI plugin made.
+fn container_of(lease: &Lease) -> Option<(String, String)> {
+    Some((cni_container(&lease.name, &lease.interface)?.to_owned(), lease.netns.clone()))
 }
 
 /// Makes the kernel forget the flows that it translates for ports.

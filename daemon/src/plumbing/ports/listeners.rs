@@ -40,7 +40,17 @@ pub fn listeners(protocol: PortProtocol) -> Vec<Listener> {
 /// the family.
 #[must_use]
 pub fn find(listeners: &[Listener], host_ip: Option<IpAddr>, ipv4: bool, port: u16) -> Option<&Listener> {
-    listeners.iter().find(|one| {
+    in_the_way(listeners, host_ip, ipv4, port).next()
+}
+
+/// All that [`find`] would choose from.
+pub fn in_the_way(
+    listeners: &[Listener],
+    host_ip: Option<IpAddr>,
+    ipv4: bool,
+    port: u16,
+) -> impl Iterator<Item = &Listener> {
+    listeners.iter().filter(move |one| {
         one.port == port
             && match host_ip {
                 Some(ip) => one.address == ip || (one.address.is_unspecified() && covers(one.address, ipv4)),
