@@ -26,6 +26,9 @@ pub use turn::Turn;
 /// Priority of the rules inside containers; any before that of the main table does.
 const RULE_PRIORITY: u32 = 4242;
 
+/// Where locks and the claims of links are kept, for root alone. They end with the boot, as containers do.
+pub(crate) const RUN_DIRECTORY: &str = "/run/overlay-cni";
+
 /// Where `ip netns` keeps named namespaces.
 const NAMED: &str = "/run/netns";
 
@@ -215,10 +218,22 @@ fn rules(sharing: &Sharing) -> Vec<String> {
 }
 
 /// Removes what a link that is gone has left in its namespace; a namespace that is gone too is fine. Its routes went with it.
-pub fn clean(endpoint: &EndpointInfo) {
+///
+/// If one of the `known` endpoints is now the only way out in a family, it loses its rule too and uses the main table again.
+pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
+    let namespace = Namespace::named(&endpoint.netns);
     let table = own_table(&endpoint.host_interface);
-    let script = ["-4", "-6"].map(|family| without_rules(family, table)).join("; ");
-    let _ = Namespace::named(&endpoint.netns).enter(|| run(&["sh", "-c", &script]));
+    let mut script = ["-4", "-6"].map(|family| without_rules(family, table)).to_vec();
+    let left = namespace.links(known.iter().filter(|one| one.name != endpoint.name).cloned().collect());
+    if !left.is_empty() {
+        for (family, interface) in ["-4", "-6"].into_iter().zip(Looking::into(&namespace).only_ways_out()) {
+            for link in left.iter().filter(|link| Some(&link.interface) == interface.as_ref()) {
+                let table = own_table(&link.host_interface);
+                script.extend([without_rules(family, table), format!("ip {family} route flush table {table}")]);
+            }
+        }
+    }
+    let _ = namespace.enter(|| run(&["sh", "-c", &script.join("; ")]));
 }
 
 fn failure(command: &str, why: String) -> ApiError {

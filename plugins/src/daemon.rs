@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{
-    AddressBook, AddressHold, DnsRequest, DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointServices,
-    HeldAddress, LabelChange, LimitRate, LimitRequest, NatRequest, NetworkCreate, NetworkInfo, NetworkRequest,
-    PortSelector, PublishRequest, PublishedPort, Request, Response, ServiceRequest,
+    AddressBook, AddressHold, CheckInfo, DnsRequest, DnsStatus, EndpointInfo, EndpointLease, EndpointRequest,
+    EndpointServices, HeldAddress, LabelChange, LimitRate, LimitRequest, NatRequest, NetworkCreate, NetworkInfo,
+    NetworkRequest, PortSelector, PublishRequest, PublishedPort, Request, Response, ServiceInfo, ServiceRequest,
+    ServiceResponse,
 };
 use overlay_control::{Client, Code, ControlError};
 use overlay_wire::gossip::Labels;
@@ -138,6 +139,29 @@ impl Daemon {
     /// Says which instances of services run in a container; they end with its endpoint. The daemon tells what it refuses.
     pub(crate) fn serve(&mut self, services: EndpointServices) -> Result<(), ControlError> {
         self.call(Request::Service(ServiceRequest::Attach(Box::new(services)))).map(drop)
+    }
+
+    /// Every service of the cluster, with its instances.
+    pub(crate) fn services(&mut self) -> Result<Vec<ServiceInfo>, ControlError> {
+        match self.ask_services(ServiceRequest::List)? {
+            ServiceResponse::Services(services) => Ok(services),
+            _ => Err(ControlError::Unexpected("service")),
+        }
+    }
+
+    /// The checks of this host's instances.
+    pub(crate) fn checks(&mut self) -> Result<Vec<CheckInfo>, ControlError> {
+        match self.ask_services(ServiceRequest::Checks)? {
+            ServiceResponse::Checks(checks) => Ok(checks),
+            _ => Err(ControlError::Unexpected("service")),
+        }
+    }
+
+    fn ask_services(&mut self, request: ServiceRequest) -> Result<ServiceResponse, ControlError> {
+        match self.call(Request::Service(request))? {
+            Response::Service(answer) => Ok(*answer),
+            other => Err(ControlError::Unexpected(other.name())),
+        }
     }
 
     /// Lets the services of an endpoint finish what they have.

@@ -5,6 +5,8 @@
 //! container's gateway, because that choice cannot be overruled by a driver.
 
 pub(crate) mod claims;
+pub(crate) mod handover;
+mod recover;
 
 use std::cmp::Reverse;
 

@@ -12,6 +12,8 @@ mod daemon;
 pub mod docker;
 pub mod docker_dns;
 pub mod docker_install;
+#[cfg(test)]
+mod double;
 pub mod host_firewall;
 mod lead;
 mod service_words;

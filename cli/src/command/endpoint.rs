@@ -21,11 +21,15 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
         Endpoint::Rm { name } => {
             let done = format!("endpoint {name} detached");
             let known = match context.call(Request::EndpointList) {
-                Ok(Response::Endpoints(known)) => known.into_iter().find(|one| one.name == name),
-                _ => None,
+                Ok(Response::Endpoints(known)) => known,
+                _ => Vec::new(),
             };
+            let link = known.iter().find(|one| one.name == name);
+            let _turn = link.map(|link| Turn::take(&Namespace::named(&link.netns)));
             let outcome = context.change(Request::EndpointRemove { name }, &done)?;
-            known.iter().for_each(netns_attach::clean);
+            if let Some(link) = link {
+                netns_attach::clean(link, &known);
+            }
             Ok(outcome)
         }
         Endpoint::Label { name, labels } => {

@@ -88,6 +88,15 @@ impl Looking {
         Self(child.flatten().ok())
     }
 
+    /// For IPv4 and for IPv6, the interface of the default route if there is exactly one.
+    pub(super) fn only_ways_out(self) -> [Option<String>; 2] {
+        let routes = self.routes();
+        [true, false].map(|is_ipv4| {
+            let mut defaults = routes.iter().filter(|route| route.to == everything(is_ipv4));
+            defaults.next().filter(|_| defaults.next().is_none()).map(|route| route.interface.clone())
+        })
+    }
+
     fn routes(self) -> Vec<Route> {
         let output = self.0.and_then(|child| child.wait_with_output().ok()).map(|output| output.stdout);
         read_routes(&String::from_utf8_lossy(&output.unwrap_or_default()))

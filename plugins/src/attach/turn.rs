@@ -1,15 +1,19 @@
 //! One change at a time in a container's namespace: engines may attach several networks at once, and each link is set up by what
 //! the others are.
 //!
-//! The lock is `flock(2)` on the namespace itself, so it is the same under every path and leaves no file behind.
+//! The lock is `flock(2)` on a file that only root can open, so nothing in the container can hold it. The file is named after the
+//! namespace's inode, which is the same under every path, and its holder removes it.
 
-use std::fs::{File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
 
-use super::Namespace;
+use super::{Namespace, RUN_DIRECTORY};
 
 /// How long others are waited for: several calls in a row, each of which ends within 3 s.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -19,11 +23,12 @@ const AGAIN: Duration = Duration::from_millis(5);
 /// The right to change the links of a namespace; it ends with this value.
 #[derive(Debug)]
 pub struct Turn {
-    _lock: Option<File>,
+    lock: Option<(PathBuf, File)>,
 }
 
 impl Turn {
-    /// Waits until nobody else changes the namespace. A namespace that is gone needs no lock.
+    /// Waits until nobody else changes the namespace. A namespace that is gone needs no lock, and a caller that cannot write
+    /// to `/run` goes ahead without one.
     ///
     /// # Errors
     /// When somebody else keeps it for too long.
@@ -33,9 +38,20 @@ impl Turn {
 
     /// The same with a given patience.
     pub(crate) fn take_within(namespace: &Namespace, patience: Duration) -> Result<Self, ApiError> {
-        let lock = File::open(namespace.path()).ok();
+        Self::take_in(Path::new(RUN_DIRECTORY), namespace, patience)
+    }
+
+    fn take_in(directory: &Path, namespace: &Namespace, patience: Duration) -> Result<Self, ApiError> {
+        let Ok(inode) = fs::metadata(namespace.path()).map(|file| file.ino()) else { return Ok(Self { lock: None }) };
+        let _ = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+        let path = directory.join(format!("{inode}.lock"));
         let end = Instant::now() + patience;
-        while lock.as_ref().is_some_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock))) {
+        loop {
+            match try_lock(&path) {
+                Ok(Some(file)) => return Ok(Self { lock: Some((path, file)) }),
+                Ok(None) => {}
+                Err(_) => return Ok(Self { lock: None }),
+            }
             if Instant::now() >= end {
                 return Err(ApiError::new(
                     Code::Busy,
@@ -46,8 +62,26 @@ impl Turn {
             }
             std::thread::sleep(AGAIN);
         }
-        Ok(Self { _lock: lock })
     }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some((path, _still_locked)) = &self.lock {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// The locked file; `None` if somebody else has it, or removed it before we got the lock.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let file = File::options().append(true).create(true).mode(0o600).open(path)?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        Err(TryLockError::Error(error)) => return Err(error),
+    }
+    Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
 #[cfg(test)]
@@ -55,13 +89,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn second_caller_waits_for_the_first_and_gives_up_in_time() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let namespace = Namespace(file.path().to_owned());
-        let first = Turn::take(&namespace).unwrap();
-        assert_eq!(Turn::take_within(&namespace, AGAIN).unwrap_err().code.as_str(), Code::Busy.name());
+    fn second_caller_waits_for_the_first_but_nobody_waits_for_a_lock_on_the_namespace() {
+        let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
+        let (namespace, locks) = (Namespace(file.path().to_owned()), directory.path().join("locks"));
+        file.as_file().lock().unwrap();
+        let take = |namespace: &Namespace| Turn::take_in(&locks, namespace, AGAIN);
+        let first = take(&namespace).unwrap();
+        assert_eq!(take(&namespace).unwrap_err().code.as_str(), Code::Busy.name());
+        assert_eq!(fs::metadata(&locks).unwrap().mode() & 0o077, 0);
         drop(first);
-        Turn::take(&namespace).unwrap();
-        Turn::take(&Namespace::named("no-such-namespace")).unwrap();
+        take(&namespace).unwrap();
+        take(&Namespace::named("no-such-namespace")).unwrap();
+        assert_eq!(fs::read_dir(&locks).unwrap().count(), 0);
     }
 }

@@ -19,7 +19,8 @@ use super::names;
 use super::result;
 use super::services;
 use crate::daemon::Daemon;
-use crate::lead::claims::{ClaimFiles, Claimants, Claims, Mapping};
+use crate::lead::claims::{ClaimFiles, Claims, Mapping};
+use crate::lead::handover::{self, ArrivalError, others};
 
 /// Versions of the specification, oldest first.
 pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -82,6 +83,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         container: services::short_id(container),
         ports: config.mappings()?.into_iter().collect(),
         services: services::words(config)?,
+        recovered: Vec::new(),
     };
     let _turn = Turn::take(&namespace).map_err(|error| CniError::from_api(&error, error::TRY_AGAIN))?;
     let mut daemon = Daemon::connect(&config.socket()).map_err(|error| down(&error))?;
@@ -99,7 +101,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     let configured = shared.and_then(|sharing| configure(&namespace, &lease, mac.as_deref(), &sharing));
     let configured = configured.and_then(|links| {
         let link = EndpointInfo { owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
-        claim(&mut daemon, link, &claims, known)?;
+        claim(&mut daemon, link, &claims, &known)?;
         daemon.name(&lease.name, names::of(config, environment)).map_err(|error| down(&error))?;
         let dns = names::dns(config, &daemon.dns().map_err(|error| down(&error))?);
         daemon.commit(lease.lease).map_err(|error| down(&error))?;
@@ -108,68 +110,43 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     match configured {
         Ok(((host, inside), dns)) => Ok(result::added(config, &lease, netns, &host, &inside, dns)),
         Err(error) => {
-            hand_over(&mut daemon, &lease.name);
             // The daemon removes its end and with it the other; if it cannot be asked, we do, and it notices.
-            if daemon.abort(lease.lease).is_err() {
-                attach::remove_link(&lease);
-            }
-            clean(&EndpointInfo { netns: netns.to_owned(), ..attach::endpoint_of(&lease) });
+            handover::leave(&mut daemon, &ClaimFiles::default(), &lease.name, |daemon| {
+                if daemon.abort(lease.lease).is_err() {
+                    attach::remove_link(&lease);
+                }
+            });
+            clean(&EndpointInfo { netns: netns.to_owned(), ..attach::endpoint_of(&lease) }, &known);
             Err(error)
         }
     }
 }
 
-/// Records what a new link claims, and gives it the ports and services that no better link of its container claims.
-fn claim(daemon: &mut Daemon, link: EndpointInfo, claims: &Claims, known: Vec<EndpointInfo>) -> Result<(), CniError> {
+/// Checks what a new link claims, and gives it its share.
+fn claim(daemon: &mut Daemon, link: EndpointInfo, claims: &Claims, known: &[EndpointInfo]) -> Result<(), CniError> {
     if let Some(why) = claims.instances(&link.addresses).refused.first() {
         return Err(CniError::new(error::CONFIG, "the service cannot be registered", why.clone()));
     }
-    let (files, name) = (ClaimFiles::default(), link.name.clone());
-    files.write(&name, claims).map_err(|error| {
-        let why = format!("{error}; the plugin must be able to write there");
-        CniError::new(error::IO, "the container's ports and services cannot be recorded", why)
-    })?;
-    if claims.is_empty() {
-        return Ok(());
-    }
-    let mut links = others(&claims.netns, &name, known);
-    links.push(link);
-    Claimants::new(daemon, links, &files).and_then(|all| all.welcome(daemon, &name)).map_err(|error| down(&error))
-}
-
-/// The other links of a container.
-fn others(netns: &str, endpoint: &str, mut known: Vec<EndpointInfo>) -> Vec<EndpointInfo> {
-    known.retain(|one| one.state == EndpointState::Attached && one.name != endpoint);
-    Namespace::named(netns).links(known)
-}
-
-/// Gives the ports and services of a link that is leaving to the container's other links. This comes before its removal, so that the
-/// ports never close. A failure holds nothing up.
-fn hand_over(daemon: &mut Daemon, endpoint: &str) {
-    let files = ClaimFiles::default();
-    let gone = files.read(endpoint);
-    if gone.is_empty() {
-        return;
-    }
-    let left = daemon.endpoints().map(|known| others(&gone.netns, endpoint, known));
-    if let Err(error) = left.and_then(|left| Claimants::new(daemon, left, &files)?.inherit(daemon, &gone)) {
-        eprintln!("the ports and services of {endpoint} were not moved to another link: {error}");
-    }
-    files.remove(endpoint);
+    handover::arrive(daemon, link, claims, known).map_err(|error| match error {
+        ArrivalError::Daemon(error) => down(&error),
+        ArrivalError::Record(error) => {
+            let why = format!("{error}; the plugin must be able to write there");
+            CniError::new(error::IO, "the container's ports and services cannot be recorded", why)
+        }
+    })
 }
 
 /// Removes the rules of a link that is gone. Only a link beside others had any that matter.
-fn clean(link: &EndpointInfo) {
+fn clean(link: &EndpointInfo, known: &[EndpointInfo]) {
     if !Namespace::named(&link.netns).is_bare() {
-        attach::clean(link);
+        attach::clean(link, known);
     }
 }
 
 /// Removes an endpoint, and lets the container's other links take over.
-fn detach(daemon: &mut Daemon, link: &EndpointInfo) -> Result<(), ControlError> {
-    hand_over(daemon, &link.name);
-    daemon.remove(&link.name)?;
-    clean(link);
+fn detach(daemon: &mut Daemon, link: &EndpointInfo, known: &[EndpointInfo]) -> Result<(), ControlError> {
+    handover::leave(daemon, &ClaimFiles::default(), &link.name, |daemon| daemon.remove(&link.name))?;
+    clean(link, known);
     Ok(())
 }
 
@@ -217,11 +194,12 @@ fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniEr
     let namespace = environment.namespace().ok().map(Namespace::named);
     let _turn = namespace.map(|namespace| Turn::take_within(&namespace, DEL_PATIENCE));
     let removed = Daemon::connect(&config.socket()).and_then(|mut daemon| {
-        let Some(link) = daemon.endpoints()?.into_iter().find(|one| one.name == name) else {
-            hand_over(&mut daemon, &name);
+        let known = daemon.endpoints()?;
+        let Some(link) = known.iter().find(|one| one.name == name) else {
+            handover::leave(&mut daemon, &ClaimFiles::default(), &name, |_| ());
             return Ok(false);
         };
-        detach(&mut daemon, &link).map(|()| true)
+        detach(&mut daemon, link, &known).map(|()| true)
     });
     match removed {
         Ok(true) => return Ok(()),
@@ -252,7 +230,7 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
             "it was removed, or the state was lost; DEL and ADD again",
         );
     };
-    check_ports(config, &mut daemon, known, &others(&known.netns, &name, endpoints.clone()))?;
+    check_ports(config, &mut daemon, known, &others(&known.netns, &name, &endpoints))?;
     namespace.check().map_err(|error| CniError::from_api(&error, error::CHANGED))?;
     let Some(inside) = Interface::of(Some(&namespace), interface)? else {
         return changed(format!("{interface} is gone"), "somebody removed it inside the container");
@@ -320,9 +298,9 @@ fn collect(config: &NetworkConfig) -> Result<(), CniError> {
     let mut daemon = Daemon::connect(&config.socket()).map_err(|error| down(&error))?;
     let endpoints = daemon.endpoints().map_err(|error| down(&error))?;
     let mut failed = Vec::new();
-    for stale in endpoints.into_iter().filter(|one| one.owner.as_ref() == Some(&owner) && !keep.contains(&one.name)) {
+    for stale in endpoints.iter().filter(|one| one.owner.as_ref() == Some(&owner) && !keep.contains(&one.name)) {
         let _turn = Turn::take_within(&Namespace::named(&stale.netns), Duration::ZERO);
-        if let Err(error) = detach(&mut daemon, &stale) {
+        if let Err(error) = detach(&mut daemon, stale, &endpoints) {
             failed.push(format!("{}: {error}", stale.name));
         }
     }

@@ -7,8 +7,6 @@ mod call;
 mod cluster;
 mod container;
 mod dockerd;
-#[cfg(test)]
-mod double;
 mod driver;
 mod events;
 pub(crate) mod firewall;

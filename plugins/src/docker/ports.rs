@@ -163,8 +163,8 @@ fn host_ip(text: &str) -> Result<Option<IpAddr>, Refusal> {
 mod tests {
     use overlay_control::api::{NatRequest, PublishedPort, Request, Response};
 
-    use super::super::double;
     use super::*;
+    use crate::double;
 
     fn published(request: &PublishRequest) -> PublishedPort {
         let PublishRequest { owner, host_ip, host_port, protocol, target } = request.clone();

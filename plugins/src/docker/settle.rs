@@ -268,10 +268,10 @@ mod tests {
     use serde_json::json;
 
     use super::super::dockerd::Dockerd;
-    use super::super::double;
     use super::super::message::EndpointCall;
     use super::super::state::Network;
     use super::*;
+    use crate::double;
 
     #[test]
     fn daemon_hears_of_the_former_container_before_the_next_is_joined() {

@@ -16,14 +16,12 @@ use std::path::PathBuf;
 
 use overlay_control::ControlError;
 use overlay_control::api::{EndpointInfo, EndpointServices, EngineKind, PortProtocol, PublishRequest, PublishedPort};
+use overlay_wire::service::Registration;
 use serde::{Deserialize, Serialize};
 
-use crate::attach::Namespace;
+use crate::attach::{Namespace, RUN_DIRECTORY};
 use crate::daemon::Daemon;
 use crate::service_words::{self, Asked};
-
-/// Where claims are kept. They end with the boot, as containers do.
-const DIRECTORY: &str = "/run/overlay-cni";
 
 /// A port of the host that is to lead to the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,10 +39,15 @@ impl Mapping {
         self.host_ip.is_none_or(|host| host.is_ipv4() == address.is_ipv4())
     }
 
+    /// The mapping within one family, where no address and the unspecified one mean the same.
+    fn in_family(self) -> Self {
+        Self { host_ip: self.host_ip.filter(|ip| !ip.is_unspecified()), ..self }
+    }
+
     /// Whether a published port is this mapping.
     pub(crate) fn is(&self, port: &PublishedPort) -> bool {
         (port.host_port, port.protocol, port.target.port()) == (self.host_port, self.protocol, self.container_port)
-            && port.host_ip == self.host_ip.filter(|ip| !ip.is_unspecified())
+            && port.host_ip == self.in_family().host_ip
             && self.fits(port.target.ip())
     }
 }
@@ -56,7 +59,7 @@ impl fmt::Display for Mapping {
 }
 
 /// What the engine asked for with one link.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Claims {
     /// The container's namespace.
     pub(crate) netns: String,
@@ -65,28 +68,34 @@ pub(crate) struct Claims {
     pub(crate) ports: BTreeSet<Mapping>,
     /// The words that ask for services.
     pub(crate) services: BTreeMap<String, String>,
+    /// Instances that were read back from the daemon, because the words that asked for them were not recorded.
+    #[serde(default)]
+    pub(crate) recovered: Vec<Registration>,
 }
 
 impl Claims {
     /// Whether nothing is claimed.
     pub(crate) fn is_empty(&self) -> bool {
-        self.ports.is_empty() && self.services.is_empty()
+        self.ports.is_empty() && self.services.is_empty() && self.recovered.is_empty()
     }
 
     /// The instances of a link with these addresses.
     pub(crate) fn instances(&self, addresses: &[IpAddr]) -> Asked {
         let address = addresses.iter().min_by_key(|address| address.is_ipv6());
-        address.map(|address| service_words::read(&self.services, *address, &self.container)).unwrap_or_default()
+        let asked = address.map(|address| service_words::read(&self.services, *address, &self.container));
+        let mut asked = asked.unwrap_or_default();
+        asked.instances.extend(self.recovered.iter().cloned());
+        asked
     }
 }
 
 /// The claims of all links on this host.
 #[derive(Debug)]
-pub(crate) struct ClaimFiles(PathBuf);
+pub(crate) struct ClaimFiles(pub(super) PathBuf);
 
 impl Default for ClaimFiles {
     fn default() -> Self {
-        Self(DIRECTORY.into())
+        Self(RUN_DIRECTORY.into())
     }
 }
 
@@ -168,8 +177,9 @@ impl Claimants {
     /// Gives what a leaving link had claimed to the links that are left. A failure does not keep the rest from being tried.
     pub(crate) fn inherit(&self, daemon: &mut Daemon, gone: &Claims) -> Result<(), ControlError> {
         let mut outcome = Ok(());
+        let freed_ports: BTreeSet<Mapping> = gone.ports.iter().map(|mapping| mapping.in_family()).collect();
         for mut share in self.shares() {
-            share.ports.retain(|(mapping, _)| gone.ports.contains(mapping));
+            share.ports.retain(|(mapping, _)| freed_ports.contains(&mapping.in_family()));
             let freed = gone.instances(&share.link.addresses).instances;
             if !share.services.instances.iter().any(|own| freed.iter().any(|other| other.id == own.id)) {
                 share.services = Asked::default();
@@ -185,7 +195,8 @@ impl Claimants {
         let mut shares = Vec::with_capacity(self.0.len());
         for (link, claims) in &self.0 {
             let pairs = claims.ports.iter().flat_map(|mapping| link.addresses.iter().map(|ip| (*mapping, *ip)));
-            let ports = pairs.filter(|(mapping, ip)| mapping.fits(*ip) && given_ports.insert((*mapping, ip.is_ipv4())));
+            let ports = pairs
+                .filter(|(mapping, ip)| mapping.fits(*ip) && given_ports.insert((mapping.in_family(), ip.is_ipv4())));
             let ports = ports.collect();
             let mut services = claims.instances(&link.addresses);
             services.instances.retain(|instance| given_ids.insert(instance.id.clone()));
@@ -196,6 +207,7 @@ impl Claimants {
 }
 
 impl Share<'_> {
+    /// Services are registered even if a port is refused.
     fn grant(self, daemon: &mut Daemon) -> Result<(), ControlError> {
         let request = |(mapping, address): (Mapping, IpAddr)| PublishRequest {
             owner: self.link.owner.clone().unwrap_or_default(),
@@ -204,33 +216,35 @@ impl Share<'_> {
             protocol: mapping.protocol,
             target: SocketAddr::new(address, mapping.container_port),
         };
-        daemon.publish(self.ports.into_iter().map(request).collect())?;
+        let published = daemon.publish(self.ports.into_iter().map(request).collect()).map(drop);
         if self.services.instances.is_empty() {
-            return Ok(());
+            return published;
         }
-        daemon.serve(EndpointServices {
+        let served = daemon.serve(EndpointServices {
             endpoint: self.link.name.clone(),
             engine: EngineKind::Cni,
             instances: self.services.instances,
             refused: Vec::new(),
-        })
+        });
+        published.and(served)
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
 
-    fn link(name: &str, addresses: &[&str]) -> EndpointInfo {
+    pub(crate) fn link(name: &str, addresses: &[&str]) -> EndpointInfo {
         let link = json!({
-            "name": name, "state": "attached", "addresses": addresses, "host_interface": "ov1", "interface": "eth0", "netns": "c",
+            "name": name, "state": "attached", "addresses": addresses, "host_interface": "ov1", "interface": "eth0",
+            "netns": "/proc/self/ns/net",
         });
         serde_json::from_value(link).unwrap()
     }
 
-    fn claims(ports: &[(Option<&str>, u16)], service: &str) -> Claims {
+    pub(crate) fn claims(ports: &[(Option<&str>, u16)], service: &str) -> Claims {
         let mapping = |&(host_ip, host_port): &(Option<&str>, u16)| Mapping {
             host_ip: host_ip.map(|ip| ip.parse().unwrap()),
             host_port,
@@ -242,6 +256,7 @@ mod tests {
             container: "c0ffee".into(),
             ports: ports.iter().map(mapping).collect(),
             services: [("overlay.service.name".to_owned(), service.to_owned())].into(),
+            recovered: Vec::new(),
         }
     }
 

@@ -72,6 +72,11 @@ impl Container<'_> {
         run_in(&self.view, &["sh", "-c", &format!("ip route get {words}")]).unwrap()
     }
 
+    /// How many routing rules of ours the container has.
+    fn rules(&self) -> usize {
+        run_in(&self.view, &["sh", "-c", "ip -4 rule; ip -6 rule"]).unwrap().matches("4242:").count()
+    }
+
     fn assert_port_answers_at(&self, own: &str) {
         let _echo = Echo::start(self.view.namespace(), format!("{own}:80").parse().unwrap()).unwrap();
         let (lab, card) = (&self.overlay.lab, self.overlay.lab.host("h1").unwrap().underlay_v4());
@@ -156,11 +161,11 @@ fn links_that_come_and_go_beside_a_default_route_of_another_engine_keep_their_or
             assert!(container.way(to).contains(&format!("dev {by} ")), "{verb} {network}: {}", container.way(to));
         }
     }
-    for network in NETWORKS {
+    // Beside their route, the last link keeps its rule in each family.
+    for (network, rules) in NETWORKS.into_iter().zip([4, 2, 0]) {
         container.call_with("DEL", network, &[]).ok();
+        assert_eq!(container.rules(), rules, "without {network}");
     }
-    let rules = run_in(&container.view, &["sh", "-c", "ip -4 rule; ip -6 rule"]).unwrap();
-    assert!(!rules.contains("4242"), "{rules}");
 }
 
 #[test]
@@ -183,6 +188,8 @@ fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
         assert!(ping(host, "-c 1 -W 5", &address(&west, at)).unwrap().is_lossless());
     }
     container.call_with("DEL", "north", &[]).ok();
+    // Alone again, the link uses the main table, as in a container that has just started.
+    assert_eq!(container.rules(), 0);
     // One that asks for it has it, until it leaves.
     let north = container.call("ADD", "north", &[]).ok();
     container.assert_port_answers_at(&address(&north, 0));
@@ -194,12 +201,47 @@ fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
     assert!(stranger.call("ADD", &[port()]).refused(100).contains("publishes"));
     // A socket that the engine holds on the port keeps others away, but not the container that had it.
     let host = overlay.lab.host("h1").unwrap().view().namespace();
-    let _socket = netns::within(host, || load::listen("0.0.0.0:7321".parse().unwrap())).unwrap();
+    let listen = || netns::within(host, || load::listen("0.0.0.0:7321".parse().unwrap())).unwrap();
+    let socket = listen();
     container.call("DEL", "west", &[]).ok();
     assert!(stranger.call("ADD", &[port()]).refused(100).contains("listens"));
+    let successor = Cni::new(&overlay.lab, "h1", "1.0.0", "successor", &container.view);
+    assert!(successor.call("ADD", &[port()]).refused(100).contains("listens"), "only the path is the same");
     container.assert_port_answers_at(&address(&container.call("ADD", "north", &[]).ok(), 0));
     container.call("DEL", "north", &[]).ok();
+    // A program that took the port while it was free keeps it.
+    drop(socket);
+    let _program = listen();
+    assert!(container.call("ADD", "north", &[]).refused(100).contains("listens"));
     wait_for("all endpoints to go", LIMIT, || endpoints(&overlay, "h1").is_empty().then_some(())).unwrap();
+}
+
+#[test]
+fn link_from_before_an_upgrade_keeps_its_port_and_service_and_gets_them_back() {
+    let Some(overlay) = overlay() else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    let _networks = Networks::create(&overlay);
+    let container = Container { overlay: &overlay, view: overlay.lab.add_namespace("upgraded").unwrap() };
+    // The earlier release made the same link, but kept no record of its claims.
+    let forget = || std::fs::remove_dir_all(overlay.lab.host("h1").unwrap().path("/run/overlay-cni")).unwrap();
+    let service = json!({ "service": { "name": "several", "port": 80, "tags": "old", "check": { "ttl": "1m" } } });
+    container.call_with("ADD", "west", &[port(), ("overlay", service)]).ok();
+    for (other, leading) in [("cellar", "west"), ("north", "north")] {
+        forget();
+        container.call("ADD", other, &[]).ok();
+        container.assert_leads(leading, other);
+        container.call("DEL", other, &[]).ok();
+        container.assert_leads("west", other);
+    }
+    // A better link takes the port and the service, and then is refused another port.
+    forget();
+    let mappings = json!([{ "hostPort": 7321, "containerPort": 80 },
+        { "hostPort": 7324, "containerPort": 80, "hostIP": "192.0.2.77" }]);
+    container.call("ADD", "north", &[("runtimeConfig", json!({ "portMappings": mappings }))]).refused(100);
+    container.assert_leads("west", "after a refusal");
+    let instance = instances(&overlay, "h1", "several").remove(0).instance;
+    assert_eq!((instance.tags, instance.checks.len(), container.rules()), (vec!["old".to_owned()], 1, 0));
+    container.call("DEL", "west", &[]).ok();
 }
 
 #[test]

@@ -8,7 +8,7 @@ use overlay_control::api::{ApiError, Request, Response};
 use overlay_control::{Code, frame};
 
 /// Serves until the test ends; what has no answer is refused. Requests are told before they are answered.
-pub(super) fn daemon(
+pub(crate) fn daemon(
     socket: &Path,
     answer: impl Fn(&Request) -> Option<Response> + Send + 'static,
 ) -> mpsc::Receiver<Request> {

@@ -1,0 +1,109 @@
+//! Moves ports and services between the links of a container when one of them comes or goes.
+
+use std::io;
+
+use overlay_control::ControlError;
+use overlay_control::api::{EndpointInfo, EndpointState};
+
+use super::claims::{ClaimFiles, Claimants, Claims};
+use super::recover;
+use crate::attach::Namespace;
+use crate::daemon::Daemon;
+
+/// Why a new link did not get its ports and services.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ArrivalError {
+    /// Claims could not be recorded.
+    #[error(transparent)]
+    Record(#[from] io::Error),
+    /// The daemon refused or did not answer.
+    #[error(transparent)]
+    Daemon(#[from] ControlError),
+}
+
+/// The other links of a container.
+pub(crate) fn others(netns: &str, endpoint: &str, known: &[EndpointInfo]) -> Vec<EndpointInfo> {
+    let attached = known.iter().filter(|one| one.state == EndpointState::Attached && one.name != endpoint);
+    Namespace::named(netns).links(attached.cloned().collect())
+}
+
+/// Records what a new link claims, and gives it the ports and services that no better link of its container claims.
+pub(crate) fn arrive(
+    daemon: &mut Daemon,
+    link: EndpointInfo,
+    claims: &Claims,
+    known: &[EndpointInfo],
+) -> Result<(), ArrivalError> {
+    let (files, name) = (ClaimFiles::default(), link.name.clone());
+    files.write(&name, claims)?;
+    if claims.is_empty() {
+        return Ok(());
+    }
+    let mut links = others(&claims.netns, &name, known);
+    // This is the last chance to learn what a link without a record had: the new one may take it.
+    for other in links.iter().filter(|other| files.read(&other.name).is_empty()) {
+        files.write(&other.name, &recover::claims(daemon, other)?)?;
+    }
+    links.push(link);
+    Ok(Claimants::new(daemon, links, &files)?.welcome(daemon, &name)?)
+}
+
+/// Gives the ports and services of a link to the container's other links, and then calls `remove`, so that the ports never close. A
+/// failure does not hold up the removal, and is followed by a second attempt: an older daemon publishes a port only once it is free.
+pub(crate) fn leave<T>(
+    daemon: &mut Daemon,
+    files: &ClaimFiles,
+    endpoint: &str,
+    remove: impl FnOnce(&mut Daemon) -> T,
+) -> T {
+    let gone = files.read(endpoint);
+    let hand_over = |daemon: &mut Daemon| {
+        let left = others(&gone.netns, endpoint, &daemon.endpoints()?);
+        Claimants::new(daemon, left, files)?.inherit(daemon, &gone)
+    };
+    let is_done = gone.is_empty() || hand_over(daemon).is_ok();
+    let removed = remove(daemon);
+    if !is_done && let Err(error) = hand_over(daemon) {
+        eprintln!("the ports and services of {endpoint} were not moved to another link: {error}");
+    }
+    files.remove(endpoint);
+    removed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use overlay_control::api::{NatRequest, Request, Response};
+
+    use super::super::claims::tests::{claims, link};
+    use super::*;
+    use crate::double;
+
+    #[test]
+    fn port_that_an_older_daemon_will_not_move_is_published_after_the_removal() {
+        let directory = tempfile::tempdir().unwrap();
+        let (socket, files) = (directory.path().join("control"), ClaimFiles(directory.path().join("claims")));
+        let is_free = Cell::new(false);
+        let asked = double::daemon(&socket, move |request| match request {
+            Request::EndpointList => Some(Response::Endpoints(vec![link("stays", &["10.42.1.5"])])),
+            Request::Nat(NatRequest::Publish(_)) if !is_free.get() => None,
+            other => {
+                is_free.set(is_free.get() || matches!(other, Request::EndpointRemove { .. }));
+                Some(Response::PublishedPorts(Vec::new()))
+            }
+        });
+        for name in ["goes", "stays"] {
+            files.write(name, &claims(&[(None, 8080)], "web")).unwrap();
+        }
+        leave(&mut Daemon::connect(&socket).unwrap(), &files, "goes", |daemon| daemon.remove("goes")).unwrap();
+        let step = |request| match request {
+            Request::Nat(_) => Some("publish"),
+            Request::Service(_) => Some("serve"),
+            Request::EndpointRemove { .. } => Some("remove"),
+            _ => None,
+        };
+        let steps: Vec<&str> = asked.try_iter().filter_map(step).collect();
+        assert_eq!(steps, ["publish", "serve", "remove", "publish", "serve"]);
+    }
+}

@@ -1,0 +1,47 @@
+//! The claims of links that an earlier release attached. It kept no record, so they are read back from the daemon.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use overlay_control::ControlError;
+use overlay_control::api::{CheckInfo, EndpointInfo, PublishedPort, cni_container};
+use overlay_wire::service::{Instance, Registration};
+
+use super::claims::{Claims, Mapping};
+use crate::daemon::Daemon;
+
+/// How many characters of the container's id that release put into the ids of instances.
+const SHORT_ID: usize = 12;
+
+/// The ports and instances that a link has now, as claims. Those that somebody added by hand are left out.
+pub(super) fn claims(daemon: &mut Daemon, link: &EndpointInfo) -> Result<Claims, ControlError> {
+    let Some(container) = cni_container(&link.name, &link.interface) else { return Ok(Claims::default()) };
+    let container: String = container.chars().take(SHORT_ID).collect();
+    let is_its =
+        |port: &&PublishedPort| port.endpoint.as_ref() == Some(&link.name) && link.owner.as_ref() == Some(&port.owner);
+    let ports = daemon.published()?.iter().filter(is_its).map(mapping).collect();
+    let all = daemon.services()?.into_iter().flat_map(|service| service.instances).map(|one| one.instance);
+    let is_its = |one: &Instance| {
+        link.addresses.contains(&one.address) && one.id.starts_with(&format!("{}-{container}", one.service))
+    };
+    let instances: Vec<Instance> = all.filter(is_its).collect();
+    let checks = if instances.is_empty() { Vec::new() } else { daemon.checks()? };
+    let recovered = instances.into_iter().map(|instance| registration(instance, &checks)).collect();
+    Ok(Claims { netns: link.netns.clone(), container, ports, recovered, ..Claims::default() })
+}
+
+/// A published port is of one family, and so is its mapping.
+fn mapping(port: &PublishedPort) -> Mapping {
+    let any: IpAddr = if port.target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    Mapping {
+        host_ip: port.host_ip.or(Some(any)),
+        host_port: port.host_port,
+        container_port: port.target.port(),
+        protocol: port.protocol,
+    }
+}
+
+fn registration(instance: Instance, checks: &[CheckInfo]) -> Registration {
+    let Instance { service, id, address, port, weight, tags, meta, external, .. } = instance;
+    let checks = checks.iter().filter(|check| check.instance == id).map(|check| check.spec.clone()).collect();
+    Registration { service, id, address, port, weight, tags, meta, external, checks }
+}
