@@ -1,13 +1,13 @@
 //! Building the packet path's snapshot from configuration and gossip: peers, tunnels, encapsulations, owners, policy.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::probing::{ProbedPath, Runs};
-use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Tables};
+use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
 use overlay_routing::identities::{HostIdentities, Identities};
@@ -16,7 +16,7 @@ use overlay_routing::ownership::Owner;
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;
 use overlay_wire::gossip::{NetworkEntry, PlainStatus};
-use overlay_wire::policy::PolicySet;
+use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use crate::core::{Core, host_address};
@@ -339,8 +339,8 @@ impl Builder<'_> {
         let Openings { published, kept } = self.core.plumbing.openings().borrow().clone();
         let names = Names::new(self.config, known).without(&kept, self.config);
         let in_force = self.core.policy();
-        let served = overlay_dataplane::Served::new(self.core.registry.served(), &in_force, &names);
-        let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served);
+        let served = Served::new(self.core.catalogue.served(), &in_force, &names);
+        let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served, networks);
         let policy = CompiledPolicy::compile(&in_force, &names)
             .with_hits_of(&self.core.shared.snapshot.load().tables.policy)
             .with_published(published)
@@ -439,20 +439,36 @@ impl HostResolver for Names<'_> {
 
 /// What the kernel is to let pass between this host and its containers under a policy.
 #[must_use]
-pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>) -> HostPolicy {
-    HostPolicy::new(policy, &Names::new(config, known), &config.node.prefixes)
+pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served: BTreeSet<SocketAddr>) -> HostPolicy {
+    let names = Names::new(config, known);
+    let served = Served::new(served, policy, &names);
+    HostPolicy::new(policy, &names, &config.node.prefixes).with_served(&served, known.networks)
+}
+
+/// What this host has kept about itself from its last run.
+#[derive(Debug)]
+pub struct Remembered {
+    /// Its networks.
+    pub networks: BTreeMap<String, NetworkEntry>,
+    /// The labels of its addresses.
+    pub labels: OwnLabels,
+    /// Its instances.
+    pub services: Catalogue,
+    /// The ports at which its own programs serve them.
+    pub served: BTreeSet<SocketAddr>,
 }
 
 /// What the kernel is to let pass between this host and its containers before anything is learned of other members.
 #[must_use]
-pub fn first_host_policy(
-    config: &Config,
-    policy: &PolicySet,
-    own: &BTreeMap<String, NetworkEntry>,
-    labels: OwnLabels,
-) -> HostPolicy {
-    let announcement =
-        Announcement { host: None, name: config.node.name.clone(), decides: true, networks: own.clone() };
+pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -> HostPolicy {
+    let Remembered { networks, labels, services, mut served } = own;
+    // Not all instances in containers are known yet, so a port that is closed to those of a service waits for them.
+    for rule in policy.rules.iter().filter(|rule| rule.action != Action::Allow) {
+        if matches!(rule.from, Selector::Service(_)) && [Protocol::Any, Protocol::TCP].contains(&rule.protocol) {
+            served.retain(|at| !rule.ports.is_empty() && !rule.ports.iter().any(|range| range.contains(at.port())));
+        }
+    }
+    let announcement = Announcement { host: None, name: config.node.name.clone(), decides: true, networks };
     let local =
         LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
@@ -463,7 +479,8 @@ pub fn first_host_policy(
     host_policy(
         config,
         policy,
-        Known { rib: &rib, networks: &networks, identities: &identities, services: &Catalogue::default() },
+        Known { rib: &rib, networks: &networks, identities: &identities, services: &services },
+        served,
     )
 }
 
@@ -543,6 +560,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
+    use crate::services::{Registry, UnnamedChecks};
 
     fn peer(place: u32, name: &str) -> Arc<Peer> {
         Arc::new(Peer::new(PeerIndex(place), PeerKind::Member(HostId([place as u8; 16])), name.to_owned(), place))
@@ -609,5 +627,29 @@ mod tests {
         drop(gone(Arc::clone(&peer), Mtu::ETHERNET));
         assert!(!peer.probes.lock().is_late(later));
         assert_eq!(peer.state.lock().next_held(), None);
+    }
+
+    #[test]
+    fn first_table_opens_a_registered_port_unless_a_rule_may_keep_it_closed() {
+        let mut config = Config::parse("", "empty").expect("an empty file is one of a host in standby");
+        config.node.prefixes = vec!["10.42.1.0/24".parse().expect("a prefix")];
+        let place = tempfile::tempdir().expect("a directory");
+        let directory = Arc::new(crate::state::StateDir::open(place.path()).expect("it is ours"));
+        let registry = Registry::open(&directory, Default::default(), Instant::now()).expect("it is empty");
+        let nomad = overlay_wire::service::Registration::new("nomad", [10, 42, 1, 1].into(), 4646);
+        registry.register_on_host(nomad, UnnamedChecks::Go).expect("a registration");
+        for (policy, is_open) in [
+            ("default members", true),
+            ("allow tcp/4646 from role=admin to service:nomad", false),
+            ("deny tcp/4646 from service:web to any", false),
+            ("deny tcp/22 from service:web to any", true),
+        ] {
+            let services = registry.first_catalogue("h1", None);
+            let served = registry.served(&services, "h1");
+            let own = Remembered { networks: BTreeMap::new(), labels: OwnLabels::default(), services, served };
+            let table = first_host_policy(&config, &policy.parse().expect("a policy"), own);
+            let rules = table.rules(overlay_dataplane::HostWay::ToHost);
+            assert_eq!(rules.iter().any(|rule| rule.action == Action::Allow), is_open, "{policy}");
+        }
     }
 }

@@ -86,6 +86,16 @@ fn turns() -> Result<(File, PathBuf)> {
     Ok((file, path))
 }
 
+/// Waits until no other thread or process is installing a tool, and keeps them waiting while the file is open.
+fn lock_tool(name: &str) -> Result<File> {
+    let tools = target_directory()?.join("tools");
+    std::fs::create_dir_all(&tools).with_context(|| format!("making {}", tools.display()))?;
+    let path = tools.join(format!("{name}.lock"));
+    let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
+    file.lock().with_context(|| format!("locking {}", path.display()))?;
+    Ok(file)
+}
+
 fn apt(arguments: &[&str]) -> Result<()> {
     let mut command = Command::new("apt-get");
     command.env("DEBIAN_FRONTEND", "noninteractive").args(["-qq", "-o", "DPkg::Lock::Timeout=120"]);
@@ -109,6 +119,7 @@ pub fn cargo_program(name: &str) -> Result<PathBuf> {
 pub fn python_with(package: &str, version: &str) -> Result<PathBuf> {
     let root = target_directory()?.join("tools").join(format!("{package}-{version}"));
     let (python, done) = (root.join("bin/python3"), root.join("installed"));
+    let _lock = lock_tool(&format!("{package}-{version}"))?;
     if !done.is_file() {
         if !installed("python3-venv") {
             install(&["python3-venv"])?;
@@ -138,6 +149,8 @@ pub fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
     let tools = target_directory()?.join("tools");
     let (root, cache) = (tools.join(format!("{name}-{version}")), tools.join("conda-cache"));
     let done = root.join("installed");
+    // All of conda's programs share one cache.
+    let _lock = lock_tool("conda")?;
     if !done.is_file() {
         println!("installing {name} {version} (once)");
         if root.exists() {
@@ -173,6 +186,8 @@ pub fn maven_libraries(name: &str, pom: &str) -> Result<Vec<PathBuf>> {
     let tools = target_directory()?.join("tools");
     let root = tools.join(name);
     let (libraries, done) = (root.join("lib"), root.join("installed"));
+    // All libraries share one repository.
+    let _lock = lock_tool("maven")?;
     if !std::fs::read_to_string(&done).is_ok_and(|known| known == pom) {
         println!("fetching the libraries of {name} (once)");
         if root.exists() {
@@ -206,5 +221,17 @@ mod tests {
     fn program_that_is_there_is_found_and_another_is_not() {
         assert!(exists("sh"));
         assert!(!exists("sh-of-nobody"));
+    }
+
+    #[test]
+    fn second_installer_of_a_tool_waits_and_other_tools_do_not() {
+        let first = lock_tool("test-one").expect("a lock");
+        let (told, heard) = std::sync::mpsc::channel();
+        let second = std::thread::spawn(move || told.send(lock_tool("test-one").is_ok()));
+        lock_tool("test-two").expect("a lock of its own");
+        assert!(heard.recv_timeout(std::time::Duration::from_millis(200)).is_err(), "it did not wait");
+        drop(first);
+        assert_eq!(heard.recv(), Ok(true));
+        second.join().expect("it ends").expect("it was heard");
     }
 }

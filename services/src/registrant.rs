@@ -17,8 +17,8 @@ pub trait Machine {
     fn names(&self) -> &[String];
     /// Whether an address is on one of its interfaces.
     fn has(&self, address: IpAddr) -> bool;
-    /// The addresses of a name; none if it is unknown.
-    fn resolve(&self, name: &str) -> Vec<IpAddr>;
+    /// The addresses of a name; empty if it is unknown. `None`: the resolver timed out.
+    fn resolve(&self, name: &str) -> Option<Vec<IpAddr>>;
 }
 
 /// Who sends a registration.
@@ -100,8 +100,10 @@ impl Registrant<'_> {
                 literal.map_or_else(is_own_name, is_private_to_sender).then_some(own)
             }
             Self::Host(machine) => {
-                let is_unknown = literal.is_none() && is_like_own(machine, host) && machine.resolve(host).is_empty();
-                is_unknown.then(|| self.address("").ok()).flatten()
+                let is_unknown = || machine.resolve(host).map_or(is_own(machine, host), |found| found.is_empty());
+                (literal.is_none() && is_like_own(machine, host) && is_unknown())
+                    .then(|| self.address("").ok())
+                    .flatten()
             }
         }
     }
@@ -149,18 +151,27 @@ fn look_up(machine: &dyn Machine, name: &str) -> Result<Option<IpAddr>, String> 
     if name.eq_ignore_ascii_case("localhost") {
         return Ok(None);
     }
-    let mut found = machine.resolve(name);
+    let is_own = is_own(machine, name);
+    // Without an answer, a name that only begins like this host's may well be another machine's.
+    let mut found = machine
+        .resolve(name)
+        .or(is_own.then(Vec::new))
+        .ok_or_else(|| format!("the look-up of `{}` timed out: try again, or write an IP address", shown(name)))?;
     found.sort_by_key(|address| (is_private_to_sender(*address), address.is_ipv6()));
     if let Some(own) = found.iter().find(|address| machine.has(**address)) {
         return Ok(Some(*own));
     }
     // In a cloud the host's name may lead to a public address that is on none of its interfaces.
-    let is_own = machine.names().iter().any(|own| own.eq_ignore_ascii_case(name.trim_end_matches('.')));
     match found.first() {
         Some(address) if !is_own => Ok(Some(*address)),
         _ if is_like_own(machine, name) => Ok(None),
         _ => Err(format!("this host finds no address for `{}`: correct the name, or write an IP address", shown(name))),
     }
+}
+
+/// Whether a name is one of the host's.
+fn is_own(machine: &dyn Machine, name: &str) -> bool {
+    machine.names().iter().any(|own| own.eq_ignore_ascii_case(name.trim_end_matches('.')))
 }
 
 /// Whether a name begins with the same label as one of the host's.
@@ -200,14 +211,15 @@ pub(crate) mod tests {
             address.is_loopback() || address == IpAddr::from([192, 0, 2, 1])
         }
 
-        fn resolve(&self, name: &str) -> Vec<IpAddr> {
+        fn resolve(&self, name: &str) -> Option<Vec<IpAddr>> {
             let found: &[&str] = match name {
+                "h1.slow.example" | "h1." => return None,
                 "h1" => &["127.0.1.1"],
                 "alias.example" => &["192.0.2.9", "127.0.1.1", "192.0.2.1"],
                 "cloud" | "h1.other.example" => &["198.51.100.7"],
                 _ => &[],
             };
-            found.iter().map(|address| address.parse().unwrap()).collect()
+            Some(found.iter().map(|address| address.parse().unwrap()).collect())
         }
     }
 
@@ -265,5 +277,16 @@ pub(crate) mod tests {
         assert_eq!(container.url("http://db/".into(), "web"), "http://db/");
         assert_eq!(container.socket("127.0.0.1:80", ""), Ok((own, 80).into()));
         assert!(container.socket("db:80", "web").is_err());
+    }
+
+    #[test]
+    fn name_that_timed_out_is_not_taken_for_the_host_unless_it_is_exactly_its_own() {
+        let h1 = H1::new();
+        let host = Registrant::Host(&h1);
+        assert!(host.address("h1.slow.example").unwrap_err().contains("timed out"));
+        assert!(host.socket("h1.slow.example:80", "").is_err());
+        assert_eq!(host.url("http://h1.slow.example/".into(), ""), "http://h1.slow.example/");
+        assert_eq!(host.address("h1."), Ok([10, 42, 1, 1].into()));
+        assert_eq!(host.url("http://h1./".into(), ""), "http://10.42.1.1/");
     }
 }

@@ -207,11 +207,12 @@ impl Api {
             return refuse(format!("meta: a value holds U+{:04X}, which XML forbids", u32::from(bad)), "leave it out");
         }
         let granted = core.service_grant.load();
-        if !overlay_routing::gossip::is_granted(granted.as_deref().map(String::as_str), &registration.service) {
-            let why = format!(
-                "service: this host's certificate grants it only {}",
-                granted.as_deref().map_or("", String::as_str)
-            );
+        let granted = granted.as_deref().map(String::as_str);
+        if let Some(name) = overlay_routing::gossip::ungranted_name(granted, &registration.service, &registration.meta)
+        {
+            let field =
+                if name == registration.service { "service".to_owned() } else { format!("virtual host name {name:?}") };
+            let why = format!("{field}: this host's certificate grants it only {}", granted.unwrap_or_default());
             return refuse(
                 why,
                 "register it on a host that may, or invite this one anew with another label `services`",

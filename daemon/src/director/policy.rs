@@ -141,7 +141,8 @@ impl Director {
                 let (rib, networks, identities) = (self.gossip.rib(), self.gossip.networks(), self.gossip.identities());
                 let services = &self.core.catalogue.load().catalogue;
                 let known = Known { rib: &rib, networks: &networks, identities: &identities, services };
-                let policy = host_policy(&config, read.as_ref().unwrap_or(&config.policy), known);
+                let policy =
+                    host_policy(&config, read.as_ref().unwrap_or(&config.policy), known, self.core.catalogue.served());
                 (read.map(Arc::new), Arc::new(policy))
             }
             Err(refusal) => {

@@ -2,14 +2,13 @@
 //! packet path, to the server of names and to those who watch.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::Services;
 use overlay_control::api::Problem;
-use overlay_routing::gossip::{DEFINING_RIGHT, DownReason, GossipEvent, MemberView, is_granted};
+use overlay_routing::gossip::{DEFINING_RIGHT, DownReason, GossipEvent, MemberView, ungranted_name};
 use overlay_services::catalogue::{Presence, Voice};
 use overlay_services::{Catalogue, keeping};
 use overlay_wire::HostId;
@@ -42,8 +41,6 @@ pub(crate) struct ServiceDesk {
     /// When the catalogue is to be put together anew.
     pub(super) due: Option<Instant>,
     left_out: usize,
-    /// The ports of this host that were open for instances when the policy was last compiled.
-    served: BTreeSet<SocketAddr>,
     /// Members whose data path was lost.
     pub(super) lost: BTreeSet<HostId>,
     /// Whether a member's release cannot read what becomes of the connections of failed instances: then nobody is told.
@@ -136,7 +133,7 @@ impl Director {
     fn own_instances(&self) -> Vec<Instance> {
         let granted = self.gossip.service_patterns(self.core.host);
         let all = self.core.registry.published().into_values();
-        all.filter(|instance| is_granted(granted, &instance.service)).collect()
+        all.filter(|instance| ungranted_name(granted, &instance.service, &instance.meta).is_none()).collect()
     }
 
     /// Puts the catalogue together and puts it in force.
@@ -223,17 +220,16 @@ impl Director {
         let catalogue = Arc::new(Catalogue::following(&voices, ranges, &before.catalogue, resting, now));
         let timeouts = [self.services.guard.poll_timeout(), self.services.resting.poll_timeout()];
         timeouts.into_iter().flatten().for_each(|at| self.services.wake_at(at));
-        self.balance(&catalogue, &config, now);
-        let served = core.registry.served();
-        let mut is_policy_old = served != self.services.served;
-        self.services.served = served;
+        // One rebuild, at the end: before that the catalogue and its ports are those of the last time, or none at the start.
+        let mut must_rebuild = self.balance(&catalogue, &config, now);
+        must_rebuild |= core.catalogue.store_served(core.registry.served(&catalogue, &config.node.name));
         if let Some(next) = before.next(Arc::clone(&catalogue)) {
             core.registry.note_index(next.index(&overlay_services::Part::All));
             core.catalogue.store(next);
             self.rebuild_zone();
-            is_policy_old |= has_moved(&core.policy(), &before.catalogue, &catalogue);
+            must_rebuild |= has_moved(&core.policy(), &before.catalogue, &catalogue);
         }
-        if is_policy_old {
+        if must_rebuild {
             self.rebuild();
         }
         if self.is_settled(now) {
@@ -268,8 +264,9 @@ impl Director {
         now.saturating_duration_since(self.core.shared.start) > SETTLES_AFTER
     }
 
-    /// Gives the packet path its next table.
-    fn balance(&mut self, catalogue: &Catalogue, config: &overlay_config::Config, now: Instant) {
+    /// Gives the packet path its next table; whether the kernel's routes must follow. They lead to virtual addresses only while there
+    /// are some.
+    fn balance(&mut self, catalogue: &Catalogue, config: &overlay_config::Config, now: Instant) -> bool {
         let shared = &self.core.shared;
         let networks = self.gossip.networks();
         let own = config.node.prefixes.as_slice();
@@ -297,11 +294,8 @@ impl Director {
         if before.revision != table.revision || before.is_settled != table.is_settled || had_ranges != has_ranges {
             shared.services.store(Arc::new(table));
             self.core.workers.look_again();
-            if had_ranges != has_ranges {
-                // The kernel's routes lead to virtual addresses only while there are some.
-                self.rebuild();
-            }
         }
+        had_ranges != has_ranges
     }
 }
 
@@ -314,7 +308,7 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
     };
     let defined = services.definitions.iter().filter(|(name, said)| !has_right && !is_in_force(name, said));
     let defined: Vec<&str> = defined.map(|(name, _)| name.as_str()).collect();
-    let instances = services.instances.iter().filter(|instance| !is_granted(granted, &instance.service));
+    let instances = services.instances.iter().filter(|it| ungranted_name(granted, &it.service, &it.meta).is_some());
     let instances: Vec<&str> = instances.map(|instance| instance.id.as_str()).collect();
     let mut problems = Vec::new();
     if !defined.is_empty() {
@@ -418,5 +412,19 @@ mod tests {
             copies: BTreeSet::new(),
         };
         assert!(codes(&Catalogue::new(&[voice], &[], &nothing), false, Some("db")).is_empty());
+    }
+
+    #[test]
+    fn virtual_host_name_of_eureka_is_held_against_the_grant() {
+        let instance = |field: &str| {
+            let body = serde_json::json!({ "instance": { "instanceId": "a", "ipAddr": "10.42.1.7", "port": 80, field: "billing" } });
+            let by = overlay_services::registrant::Registrant::Container([10, 42, 1, 7].into());
+            overlay_services::eureka::registration("WEB", body.to_string().as_bytes(), by).expect("a registration")
+        };
+        for field in ["vipAddress", "secureVipAddress"] {
+            let services = Services { instances: vec![instance(field)], ..Services::default() };
+            let count = |granted| refused(&services, &Catalogue::default(), true, Some(granted)).len();
+            assert_eq!([count("web*"), count("web,billing")], [1, 0], "{field}");
+        }
     }
 }

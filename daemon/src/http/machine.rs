@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use overlay_services::registrant::{Machine, Registrant};
@@ -22,12 +22,14 @@ use crate::services::UnnamedChecks;
 
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
+/// A failure that took this long may be the resolver's own timeout, which can be set as low as 1 s (resolv.conf(5)).
+const SHORTEST_TIMEOUT: Duration = Duration::from_millis(950);
 
 /// This host, for the time of one request. Its methods block.
 struct ThisHost {
     core: Arc<Core>,
     names: [String; 2],
-    resolved: RefCell<BTreeMap<String, Vec<IpAddr>>>,
+    resolved: RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>,
 }
 
 impl ThisHost {
@@ -51,10 +53,13 @@ impl Machine for ThisHost {
         is_local(address)
     }
 
-    fn resolve(&self, name: &str) -> Vec<IpAddr> {
+    fn resolve(&self, name: &str) -> Option<Vec<IpAddr>> {
         let look_up = async {
-            let found = tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host((name, 0))).await;
-            found.ok().and_then(Result::ok).into_iter().flatten().map(|found| found.ip()).collect()
+            let began = Instant::now();
+            match tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host((name, 0))).await.ok()? {
+                Ok(found) => Some(found.map(|found| found.ip()).collect()),
+                Err(_) => (began.elapsed() < SHORTEST_TIMEOUT).then(Vec::new),
+            }
         };
         self.resolved.borrow_mut().entry(name.to_owned()).or_insert_with(|| Handle::current().block_on(look_up)).clone()
     }

@@ -249,15 +249,22 @@ impl Entry {
         of_family(overlay, registered).filter(|_| is_moved).unwrap_or(registered)
     }
 
-    /// What others are told of it.
-    pub(super) fn published(&self, of_host: &[CheckStatus], overlay: &[IpAddr]) -> Instance {
+    /// What others are told of it; nothing if they would refuse it, and its whole record with it.
+    pub(super) fn published(&self, of_host: &[CheckStatus], overlay: &[IpAddr]) -> Option<Instance> {
         let mut instance = self.instance(of_host);
         instance.address = self.published_address(overlay);
         instance.external &= instance.address == self.registration.address;
-        // Others refuse a whole record for one instance that is too large. Its health still tells what the added checks say.
-        while instance.checks.len() > self.registration.checks.len() && instance.check().is_err() {
-            instance.checks.pop();
+        // Added checks can make it too large, and so can a longer address in the names of its own.
+        while instance.check().is_err() {
+            instance.checks.pop()?;
         }
-        instance
+        // Earlier releases tell Consul's clients the checks and not the health, so what is left must say the same.
+        if instance.checks.iter().all(|check| check.health < instance.health) {
+            match instance.checks.last_mut() {
+                Some(check) => check.health = instance.health,
+                None => instance.draining |= instance.health == Health::Critical,
+            }
+        }
+        Some(instance)
     }
 }

@@ -31,15 +31,18 @@ impl Listener {
         if port == 0 || !is_answered() {
             return None;
         }
-        let is_at = |address: IpAddr| listens(SocketAddr::new(address, port));
-        let is_only_at = |address: IpAddr| is_at(address) && !is_at(any(address));
+        let user_at = |address: IpAddr| listening_user(SocketAddr::new(address, port));
+        let overlay = of_family(overlay, address);
+        let at_registered = user_at(address).filter(|_| overlay != Some(address));
+        let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let at_loopback = |loopback: IpAddr| user_at(loopback).filter(|_| user_at(any(loopback)).is_none());
+        let on_loopback = loopbacks.into_iter().find_map(at_loopback);
+        // Any user can listen at the overlay address. That must not take the clients of a program that listens elsewhere.
+        let is_program = |user: u32| at_registered.or(on_loopback).is_none_or(|program| program == user);
         match () {
-            () if of_family(overlay, address).is_some_and(is_at) => Some(Self::Overlay),
-            () if is_at(address) => Some(Self::Registered),
-            () if is_only_at(Ipv4Addr::LOCALHOST.into()) || is_only_at(Ipv6Addr::LOCALHOST.into()) => {
-                Some(Self::Loopback)
-            }
-            () => None,
+            () if overlay.and_then(user_at).is_some_and(is_program) => Some(Self::Overlay),
+            () if at_registered.is_some() => Some(Self::Registered),
+            () => on_loopback.map(|_| Self::Loopback),
         }
     }
 
@@ -58,14 +61,14 @@ fn any(like: IpAddr) -> IpAddr {
     if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
-/// Whether a socket would take a connection to an address.
-fn listens(at: SocketAddr) -> bool {
-    tcp_socket(at, SocketAddr::new(any(at.ip()), 0), None).is_some()
+/// The owner of the socket that would take a connection to an address.
+fn listening_user(at: SocketAddr) -> Option<u32> {
+    tcp_socket(at, SocketAddr::new(any(at.ip()), 0), None).map(|socket| socket.user)
 }
 
 /// Whether the kernel answers such questions. One that does not would look for the module each time it is asked.
 fn is_answered() -> bool {
     static ANSWERED: OnceLock<bool> = OnceLock::new();
-    let finds = |own: TcpListener| own.local_addr().is_ok_and(listens);
+    let finds = |own: TcpListener| own.local_addr().ok().and_then(listening_user).is_some();
     *ANSWERED.get_or_init(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).is_ok_and(finds))
 }

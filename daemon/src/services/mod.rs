@@ -13,6 +13,8 @@ mod probe;
 mod registry;
 mod table;
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -29,6 +31,7 @@ pub(crate) use table::{TableBuilder, TableInput};
 #[derive(Debug)]
 pub struct View {
     latest: ArcSwap<Watched>,
+    served: ArcSwap<BTreeSet<SocketAddr>>,
     changed: watch::Sender<u64>,
 }
 
@@ -36,7 +39,7 @@ impl View {
     /// Begins with an empty one.
     #[must_use]
     pub fn new(first: Watched) -> Self {
-        Self { latest: ArcSwap::from_pointee(first), changed: watch::Sender::new(0) }
+        Self { latest: ArcSwap::from_pointee(first), served: ArcSwap::default(), changed: watch::Sender::new(0) }
     }
 
     /// What there is.
@@ -49,6 +52,17 @@ impl View {
     pub(crate) fn store(&self, next: Watched) {
         self.latest.store(Arc::new(next));
         self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// The ports at which programs of this host serve instances of the catalogue. Only the director changes the two, in one step.
+    pub(crate) fn served(&self) -> BTreeSet<SocketAddr> {
+        BTreeSet::clone(&self.served.load())
+    }
+
+    /// Takes the ports that go with the newest catalogue; whether they changed.
+    pub(crate) fn store_served(&self, served: BTreeSet<SocketAddr>) -> bool {
+        let served = Arc::new(served);
+        self.served.swap(Arc::clone(&served)) != served
     }
 
     /// Told of each newer one.

@@ -441,7 +441,7 @@ impl Registry {
         let state = self.state.lock();
         let of_host = state.host_checks();
         let told = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_stranded);
-        told.map(|(id, entry)| (id.clone(), entry.published(&of_host, &state.addresses))).collect()
+        told.filter_map(|(id, entry)| Some((id.clone(), entry.published(&of_host, &state.addresses)?))).collect()
     }
 
     /// Instances as they are, by id.

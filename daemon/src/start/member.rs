@@ -13,7 +13,7 @@ use overlay_config::{Config, secret};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{Conntrack, Engine, SavedWhile};
-use overlay_routing::gossip::{Gossip, GossipConfig, cluster_id};
+use overlay_routing::gossip::{Gossip, GossipConfig, SERVICES_LABEL, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_services::Catalogue;
 use overlay_wire::{Encapsulation, Mtu};
@@ -47,7 +47,7 @@ use crate::plumbing::lease::Journal;
 use crate::plumbing::ledger::Ledger;
 use crate::plumbing::ports::table::OwnServer;
 use crate::plumbing::{self, Masquerade, PlumbingConfig, PlumbingHandle, UnderlayTracking};
-use crate::rebuild::first_host_policy;
+use crate::rebuild::{Remembered, first_host_policy};
 use crate::services::{self, KeptFlows, Registry};
 use crate::shared::{HandshakeMessage, LockWaits, Shared};
 use crate::sizes;
@@ -220,8 +220,9 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             host_addresses(&config.node.prefixes).into_iter().map(|address| (address, own.certificate.labels.clone())),
         );
     }
-    let first_policy =
-        first_host_policy(&config, policy.rules.as_deref().unwrap_or(&config.policy), &ledger.networks(), labels);
+    let (services, served) = kept_services(process, &config, kept.as_ref());
+    let remembered = Remembered { networks: ledger.networks(), labels, services, served };
+    let first_policy = first_host_policy(&config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
     let started = plumbing::start(plumbing_config(&config, mtu), first_policy).await;
     let (plumbing, first, plumbing_thread) = started.map_err(|error| {
         remove_device(&queues[0], found);
@@ -513,6 +514,21 @@ async fn figures(core: &Core) -> Option<metrics::Server> {
             None
         }
     }
+}
+
+/// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
+fn kept_services(process: &Process, config: &Config, kept: Option<&Kept>) -> (Catalogue, BTreeSet<SocketAddr>) {
+    // The registry is opened for good when the time of its checks begins, and an error is reported then.
+    let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
+        return Default::default();
+    };
+    let (name, prefixes) = (&config.node.name, &config.node.prefixes);
+    registry.follow_host(&host_addresses(prefixes), prefixes);
+    let certificate = kept.and_then(Kept::certificate);
+    let granted = certificate.as_ref().and_then(|own| own.certificate.labels.get(SERVICES_LABEL));
+    let catalogue = registry.first_catalogue(name, granted.map(String::as_str));
+    let served = registry.served(&catalogue, name);
+    (catalogue, served)
 }
 
 /// Takes up the flows of the last run; where they are kept.

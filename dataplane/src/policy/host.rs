@@ -4,6 +4,7 @@
 //! It says the same as [`CompiledPolicy::decide`](super::CompiledPolicy::decide) with this host at one end and one of
 //! its containers at the other: same rules, same order, same default.
 
+use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, RuleOptions, Selector};
 
@@ -110,17 +111,21 @@ impl HostPolicy {
         policy
     }
 
-    /// The policy with the ports of this host that registrations have opened, as rules behind all others.
+    /// The policy with the ports of this host that registrations have opened, as rules behind all others. They stay closed to
+    /// internal networks.
     #[must_use]
-    pub fn with_served(mut self, served: &Served) -> Self {
+    pub fn with_served(mut self, served: &Served, networks: &Networks) -> Self {
         if !default::admits(self.default, End::Member) {
             return self;
         }
+        let internal = networks.iter().filter(|(_, network)| network.options.internal);
+        let own = internal.flat_map(|(_, network)| &network.said).filter(|said| said.host.is_none());
+        let internal = Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal();
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
             let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
             // A rule without ports would match all of them.
             let Some(first) = ports.first().filter(|_| !ranges.is_empty()) else { continue };
-            self.to_host.push(HostRule {
+            let opening = HostRule {
                 number: self.next_number,
                 action: Action::Allow,
                 protocol: Protocol::TCP,
@@ -128,7 +133,11 @@ impl HostPolicy {
                 from: Addresses::Any,
                 to: Addresses::Prefixes(vec![Prefix::host(first.ip())]),
                 options: RuleOptions { name: Some("registered-instances".to_owned()), ..RuleOptions::default() },
-            });
+            };
+            if internal.has_family(first.is_ipv4()) {
+                self.to_host.push(HostRule { action: Action::Reject, from: internal.clone(), ..opening.clone() });
+            }
+            self.to_host.push(opening);
         }
         self
     }

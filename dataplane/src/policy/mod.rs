@@ -405,7 +405,11 @@ impl CompiledPolicy {
             None if self.published.opens(tuple, from, to) => {
                 Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Published) }
             }
-            None if to == End::Host && self.served.has(tuple) && default::admits(self.set.default, from) => {
+            None if to == End::Host
+                && self.served.has(tuple)
+                && default::admits(self.set.default, from)
+                && !self.networks.is_from_internal(tuple, from) =>
+            {
                 Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Served) }
             }
             None => {

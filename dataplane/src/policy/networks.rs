@@ -58,6 +58,11 @@ impl NetworkIndex {
         }
     }
 
+    /// Whether a container of an internal network opened a flow.
+    pub(super) fn is_from_internal(&self, tuple: &Tuple, from: End) -> bool {
+        self.is_internal(self.place(tuple.src, from))
+    }
+
     /// Why no rule can let a flow pass, where that is so.
     pub(super) fn forbids(&self, tuple: &Tuple, from: End, to: End) -> Option<Grounds> {
         if self.internal.is_empty() {
@@ -91,7 +96,7 @@ mod tests {
     use overlay_wire::policy::Action;
 
     use super::*;
-    use crate::policy::{CompiledPolicy, DecidedBy, Published};
+    use crate::policy::{Addresses, CompiledPolicy, DecidedBy, HostPolicy, HostWay, Published, Served};
 
     const HOST: &str = "10.42.1.1";
     const DEFAULT: &str = "10.42.1.5";
@@ -104,8 +109,8 @@ mod tests {
         text.parse().expect("an address in a test")
     }
 
-    /// A host whose prefix has a block of an open and one of an internal network, under a policy.
-    fn policy(text: &str) -> CompiledPolicy {
+    /// A host whose prefix has a block of an open and one of an internal network.
+    fn networks() -> Networks {
         let entry = |block: &str, internal| NetworkEntry {
             options: NetworkOptions { internal, ..NetworkOptions::default() },
             blocks: vec![block.parse().expect("a prefix in a test")],
@@ -117,9 +122,12 @@ mod tests {
         let local = LocalClaims { name: "h1".to_owned(), prefixes, announced: Vec::new() };
         let rib = Rib::build(&RibInput { local, ..RibInput::default() });
         let own = Announcement { host: None, name: "h1".to_owned(), decides: true, networks };
-        let networks = Networks::new(&[own], &rib, vec![address(HOST)]);
+        Networks::new(&[own], &rib, vec![address(HOST)])
+    }
+
+    fn policy(text: &str) -> CompiledPolicy {
         let set = text.parse().expect("a policy in a test");
-        CompiledPolicy::compile(&set, &|_: &str| None).with_networks(&networks)
+        CompiledPolicy::compile(&set, &|_: &str| None).with_networks(&networks())
     }
 
     fn decide(policy: &CompiledPolicy, from: (&str, End), to: (&str, End)) -> (Action, DecidedBy) {
@@ -180,5 +188,25 @@ mod tests {
             assert_eq!(decide(&all, out, (WEB, End::Member)).0, Action::Allow);
         }
         assert_eq!(decide(&all, (QUIET, End::Member), (WEB, End::Member)).0, Action::Allow, "a rule opens it inside");
+    }
+
+    #[test]
+    fn registered_port_is_closed_to_an_internal_network_unless_a_rule_opens_it() {
+        for (text, is_opened) in
+            [("default members", false), ("default open", false), ("allow tcp from 10.42.1.192/27 to any", true)]
+        {
+            let (set, none) = (text.parse().expect("a policy in a test"), |_: &str| None);
+            let served = Served::new([(address(HOST), 80).into()].into(), &set, &none);
+            let own = ["10.42.1.0/24".parse().expect("a prefix in a test")];
+            let kernel = HostPolicy::new(&set, &none, &own).with_served(&served, &networks());
+            let policy = policy(text).with_served(served);
+            for (from, passes) in [(DEFAULT, true), (WEB, true), (QUIET, is_opened)] {
+                let expected = if passes { Action::Allow } else { Action::Reject };
+                assert_eq!(decide(&policy, (from, End::Member), (HOST, End::Host)).0, expected, "{text}: {from}");
+                let source = Addresses::Prefixes(vec![Prefix::host(address(from))]);
+                let first = kernel.rules(HostWay::ToHost).iter().find(|rule| rule.from.covers(&source));
+                assert_eq!(first.map(|rule| rule.action), Some(expected), "{text}: {from}");
+            }
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Ports of this host at which its own programs have registered instances.
 //!
-//! A host's ports are closed to the overlay. Registering an instance opens its TCP port, and the default policy then treats it
-//! like a port of a container. Rules still come first. A port that an `allow` rule names is not opened, because the author of
-//! that rule has chosen who may connect.
+//! A host's ports are closed to the overlay. Registering an instance opens its TCP port, to those whom the default policy
+//! lets connect to containers, in every network but internal ones. Rules still come first. A port that an `allow` rule names is
+//! not opened, because the author of that rule has chosen who may connect.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -66,7 +66,8 @@ mod tests {
     fn passes(policy: &str, from: End, (number, dst_port): (u8, u16)) -> (bool, usize) {
         let (set, none): (PolicySet, _) = (policy.parse().unwrap(), |_: &str| None);
         let served = Served::new(["10.42.1.1:8080".parse().unwrap()].into(), &set, &none);
-        let kernel = HostPolicy::new(&set, &none, &["10.42.1.0/24".parse().unwrap()]).with_served(&served);
+        let kernel =
+            HostPolicy::new(&set, &none, &["10.42.1.0/24".parse().unwrap()]).with_served(&served, &Default::default());
         let tuple = Tuple { src: ip("10.42.2.4"), dst: ip("10.42.1.1"), protocol: number, src_port: 40_000, dst_port };
         let decision = CompiledPolicy::compile(&set, &none).with_served(served).decide(&tuple, from, End::Host);
         (decision.allows(), kernel.rules(HostWay::ToHost).len())

@@ -10,7 +10,7 @@ const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 1, 1));
 /// The longest reason of a refusal, in bytes: what was sent is never quoted whole.
 const LONGEST_REFUSAL: usize = 1024;
 
-/// A host that knows the names of three letters.
+/// A host that knows the names of three letters, and times out on those of four.
 struct Host(Vec<String>);
 
 impl Machine for Host {
@@ -26,8 +26,9 @@ impl Machine for Host {
         address == HERE
     }
 
-    fn resolve(&self, name: &str) -> Vec<IpAddr> {
-        <[u8; 3]>::try_from(name.as_bytes()).map(|[a, b, c]| [10, a, b, c].into()).into_iter().collect()
+    fn resolve(&self, name: &str) -> Option<Vec<IpAddr>> {
+        let found = <[u8; 3]>::try_from(name.as_bytes()).map(|[a, b, c]| [10, a, b, c].into());
+        (name.len() != 4).then(|| found.into_iter().collect())
     }
 }
 

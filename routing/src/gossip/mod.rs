@@ -54,7 +54,7 @@ pub use limiter::Shares;
 pub use membership::{Authority, ClusterPolicy, Introduction, Membership, Standing};
 pub use paths::DataPath;
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
-pub use services::{DEFINING_RIGHT, HeardServices, SERVICES_LABEL, is_granted};
+pub use services::{DEFINING_RIGHT, HeardServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use view::{DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Transmit};
 
 use crate::identities::Identities;

@@ -76,9 +76,21 @@ impl HeardServices {
     }
 }
 
-/// Whether a list of names and beginnings of names covers a service.
+/// The metadata in which an instance has Eureka's virtual host names, separated by commas.
+pub const VIRTUAL_HOST_KEYS: [&str; 2] = ["eureka.vipAddress", "eureka.secureVipAddress"];
+
+/// The first name that an instance would be found by and the grant does not cover: its service, or a virtual host name.
 #[must_use]
-pub fn is_granted(patterns: Option<&str>, service: &str) -> bool {
+pub fn ungranted_name(patterns: Option<&str>, service: &str, meta: &BTreeMap<String, String>) -> Option<String> {
+    patterns?;
+    let lists = VIRTUAL_HOST_KEYS.into_iter().filter_map(|key| meta.get(key));
+    let names = [service].into_iter().chain(lists.flat_map(|list| list.split(',')));
+    // Look-ups ignore case and surrounding space.
+    names.map(|name| name.trim().to_ascii_lowercase()).find(|name| !name.is_empty() && !is_granted(patterns, name))
+}
+
+/// Whether a list of names and beginnings of names covers a service.
+fn is_granted(patterns: Option<&str>, service: &str) -> bool {
     let fits = |pattern: &str| match pattern.strip_suffix('*') {
         Some(start) => service.starts_with(start),
         None => service == pattern,
@@ -183,7 +195,9 @@ impl Gossip {
             None => instance.external,
         };
         let granted = self.service_patterns(host);
-        let counts = |instance: &Instance| is_own(instance) && is_granted(granted, &instance.service);
+        let counts = |instance: &Instance| {
+            is_own(instance) && ungranted_name(granted, &instance.service, &instance.meta).is_none()
+        };
         let may_define = self.may_define_services(host);
         if read.instances.iter().all(counts) && (may_define || read.definitions.is_empty()) {
             return read;

@@ -1,12 +1,14 @@
 //! Programs of a host that register whatever address they find, and the containers that connect to them.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
-use overlay_netns_harness::{CONFIG_PATH, HostSpec, Lab, netns, wait_for};
-use overlay_tests::{Overlay, SharedLab};
+use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, http_get, netns, ping, wait_for};
+use overlay_tests::{Certified, Overlay, SharedLab, can_make_namespaces, lab_name};
 use serde_json::{Value, json};
 
 use crate::site::{assert_reached, found, page, site};
@@ -171,4 +173,98 @@ fn instances_of_the_host_move_with_its_prefixes_and_others_are_stranded() {
     wait_for("a check at the new address", LIMIT, has_moved).unwrap();
     assert_eq!(checks()["kept"]["Status"], "passing");
     wait_for("the problem", LIMIT, || has_problem(&overlay, "10.42.1.9")).unwrap();
+}
+
+#[test]
+fn another_user_at_the_overlay_address_gets_no_clients() {
+    let Some(overlay) = site() else { return };
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let other = Server::start(lab, "10.42.1.1:7006");
+    let give_to = |user| std::os::unix::fs::fchown(&*other.0, Some(user), None).unwrap();
+    give_to(65534);
+    let private = Server::start(lab, "127.0.0.1:7006");
+    register(lab, r#"{"Name":"task","Port":7006}"#);
+    wait_for("the problem", LIMIT, || has_problem(&overlay, "7006")).unwrap();
+    assert!(is_closed(&overlay, "10.42.1.1:7006"));
+    drop(private);
+    let _task = Server::start(lab, "192.0.2.1:7006");
+    register(lab, r#"{"Name":"task","Address":"192.0.2.1","Port":7006}"#);
+    assert_reached(&overlay, "task", "192.0.2.1", "/", "hello");
+    assert!(is_closed(&overlay, "10.42.1.1:7006"));
+    give_to(0);
+    assert_reached(&overlay, "task", "10.42.1.1", "/", "hello");
+    deregister(lab, "task");
+}
+
+#[test]
+fn name_like_the_hosts_is_refused_while_the_name_server_is_silent() {
+    let Some(overlay) = site() else { return };
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let bind = || Ok(UdpSocket::bind("127.0.0.1:53")?);
+    let _silent = netns::within(lab.host("h1").unwrap().view().namespace(), bind).unwrap();
+    let body = r#"{"Name":"db","Address":"h1.prod.example","Port":5432}"#;
+    let answer = ask(lab, "h1", "PUT", "/v1/agent/service/register", body);
+    assert!(answer.status == 400 && answer.body.contains("timed out"), "{}", answer.body);
+}
+
+#[test]
+fn registered_port_is_closed_to_internal_networks() {
+    let Some(overlay) = site() else { return };
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let _server = Server::start(lab, "0.0.0.0:7007");
+    register(lab, r#"{"Name":"inner","Port":7007}"#);
+    assert_reached(&overlay, "inner", "10.42.1.1", "/", "hello");
+    let vip = get(lab, "h1", "/v1/overlay/services/inner").json()["vips"][0].as_str().unwrap().parse().unwrap();
+    for (network, options, is_open) in [("plain", &[][..], true), ("quiet", &["--internal"], false)] {
+        for host in ["h1", "h2"] {
+            let name = format!("{network}-{host}");
+            lab.ctl_ok(host, &[&["network", "create", &name], options].concat()).unwrap();
+            let inside = lab.add_namespace(&name).unwrap();
+            lab.ctl_ok(host, &["endpoint", "add", &name, "--netns", inside.namespace(), "--network", &name]).unwrap();
+            let pings = || ping(&inside, "-c 1 -W 1", "10.42.1.1").ok().filter(|report| report.is_lossless());
+            wait_for("a way to the host", LIMIT, pings).unwrap();
+            for at in [SocketAddr::from(([10, 42, 1, 1], 7007)), SocketAddr::new(vip, 7007)] {
+                let passes = || http_get(inside.namespace(), &at.to_string(), "/").is_ok();
+                wait_for(&format!("{name} to {at}: {is_open}"), LIMIT, || (passes() == is_open).then_some(())).unwrap();
+            }
+            lab.ctl_ok(host, &["endpoint", "rm", &name]).unwrap();
+            lab.ctl_ok(host, &["network", "rm", &name]).unwrap();
+        }
+    }
+    deregister(lab, "inner");
+}
+
+#[test]
+fn connection_of_a_local_container_outlives_a_new_policy_and_a_restart() {
+    if !can_make_namespaces("lasting") {
+        return;
+    }
+    let certified = Certified::cluster(&lab_name("lasting"), Binaries::for_tests().unwrap(), 1).unwrap();
+    let (lab, _logs) = (&certified.lab, certified.lab.logs_on_failure());
+    let container = lab.container("h1c1").unwrap();
+    let _server = Server::start(lab, "0.0.0.0:7008");
+    register(lab, r#"{"Name":"lasting","Port":7008}"#);
+    let address = get(lab, "h1", "/v1/agent/service/lasting").json()["Address"].as_str().unwrap().to_owned();
+    let connect = || netns::within(container.view.namespace(), || Ok(TcpStream::connect((address.as_str(), 7008))?));
+    let (mut stream, _) = wait_for("the port to open", LIMIT, || connect().ok()).unwrap();
+    stream.set_nodelay(true).unwrap();
+    let is_over = Arc::new(AtomicBool::new(false));
+    let told = Arc::clone(&is_over);
+    // A request that goes on and on, so that a packet meets every table.
+    let client = std::thread::spawn(move || {
+        while !told.load(Relaxed) {
+            stream.write_all(b"x")?;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        stream.write_all(b"\r\n\r\n")?;
+        std::io::read_to_string(stream)
+    });
+    let file = lab.host("h1").unwrap().path("/run/overlay/rules");
+    std::fs::write(&file, "allow tcp/22 from any to any\n").unwrap();
+    let applied = lab.ctl_ok("h1", &["policy", "apply", "/run/overlay/rules"]);
+    let restarted = lab.stop_daemon("h1").and_then(|_| lab.start_daemon("h1")).and_then(|_| lab.wait_ready(LIMIT));
+    is_over.store(true, Relaxed);
+    applied.unwrap();
+    restarted.unwrap();
+    assert!(client.join().unwrap().unwrap().ends_with("hello"));
 }

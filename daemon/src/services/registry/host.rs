@@ -1,14 +1,20 @@
 //! What belongs to the host itself: instances that its own programs serve, its address on the overlay, and checks of the whole host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 
+use overlay_routing::gossip::ungranted_name;
+use overlay_services::Catalogue;
+use overlay_services::catalogue::{Presence, Voice};
 use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE, named_ports};
 use overlay_services::eureka::secure_port;
 use overlay_services::registrant::{split_url, url_host};
 use overlay_wire::Prefix;
-use overlay_wire::service::{CheckSpec, CheckStatus, Health, MAX_CHECKS, Probe, Registration, Span, SpecError};
+use overlay_wire::gossip::services::Place;
+use overlay_wire::service::{
+    CheckSpec, CheckStatus, Health, Instance, MAX_CHECKS, Probe, Registration, Span, SpecError,
+};
 
 use super::super::listener::{Listener, of_family};
 use super::{Actor, Entry, Origin, Registry, RegistryError, State, UnnamedChecks, place, with_staying_checks};
@@ -64,18 +70,48 @@ impl Registry {
         }
     }
 
-    /// The TCP ports at which programs of this host have registered instances, at the addresses that others are told.
-    #[must_use]
-    pub fn served(&self) -> BTreeSet<SocketAddr> {
+    /// The TCP ports at which programs of this host serve instances of a catalogue, in which the host is named `own`. Rules that
+    /// name a service go by the catalogue, so a port must not open before its instance is in there.
+    pub(crate) fn served(&self, catalogue: &Catalogue, own: &str) -> BTreeSet<SocketAddr> {
         let state = self.state.lock();
+        let is_served = |listed: &&Instance| {
+            state.entries.get(&listed.id).is_some_and(|entry| {
+                matches!(entry.listener, Some(Listener::Registered | Listener::Overlay))
+                    && !entry.is_stranded
+                    && (entry.published_address(&state.addresses), entry.registration.port)
+                        == (listed.address, listed.port)
+            })
+        };
+        let members = catalogue.services.values().flat_map(|service| &service.members);
+        let listed = members.filter(|member| *member.node == *own).map(|member| &member.instance);
         let mut all = BTreeSet::new();
-        for entry in state.entries.values().filter(|entry| entry.listener.is_some()) {
-            let Registration { port, meta, .. } = &entry.registration;
-            let address = entry.published_address(&state.addresses);
+        for Instance { address, port, meta, .. } in listed.filter(is_served) {
             let ports = [*port].into_iter().chain(secure_port(meta)).chain(named_ports(meta));
-            all.extend(ports.filter(|port| *port != 0).map(|port| SocketAddr::new(address, port)));
+            all.extend(ports.filter(|port| *port != 0).map(|port| SocketAddr::new(*address, port)));
         }
         all
+    }
+
+    /// A catalogue of this host alone, for the time before the director runs. It leaves out instances that may be waiting for their
+    /// container, and those that the certificate does not grant.
+    pub(crate) fn first_catalogue(&self, own: &str, granted: Option<&str>) -> Catalogue {
+        let mut instances = self.published();
+        let state = self.state.lock();
+        instances.retain(|id, instance| {
+            state.entries.get(id).is_some_and(|entry| entry.home.is_none())
+                && ungranted_name(granted, &instance.service, &instance.meta).is_none()
+        });
+        let voice = Voice {
+            name: own.into(),
+            id: own.into(),
+            addresses: state.addresses.clone(),
+            presence: Presence::Here,
+            place: Place::default(),
+            instances: instances.into_values().collect(),
+            definitions: BTreeMap::new(),
+            copies: BTreeSet::new(),
+        };
+        Catalogue::new(&[voice], &[], &Catalogue::default())
     }
 
     /// Takes the host's addresses and prefixes as they are now. Instances and checks at an address that the host had before move to

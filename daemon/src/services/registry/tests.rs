@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use overlay_wire::service::Span;
 
 use super::*;
+use crate::services::listener::Listener;
 use crate::services::places::Places;
 
 const GUEST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 4));
@@ -199,4 +200,63 @@ fn change_that_the_disk_refuses_brings_back_no_instance_that_ended_meanwhile() {
     });
     assert!(matches!(outcome, Err(RegistryError::State(_))));
     assert_eq!(registry.instances(), stays);
+}
+
+const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 1));
+
+/// An instance of the host that has no room for one more byte.
+fn full(checks: &[CheckSpec]) -> Registration {
+    let with = |bytes| Registration { tags: vec!["x".repeat(bytes)], ..instance("full", OWN, checks) }.complete().ok();
+    (1..=700).rev().find_map(with).unwrap()
+}
+
+#[test]
+fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_checks() {
+    for checks in [&[][..], &[ttl("own")]] {
+        let (registry, _place) = empty();
+        by_host(&registry, Origin::Http, full(checks));
+        for check in checks {
+            registry.tell_check(Actor::Host, &check.id, Health::Passing, String::new()).unwrap();
+        }
+        let looks_healthy = || {
+            let told = registry.published().remove("full").unwrap();
+            !told.draining && told.checks.iter().all(|check| check.health == Health::Passing)
+        };
+        registry.set_host_check(ttl("disk")).unwrap();
+        assert!(!looks_healthy(), "{checks:?}");
+        registry.tell_check(Actor::Host, "disk", Health::Passing, String::new()).unwrap();
+        assert!(looks_healthy(), "{checks:?}");
+    }
+}
+
+#[test]
+fn instance_that_outgrows_its_room_by_a_move_is_still_acceptable_to_others() {
+    let (registry, _place) = empty();
+    registry.follow_host(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
+    by_host(&registry, Origin::Http, full(&[patient(OWN)]));
+    registry.follow_host(&[[10, 42, 100, 1].into()], &["10.42.100.0/24".parse().unwrap()]);
+    assert!(registry.instances()["full"].check().is_err(), "the control: it has grown");
+    let told = &registry.published()["full"];
+    assert_eq!((told.check(), told.health), (Ok(()), Health::Critical));
+}
+
+#[test]
+fn ports_are_served_only_for_reachable_instances_of_the_catalogue() {
+    let (registry, _place) = empty();
+    registry.follow_host(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
+    let older = registry.first_catalogue("h1", None);
+    let meta = [("eureka.securePort".to_owned(), "8443".to_owned())].into();
+    registry.register_on_host(Registration { meta, ..Registration::new("web", OWN, 0) }, UnnamedChecks::Go).unwrap();
+    let listed = registry.first_catalogue("h1", None);
+    assert_eq!(registry.served(&listed, "h1"), [(OWN, 8443).into()].into());
+    for (catalogue, own) in [(&older, "h1"), (&listed, "h2"), (&registry.first_catalogue("h1", Some("db")), "h1")] {
+        assert!(registry.served(catalogue, own).is_empty());
+    }
+    for (listener, is_stranded) in [(Listener::Loopback, false), (Listener::Overlay, true)] {
+        let mut state = registry.state.lock();
+        let entry = state.entries.get_mut("web").unwrap();
+        (entry.listener, entry.is_stranded) = (Some(listener), is_stranded);
+        drop(state);
+        assert!(registry.served(&listed, "h1").is_empty(), "{listener:?}");
+    }
 }

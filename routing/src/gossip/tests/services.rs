@@ -6,9 +6,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use overlay_wire::gossip::RecordKind;
+use overlay_wire::membership::{Certificate, Serial};
 use overlay_wire::service::{Health, Instance, Registration};
 
+use super::certified::{all_know_all, ca, certify, cluster, said};
 use super::sim::Sim;
+use crate::gossip::{SERVICES_LABEL, VIRTUAL_HOST_KEYS};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -63,4 +66,24 @@ fn instances_of_a_host_that_starts_anew_are_never_missing() {
     publish(&mut sim, 1..199);
     sim.run_for(Duration::from_millis(10));
     assert_eq!(known(&mut sim), 198);
+}
+
+#[test]
+fn virtual_host_names_need_the_grant_too() {
+    let mut sim = cluster(2, 63);
+    let labels = [(SERVICES_LABEL.to_owned(), "web*".to_owned())].into();
+    let limited = certify(&ca(1), Certificate { serial: Serial(90), labels, ..said(1) });
+    sim.nodes[1].gossip.set_certificate(limited, sim.now).expect("its own");
+    sim.run_until(SECOND * 10, all_know_all);
+    for key in VIRTUAL_HOST_KEYS {
+        for (names, expected) in [("Web-1, web-2,", 1), ("billing", 0), ("web", 1), ("web, BILLING", 0)] {
+            let meta = [(key.to_owned(), names.to_owned())].into();
+            let registration = Registration { meta, ..Registration::new("web", [192, 168, 9, 9].into(), 80) };
+            let registration = Registration { external: true, ..registration }.complete().expect("a registration");
+            let instances = [("web".to_owned(), registration.instance(|_| Health::Passing))].into();
+            sim.nodes[1].gossip.publish_services(&instances, sim.now);
+            sim.run_for(SECOND * 3);
+            assert_eq!(known(&mut sim), expected, "{key} {names}");
+        }
+    }
 }
