@@ -120,9 +120,13 @@ fn one_more_than_may_wait_is_refused_and_others_are_served() {
     let lab = &overlay.lab;
     let _logs = lab.logs_on_failure();
     let path = "/v1/kv/none?index=1&wait=10m";
-    let mut watchers = connect_many(lab, "h1", MOST).unwrap();
-    for stream in &mut watchers {
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {SERVER}\r\n\r\n").unwrap();
+    let mut watchers = Vec::new();
+    // A few at a time: the server closes a connection that stays silent while thousands of others are opened.
+    while watchers.len() < MOST {
+        for mut stream in connect_many(lab, "h1", 64).unwrap() {
+            write!(stream, "GET {path} HTTP/1.1\r\nHost: {SERVER}\r\n\r\n").unwrap();
+            watchers.push(stream);
+        }
     }
     wait_for("all to wait", LIMIT * 2, || (waiting(lab, "h1").unwrap() == MOST).then_some(())).unwrap();
     assert_eq!(get(lab, "h1", path).status, 429);
