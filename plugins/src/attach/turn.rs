@@ -43,13 +43,15 @@ impl Turn {
 
     fn take_in(directory: &Path, namespace: &Namespace, patience: Duration) -> Result<Self, ApiError> {
         let Ok(inode) = fs::metadata(namespace.path()).map(|file| file.ino()) else { return Ok(Self { lock: None }) };
-        let _ = DirBuilder::new().recursive(true).mode(0o700).create(directory);
         let path = directory.join(format!("{inode}.lock"));
         let end = Instant::now() + patience;
         loop {
+            let is_made = DirBuilder::new().recursive(true).mode(0o700).create(directory).is_ok();
             match try_lock(&path) {
                 Ok(Some(file)) => return Ok(Self { lock: Some((path, file)) }),
                 Ok(None) => {}
+                // The last holder has just removed the directory.
+                Err(error) if is_made && error.kind() == io::ErrorKind::NotFound => {}
                 Err(_) => return Ok(Self { lock: None }),
             }
             if Instant::now() >= end {
@@ -69,6 +71,8 @@ impl Drop for Turn {
     fn drop(&mut self) {
         if let Some((path, _still_locked)) = &self.lock {
             let _ = fs::remove_file(path);
+            // Fails, as it should, while anything else is in there.
+            let _ = path.parent().map(fs::remove_dir);
         }
     }
 }
@@ -100,6 +104,6 @@ mod tests {
         drop(first);
         take(&namespace).unwrap();
         take(&Namespace::named("no-such-namespace")).unwrap();
-        assert_eq!(fs::read_dir(&locks).unwrap().count(), 0);
+        assert!(!locks.exists());
     }
 }

@@ -132,7 +132,7 @@ fn same_network_leads_in_any_order_and_at_once_and_the_next_takes_over() {
         container.assert_succession("at once");
     }
     let left = overlay.lab.host("h1").unwrap().path("/run/overlay-cni");
-    assert_eq!(std::fs::read_dir(left).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(left).map_or(0, Iterator::count), 0);
 }
 
 #[test]
