@@ -89,11 +89,7 @@ impl GreHeader {
     /// When the header is cut off, has a refused bit or version, or its checksum is wrong.
     #[inline]
     pub fn parse(packet: &[u8]) -> Result<(Self, &[u8]), GreError> {
-        let (header, payload) = Self::parse_joined(packet)?;
-        if header.checksum && checksum::sum(packet) != 0xffff && !holds_joined(payload) {
-            return Err(GreError::Checksum);
-        }
-        Ok((header, payload))
+        Self::parse_unless(packet, |payload| checksum::sum(packet) != 0xffff && !holds_joined(payload))
     }
 
     /// As [`Self::parse`], for a packet that the kernel is known to have joined. Its checksum is that of the first, and is not verified.
@@ -102,6 +98,12 @@ impl GreHeader {
     /// When the header is cut off, or has a refused bit or version.
     #[inline]
     pub fn parse_joined(packet: &[u8]) -> Result<(Self, &[u8]), GreError> {
+        Self::parse_unless(packet, |_| false)
+    }
+
+    /// `is_damaged` gets the payload of a packet that has a checksum.
+    #[inline]
+    fn parse_unless(packet: &[u8], is_damaged: impl FnOnce(&[u8]) -> bool) -> Result<(Self, &[u8]), GreError> {
         let available = packet.len();
         let Some(&[flags_high, flags_low, protocol_high, protocol_low]) = packet.first_chunk::<4>() else {
             return Err(GreError::Cut { needed: 4, available });
@@ -126,6 +128,9 @@ impl GreHeader {
         let mut words = fields.as_chunks::<4>().0.iter().map(|word| u32::from_be_bytes(*word));
         if header.checksum {
             words.next();
+            if is_damaged(payload) {
+                return Err(GreError::Checksum);
+            }
         }
         if header.key.is_some() {
             header.key = words.next();

@@ -3,7 +3,7 @@
 //!
 //! A probe is a small echo request that is padded to the size under test. Its answer is small, so each host measures the direction
 //! in which it sends. Loss alone proves nothing: a probe counts as failed only after a control of nearly the same size came back
-//! [`PROOFS`] times and the probe never did. A check that ends without a result leaves the findings as they were.
+//! eight times and the probe never did. A check that ends without a result leaves the findings as they were.
 
 mod runs;
 mod size;
