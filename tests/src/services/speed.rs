@@ -30,7 +30,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // Many short rounds: their median bears a few in which the machine did something else.
     let time = Duration::from_millis(run.count(2000, 233).max(200));
     let mut rates = [const { Vec::new() }; 2];
-    for round in 0..run.count(10, 9) as usize {
+    for round in 0..run.count(10, 27) as usize {
         for step in 0..2 {
             let at = (round + step) % 2;
             let sent = load::send(from.view.namespace(), ways[at], Amount::Time(time), Content::Counted)?;
@@ -39,7 +39,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     let mut ratios: Vec<f64> = rates[1].iter().zip(&rates[0]).map(|(vip, direct)| vip / direct).collect();
     let ways = [SocketAddr::new(to.v4.into(), PORT), address(lab, "h1", "names", 1)?];
-    let rounds = run.count(5000, 1000);
+    let rounds = run.count(5000, 4000);
     let mut connects = netns::within(from.view.namespace(), || {
         let mut times = [const { Vec::new() }; 2];
         for round in 0..rounds as usize {
@@ -54,7 +54,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         Ok(times)
     })?;
     drop(named);
-    let [direct, through] = connects.each_mut().map(|times| percentile(times, 0.5));
+    // Each is compared with its neighbour in time, because the machine's pace changes by more than the difference.
+    let mut longer: Vec<f64> = connects[1].iter().zip(&connects[0]).map(|(vip, direct)| vip - direct).collect();
+    let (direct, longer) = (percentile(&mut connects[0], 0.5), percentile(&mut longer, 0.5));
     let [direct_rate, rate] = rates.each_mut().map(|rates| percentile(rates, 0.5));
     Ok(vec![
         Figure::new("to the instance, median", direct_rate, "Mbit/s", Bound::Told),
@@ -66,6 +68,6 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             Bound::AtLeast(0.95),
         ),
         Figure::new("connect to the instance, median", direct, "us", Bound::Told),
-        Figure::new("connect by the service's address: longer by", through - direct, "us", Bound::AtMost(20.0)),
+        Figure::new("connect by the service's address: longer by", longer, "us", Bound::AtMost(20.0)),
     ])
 }
