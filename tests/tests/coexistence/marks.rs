@@ -56,7 +56,12 @@ fn advice_for(overlay: &Overlay, priority: u32) -> String {
 
 #[test]
 fn rules_of_others_that_take_our_packets_are_named_with_a_setting_that_helps() {
-    let Some(mut overlay) = start("cxrules", |_| {}) else { return };
+    // Packets that take the short way are not routed, and it opens a moment after each start.
+    let mut settings = "[plumbing]\nshortcut = false\n".to_owned();
+    let Some(mut overlay) = start("cxrules", |cluster| drop(cluster.extra.insert("h1".into(), settings.clone())))
+    else {
+        return;
+    };
     let (h1, far) = (overlay.lab.view("h1").unwrap(), overlay.container("h2c1").clone());
     let both = |script: &str| sh(&h1, &format!("for f in -4 -6; do {script}; done"));
     // Tailscale, an uplink for the daemon's packets, and a table without routes do no harm.
@@ -65,7 +70,6 @@ fn rules_of_others_that_take_our_packets_are_named_with_a_setting_that_helps() {
          ip $f rule add pref 91 lookup 77",
     );
     assert!(doctor(&overlay, "h1").contains("no routing rule of another program"));
-    let mut settings = "[plumbing]\n".to_owned();
     for (priority, rule) in [
         // Cilium's proxy.
         (9, "ip $f route add local default dev lo table 2004; ip $f rule add pref 9 fwmark 0x200/0xf00 lookup 2004"),
@@ -74,7 +78,7 @@ fn rules_of_others_that_take_our_packets_are_named_with_a_setting_that_helps() {
     ] {
         both(rule);
         let advice = advice_for(&overlay, priority);
-        assert!(!overlay.reaches("h1c1", far.v4.into()), "{rule}");
+        assert!(!overlay.reaches("h1c1", far.v4.into()) && !overlay.reaches("h1c1", far.v6.into()), "{rule}");
         let setting = advice.rsplit_once("set ").unwrap().1.split(" under").next().unwrap();
         settings += &format!("{setting}\n");
         overlay.cluster.extra.insert("h1".into(), settings.clone());
