@@ -8,6 +8,7 @@
 pub mod attach;
 pub mod cni;
 pub mod cni_install;
+mod container_labels;
 mod daemon;
 pub mod docker;
 pub mod docker_dns;
@@ -16,4 +17,5 @@ pub mod docker_install;
 mod double;
 pub mod host_firewall;
 mod lead;
+mod link;
 mod service_words;

@@ -7,10 +7,11 @@ use overlay_control::api::LimitRate;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-use super::environment::{Environment, check_id};
+use super::environment::Environment;
 use super::error::{self, CniError};
 use super::ports;
 use crate::lead::claims::Mapping;
+use crate::link::naming::{check_id, mac};
 
 /// What belongs there.
 const BANDWIDTH: &str = "it holds ingressRate, ingressBurst, egressRate and egressBurst, in bits";
@@ -94,7 +95,7 @@ impl NetworkConfig {
             let why = format!("this plugin knows {}", super::SUPPORTED.join(", "));
             return Err(CniError::new(error::VERSION, format!("cniVersion {shown:?} is not supported"), why));
         }
-        check_id("name", &config.name).map_err(|refused| CniError { code: error::CONFIG, ..refused })?;
+        check_id("name", &config.name)?;
         Ok(config)
     }
 
@@ -111,7 +112,7 @@ impl NetworkConfig {
     /// The overlay network; absent: the default one.
     pub(super) fn network(&self) -> Result<Option<String>, CniError> {
         if let Some(network) = &self.network {
-            check_id("network", network).map_err(|refused| CniError { code: error::CONFIG, ..refused })?;
+            check_id("network", network)?;
         }
         Ok(self.network.clone())
     }
@@ -188,27 +189,8 @@ impl NetworkConfig {
                 ));
             }
         };
-        text.map(mac).transpose()
+        Ok(text.map(mac).transpose()?)
     }
-}
-
-fn mac(text: &str) -> Result<String, CniError> {
-    let octets: Vec<u8> = text
-        .split([':', '-'])
-        .filter(|part| part.len() == 2)
-        .filter_map(|part| u8::from_str_radix(part, 16).ok())
-        .collect();
-    let why = match octets.as_slice() {
-        [first, ..] if octets.len() == 6 && text.len() == 17 => {
-            if first & 1 == 0 && octets.iter().any(|octet| *octet != 0) {
-                return Ok(octets.iter().map(|octet| format!("{octet:02x}")).collect::<Vec<_>>().join(":"));
-            }
-            "it must be of one host: the lowest bit of the first octet is 0, and not all are 0"
-        }
-        _ => "it must be written as 02:00:00:00:00:01",
-    };
-    let shown: String = text.chars().take(64).collect();
-    Err(CniError::new(error::CONFIG, format!("{shown:?} is no hardware address"), why))
 }
 
 #[cfg(test)]

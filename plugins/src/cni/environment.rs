@@ -1,11 +1,7 @@
 //! The parameters of a call: `CNI_CONTAINERID`, `CNI_NETNS`, `CNI_IFNAME`, `CNI_ARGS`.
 
 use super::error::{self, CniError};
-
-/// The longest interface name the kernel takes, in bytes.
-const IFNAME_MAX: usize = 15;
-/// The longest container id taken, in bytes.
-const ID_MAX: usize = 1024;
+use crate::link::{LinkError, naming};
 
 /// The environment of one call.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -25,7 +21,7 @@ impl Environment {
         let value = |name: &str| variable(name).unwrap_or_default();
         let container = value("CNI_CONTAINERID");
         if !container.is_empty() {
-            check_id("CNI_CONTAINERID", &container)?;
+            naming::check_id("CNI_CONTAINERID", &container).map_err(unacceptable)?;
         }
         Ok(Self {
             container,
@@ -40,7 +36,7 @@ impl Environment {
         if self.container.is_empty() {
             return Err(missing("CNI_CONTAINERID"));
         }
-        check_interface(&self.interface)?;
+        naming::check_interface("CNI_IFNAME", &self.interface).map_err(unacceptable)?;
         Ok((&self.container, &self.interface))
     }
 
@@ -55,37 +51,12 @@ impl Environment {
     }
 }
 
+fn unacceptable(error: LinkError) -> CniError {
+    CniError { code: error::ENVIRONMENT, ..error.into() }
+}
+
 fn missing(name: &str) -> CniError {
     CniError::new(error::ENVIRONMENT, format!("{name} is not set"), "the engine sets it for every call of a plugin")
-}
-
-/// Refuses what the specification forbids in ids and names, path characters above all.
-pub(super) fn check_id(what: &str, id: &str) -> Result<(), CniError> {
-    let rest = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
-    let fine = id.len() <= ID_MAX && id.starts_with(|c: char| c.is_ascii_alphanumeric()) && id.chars().all(rest);
-    if fine {
-        return Ok(());
-    }
-    let why = format!(
-        "it must start with a letter or digit, go on with these, `_`, `.` and `-`, and have at most {ID_MAX} bytes"
-    );
-    let shown: String = id.chars().take(64).collect();
-    Err(CniError::new(error::ENVIRONMENT, format!("{what} {shown:?} is not acceptable"), why))
-}
-
-fn check_interface(name: &str) -> Result<(), CniError> {
-    let wrong = match name {
-        "" => "it is not set",
-        "." | ".." | "lo" | "all" | "default" => "it has a meaning of its own",
-        _ if name.len() > IFNAME_MAX => "the kernel takes 15 bytes at most",
-        _ if name.starts_with('-') => "it starts with `-`",
-        _ if !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-')) => {
-            "it has other characters than letters, digits, `-`, `_` and `.`"
-        }
-        _ => return Ok(()),
-    };
-    let shown: String = name.chars().take(64).collect();
-    Err(CniError::new(error::ENVIRONMENT, format!("CNI_IFNAME {shown:?} is not acceptable"), wrong))
 }
 
 fn arguments(text: &str) -> Result<Vec<(String, String)>, CniError> {
@@ -123,7 +94,7 @@ mod tests {
 
     #[test]
     fn path_characters_and_other_dangers_are_refused() {
-        for id in ["../../etc", "a/b", "-rf", "a b", "a\nb", "ü", ".hidden", &"a".repeat(ID_MAX + 1)] {
+        for id in ["../../etc", "a/b", "-rf", "a b", "a\nb", "ü", ".hidden", &"a".repeat(naming::ID_MAX + 1)] {
             assert_eq!(read(&[("CNI_CONTAINERID", id)]).unwrap_err().code, error::ENVIRONMENT, "{id:?}");
         }
         for interface in ["", "..", "lo", "a/b", "-x", "eth0;reboot", "sixteen-bytes-xx"] {

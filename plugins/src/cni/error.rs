@@ -1,7 +1,9 @@
 //! Errors as the specification writes them, with its codes.
 
-use overlay_control::{ApiError, Code, ControlError};
+use overlay_control::{ApiError, ControlError};
 use serde_json::json;
+
+use crate::link::{Cause, LinkError};
 
 /// The version of the configuration is not supported.
 pub(super) const VERSION: u32 = 1;
@@ -44,19 +46,14 @@ impl CniError {
     }
 
     /// From a control error; `down` is the code for a daemon that does not answer.
-    pub(super) fn from_control(error: &ControlError, down: u32) -> Self {
-        let api = error.to_api();
-        let code = match error {
-            ControlError::Api(api) if is_temporary(api) => down,
-            ControlError::Api(_) => REFUSED,
-            _ => down,
-        };
-        Self::from_api(&api, code)
+    pub(super) fn from_control(error: ControlError, down: u32) -> Self {
+        let error = LinkError::from(error);
+        if error.cause == Cause::Temporary { Self { code: down, ..error.into() } } else { error.into() }
     }
 
     /// From an error of ours, with the given code.
     pub(super) fn from_api(api: &ApiError, code: u32) -> Self {
-        Self::new(code, api.what.clone(), format!("{}; {} ({})", api.why, api.next, api.code))
+        Self { code, ..LinkError::from_api(Cause::Refused, api).into() }
     }
 
     /// As it goes to standard output.
@@ -66,8 +63,15 @@ impl CniError {
     }
 }
 
-/// What passes by itself: the daemon starts, stops, is busy or waits to be made a member.
-fn is_temporary(api: &ApiError) -> bool {
-    let temporary = [Code::Busy, Code::NotReady, Code::NotMember, Code::Timeout, Code::Io];
-    temporary.iter().any(|code| api.code.as_str() == code.name())
+impl From<LinkError> for CniError {
+    fn from(error: LinkError) -> Self {
+        let code = match error.cause {
+            Cause::Temporary => TRY_AGAIN,
+            Cause::Refused => REFUSED,
+            Cause::Request => CONFIG,
+            Cause::Io => IO,
+            Cause::Namespace => NAMESPACE,
+        };
+        Self::new(code, error.what, error.why)
+    }
 }

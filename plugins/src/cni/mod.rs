@@ -4,12 +4,10 @@
 //! goes to standard output as JSON. The daemon owns addresses, links and routes of the host; the container's end is configured
 //! here, where the rights for it are.
 
-mod attachment;
 mod command;
 mod config;
 mod environment;
 mod error;
-mod inspect;
 mod labels;
 mod names;
 mod ports;

@@ -5,11 +5,10 @@ use serde_json::{Map, Value, json};
 
 use super::config::NetworkConfig;
 use super::environment::Environment;
+use crate::link::naming;
 
 /// How much of a container id is a name, as engines show it.
 const SHORT_ID: usize = 12;
-/// The most names given.
-const MOST: usize = 16;
 /// The digits of a random container id.
 const LONG_ID: usize = 64;
 
@@ -20,7 +19,7 @@ pub(super) fn random_id(container: &str) -> Option<&str> {
 }
 
 /// The names of a container: the pod's (podman: the container's, nerdctl: its host name), its aliases, and its short id; the whole id
-/// where it is no random one, as with `ctr`. What is no label is left out, because an engine may call a container what it likes.
+/// where it is no random one, as with `ctr`.
 pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<String> {
     let own = ["K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME"].into_iter().filter_map(|key| environment.argument(key));
     // The convention is a list; podman and CRI-O send one for each network.
@@ -28,18 +27,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<Strin
     let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
     let container = environment.container.as_str();
     let id = random_id(container).map_or(container, |digits| digits.get(..SHORT_ID).unwrap_or(digits));
-    let mut names: Vec<String> = own.chain(aliases).chain([id]).map(str::to_lowercase).collect();
-    names.retain(|name| is_label(name));
-    names.sort_unstable();
-    names.dedup();
-    names.truncate(MOST);
-    names
-}
-
-fn is_label(name: &str) -> bool {
-    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-    let ends = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    (1..=63).contains(&name.len()) && name.chars().all(inner) && name.starts_with(ends) && name.ends_with(ends)
+    naming::dns_names(own.chain(aliases).chain([id]))
 }
 
 /// What the container is told: what the configuration says, else the server of this host. The engine's own choice for one

@@ -6,7 +6,7 @@ use overlay_control::api::EndpointLease;
 use serde_json::{Map, Value, json};
 
 use super::config::NetworkConfig;
-use super::inspect::Interface;
+use crate::link::inspect::Interface;
 
 /// Where the container's interface stands in `interfaces`.
 const INSIDE: usize = 1;

@@ -1,7 +1,4 @@
 //! What dockerd knows of a container and tells no driver: its labels. They become labels that rules may name, and services.
-//!
-//! Labels that the image brings do not count: whoever made an image is not who runs it, and would otherwise choose what the
-//! policy takes its containers for.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,17 +6,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES};
-use overlay_wire::policy::is_label;
 use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad, read};
 use super::state::Network;
 use super::store::is_id;
+use crate::container_labels::{for_rules, leave_out_image};
 use crate::service_words;
 
-/// Labels that begin so are Docker's own, or ours and no words for rules.
-const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", "overlay."];
 /// Labels of a container that are read at most.
 const MAX_READ: usize = 1024;
 /// The shortest part of a network's id that stands for it.
@@ -69,7 +63,7 @@ impl DockerContainer {
     /// Leaves out the labels that its image brought. Where the image is gone nobody can tell which these are: none counts.
     fn leave_out(&mut self, brought: Option<&BTreeMap<String, String>>) {
         match brought {
-            Some(brought) => self.labels.retain(|key, value| brought.get(key) != Some(value)),
+            Some(brought) => leave_out_image(&mut self.labels, brought),
             None => {
                 eprintln!(
                     "the labels of container {} do not count: its image was removed, so they may be the image's own; run it anew, \
@@ -116,27 +110,6 @@ pub(super) fn look(answer: &[u8]) {
         let _ = for_rules(&Labels::new(), &labels);
         let _ = service_words::read(&labels, IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
     }
-}
-
-/// The labels that rules may name: those of the driver's options, and of the container's what is acceptable and has room.
-/// What was left out comes second.
-pub(super) fn for_rules(options: &Labels, container: &BTreeMap<String, String>) -> (Labels, Vec<String>) {
-    let (mut labels, mut left_out) = (options.clone(), Vec::new());
-    let mut used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
-    for (key, value) in container {
-        if labels.contains_key(key) || RESERVED.iter().any(|reserved| key.starts_with(reserved)) {
-            continue;
-        }
-        let needed = 2 + key.len() + value.len();
-        let is_room = labels.len() < MAX_LABELS && used + needed <= MAX_LABELS_BYTES;
-        if is_label(key) && is_label(value) && is_room {
-            used += needed;
-            labels.insert(key.clone(), value.clone());
-        } else {
-            left_out.push(key.chars().take(64).flat_map(char::escape_debug).collect());
-        }
-    }
-    (labels, left_out)
 }
 
 #[cfg(test)]
@@ -189,16 +162,5 @@ mod tests {
         assert_eq!(left(Some(&[("role", "web"), ("tier", "2")])), map(&[("tier", "1")]));
         assert_eq!(left(Some(&[])), map(&[("role", "web"), ("tier", "1")]));
         assert_eq!(left(None), map(&[]));
-    }
-
-    #[test]
-    fn options_win_and_what_rules_cannot_name_is_left_out() {
-        let run = map(&[("role", "web"), ("tier", "1"), ("note", "a b"), ("com.docker.compose.project", "x")]);
-        let (labels, left_out) = for_rules(&map(&[("role", "db")]), &run);
-        assert_eq!((labels, left_out), (map(&[("role", "db"), ("tier", "1")]), vec!["note".to_owned()]));
-        let many: BTreeMap<String, String> = (0..40).map(|n| (format!("k{n:02}"), "v".to_owned())).collect();
-        let (labels, left_out) = for_rules(&Labels::new(), &many);
-        assert_eq!((labels.len(), left_out.len()), (MAX_LABELS, 40 - MAX_LABELS));
-        overlay_wire::gossip::identities::check_labels(&labels).unwrap();
     }
 }

@@ -8,12 +8,13 @@ use overlay_control::api::{EndpointServices, EngineKind};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 
-use super::container::{DockerContainer, for_rules};
+use super::container::DockerContainer;
 use super::dockerd::DockerNetwork;
 use super::driver::{Deadline, Driver, endpoint_name};
 use super::events::USUAL;
 use super::refusal::Refusal;
 use super::state::{Endpoint, State};
+use crate::container_labels::for_rules;
 use crate::service_words;
 
 /// Names of one endpoint at most, as the daemon has it.

@@ -22,6 +22,7 @@ use super::message::{EndpointCall, InterfaceName, JoinAnswer, NetworkRequest, Po
 use super::refusal::Refusal;
 use super::state::{Cluster, Endpoint, Network, State, now_unix};
 use super::store::is_id;
+use crate::container_labels;
 use crate::daemon::Daemon;
 
 /// What the daemon calls the interface until dockerd numbers it.
@@ -30,8 +31,6 @@ const INTERFACE: &str = "eth";
 const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 const MTU: &str = "com.docker.network.driver.mtu";
-/// Labels of an endpoint (`--network name=NET,driver-opt=overlay.label.role=web`) begin with this.
-const LABEL: &str = "overlay.label.";
 const PORTS: &str = "com.docker.network.portmap";
 /// Ports of one container at most.
 const MAX_PORTS: usize = 4096;
@@ -101,7 +100,7 @@ pub(super) fn ports(options: &Map<String, Value>) -> Result<Option<Vec<PortBindi
 
 /// The labels that an endpoint's options give it.
 fn labels(options: &Map<String, Value>) -> Result<Labels, Refusal> {
-    let given = options.iter().filter_map(|(key, value)| Some((key.strip_prefix(LABEL)?, value)));
+    let given = options.iter().filter_map(|(key, value)| Some((key.strip_prefix(container_labels::OPTION)?, value)));
     let labels: Labels =
         given.map(|(key, value)| (key.to_owned(), value.as_str().unwrap_or_default().to_owned())).collect();
     check_labels(&labels).map_err(|why| Refusal::new(format!("overlayd: {why}")))?;

@@ -5,19 +5,18 @@ use std::process::{Command, Stdio};
 
 use serde::Deserialize;
 
+use super::{Cause, LinkError};
 use crate::attach::Namespace;
-
-use super::error::{self, CniError};
 
 /// An interface as `ip -json address show` prints it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(super) struct Interface {
+pub(crate) struct Interface {
     #[serde(rename = "ifname")]
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The hardware address.
     #[serde(rename = "address", default)]
-    pub(super) mac: String,
-    pub(super) mtu: u32,
+    pub(crate) mac: String,
+    pub(crate) mtu: u32,
     #[serde(rename = "addr_info", default)]
     addresses: Vec<Address>,
 }
@@ -32,21 +31,21 @@ struct Address {
 
 impl Interface {
     /// The interface of a name; `None` when there is none. The own namespace unless another is given.
-    pub(super) fn of(namespace: Option<&Namespace>, name: &str) -> Result<Option<Self>, CniError> {
+    pub(crate) fn of(namespace: Option<&Namespace>, name: &str) -> Result<Option<Self>, LinkError> {
         let Ok(output) = run(namespace, &["ip", "-json", "address", "show", "dev", name])? else { return Ok(None) };
         let shown: Vec<Self> = serde_json::from_slice(&output)
-            .map_err(|error| CniError::new(error::IO, "`ip -json` printed something unreadable", error.to_string()))?;
+            .map_err(|error| LinkError::new(Cause::Io, "`ip -json` printed something unreadable", error.to_string()))?;
         Ok(shown.into_iter().find(|interface| interface.name == name))
     }
 
     /// Whether it has an address with this prefix length.
-    pub(super) fn has(&self, address: IpAddr, length: u8) -> bool {
+    pub(crate) fn has(&self, address: IpAddr, length: u8) -> bool {
         self.addresses.iter().any(|one| one.local == Some(address) && one.length == length)
     }
 }
 
 /// Whether a default route leaves by an interface.
-pub(super) fn has_default_route(namespace: &Namespace, interface: &str, v6: bool) -> Result<bool, CniError> {
+pub(crate) fn has_default_route(namespace: &Namespace, interface: &str, v6: bool) -> Result<bool, LinkError> {
     let family = if v6 { "-6" } else { "-4" };
     let output = run(Some(namespace), &["ip", family, "route", "show", "default", "dev", interface])?;
     Ok(output.is_ok_and(|routes| !routes.trim_ascii().is_empty()))
@@ -63,22 +62,22 @@ struct Aliased {
 
 /// Removes the link of an endpoint by the host's end, which carries the endpoint's name; none is fine. What others made inside
 /// the container is not touched.
-pub(super) fn remove_link(alias: &str) -> Result<(), CniError> {
+pub(crate) fn remove_link(alias: &str) -> Result<(), LinkError> {
     let output = run(None, &["ip", "-json", "link", "show"])?.unwrap_or_default();
     let links: Vec<Aliased> = serde_json::from_slice(&output)
-        .map_err(|error| CniError::new(error::IO, "`ip -json` printed something unreadable", error.to_string()))?;
+        .map_err(|error| LinkError::new(Cause::Io, "`ip -json` printed something unreadable", error.to_string()))?;
     for link in links.into_iter().filter(|link| link.ifalias == alias) {
         if let Err(said) = run(None, &["ip", "link", "delete", "dev", &link.ifname])?
             && Interface::of(None, &link.ifname)?.is_some()
         {
-            return Err(CniError::new(error::NAMESPACE, format!("{} cannot be removed", link.ifname), said));
+            return Err(LinkError::new(Cause::Namespace, format!("{} cannot be removed", link.ifname), said));
         }
     }
     Ok(())
 }
 
 /// What a command printed, or why it failed.
-fn run(namespace: Option<&Namespace>, words: &[&str]) -> Result<Result<Vec<u8>, String>, CniError> {
+fn run(namespace: Option<&Namespace>, words: &[&str]) -> Result<Result<Vec<u8>, String>, LinkError> {
     let run = || Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).output();
     let output = match namespace.map(|namespace| namespace.enter(run)) {
         // A namespace that is gone has nothing to show.
@@ -94,7 +93,7 @@ fn run(namespace: Option<&Namespace>, words: &[&str]) -> Result<Result<Vec<u8>, 
         }
     };
     output.map(said).map_err(|error| {
-        CniError::new(error::IO, format!("`{}` cannot be run", words.join(" ")), format!("{error}; install iproute2"))
+        LinkError::new(Cause::Io, format!("`{}` cannot be run", words.join(" ")), format!("{error}; install iproute2"))
     })
 }
 

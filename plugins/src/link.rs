@@ -1,0 +1,198 @@
+//! One link of a container, made or removed whole by one call of a short-lived plugin: CNI's and podman's.
+//!
+//! The daemon owns addresses, the pair of interfaces and the routes of the host. The container's end is configured here, where the
+//! rights for that are. Whatever fails on the way, everything done before it is undone.
+
+mod error;
+pub(crate) mod inspect;
+pub(crate) mod naming;
+
+use std::path::Path;
+use std::time::Duration;
+
+use overlay_control::api::{
+    DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LimitRate, link_alias,
+};
+use overlay_control::{Code, ControlError};
+
+pub(crate) use error::{Cause, LinkError};
+
+use crate::attach::{self, Looking, Namespace, Sharing, Turn};
+use crate::daemon::Daemon;
+use crate::lead::claims::{ClaimFiles, Claims};
+use crate::lead::handover::{self, ArrivalError};
+use inspect::Interface;
+
+/// How long a removal waits for other calls about the same container before it goes ahead.
+const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
+
+/// A link as its engine wants it.
+#[derive(Debug)]
+pub(crate) struct Wanted {
+    pub(crate) request: EndpointRequest,
+    /// Its ports and services.
+    pub(crate) claims: Claims,
+    /// The hardware address of the container's end.
+    pub(crate) mac: Option<String>,
+    /// Its names in DNS.
+    pub(crate) names: Vec<String>,
+    /// What the container may send, and what may be sent to it.
+    pub(crate) limits: Option<(LimitRate, LimitRate)>,
+}
+
+/// A link that carries packets.
+#[derive(Debug)]
+pub(crate) struct Made {
+    pub(crate) lease: EndpointLease,
+    /// The host's end.
+    pub(crate) host: Interface,
+    /// The container's end.
+    pub(crate) inside: Interface,
+    /// The server that knows the container's names.
+    pub(crate) dns: DnsStatus,
+}
+
+/// How a plugin reaches the daemon.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Control<'a> {
+    /// The daemon's control socket.
+    pub(crate) socket: &'a Path,
+}
+
+impl Control<'_> {
+    fn connect(self) -> Result<Daemon, ControlError> {
+        Daemon::connect(self.socket)
+    }
+}
+
+/// Makes a link with its ports, services and names, or leaves nothing of it.
+pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkError> {
+    let Wanted { request, claims, mac, names, limits } = wanted;
+    let namespace = Namespace::named(&request.netns);
+    let _turn = Turn::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let mut daemon = control.connect()?;
+    let known = daemon.endpoints()?;
+    ClaimFiles::default().prune(&known);
+    // It answers while the daemon makes the link.
+    let looking = Looking::into(&namespace);
+    let lease = prepare(&mut daemon, request, &known)?;
+    let link =
+        EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
+    let complete = || {
+        // Before the first packet: a limit that cannot be set fails the call.
+        if let Some((from, to)) = limits {
+            daemon.limit(lease.name.clone(), *from, *to)?;
+        }
+        let sharing = daemon.sharing(looking, &namespace, &lease)?;
+        let (host, inside) = configure(&namespace, &lease, mac.as_deref(), &sharing)?;
+        claim(&mut daemon, link.clone(), claims, &known)?;
+        daemon.name(&lease.name, names.clone())?;
+        let dns = daemon.dns()?;
+        daemon.commit(lease.lease)?;
+        Ok(Made { lease: lease.clone(), host, inside, dns })
+    };
+    complete().inspect_err(|_| {
+        // The daemon removes its end and with it the other; if it cannot be asked, we do, and it notices.
+        handover::leave(&mut daemon, &ClaimFiles::default(), &lease.name, |daemon| {
+            if daemon.abort(lease.lease).is_err() {
+                attach::remove_link(&lease);
+            }
+        });
+        clean(&link, &known);
+    })
+}
+
+/// Always ends with the container detached: without the daemon the link is removed here, and the daemon frees the
+/// addresses once it sees that.
+pub(crate) fn remove(
+    control: Control<'_>,
+    endpoint: &str,
+    interface: &str,
+    namespace: Option<&Namespace>,
+) -> Result<(), LinkError> {
+    let _turn = namespace.map(|namespace| Turn::take_within(namespace, REMOVAL_PATIENCE));
+    let removed = control.connect().and_then(|mut daemon| {
+        let known = daemon.endpoints()?;
+        let Some(link) = known.iter().find(|one| one.name == endpoint) else {
+            handover::leave(&mut daemon, &ClaimFiles::default(), endpoint, |_| ());
+            return Ok(false);
+        };
+        detach(&mut daemon, link, &known).map(|()| true)
+    });
+    match removed {
+        Ok(true) => Ok(()),
+        Err(ControlError::Api(api)) if api.code.as_str() != Code::NotMember.name() => {
+            Err(ControlError::Api(api).into())
+        }
+        // Gone already, or nobody there to ask.
+        Ok(false) | Err(_) => inspect::remove_link(&link_alias(endpoint, interface)),
+    }
+}
+
+/// Removes an endpoint, and lets the container's other links take over.
+pub(crate) fn detach(daemon: &mut Daemon, link: &EndpointInfo, known: &[EndpointInfo]) -> Result<(), ControlError> {
+    handover::leave(daemon, &ClaimFiles::default(), &link.name, |daemon| daemon.remove(&link.name))?;
+    clean(link, known);
+    Ok(())
+}
+
+/// Removes the rules of a link that is gone. Only a link beside others had any that matter.
+fn clean(link: &EndpointInfo, known: &[EndpointInfo]) {
+    if !Namespace::named(&link.netns).is_bare() {
+        attach::clean(link, known);
+    }
+}
+
+/// Prepares an endpoint. What an earlier call about the same attachment left is replaced, unless a container uses it.
+fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo]) -> Result<EndpointLease, LinkError> {
+    if let Some(known) = known.iter().find(|one| one.name == request.name) {
+        let there = Namespace::named(&known.netns);
+        let used = known.state == EndpointState::Attached
+            && there.check().is_ok()
+            && Interface::of(Some(&there), &known.interface)?.is_some();
+        if used {
+            let why = format!("it has {} in {}; the engine must detach it first", list(&known.addresses), known.netns);
+            return Err(LinkError::new(Cause::Refused, "the container is attached already", why));
+        }
+        daemon.remove(&request.name)?;
+    }
+    Ok(daemon.prepare(request.clone())?)
+}
+
+/// Configures the container's end and reads back both ends: the host's, which is as it will be, meanwhile.
+fn configure(
+    namespace: &Namespace,
+    lease: &EndpointLease,
+    mac: Option<&str>,
+    sharing: &Sharing,
+) -> Result<(Interface, Interface), LinkError> {
+    let (configured, host) = std::thread::scope(|scope| {
+        let host = scope.spawn(|| Interface::of(None, &lease.host_interface));
+        (attach::configure(namespace, lease, mac, sharing), host.join())
+    });
+    configured.map_err(|error| LinkError::from_api(Cause::Namespace, &error))?;
+    let host = host.unwrap_or_else(|_| Interface::of(None, &lease.host_interface));
+    let gone =
+        |name: &str| LinkError::new(Cause::Namespace, format!("{name} is gone again"), "somebody else removed it");
+    let host = host?.ok_or_else(|| gone(&lease.host_interface))?;
+    let inside = Interface::of(Some(namespace), &lease.interface)?.ok_or_else(|| gone(&lease.interface))?;
+    Ok((host, inside))
+}
+
+/// Checks what a new link claims, and gives it its share.
+fn claim(daemon: &mut Daemon, link: EndpointInfo, claims: &Claims, known: &[EndpointInfo]) -> Result<(), LinkError> {
+    if let Some(why) = claims.instances(&link.addresses).refused.first() {
+        return Err(LinkError::new(Cause::Request, "the service cannot be registered", why.clone()));
+    }
+    handover::arrive(daemon, link, claims, known).map_err(|error| match error {
+        ArrivalError::Daemon(error) => error.into(),
+        ArrivalError::Record(error) => {
+            let why = format!("{error}; the plugin must be able to write there");
+            LinkError::new(Cause::Io, "the container's ports and services cannot be recorded", why)
+        }
+    })
+}
+
+fn list(addresses: &[std::net::IpAddr]) -> String {
+    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,52 @@
+//! Why a link was not made or removed, in words that each plugin puts into its engine's format.
+
+use overlay_control::{ApiError, Code, ControlError};
+
+/// What kind of failure it is; CNI has a code for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// It may work later: the daemon is down, busy, or no member yet.
+    Temporary,
+    /// The daemon refused.
+    Refused,
+    /// What the engine or the user asked for is not acceptable.
+    Request,
+    /// Reading, writing or starting a program failed.
+    Io,
+    /// Work inside the container's namespace failed.
+    Namespace,
+}
+
+/// A failure with its reason.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{what}: {why}")]
+pub(crate) struct LinkError {
+    pub(crate) cause: Cause,
+    /// What happened.
+    pub(crate) what: String,
+    /// Why, and what to do next.
+    pub(crate) why: String,
+}
+
+impl LinkError {
+    pub(crate) fn new(cause: Cause, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { cause, what: what.into(), why: why.into() }
+    }
+
+    /// From an error of ours, with its next step and code.
+    pub(crate) fn from_api(cause: Cause, api: &ApiError) -> Self {
+        Self::new(cause, api.what.clone(), format!("{}; {} ({})", api.why, api.next, api.code))
+    }
+}
+
+impl From<ControlError> for LinkError {
+    fn from(error: ControlError) -> Self {
+        // These pass by themselves: the daemon starts, stops, is busy or waits to be made a member.
+        let temporary = [Code::Busy, Code::NotReady, Code::NotMember, Code::Timeout, Code::Io];
+        let cause = match &error {
+            ControlError::Api(api) if !temporary.iter().any(|code| api.code.as_str() == code.name()) => Cause::Refused,
+            _ => Cause::Temporary,
+        };
+        Self::from_api(cause, &error.to_api())
+    }
+}

@@ -1,0 +1,118 @@
+//! The words that an engine chooses for a link: which are acceptable, and what endpoint and DNS names they become.
+
+use std::collections::BTreeSet;
+use std::hash::Hasher as _;
+
+use siphasher::sip128::{Hasher128 as _, SipHasher13};
+
+use super::{Cause, LinkError};
+
+/// How much of a container id a person sees in `endpoint list`.
+const SHOWN: usize = 24;
+/// The longest interface name the kernel takes, in bytes.
+const IFNAME_MAX: usize = 15;
+/// The longest id taken, in bytes.
+pub(crate) const ID_MAX: usize = 1024;
+/// The most names that a container gets.
+const MOST_NAMES: usize = 16;
+
+/// The name of an endpoint: the same for every call about it, and no two attachments share one.
+pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> String {
+    let mut hasher = SipHasher13::new_with_keys(0, 0);
+    for part in [network, container, interface] {
+        hasher.write(part.as_bytes());
+        hasher.write_u8(0);
+    }
+    let shown: String = container.chars().take(SHOWN).collect();
+    format!("{shown}-{interface}-{:032x}", hasher.finish128().as_u128())
+}
+
+/// Refuses what CNI forbids in ids and names, path characters above all.
+pub(crate) fn check_id(what: &str, id: &str) -> Result<(), LinkError> {
+    let rest = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
+    let fine = id.len() <= ID_MAX && id.starts_with(|c: char| c.is_ascii_alphanumeric()) && id.chars().all(rest);
+    if fine {
+        return Ok(());
+    }
+    let why = format!(
+        "it must start with a letter or digit, go on with these, `_`, `.` and `-`, and have at most {ID_MAX} bytes"
+    );
+    let shown: String = id.chars().take(64).collect();
+    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is not acceptable"), why))
+}
+
+/// Refuses what cannot name an interface, or could be misread in a command.
+pub(crate) fn check_interface(what: &str, name: &str) -> Result<(), LinkError> {
+    let wrong = match name {
+        "" => "it is not set",
+        "." | ".." | "lo" | "all" | "default" => "it has a meaning of its own",
+        _ if name.len() > IFNAME_MAX => "the kernel takes 15 bytes at most",
+        _ if name.starts_with('-') => "it starts with `-`",
+        _ if !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-')) => {
+            "it has other characters than letters, digits, `-`, `_` and `.`"
+        }
+        _ => return Ok(()),
+    };
+    let shown: String = name.chars().take(64).collect();
+    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is not acceptable"), wrong))
+}
+
+/// A hardware address of one host, in lower case.
+pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
+    let octets: Vec<u8> = text
+        .split([':', '-'])
+        .filter(|part| part.len() == 2)
+        .filter_map(|part| u8::from_str_radix(part, 16).ok())
+        .collect();
+    let why = match octets.as_slice() {
+        [first, ..] if octets.len() == 6 && text.len() == 17 => {
+            if first & 1 == 0 && octets.iter().any(|octet| *octet != 0) {
+                return Ok(octets.iter().map(|octet| format!("{octet:02x}")).collect::<Vec<_>>().join(":"));
+            }
+            "it must be of one host: the lowest bit of the first octet is 0, and not all are 0"
+        }
+        _ => "it must be written as 02:00:00:00:00:01",
+    };
+    let shown: String = text.chars().take(64).collect();
+    Err(LinkError::new(Cause::Request, format!("{shown:?} is no hardware address"), why))
+}
+
+/// The names that DNS can have, sorted; of too many the first ones. The rest is left out, because an engine may call a container
+/// what it likes.
+pub(crate) fn dns_names<'a>(all: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let mut names = BTreeSet::new();
+    for name in all.into_iter().map(str::to_lowercase).filter(|name| is_label(name)) {
+        if names.len() < MOST_NAMES {
+            names.insert(name);
+        }
+    }
+    names.into_iter().collect()
+}
+
+fn is_label(name: &str) -> bool {
+    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
+    let ends = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    (1..=63).contains(&name.len()) && name.chars().all(inner) && name.starts_with(ends) && name.ends_with(ends)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_control::api::cni_container;
+
+    use super::*;
+
+    #[test]
+    fn names_are_stable_and_differ_in_each_part() {
+        let name = endpoint("overlay", "abc", "eth0");
+        assert_eq!(name, endpoint("overlay", "abc", "eth0"));
+        assert!(name.starts_with("abc-eth0-"));
+        assert_eq!(cni_container(&endpoint("overlay", "a-b", "e-0"), "e-0"), Some("a-b"));
+        assert_eq!(cni_container("web-eth0-1", "eth0"), None);
+        for other in [("overlay2", "abc", "eth0"), ("overlay", "abcd", "eth0"), ("overlay", "abc", "eth1")] {
+            assert_ne!(name, endpoint(other.0, other.1, other.2));
+        }
+        // What looks the same when joined is not.
+        assert_ne!(endpoint("a", "b-c", "d"), endpoint("a", "b", "c-d"));
+        assert!(endpoint(&"n".repeat(500), &"c".repeat(500), "fifteen-bytes-x").len() <= 128);
+    }
+}
