@@ -17,6 +17,7 @@ mod impair;
 mod journal;
 mod lab;
 pub mod load;
+pub mod machine;
 mod nat;
 pub mod netns;
 pub mod newest;

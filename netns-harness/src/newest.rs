@@ -13,18 +13,17 @@ use crate::binaries::target_directory;
 use crate::command::{run, run_in};
 use crate::lab::Host;
 use crate::netns::{self, View};
+use crate::packages;
 
 /// Debian 14. Debian 13 has nft 1.1.3, the last release that lists sets as Debian 12's does.
 const SUITE: &str = "forky";
 const PACKAGES: &str = "nftables firewalld ufw iptables dbus-daemon systemd udev dash coreutils grep sed procps";
 
-/// Fetches and unpacks them with package lists of its own. Arguments: SUITE PACKAGES.
+/// Fetches and unpacks them with package lists of its own. Arguments: SUITE PACKAGES MIRROR.
 const UNPACK: &str = r#"
 rm -rf apt root
 mkdir -p apt/lists/partial apt/archives/partial apt/none root/usr root/run root/proc root/sys root/dev root/tmp root/var
-mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI) $(RELEASE)' 'Created-By: Packages' 'Component: main' |
-    awk '$1 ~ /debian[^\/]*\/$/ && $0 !~ /security/ && $2 !~ /-/ { print $1; exit }')
-echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $1 main" >apt/sources.list
+echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $3 $1 main" >apt/sources.list
 : >apt/status
 apt() {
     apt-get -qq -y -o "Dir::Etc::sourcelist=$PWD/apt/sources.list" -o "Dir::Etc::sourceparts=$PWD/apt/none" -o "Dir::Cache=$PWD/apt" \
@@ -131,7 +130,9 @@ fn unpacked() -> Result<PathBuf> {
     let (done, recipe) = (directory.join("unpacked"), [PACKAGES, UNPACK].concat());
     if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
         println!("unpacking {PACKAGES} of Debian {SUITE} (once)");
-        run(Command::new("sh").args(["-ec", UNPACK, "sh", SUITE, PACKAGES]).current_dir(&directory))?;
+        run(Command::new("sh")
+            .args(["-ec", UNPACK, "sh", SUITE, PACKAGES, &packages::mirror()?])
+            .current_dir(&directory))?;
         fs::write(&done, recipe)?;
     }
     Ok(directory.join("root"))

@@ -45,6 +45,19 @@ pub fn fetch(words: &[&str], directory: &Path) -> Result<()> {
     with_lists(|| apt(&fetch)).with_context(|| format!("apt-get could not fetch {}", words.join(" ")))
 }
 
+/// The address of the Debian archive that this machine installs from.
+pub(crate) fn mirror() -> Result<String> {
+    let mut command = Command::new("apt-get");
+    command.args(["indextargets", "--no-release-info", "--format", "$(REPO_URI) $(RELEASE)"]);
+    let sources = run(command.args(["Created-By: Packages", "Component: main"]))?;
+    let is_archive = |(address, release): &(&str, &str)| {
+        let last = address.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+        last.contains("debian") && !address.contains("security") && !release.contains('-')
+    };
+    let found = sources.lines().filter_map(|line| line.split_once(' ')).find(is_archive);
+    Ok(found.context("apt's sources name no Debian archive")?.0.to_owned())
+}
+
 /// Does something that needs apt's lists of packages, and once more with fresh lists where it failed.
 pub fn with_lists<T>(work: impl Fn() -> Result<T>) -> Result<T> {
     work().or_else(|_| {

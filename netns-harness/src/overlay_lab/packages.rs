@@ -39,6 +39,7 @@ pub(crate) const TEST: &[Need] = &[
     ("python3-scapy", "python3-scapy"),
     ("python3-venv", "python3-venv"),
     ("kmod", "kmod"),
+    ("debootstrap", "debootstrap"),
     ("dpkg-shlibdeps", "dpkg-dev"),
 ];
 /// What builds the Debian package.

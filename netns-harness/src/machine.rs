@@ -1,0 +1,237 @@
+//! A host of a lab that boots Debian 13: its systemd, its podman 5, and overlayd as the service that users run.
+//!
+//! debootstrap makes the tree once, below the build directory. Each machine has a writable layer over it that outlives a reboot, and
+//! namespaces of its own for everything but the network, which is the lab host's. `/sys` and the kernel's settings outside
+//! `net` are read-only, so that booting changes nothing on the real host.
+
+use anyhow::{Context as _, Result, bail};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+use crate::binaries::{target_directory, workspace};
+use crate::command::{run, run_in};
+use crate::lab::{Lab, tail};
+use crate::netns::{self, View};
+use crate::state::PREFIX;
+use crate::{packages, wait_for};
+
+const SUITE: &str = "trixie";
+const PACKAGES: &str =
+    "podman,netavark,aardvark-dns,crun,catatonit,uidmap,passt,nftables,iproute2,systemd,dbus,procps,busybox-static";
+/// How long a machine may take to start or to stop.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// Makes the tree. Arguments: SUITE PACKAGES MIRROR.
+const BOOTSTRAP: &str = r#"
+rm -rf root
+unshare --mount debootstrap --variant=minbase --keyring=/usr/share/keyrings/debian-archive-keyring.gpg --include="$2" "$1" root "$3"
+rm -f root/var/cache/apt/archives/*.deb
+"#;
+
+/// Writes the machine's own files into its layer. Arguments: DIRECTORY DIST.
+const PREPARE: &str = r#"
+cd "$1"
+mkdir -p work root cgroup storage upper/etc/systemd/system/multi-user.target.wants upper/etc/containers upper/usr/bin
+cp -r "$2/sysctl.d" "$2/sysusers.d" upper/etc
+cp "$2/overlayd.service" upper/etc/systemd/system
+ln -s ../overlayd.service upper/etc/systemd/system/multi-user.target.wants
+ln -s /opt/overlay/overlayd /opt/overlay/overlayctl upper/usr/bin
+for unit in timers.target getty.target systemd-binfmt.service systemd-modules-load.service systemd-random-seed.service \
+    proc-sys-fs-binfmt_misc.automount systemd-logind.service; do
+    ln -s /dev/null "upper/etc/systemd/system/$unit"
+done
+: >upper/etc/resolv.conf
+tr -d - </proc/sys/kernel/random/uuid >upper/etc/machine-id
+# The machine's cgroup may have no controllers, and the real host's limits cannot be raised.
+printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]\n' >upper/etc/containers/containers.conf
+"#;
+
+/// Boots in a cgroup of its own, and removes that afterwards. Arguments: DIRECTORY GROUP, then a command.
+const IN_CGROUP: &str = r#"
+group=$1/cgroup/$2
+mount -t cgroup2 cgroup2 "$1/cgroup" && mkdir "$group" || exit 1
+shift 2
+sh -c 'echo $$ >"$0/cgroup.procs" && exec "$@"' "$group" "$@"
+find "$group" -depth -type d -exec rmdir {} +
+"#;
+
+/// Mounts the root and becomes systemd. Arguments: DIRECTORY TREE PROGRAMS NAME.
+const BOOT: &str = r#"
+cd "$1"
+mount --make-rprivate /
+mount -t overlay overlay -o "lowerdir=$2,upperdir=$1/upper,workdir=$1/work" root
+cd root
+mkdir -p opt/overlay var/lib/containers old
+mount --bind -o ro "$3" opt/overlay
+mount --bind ../storage var/lib/containers
+mount -t proc proc proc
+mount --bind proc/sys/net proc/sys/net
+mount --rbind proc/sys proc/sys
+mount -o remount,bind,ro proc/sys
+mount -t sysfs -o ro sysfs sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
+for directory in run dev; do mount -t tmpfs -o mode=755 tmpfs $directory; done
+mount -t tmpfs tmpfs tmp
+# A user namespace may mount /proc only where one is mounted with nothing hidden.
+mkdir run/whole-proc
+mount -t proc proc run/whole-proc
+cat /proc/sys/kernel/random/uuid >run/boot_id
+mount --bind run/boot_id proc/sys/kernel/random/boot_id
+mkdir dev/net
+for node in null zero full random urandom tty net/tun; do cp -a /dev/$node dev/$node; done
+chmod 0666 dev/net/tun
+ln -s pts/ptmx dev/ptmx
+hostname "$4"
+pivot_root . old
+cd /
+umount -l /old
+mount --make-rshared /
+systemd-sysusers
+exec env -i container=other PATH=/usr/sbin:/usr/bin /lib/systemd/systemd --system --show-status=no
+"#;
+
+/// Takes from a network namespace what a kernel forgets when it stops.
+const FORGET: &str = r#"
+nft flush ruleset
+for link in $(ls /sys/class/net); do [ $link = lo ] || [ $link = eth0 ] || ip link del $link 2>/dev/null || true; done
+for family in -4 -6; do
+    for rule in $(ip $family rule | cut -d: -f1 | grep -vx -e 0 -e 32766 -e 32767); do ip $family rule del pref $rule; done
+    ip $family route flush table all proto 99
+done
+"#;
+
+/// The machine. Everything that runs in it ends with this value.
+#[derive(Debug)]
+pub struct Machine {
+    name: String,
+    view: View,
+    tree: PathBuf,
+    programs: PathBuf,
+    directory: tempfile::TempDir,
+    /// The shell that waits for the machine's end, and the machine's first process as this namespace numbers it.
+    running: Option<(Child, i32)>,
+}
+
+impl Machine {
+    /// Boots a host of a lab, and makes the tree where that has not been done yet. overlayd runs, and is no member of a cluster.
+    pub fn boot(lab: &Lab, host: &str) -> Result<Machine> {
+        // By this prefix the lab is cleared also when this process is interrupted.
+        let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
+        run(Command::new("sh").args(["-ec", PREPARE, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
+        let programs = PathBuf::from(lab.binaries.path(""));
+        let mut machine =
+            Machine { name: host.to_owned(), view: lab.view(host)?, tree: tree()?, programs, directory, running: None };
+        machine.power_on()?;
+        Ok(machine)
+    }
+
+    /// Shuts down in order and starts again.
+    pub fn reboot(&mut self) -> Result<()> {
+        // It may be gone before it can say that it goes.
+        self.output("systemctl poweroff")?;
+        if let Some((shell, _)) = &mut self.running {
+            wait_for("the machine to stop", PATIENCE, || shell.try_wait().ok().flatten())?;
+        }
+        self.running = None;
+        self.power_on()
+    }
+
+    /// Loses power and starts again.
+    pub fn crash(&mut self) -> Result<()> {
+        self.cut_power();
+        self.power_on()
+    }
+
+    /// A shell script as a command that will run in the machine, as root.
+    pub fn command(&self, script: &str) -> Command {
+        let first = self.running.as_ref().map_or(0, |(_, first)| *first).to_string();
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--net", "--pid", "--uts", "--ipc", "--cgroup", "--target", &first, "--"]);
+        // podman can only move processes that are inside the machine's cgroup.
+        let script = format!("echo $$ >/sys/fs/cgroup/init.scope/cgroup.procs; {script}");
+        command.args(["sh", "-ec", &script]).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env("HOME", "/root").stdin(Stdio::null());
+        command
+    }
+
+    /// Runs a script and waits for it.
+    pub fn output(&self, script: &str) -> Result<Output> {
+        self.command(script).output().with_context(|| format!("{script} on {}", self.name))
+    }
+
+    /// Runs a script that must succeed; what it printed.
+    pub fn sh(&self, script: &str) -> Result<String> {
+        let output = self.output(script)?;
+        let [said, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        if !output.status.success() {
+            bail!("on {}: {script}: {}\n{said}{errors}", self.name, output.status);
+        }
+        Ok(said.into_owned())
+    }
+
+    fn power_on(&mut self) -> Result<()> {
+        run_in(&self.view, &["sh", "-ec", FORGET])?;
+        let (directory, log) = (self.directory.path(), self.directory.path().join("boot.log"));
+        let mut command = netns::command(&self.view, &["sh", "-c", IN_CGROUP, "sh"])?;
+        command.arg(directory).arg(directory.file_name().unwrap_or_default());
+        command.args("unshare --mount --pid --uts --ipc --cgroup --fork --kill-child sh -ec".split(' '));
+        command.args([BOOT, "sh"]).args([directory, &self.tree, &self.programs, Path::new(&self.name)]);
+        let output = File::create(&log)?;
+        let shell = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
+        let first = wait_for("the machine's first process", PATIENCE, || child_of(child_of(shell.id().cast_signed())?));
+        self.running = Some((shell, first.with_context(|| tail(&log, 20))?.0));
+        // Until the root is changed, a script would run on the real host.
+        let first = self.running.as_ref().map_or(0, |(_, first)| *first);
+        let is_systemd = || fs::read_to_string(format!("/proc/{first}/comm")).is_ok_and(|name| name == "systemd\n");
+        let is_up = || self.sh("systemctl --quiet is-active multi-user.target").is_ok();
+        wait_for("the machine to start", PATIENCE, || (is_systemd() && is_up()).then_some(()))
+            .with_context(|| tail(&log, 20))?;
+        Ok(())
+    }
+
+    fn cut_power(&mut self) {
+        if let Some((mut shell, first)) = self.running.take()
+            && shell.try_wait().is_ok_and(|ended| ended.is_none())
+        {
+            // SAFETY: a descendant of our own child, which still waits for it.
+            unsafe { libc::kill(first, libc::SIGKILL) };
+            let _ = shell.wait();
+        }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if std::thread::panicking() && self.running.is_some() {
+            let journal = "journalctl -b | grep -v -e 'container exec' -e conmon | tail -n 30 | cut -c -300";
+            eprintln!("the journal of {}:\n{}", self.name, self.sh(journal).unwrap_or_default());
+        }
+        self.cut_power();
+    }
+}
+
+/// The first child of a process.
+fn child_of(process: i32) -> Option<i32> {
+    let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children")).ok()?;
+    children.split_whitespace().next()?.parse().ok()
+}
+
+fn tree() -> Result<PathBuf> {
+    let directory = target_directory()?.join("tools").join(SUITE);
+    fs::create_dir_all(&directory)?;
+    let turn = File::create(directory.join("turn"))?;
+    turn.lock()?;
+    let (done, recipe) = (directory.join("made"), [PACKAGES, BOOTSTRAP].concat());
+    if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
+        if !packages::exists("debootstrap") {
+            packages::install(&["debootstrap"])?;
+        }
+        println!("making a tree of Debian {SUITE} with {PACKAGES} (once)");
+        let arguments = ["-ec", BOOTSTRAP, "sh", SUITE, PACKAGES, &packages::mirror()?];
+        run(Command::new("sh").args(arguments).current_dir(&directory))?;
+        fs::write(&done, recipe)?;
+    }
+    Ok(directory.join("root"))
+}
