@@ -20,7 +20,8 @@ pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
 pub use dns::{DnsRequest, DnsStatus};
 pub use endpoint::{
-    EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, cni_container, link_alias,
+    CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, PODMAN_OWNER,
+    cni_container, link_alias,
 };
 pub use error::{ApiError, Problem};
 pub use limit::{LimitInfo, LimitRate, LimitRequest};

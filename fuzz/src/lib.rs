@@ -36,6 +36,7 @@ pub const TARGETS: &[(&str, Body)] = &[
     ("flows", bodies::dataplane::saved_flows),
     ("dns", bodies::dns::message),
     ("docker", bodies::docker::call),
+    ("podman", bodies::podman::input),
     ("consul", bodies::discovery::consul),
     ("eureka", bodies::discovery::eureka),
     ("fib", bodies::routing::fib),

@@ -311,7 +311,7 @@ impl Lab {
 
     /// The path of one of the project's programs, if it is one.
     pub fn binary(&self, program: &str) -> Option<String> {
-        ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-lab"]
+        ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-lab"]
             .contains(&program)
             .then(|| self.binaries.path(program))
     }

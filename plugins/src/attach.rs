@@ -20,6 +20,7 @@ use overlay_control::codes::Code;
 use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+pub(crate) use sharing::Company;
 pub use sharing::{Looking, Sharing};
 pub use turn::Turn;
 
@@ -224,7 +225,9 @@ pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
     let namespace = Namespace::named(&endpoint.netns);
     let table = own_table(&endpoint.host_interface);
     let mut script = ["-4", "-6"].map(|family| without_rules(family, table)).to_vec();
-    let left = namespace.links(known.iter().filter(|one| one.name != endpoint.name).cloned().collect());
+    let may_be_alone = |one: &&EndpointInfo| Company::of(one.owner.as_deref()) == Company::AsFound;
+    let left =
+        namespace.links(known.iter().filter(|one| one.name != endpoint.name).filter(may_be_alone).cloned().collect());
     if !left.is_empty() {
         for (family, interface) in ["-4", "-6"].into_iter().zip(Looking::into(&namespace).only_ways_out()) {
             for link in left.iter().filter(|link| Some(&link.interface) == interface.as_ref()) {

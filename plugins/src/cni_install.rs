@@ -87,15 +87,7 @@ impl CniInstall {
     /// When something else lies at one of the two paths, or a file cannot be written.
     pub fn install(&self) -> Result<Vec<String>, ApiError> {
         check_network(&self.network)?;
-        if !self.program.is_file() {
-            let why = format!("{} does not exist", self.program.display());
-            return Err(ApiError::new(
-                Code::NotFound,
-                format!("the program {PLUGIN} is missing"),
-                why,
-                "install the package again",
-            ));
-        }
+        check_program(&self.program, PLUGIN)?;
         let file = self.file();
         // All are looked at before one is touched.
         let mut missing = Vec::new();
@@ -201,7 +193,17 @@ fn check_network(name: &str) -> Result<(), ApiError> {
     Err(ApiError::new(Code::Invalid, format!("{name:?} is no network name"), why, "choose another with --name"))
 }
 
-fn read_if_there(path: &Path) -> Result<Option<String>, ApiError> {
+/// Refuses to link a program that is not there.
+pub(crate) fn check_program(program: &Path, name: &str) -> Result<(), ApiError> {
+    if program.is_file() {
+        return Ok(());
+    }
+    let why = format!("{} does not exist", program.display());
+    Err(ApiError::new(Code::NotFound, format!("the program {name} is missing"), why, "install the package again"))
+}
+
+/// The text of a file; empty where it is no text.
+pub(crate) fn read_if_there(path: &Path) -> Result<Option<String>, ApiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -211,9 +213,9 @@ fn read_if_there(path: &Path) -> Result<Option<String>, ApiError> {
 }
 
 /// Writes a file so that a reader sees the old or the new one, whole.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     // Engines read `.conf`, `.conflist` and `.json` only.
-    let temporary = path.with_extension("conflist.new");
+    let temporary = path.with_extension("new");
     let mut file = fs::File::create(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
@@ -229,7 +231,7 @@ fn foreign(path: &Path) -> ApiError {
     )
 }
 
-fn failed(path: &Path, error: &io::Error) -> ApiError {
+pub(crate) fn failed(path: &Path, error: &io::Error) -> ApiError {
     let next = "run as root, and check that the directory is writable";
     ApiError::new(Code::Io, format!("cannot change {}", path.display()), error.to_string(), next)
 }

@@ -15,6 +15,8 @@ use overlay_wire::gossip::Labels;
 
 use crate::attach::{Looking, Namespace, Sharing};
 
+/// The control socket unless a network names another.
+pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
 /// All calls to the daemon together: an engine hears of a daemon that hangs within 3 s.
 const BUDGET: Duration = Duration::from_millis(2500);
 /// So few ports are published one by one: a daemon that still runs from before an upgrade knows no lists.
@@ -24,6 +26,8 @@ const FEW: usize = 4;
 pub(crate) struct Daemon {
     client: Client,
     deadline: Instant,
+    /// The sockets that the engine has opened on the ports that it asks for.
+    engine_sockets: Vec<u64>,
 }
 
 impl Daemon {
@@ -33,7 +37,12 @@ impl Daemon {
 
     /// Connects; all calls together end at the deadline.
     pub(crate) fn connect_until(socket: &Path, deadline: Instant) -> Result<Self, ControlError> {
-        Ok(Self { client: Client::connect(socket)?, deadline })
+        Ok(Self { client: Client::connect(socket)?, deadline, engine_sockets: Vec::new() })
+    }
+
+    /// Has ports published although these sockets, named by their inodes, listen on them.
+    pub(crate) fn beside(self, engine_sockets: &[u64]) -> Self {
+        Self { engine_sockets: engine_sockets.to_vec(), ..self }
     }
 
     fn call(&mut self, request: Request) -> Result<Response, ControlError> {
@@ -64,6 +73,9 @@ impl Daemon {
 
     /// Publishes ports, all or none; they end with the endpoint. The ports that were taken, in order.
     pub(crate) fn publish(&mut self, requests: Vec<PublishRequest>) -> Result<Vec<PublishedPort>, ControlError> {
+        if !requests.is_empty() && !self.engine_sockets.is_empty() {
+            return self.ports(NatRequest::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() });
+        }
         if requests.len() > FEW {
             return self.ports(NatRequest::PublishAll(requests));
         }

@@ -1,10 +1,11 @@
-//! How container engines reach the daemon: the CNI plugin, the Docker plugin, and the one function that configures a container's namespace.
+//! How container engines reach the daemon: the plugins for CNI, Docker and podman, and the one function that configures a container's namespace.
 //!
-//! All of them run as root and speak to the daemon over its control socket. The CNI plugin is short-lived and keeps only what its links claim;
+//! All of them run as root and speak to the daemon over its control socket. Those for CNI and podman are short-lived and keep little;
 //! the Docker plugin is a service, because dockerd calls it at any time and never says again what it has said once.
 
 #![forbid(unsafe_code)]
 
+mod answer;
 pub mod attach;
 pub mod cni;
 pub mod cni_install;
@@ -18,4 +19,7 @@ mod double;
 pub mod host_firewall;
 mod lead;
 mod link;
+pub mod podman;
 mod service_words;
+
+pub use answer::Answer;

@@ -11,13 +11,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use overlay_control::api::{
-    DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LimitRate, link_alias,
+    DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointServices, EndpointState, EngineKind, LimitRate,
+    link_alias,
 };
 use overlay_control::{Code, ControlError};
 
 pub(crate) use error::{Cause, LinkError};
 
-use crate::attach::{self, Looking, Namespace, Sharing, Turn};
+use crate::attach::{self, Company, Looking, Namespace, Sharing, Turn};
 use crate::daemon::Daemon;
 use crate::lead::claims::{ClaimFiles, Claims};
 use crate::lead::handover::{self, ArrivalError};
@@ -57,11 +58,13 @@ pub(crate) struct Made {
 pub(crate) struct Control<'a> {
     /// The daemon's control socket.
     pub(crate) socket: &'a Path,
+    /// The inodes of the sockets by which the engine keeps the container's ports from others.
+    pub(crate) engine_sockets: &'a [u64],
 }
 
 impl Control<'_> {
     fn connect(self) -> Result<Daemon, ControlError> {
-        Daemon::connect(self.socket)
+        Ok(Daemon::connect(self.socket)?.beside(self.engine_sockets))
     }
 }
 
@@ -74,7 +77,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkEr
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
     // It answers while the daemon makes the link.
-    let looking = Looking::into(&namespace);
+    let looking = Looking::into(&namespace).beside(Company::of(request.owner.as_deref()));
     let lease = prepare(&mut daemon, request, &known)?;
     let link =
         EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
@@ -102,6 +105,33 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkEr
     })
 }
 
+/// Gives a link that was made with its labels awaited the labels and services of `wanted`. A link that is gone is fine, and services that
+/// cannot be are told as an event, because the container runs already.
+pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkError> {
+    let Wanted { request, claims, .. } = wanted;
+    let namespace = Namespace::named(&request.netns);
+    let _turn = Turn::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let mut daemon = control.connect()?;
+    let known = daemon.endpoints()?;
+    let Some(link) = known.iter().find(|one| one.name == request.name && one.netns == request.netns) else {
+        return Ok(());
+    };
+    daemon.label(&link.name, request.labels.clone())?;
+    let refused = claims.instances(&link.addresses).refused;
+    if !refused.is_empty() {
+        let endpoint = link.name.clone();
+        return Ok(daemon.serve(EndpointServices {
+            endpoint,
+            engine: EngineKind::Cni,
+            instances: Vec::new(),
+            refused,
+        })?);
+    }
+    // Its ports stay as they were granted.
+    let claims = Claims { ports: ClaimFiles::default().read(&link.name).ports, ..claims.clone() };
+    claim(&mut daemon, link.clone(), &claims, &known)
+}
+
 /// Always ends with the container detached: without the daemon the link is removed here, and the daemon frees the
 /// addresses once it sees that.
 pub(crate) fn remove(
@@ -125,7 +155,10 @@ pub(crate) fn remove(
             Err(ControlError::Api(api).into())
         }
         // Gone already, or nobody there to ask.
-        Ok(false) | Err(_) => inspect::remove_link(&link_alias(endpoint, interface)),
+        Ok(false) | Err(_) => {
+            ClaimFiles::default().remove(endpoint);
+            inspect::remove_link(&link_alias(endpoint, interface))
+        }
     }
 }
 

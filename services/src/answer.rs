@@ -10,7 +10,7 @@ use domain::base::{CharStr, Message, MessageBuilder, Question, Serial, ToName, T
 use domain::rdata::{A, Aaaa, Hinfo, Ns, Ptr, Soa, Srv};
 
 use crate::service_names::{Record, Target};
-use crate::zone::{Addresses, Found, Wire, Zone};
+use crate::zone::{Addresses, Found, Wire, Zone, below};
 
 /// The largest answer over TCP, in bytes.
 pub const MAX_TCP_BYTES: usize = 65_535;
@@ -163,6 +163,11 @@ impl Draft<'_> {
             return self.write(|answers| push_any(answers, name), |_| true);
         }
         match found {
+            // Only the server of a podman bridge knows these. A refusal sends the resolver on to it, a denial from outside would not.
+            Found::Elsewhere if below(labels, &["dns", "podman"]).is_some() => {
+                (self.rcode, self.is_ours) = (OptRcode::REFUSED, false);
+                self.write(|_| true, |_| true)
+            }
             Found::Elsewhere => Answered::Elsewhere,
             Found::Addresses(addresses) if addresses.has(kind) => {
                 self.write(|answers| push(answers, name, kind, TTL, &addresses, turn), |_| true)

@@ -54,6 +54,7 @@ fn each_question_has_its_code_and_sections() {
         ("web.ctr.overlay.internal.", Rtype::A, Rcode::NOERROR, (2, 0, 0)),
         ("web.ctr.overlay.internal.", Rtype::AAAA, Rcode::NOERROR, (1, 0, 0)),
         ("h1.node.overlay.internal.", Rtype::A, Rcode::NOERROR, (1, 0, 0)),
+        ("web.DNS.podman.", Rtype::A, Rcode::REFUSED, (0, 0, 0)),
         // Nothing of this type: not the same as no such name.
         ("only6.ctr.overlay.internal.", Rtype::A, Rcode::NOERROR, (0, 1, 0)),
         ("web.ctr.overlay.internal.", Rtype::MX, Rcode::NOERROR, (0, 1, 0)),

@@ -376,7 +376,7 @@ fn whole(addresses: &Addresses) -> Found<'_> {
 }
 
 /// The labels in front of a suffix, if the name ends with it.
-fn below<'a, 'b, S: AsRef<[u8]>>(labels: &'a [&'b [u8]], suffix: &[S]) -> Option<&'a [&'b [u8]]> {
+pub(crate) fn below<'a, 'b, S: AsRef<[u8]>>(labels: &'a [&'b [u8]], suffix: &[S]) -> Option<&'a [&'b [u8]]> {
     let at = labels.len().checked_sub(suffix.len())?;
     let (rest, end) = labels.split_at(at);
     end.iter().zip(suffix).all(|(have, want)| have.eq_ignore_ascii_case(want.as_ref())).then_some(rest)

@@ -6,12 +6,31 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Plugin {
-    /// The CNI plugin: podman, containerd.
+    /// The CNI plugin: containerd, podman 4.
     #[command(subcommand)]
     Cni(Cni),
     /// The Docker plugin: `docker network create -d overlayd --ipam-driver overlayd NAME`.
     #[command(subcommand)]
     Docker(Docker),
+    /// The plugin for podman 5: `podman network create --driver overlayd NAME`.
+    #[command(subcommand)]
+    Podman(Podman),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Podman {
+    /// Link the plugin where podman looks for it, and have Quadlet's units start after overlayd.
+    Install(PodmanPlaces),
+    /// Take both back.
+    Remove(PodmanPlaces),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PodmanPlaces {
+    /// Where podman looks for plugins. By default the first of netavark_plugin_dirs in containers.conf, else
+    /// /usr/local/libexec/netavark.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) plugin_dir: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]

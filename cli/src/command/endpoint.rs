@@ -91,6 +91,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         interface: add.interface,
         netns: namespace.path().display().to_string(),
         addresses: add.addresses,
+        every_family: false,
         owner: None,
         network: add.network,
         labels: labels(add.labels)?,

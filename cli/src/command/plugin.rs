@@ -8,9 +8,10 @@ use overlay_plugins::cni_install::{self, CniInstall, PLUGIN};
 use overlay_plugins::docker_dns::{DockerDns, Names};
 use overlay_plugins::docker_install::{DockerInstall, PROGRAM};
 use overlay_plugins::host_firewall;
+use overlay_plugins::podman::{self, PodmanInstall};
 
 use super::Context;
-use crate::args::{Cni, CniPlaces, Docker, DockerParts, Plugin};
+use crate::args::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
 use crate::output::{Failure, Outcome};
 
 pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
@@ -26,6 +27,18 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
         Plugin::Cni(Cni::Remove(places)) => plan(context, places)?.remove()?,
         Plugin::Docker(Docker::Install(parts)) => docker_install(context, parts)?,
         Plugin::Docker(Docker::Remove(parts)) => docker_remove(parts)?,
+        Plugin::Podman(Podman::Install(places)) => {
+            let changes = podman_plan(places)?.install()?;
+            if context.socket != Path::new(overlay_config::defaults::SOCKET) {
+                remarks.push(format!("make podman's networks with `--opt socket={}`", context.socket.display()));
+            }
+            changes
+        }
+        Plugin::Podman(Podman::Remove(places)) => {
+            let changes = [podman_plan(places)?.remove()?, podman::leave_unused(&context.socket)].concat();
+            remarks = PodmanInstall::networks_left();
+            changes
+        }
     };
     if context.output.json {
         let notes = [&changes[..], &remarks[..]].concat();
@@ -46,6 +59,11 @@ fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
         .and_then(std::fs::canonicalize)
         .map_err(|error| ApiError::new(Code::Io, "cannot tell where this program lies", error.to_string(), next))?;
     Ok(here.with_file_name(name))
+}
+
+fn podman_plan(places: PodmanPlaces) -> Result<PodmanInstall, ApiError> {
+    let next = format!("link {} into podman's directory of plugins yourself, as `overlayd`", podman::PROGRAM);
+    Ok(PodmanInstall::new(beside(podman::PROGRAM, next)?, places.plugin_dir))
 }
 
 fn docker_plan() -> Result<DockerInstall, ApiError> {

@@ -11,13 +11,18 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use serde::{Deserialize, Serialize};
 
+/// How the owners begin that are networks of CNI engines.
+pub const CNI_OWNER: &str = "cni/";
+/// How the owners begin that are networks of podman's netavark.
+pub const PODMAN_OWNER: &str = "podman/";
+
 /// The alias of the host's end of an endpoint's link: by it the link is known as ours without asking the daemon.
 #[must_use]
 pub fn link_alias(endpoint: &str, interface: &str) -> String {
     format!("{endpoint} {interface}")
 }
 
-/// The start of the container's id in the name of an endpoint that the CNI plugin made: `ID-INTERFACE-HASH`.
+/// The start of the container's id in the name of an endpoint that the plugin for CNI or podman made: `ID-INTERFACE-HASH`.
 #[must_use]
 pub fn cni_container<'a>(endpoint: &'a str, interface: &str) -> Option<&'a str> {
     let (rest, _) = endpoint.rsplit_once('-').filter(|(_, hash)| hash.len() == 32)?;
@@ -35,6 +40,9 @@ pub struct EndpointRequest {
     pub netns: String,
     /// Addresses wanted; empty: the daemon chooses one per family.
     pub addresses: Vec<IpAddr>,
+    /// Whether the daemon also chooses an address of a family that `addresses` leaves out.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub every_family: bool,
     /// Who asked, as `cni/NETWORK`: by this a plugin finds its own endpoints again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,

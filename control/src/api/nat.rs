@@ -147,6 +147,13 @@ pub enum NatRequest {
     Publish(PublishRequest),
     /// Publishes several ports together, or none of them. Answer: `PublishedPorts` in the order of these.
     PublishAll(Vec<PublishRequest>),
+    /// The same for an engine that has opened sockets on the ports to keep others away.
+    PublishBeside {
+        /// The ports.
+        ports: Vec<PublishRequest>,
+        /// The inodes of the engine's sockets; any other socket on a port is still in the way.
+        sockets: Vec<u64>,
+    },
     /// Takes ports back. Answer: `Done`; unchanged where there is none.
     Unpublish(PortSelector),
     /// Every published port. Answer: `PublishedPorts`.

@@ -97,7 +97,7 @@ impl ServiceRequest {
 pub enum EngineKind {
     /// Docker.
     Docker,
-    /// One that attaches containers by CNI.
+    /// One that calls a plugin for each link: by CNI, or podman by netavark.
     Cni,
 }
 

@@ -11,8 +11,9 @@ impl Api {
     pub(super) async fn nat(&self, request: NatRequest) -> Result<Response, ApiError> {
         let plumbing = &self.core.plumbing;
         match request {
-            NatRequest::Publish(request) => self.publish(vec![request]).await,
-            NatRequest::PublishAll(requests) => self.publish(requests).await,
+            NatRequest::Publish(request) => self.publish(vec![request], Vec::new()).await,
+            NatRequest::PublishAll(requests) => self.publish(requests, Vec::new()).await,
+            NatRequest::PublishBeside { ports, sockets } => self.publish(ports, sockets).await,
             NatRequest::Unpublish(selector) => {
                 let gone = plumbing.unpublish(selector).await.map_err(ApiError::from)?;
                 if !gone.is_empty() {
@@ -30,8 +31,8 @@ impl Api {
         }
     }
 
-    async fn publish(&self, requests: Vec<PublishRequest>) -> Result<Response, ApiError> {
-        let ports = self.core.plumbing.publish(requests).await.map_err(ApiError::from)?;
+    async fn publish(&self, requests: Vec<PublishRequest>, beside: Vec<u64>) -> Result<Response, ApiError> {
+        let ports = self.core.plumbing.publish(requests, beside).await.map_err(ApiError::from)?;
         // Also when none is new: a caller that asks again may not have waited for the first answer.
         self.in_force().await?;
         for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {

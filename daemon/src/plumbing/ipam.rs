@@ -170,6 +170,32 @@ impl Space {
         }
     }
 
+    /// Adds to a grant an address of each family that it lacks and the network has; `keep` is as for [`Self::give`].
+    ///
+    /// # Errors
+    /// When every address of such a family is taken, or there would be no address at all.
+    pub fn fill(
+        mut self,
+        mut grant: Grant,
+        network: &str,
+        pool: &[Prefix],
+        keep: &BTreeSet<String>,
+    ) -> Result<Grant, PlumbingError> {
+        self.own.retain(|own| grant.addresses.iter().all(|address| address.is_ipv4() != own.is_ipv4()));
+        self.blocks.extend(grant.carved.iter().map(|block| (network.to_owned(), *block)));
+        match self.give(keep, |space| space.allocate(network, pool)) {
+            Ok(more) => {
+                grant.addresses.extend(more.addresses);
+                grant.carved.extend(more.carved);
+                grant.freed.extend(more.freed);
+            }
+            Err(PlumbingError::NoOwnPrefix | PlumbingError::OutsidePool { .. }) if !grant.addresses.is_empty() => {}
+            Err(error) => return Err(error),
+        }
+        grant.addresses.sort_unstable();
+        Ok(grant)
+    }
+
     /// Checks addresses that a caller asks for; a network without the block they lie in gets it, where it is free.
     ///
     /// # Errors

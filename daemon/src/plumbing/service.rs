@@ -71,7 +71,7 @@ enum Command {
     Hold(AddressHold, Reply<Result<HeldAddress, PlumbingError>>),
     ReleaseHeld(IpAddr, String, Reply<Result<bool, PlumbingError>>),
     AddressBook(Reply<AddressBook>),
-    Publish(Vec<PublishRequest>, Reply<Result<Vec<(PublishedPort, bool)>, PlumbingError>>),
+    Publish(Vec<PublishRequest>, Vec<u64>, Reply<Result<Vec<(PublishedPort, bool)>, PlumbingError>>),
     Unpublish(PortSelector, Reply<Result<Vec<PublishedPort>, PlumbingError>>),
     Published(Reply<Vec<PublishedPort>>),
     SetNames(String, Vec<String>, Reply<Result<bool, PlumbingError>>),
@@ -272,8 +272,12 @@ impl PlumbingHandle {
     ///
     /// # Errors
     /// As there, or when the thread has ended.
-    pub async fn publish(&self, requests: Vec<PublishRequest>) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
-        self.call(|reply| Command::Publish(requests, reply)).await?
+    pub async fn publish(
+        &self,
+        requests: Vec<PublishRequest>,
+        beside: Vec<u64>,
+    ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
+        self.call(|reply| Command::Publish(requests, beside, reply)).await?
     }
 
     /// See [`Plumber::unpublish`].
@@ -588,7 +592,9 @@ async fn obey(plumber: &mut Plumber, command: Command, told: &Told) {
         Command::Commit(lease, reply) => drop(reply.send(plumber.commit(lease))),
         Command::Abort(lease, reply) => drop(reply.send(plumber.abort(lease).await)),
         Command::Remove(name, reply) => drop(reply.send(tell(plumber.remove(&name).await, plumber, told))),
-        Command::Publish(requests, reply) => drop(reply.send(tell(plumber.publish(&requests).await, plumber, told))),
+        Command::Publish(requests, beside, reply) => {
+            drop(reply.send(tell(plumber.publish(&requests, &beside).await, plumber, told)))
+        }
         Command::Unpublish(selector, reply) => {
             drop(reply.send(tell(plumber.unpublish(&selector).await, plumber, told)))
         }

@@ -8,6 +8,7 @@ pub mod gossip;
 pub mod membership;
 pub mod outer;
 pub mod packet;
+pub mod podman;
 pub mod routing;
 pub mod text;
 

@@ -34,7 +34,7 @@ const SETTINGS: [(&str, &str); 4] = [
     ("network/05-overlayd.network", "usr/lib/systemd"),
 ];
 
-const PROGRAMS: [&str; 4] = ["overlayd", "overlayctl", "overlay-cni", "overlay-docker"];
+const PROGRAMS: [&str; 5] = ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman"];
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -136,6 +136,7 @@ fn debian(stage: &Path, out: &Path, version: &str) -> Result<PathBuf> {
         (stage.join("bin/overlayctl"), "usr/bin/overlayctl".into(), 0o755),
         (stage.join("bin/overlay-cni"), "usr/bin/overlay-cni".into(), 0o755),
         (stage.join("bin/overlay-docker"), "usr/bin/overlay-docker".into(), 0o755),
+        (stage.join("bin/overlay-podman"), "usr/bin/overlay-podman".into(), 0o755),
         (stage.join("install"), "usr/lib/overlayd/install".into(), 0o755),
         (stage.join("overlayd.service"), "lib/systemd/system/overlayd.service".into(), 0o644),
         (stage.join("overlay-docker.socket"), "lib/systemd/system/overlay-docker.socket".into(), 0o644),

@@ -28,8 +28,8 @@ const ALONE: [&str; 10] = [
     "streams",
 ];
 /// System tests that take longest begin first, so that no lane waits long for the other.
-const LONGEST: [&str; 8] =
-    ["docker", LAB, "offloads", "cluster_policy", "endpoints", "containerd", "host_policy", "mtu"];
+const LONGEST: [&str; 9] =
+    ["docker", LAB, "podman", "offloads", "cluster_policy", "endpoints", "containerd", "host_policy", "mtu"];
 /// The program whose own tests install packages and start whole hosts: they wait most of the time, as system tests do.
 const LAB: &str = "overlay-lab";
 /// System tests that run at once: most of their time they wait for a daemon.

@@ -11,7 +11,9 @@
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 
-use overlay_control::api::{AddressBook, EndpointInfo, EndpointLease, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_control::api::{
+    AddressBook, EndpointInfo, EndpointLease, NetworkInfo, NetworkRequest, PODMAN_OWNER, Request, Response,
+};
 use overlay_wire::Prefix;
 use serde::Deserialize;
 
@@ -66,16 +68,34 @@ fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
+/// Which default routes of others a link makes room for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Company {
+    /// Those that are there.
+    #[default]
+    AsFound,
+    /// Also one that may come later. netavark sets up a container's networks in a random order, and podman's own must get the same
+    /// routes whether they come first or last.
+    Expected,
+}
+
+impl Company {
+    /// For the endpoints of an owner.
+    pub(crate) fn of(owner: Option<&str>) -> Self {
+        if owner.is_some_and(|owner| owner.starts_with(PODMAN_OWNER)) { Self::Expected } else { Self::AsFound }
+    }
+}
+
 /// A question for the routes of a namespace, under way.
 #[derive(Debug)]
-pub struct Looking(Option<Child>);
+pub struct Looking(Option<Child>, Company);
 
 impl Looking {
     /// Asks. Where that cannot be done, configuring the namespace fails too and says why.
     #[must_use]
     pub fn into(namespace: &Namespace) -> Self {
         if namespace.is_bare() {
-            return Self(None);
+            return Self(None, Company::AsFound);
         }
         let child = namespace.enter(|| {
             Command::new("sh")
@@ -85,7 +105,12 @@ impl Looking {
                 .stderr(Stdio::null())
                 .spawn()
         });
-        Self(child.flatten().ok())
+        Self(child.flatten().ok(), Company::AsFound)
+    }
+
+    /// The same for a link that makes room for this company.
+    pub(crate) fn beside(self, company: Company) -> Self {
+        Self(self.0, company)
     }
 
     /// For IPv4 and for IPv6, the interface of the default route if there is exactly one.
@@ -131,6 +156,7 @@ fn read_routes(text: &str) -> Vec<Route> {
 /// What a new link finds in its container and in the cluster.
 #[derive(Debug, Default)]
 struct Found {
+    company: Company,
     routes: Vec<Route>,
     /// The container's other links of ours.
     others: Vec<EndpointInfo>,
@@ -178,8 +204,8 @@ impl Sharing {
         lease: &EndpointLease,
         mut ask: impl FnMut(Request) -> Result<Response, E>,
     ) -> Result<Self, E> {
-        let mut found = Found { routes: looking.routes(), ..Found::default() };
-        if found.routes.iter().any(Route::is_default) {
+        let mut found = Found { company: looking.1, routes: looking.routes(), ..Found::default() };
+        if found.company == Company::Expected || found.routes.iter().any(Route::is_default) {
             if let Response::Endpoints(all) = ask(Request::EndpointList)? {
                 found.others = namespace.links(all);
                 found.others.retain(|one| one.name != lease.name);
@@ -254,10 +280,12 @@ impl Found {
         Some(Way { link, gateway, on_link })
     }
 
-    /// Where the default route in force is somebody else's: the metric from which ours stay behind all of theirs.
+    /// Where the default route in force is somebody else's, or may become so: the metric from which ours stay behind all of theirs.
     fn foreign_default(&self, family: IpAddr) -> Option<u32> {
         let defaults = || self.routes.iter().filter(|route| route.is_default() && route.is_of_family(family));
-        defaults().min_by_key(|route| route.metric).filter(|first| !self.is_ours(first))?;
+        if self.company == Company::AsFound {
+            defaults().min_by_key(|route| route.metric).filter(|first| !self.is_ours(first))?;
+        }
         let theirs = defaults().filter(|route| !self.is_ours(route)).map(|route| route.metric);
         Some(theirs.fold(USUAL_METRIC, u32::max).saturating_add(1))
     }

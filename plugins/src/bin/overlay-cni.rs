@@ -1,6 +1,6 @@
 //! overlay-cni: attaches containers to the overlay for engines that speak CNI (podman, containerd, Kubernetes).
 
-use std::io::{self, Write as _};
+use std::io;
 use std::process::ExitCode;
 
 use overlay_plugins::cni;
@@ -10,7 +10,5 @@ fn main() -> ExitCode {
         println!("overlay-cni {}", env!("CARGO_PKG_VERSION"));
         return ExitCode::SUCCESS;
     }
-    let answer = cni::answer(&|name| std::env::var(name).ok(), &mut io::stdin().lock());
-    let written = answer.text.is_empty() || writeln!(io::stdout(), "{}", answer.text).is_ok();
-    if answer.failed || !written { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    cni::answer(&|name| std::env::var(name).ok(), &mut io::stdin().lock()).print()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use overlay_control::ControlError;
-use overlay_control::api::{EndpointInfo, EndpointRequest, EndpointState};
+use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointRequest, EndpointState};
 use serde_json::{Value, json};
 
 use super::config::NetworkConfig;
@@ -65,6 +65,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         interface: interface.to_owned(),
         netns: netns.to_owned(),
         addresses: config.addresses(environment)?,
+        every_family: false,
         owner: Some(owner(&config.name)),
         engine: None,
         network: config.network()?,
@@ -79,7 +80,8 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         recovered: Vec::new(),
     };
     let wanted = Wanted { request, claims, mac, names: names::of(config, environment), limits };
-    let Made { lease, host, inside, dns } = link::make(Control { socket: &config.socket() }, &wanted)?;
+    let Made { lease, host, inside, dns } =
+        link::make(Control { socket: &config.socket(), engine_sockets: &[] }, &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 
@@ -87,12 +89,12 @@ fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniEr
     let (container, interface) = environment.attachment()?;
     let name = naming::endpoint(&config.name, container, interface);
     let namespace = environment.namespace().ok().map(Namespace::named);
-    Ok(link::remove(Control { socket: &config.socket() }, &name, interface, namespace.as_ref())?)
+    Ok(link::remove(Control { socket: &config.socket(), engine_sockets: &[] }, &name, interface, namespace.as_ref())?)
 }
 
 /// The owner of all endpoints of a network: GC looks at these only.
 fn owner(network: &str) -> String {
-    format!("cni/{network}")
+    format!("{CNI_OWNER}{network}")
 }
 
 fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniError> {

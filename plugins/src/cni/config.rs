@@ -17,8 +17,6 @@ use crate::link::naming::{check_id, mac};
 const BANDWIDTH: &str = "it holds ingressRate, ingressBurst, egressRate and egressBurst, in bits";
 /// From here on a burst means none.
 const NO_BURST: u64 = i32::MAX as u64;
-/// The control socket unless the configuration names another.
-const SOCKET: &str = "/run/overlay/overlayd.sock";
 
 /// The parts of a configuration that this plugin reads; everything else is for others.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -106,7 +104,7 @@ impl NetworkConfig {
     }
 
     pub(super) fn socket(&self) -> PathBuf {
-        self.socket.clone().unwrap_or_else(|| SOCKET.into())
+        self.socket.clone().unwrap_or_else(|| crate::daemon::SOCKET.into())
     }
 
     /// The overlay network; absent: the default one.

@@ -19,20 +19,12 @@ use std::io::Read;
 pub use command::SUPPORTED;
 pub use error::CniError;
 
+use crate::Answer;
 use config::NetworkConfig;
 use environment::Environment;
 
 /// The longest network configuration read, in bytes.
 const LONGEST_INPUT: u64 = 1 << 20;
-
-/// What goes to standard output, and whether the call failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// JSON, or nothing where the specification wants nothing.
-    pub text: String,
-    /// The exit code is not zero.
-    pub failed: bool,
-}
 
 /// Carries out one call. `variable` looks up the environment.
 pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -> Answer {

@@ -259,6 +259,7 @@ impl Driver {
             interface: INTERFACE.to_owned(),
             netns: call.sandbox_key.clone(),
             addresses: endpoint.addresses,
+            every_family: false,
             owner: Some(format!("{OWNER}{}", call.network)),
             network: cluster.clone(),
             labels,

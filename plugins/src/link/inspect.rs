@@ -63,10 +63,7 @@ struct Aliased {
 /// Removes the link of an endpoint by the host's end, which carries the endpoint's name; none is fine. What others made inside
 /// the container is not touched.
 pub(crate) fn remove_link(alias: &str) -> Result<(), LinkError> {
-    let output = run(None, &["ip", "-json", "link", "show"])?.unwrap_or_default();
-    let links: Vec<Aliased> = serde_json::from_slice(&output)
-        .map_err(|error| LinkError::new(Cause::Io, "`ip -json` printed something unreadable", error.to_string()))?;
-    for link in links.into_iter().filter(|link| link.ifalias == alias) {
+    for link in links()?.into_iter().filter(|link| link.ifalias == alias) {
         if let Err(said) = run(None, &["ip", "link", "delete", "dev", &link.ifname])?
             && Interface::of(None, &link.ifname)?.is_some()
         {
@@ -74,6 +71,17 @@ pub(crate) fn remove_link(alias: &str) -> Result<(), LinkError> {
         }
     }
     Ok(())
+}
+
+/// The host's ends of the links of the endpoints whose names begin so.
+pub(crate) fn links_of(start: &str) -> Result<Vec<String>, LinkError> {
+    Ok(links()?.into_iter().filter(|link| link.ifalias.starts_with(start)).map(|link| link.ifname).collect())
+}
+
+fn links() -> Result<Vec<Aliased>, LinkError> {
+    let output = run(None, &["ip", "-json", "link", "show"])?.unwrap_or_default();
+    serde_json::from_slice(&output)
+        .map_err(|error| LinkError::new(Cause::Io, "`ip -json` printed something unreadable", error.to_string()))
 }
 
 /// What a command printed, or why it failed.

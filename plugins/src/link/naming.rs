@@ -23,8 +23,12 @@ pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> Strin
         hasher.write(part.as_bytes());
         hasher.write_u8(0);
     }
-    let shown: String = container.chars().take(SHOWN).collect();
-    format!("{shown}-{interface}-{:032x}", hasher.finish128().as_u128())
+    format!("{}{interface}-{:032x}", start(container), hasher.finish128().as_u128())
+}
+
+/// How the names of all endpoints of a container begin.
+pub(crate) fn start(container: &str) -> String {
+    container.chars().take(SHOWN).chain(['-']).collect()
 }
 
 /// Refuses what CNI forbids in ids and names, path characters above all.

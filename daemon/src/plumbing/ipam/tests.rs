@@ -32,6 +32,21 @@ fn fresh_prefixes_give_the_fifth_address_of_each_family() {
 }
 
 #[test]
+fn grant_is_filled_with_the_families_that_it_lacks_and_the_network_has() {
+    let filled = |own: &[&str], pool: &[&str], wanted: &[&str]| {
+        let (space, pool) = (space(own, &[]), prefixes(pool));
+        let grant = space.claim("web", &pool, &addresses(wanted)).unwrap();
+        space.fill(grant, "web", &pool, &BTreeSet::new()).ok().map(|grant| (grant.addresses, grant.carved.len()))
+    };
+    let both = ["10.42.1.0/24", "fd42::/64"];
+    assert_eq!(filled(&both, &[], &["fd42::1:0:0:9"]), Some((addresses(&["10.42.1.224", "fd42::1:0:0:9"]), 2)));
+    let four = Some((addresses(&["10.42.1.70"]), 1));
+    assert_eq!(filled(&both, &["10.42.0.0/16"], &["10.42.1.70"]), four);
+    assert_eq!(filled(&both[..1], &[], &["10.42.1.70"]), four);
+    assert_eq!(filled(&both, &["10.43.0.0/16"], &[]), None);
+}
+
+#[test]
 fn gap_is_filled_before_the_end() {
     let got = space(&["10.42.1.0/24"], &["10.42.1.4", "10.42.1.6"]).allocate(DEFAULT_NETWORK, &[]).unwrap();
     assert_eq!(got.addresses, addresses(&["10.42.1.5"]));

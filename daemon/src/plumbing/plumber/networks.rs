@@ -58,14 +58,13 @@ impl Plumber {
                 space.taken.remove(address);
             }
         }
-        let grant = if request.addresses.is_empty() {
+        let mut grant = space.claim(network, &options.pool, &request.addresses)?;
+        if request.addresses.is_empty() || request.every_family {
             if !self.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
                 space.own.retain(Prefix::is_ipv4);
             }
-            space.give(&self.held.told_networks(), |space| space.allocate(network, &options.pool))?
-        } else {
-            space.claim(network, &options.pool, &request.addresses)?
-        };
+            grant = space.fill(grant, network, &options.pool, &self.held.told_networks())?;
+        }
         self.set_apart(network, options, &grant)?;
         self.end_rest(&grant.addresses)?;
         Ok(grant.addresses)

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container};
+use overlay_control::api::{
+    CNI_OWNER, PODMAN_OWNER, PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container,
+};
 use overlay_dataplane::Published;
 
 use super::super::desired::{self, Attachment};
@@ -16,21 +18,28 @@ use super::super::ports::listeners::{Listener, find, in_the_way, listeners};
 use super::super::ports::{Ended, Flow, Ports, Publication, forget, host_address, own, table};
 use super::{Plumber, PlumbingError, Problem, Reconciled, Scope};
 
-/// The owners that are networks of CNI engines begin with it.
-const CNI: &str = "cni/";
-
 impl Plumber {
-    /// Publishes ports together; each, and whether it is new. The same request again gives the same answer. A port that a CNI
-    /// engine asks for again, with another link of the same container, moves to that link.
+    /// Publishes ports together; each, and whether it is new. The same request again gives the same answer. A port that an
+    /// engine asks for again, with another link of the same container, moves to that link. The sockets with the inodes `beside` are
+    /// the caller's own, and not in the way.
     ///
     /// # Errors
     /// When one request is not acceptable, its port is held by somebody, or the kernel refuses; then nothing has changed.
-    pub async fn publish(&mut self, requests: &[PublishRequest]) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
+    pub async fn publish(
+        &mut self,
+        requests: &[PublishRequest],
+        beside: &[u64],
+    ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
         let own = self.kernel.all_addresses().await?;
         let (mut all, mut listening) = (self.ports.clone(), BTreeMap::new());
+        let beside: BTreeSet<u64> = beside.iter().copied().collect();
+        let others = |protocol| listeners(protocol).into_iter().filter(|one| !beside.contains(&one.inode)).collect();
         let mut ports = Vec::with_capacity(requests.len());
         for request in requests {
-            ports.push(self.add_port(request, &mut all, &own, &mut listening)?);
+            // Looked up once for each protocol.
+            let listening: &Vec<Listener> =
+                listening.entry(request.protocol).or_insert_with(|| others(request.protocol));
+            ports.push(self.add_port(request, &mut all, &own, listening)?);
         }
         if !ports.iter().any(|(_, is_new)| *is_new) {
             return Ok(ports);
@@ -50,14 +59,13 @@ impl Plumber {
         Ok(ports)
     }
 
-    /// Checks a request and adds its port to a list, unless it is there; the port, and whether it is new. What listens on this
-    /// host is looked up once for each protocol.
+    /// Checks a request and adds its port to a list, unless it is there; the port, and whether it is new.
     fn add_port(
         &self,
         request: &PublishRequest,
         all: &mut Ports,
         own: &[KernelAddress],
-        listening: &mut BTreeMap<PortProtocol, Vec<Listener>>,
+        listening: &[Listener],
     ) -> Result<(PublishedPort, bool), PlumbingError> {
         check_owner(&request.owner)?;
         if request.target.port() == 0 {
@@ -73,7 +81,6 @@ impl Plumber {
         }
         let (endpoint, lease) = self.target(request)?.unzip();
         let ipv4 = request.target.is_ipv4();
-        let listening: &[Listener] = listening.entry(request.protocol).or_insert_with(|| listeners(request.protocol));
         let host_port = match request.host_port {
             0 => all.free(request, host_ip, |port| find(listening, host_ip, ipv4, port).is_some())?,
             port => port,
@@ -82,7 +89,7 @@ impl Plumber {
         let is_this = |port: &PublishedPort| {
             (port.host_ip, port.host_port, port.protocol) == (host_ip, host_port, request.protocol)
                 && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
-                && [&port.owner, &request.owner].iter().all(|owner| owner.starts_with(CNI))
+                && [&port.owner, &request.owner].iter().all(|owner| asks_with_each_link(owner))
         };
         let moves = self.namespace_of(endpoint.as_deref()).is_some_and(|netns| {
             all.withdraw(|port| is_this(port) && self.namespace_of(port.endpoint.as_deref()) == Some(netns))
@@ -90,7 +97,7 @@ impl Plumber {
         if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
             return Err(held(format!("{} publishes {holder}", holder.owner)));
         }
-        // podman opens a socket on each port once it is published, to keep others away.
+        // podman with CNI opens a socket on each port once it is published, to keep others away.
         let container = endpoint.as_deref().and_then(|name| container_of(self.journal.live(name)?));
         let is_excused = |socket: &Listener| {
             let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
@@ -203,7 +210,7 @@ impl Plumber {
     /// Remembers the ports of CNI engines that ended with their link, and who listens on them at this moment.
     fn remember(&mut self, gone: &[PublishedPort]) {
         let mut listening = BTreeMap::new();
-        for port in gone.iter().filter(|port| port.owner.starts_with(CNI)) {
+        for port in gone.iter().filter(|port| port.owner.starts_with(CNI_OWNER)) {
             let its = self.journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
             let lease = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id);
             let Some(container) = lease.and_then(container_of) else { continue };
@@ -230,6 +237,11 @@ impl Plumber {
             }
         }
     }
+}
+
+/// Whether an owner is an engine that asks for a container's ports with each of its links.
+fn asks_with_each_link(owner: &str) -> bool {
+    [CNI_OWNER, PODMAN_OWNER].iter().any(|start| owner.starts_with(start))
 }
 
 /// The id and namespace of the container of a link that the CNI plugin made.

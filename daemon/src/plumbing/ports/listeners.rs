@@ -21,7 +21,8 @@ pub struct Listener {
     address: IpAddr,
     port: u16,
     uid: u32,
-    inode: u64,
+    /// What tells it from every other socket.
+    pub inode: u64,
 }
 
 /// Every socket of the network namespace of this thread that takes packets of a protocol.

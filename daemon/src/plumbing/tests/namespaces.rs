@@ -689,14 +689,14 @@ fn ports_of_one_request_are_published_together_or_not_at_all() {
             target: SocketAddr::new(container, number),
         };
         let range: Vec<PublishRequest> = (10_000..10_400).map(port).collect();
-        let published = plumber.publish(&range).await.unwrap();
+        let published = plumber.publish(&range, &[]).await.unwrap();
         assert!(published.len() == 400 && published.iter().all(|(_, is_new)| *is_new));
         assert!(sh("nft list chain inet overlay-nat published").contains("udp dport 10399"));
-        let again = plumber.publish(&range[..2]).await.unwrap();
+        let again = plumber.publish(&range[..2], &[]).await.unwrap();
         assert!(again.iter().all(|(_, is_new)| !is_new));
         let taken = PublishRequest { owner: "other".into(), ..port(10_000) };
         for refused in [[port(9000), taken], [port(9000), PublishRequest { owner: "other".into(), ..port(9000) }]] {
-            let outcome = plumber.publish(&refused).await;
+            let outcome = plumber.publish(&refused, &[]).await;
             assert!(matches!(outcome, Err(PlumbingError::PortHeld { .. })), "{outcome:?}");
             assert_eq!(plumber.published().len(), 400);
         }

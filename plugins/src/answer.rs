@@ -1,0 +1,22 @@
+//! The outcome of one call of a plugin that is a short-lived program.
+
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+/// What goes to standard output, and whether the call failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Answer {
+    /// JSON, or nothing where the engine wants nothing.
+    pub text: String,
+    /// The exit code is not zero.
+    pub failed: bool,
+}
+
+impl Answer {
+    /// Writes it to standard output; the program's exit code.
+    #[must_use]
+    pub fn print(&self) -> ExitCode {
+        let written = self.text.is_empty() || writeln!(io::stdout(), "{}", self.text).is_ok();
+        if self.failed || !written { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    }
+}

@@ -1,0 +1,16 @@
+//! overlay-podman: attaches containers to the overlay for podman 5, as a plugin of netavark.
+
+use std::io;
+use std::process::ExitCode;
+
+use overlay_plugins::podman;
+
+fn main() -> ExitCode {
+    let words: Vec<String> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    if matches!(words[..], ["--version" | "-V"]) {
+        println!("overlay-podman {}", env!("CARGO_PKG_VERSION"));
+        return ExitCode::SUCCESS;
+    }
+    podman::answer(&words, &mut io::stdin().lock()).print()
+}

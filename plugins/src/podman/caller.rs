@@ -1,0 +1,171 @@
+//! The podman process that called the plugin, as `/proc` shows it, and asking the same podman a question.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// How long podman may take to answer. It needs some 40 ms, and much longer on a host that is booting.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// The longest answer read, in bytes.
+const LONGEST_ANSWER: u64 = 16 << 20;
+/// The most sockets named to the daemon: two for each port that a host can publish.
+const MAX_SOCKETS: usize = 8192;
+/// podman's global options that take no value.
+const SWITCHES: [&str; 8] = ["--debug", "-D", "--noout", "--remote", "-r", "--syslog", "--trace", "--transient-store"];
+/// Those that decide which containers it sees, or that it compares with its database.
+const OF_STORAGE: [&str; 15] = [
+    "--cgroup-manager",
+    "--conmon",
+    "--db-backend",
+    "--events-backend",
+    "--imagestore",
+    "--module",
+    "--network-backend",
+    "--network-config-dir",
+    "--root",
+    "--runroot",
+    "--runtime",
+    "--storage-driver",
+    "--storage-opt",
+    "--tmpdir",
+    "--transient-store",
+];
+
+/// The calling podman.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Caller {
+    /// Absent where another program called, such as buildah.
+    pub(super) process: Option<u32>,
+    /// Its program, unless an upgrade has replaced that.
+    program: Option<PathBuf>,
+    /// Its options of [`OF_STORAGE`], each as `--name=value`.
+    options: Vec<String>,
+}
+
+impl Caller {
+    /// Looks at the parent of this process and, past netavark, at the parent of that.
+    pub(super) fn find() -> Self {
+        let ancestors = std::iter::successors(Some(std::os::unix::process::parent_id()), |process| parent(*process));
+        let is_podman = |process: &u32| {
+            let program = fs::read_link(file(*process, "exe")).unwrap_or_default();
+            program.file_name().is_some_and(|name| name.to_string_lossy().contains("podman"))
+        };
+        let process = ancestors.take(2).find(is_podman);
+        let program = process.and_then(|process| fs::canonicalize(file(process, "exe")).ok());
+        Self {
+            process,
+            program,
+            options: process.map(|process| storage_options(&arguments(process))).unwrap_or_default(),
+        }
+    }
+
+    /// The value of one of its global options.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        self.options.iter().rev().find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    /// Runs a command of the same podman; what it printed. The caller holds the locks of the container and of all networks, so
+    /// only a command that takes neither will answer.
+    pub(super) fn ask(&self, words: &[&str]) -> io::Result<Vec<u8>> {
+        self.ask_within(words, PATIENCE)
+    }
+
+    /// The same with a given patience.
+    pub(super) fn ask_within(&self, words: &[&str], patience: Duration) -> io::Result<Vec<u8>> {
+        let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new("podman")));
+        command.arg("--remote=false").args(&self.options).args(words);
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let (answer, complaint) = (child.stdout.take().map(read_aside), child.stderr.take().map(read_aside));
+        let Some(answer) = answer.and_then(|answer| answer.recv_timeout(patience).ok()) else {
+            let _ = child.kill().and_then(|()| child.wait());
+            return Err(io::Error::other(format!("no answer within {} s", patience.as_secs())));
+        };
+        if child.wait()?.success() {
+            return Ok(answer);
+        }
+        let complaint = complaint.and_then(|complaint| complaint.recv_timeout(PATIENCE).ok()).unwrap_or_default();
+        Err(io::Error::other(String::from_utf8_lossy(&complaint).lines().last().unwrap_or("it failed").to_owned()))
+    }
+
+    /// The inodes of the sockets by which podman keeps a container's ports from others. It opens them before it calls the plugin, and
+    /// hands them to the container's conmon afterwards.
+    pub(super) fn sockets(&self, container: &str) -> Vec<u64> {
+        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        let is_its_conmon = |process: &u32| {
+            fs::read_to_string(file(*process, "comm")).is_ok_and(|name| name.starts_with("conmon"))
+                && arguments(*process).iter().any(|word| word == container)
+        };
+        let holders = processes.filter(is_its_conmon).chain(self.process);
+        let open = holders.flat_map(|process| fs::read_dir(file(process, "fd")).into_iter().flatten().flatten());
+        let inode = |entry: fs::DirEntry| {
+            fs::read_link(entry.path()).ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+        };
+        open.filter_map(inode).take(MAX_SOCKETS).collect()
+    }
+}
+
+/// A file about a process.
+pub(super) fn file(process: u32, name: &str) -> PathBuf {
+    format!("/proc/{process}/{name}").into()
+}
+
+fn parent(process: u32) -> Option<u32> {
+    let status = fs::read_to_string(file(process, "status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+}
+
+/// The arguments of a process, without its name.
+fn arguments(process: u32) -> Vec<String> {
+    let line = fs::read(file(process, "cmdline")).unwrap_or_default();
+    line.split(|byte| *byte == 0).skip(1).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+}
+
+/// Only what stands before podman's command is looked at: behind it, `--root` may be a word for the container's own program.
+fn storage_options(arguments: &[String]) -> Vec<String> {
+    let (mut words, mut options) = (arguments.iter(), Vec::new());
+    while let Some(word) = words.next().filter(|word| word.starts_with('-')) {
+        let (name, value) = match word.split_once('=') {
+            Some(pair) => pair,
+            None if SWITCHES.contains(&word.as_str()) => (word.as_str(), "true"),
+            None => (word.as_str(), words.next().map_or("", String::as_str)),
+        };
+        if OF_STORAGE.contains(&name) {
+            options.push(format!("{name}={value}"));
+        }
+    }
+    options
+}
+
+/// Reads a pipe to its end on a thread of its own.
+fn read_aside(pipe: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
+    let (sender, receiver) = mpsc::channel();
+    // Without the thread the sender is dropped, which reads as no answer.
+    let _ = std::thread::Builder::new().spawn(move || {
+        let mut bytes = Vec::new();
+        let _ = pipe.take(LONGEST_ANSWER).read_to_end(&mut bytes);
+        let _ = sender.send(bytes);
+    });
+    receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_options_of_storage_before_the_command_are_taken_over() {
+        let of = |line: &str| storage_options(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let line = "--log-level debug --root /a --syslog --out=/b --transient-store --runroot=/c run box app --root /d";
+        let options = of(line);
+        assert_eq!(options, ["--root=/a", "--transient-store=true", "--runroot=/c"]);
+        let caller = Caller { options, ..Caller::default() };
+        assert_eq!([caller.option("--runroot"), caller.option("--run")], [Some("/c"), None]);
+        assert!(of("run --root /a").is_empty());
+    }
+}

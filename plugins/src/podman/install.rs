@@ -1,0 +1,148 @@
+//! Putting the plugin where podman looks for it, and taking it away again.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use overlay_control::{ApiError, Code};
+
+use super::membership::Memberships;
+use super::{DRIVER, settings};
+use crate::cni_install::{check_program, failed, read_if_there, replace};
+
+/// The plugin's program.
+pub const PROGRAM: &str = "overlay-podman";
+/// Where Quadlet looks for the administrator's units.
+const QUADLET: &str = "/etc/containers/systemd";
+/// The kinds of Quadlet units that call the plugin.
+const KINDS: [&str; 4] = ["container", "kube", "network", "pod"];
+/// What every such unit is told.
+const ORDER: &str = "# Written by `overlayctl plugin podman install`: at boot, containers wait for the overlay.\n\
+                     [Unit]\nAfter=overlayd.service\n";
+
+/// What to install.
+#[derive(Debug, Clone)]
+pub struct PodmanInstall {
+    program: PathBuf,
+    /// Where podman looks for plugins.
+    plugins: PathBuf,
+    quadlet: PathBuf,
+}
+
+impl PodmanInstall {
+    /// Links `program` into a directory of plugins; without one, into the first that podman's configuration names.
+    #[must_use]
+    pub fn new(program: PathBuf, plugins: Option<PathBuf>) -> Self {
+        Self { program, plugins: plugins.unwrap_or_else(settings::plugins), quadlet: QUADLET.into() }
+    }
+
+    /// Links the program and orders Quadlet's units behind the daemon; again is fine. What changed, a line each.
+    ///
+    /// # Errors
+    /// When something else lies at one of the paths, or a file cannot be written.
+    pub fn install(&self) -> Result<Vec<String>, ApiError> {
+        check_program(&self.program, PROGRAM)?;
+        let (link, mut changes) = (self.plugins.join(DRIVER), Vec::new());
+        // All are looked at before one is touched.
+        let linked = linked(&link)?;
+        let mut missing = Vec::new();
+        for file in self.drop_ins() {
+            match read_if_there(&file)? {
+                None => missing.push(file),
+                Some(text) if text == ORDER => {}
+                Some(_) => return Err(foreign(&file)),
+            }
+        }
+        if linked.as_ref() != Some(&self.program) {
+            let _ = fs::remove_file(&link);
+            make(&link, || symlink(&self.program, &link))?;
+            changes.push(format!("{} -> {}", link.display(), self.program.display()));
+        }
+        for file in missing {
+            make(&file, || replace(&file, ORDER))?;
+            changes.push(format!("{} written", file.display()));
+        }
+        Ok(changes)
+    }
+
+    /// Removes what [`Self::install`] made and nothing else; again is fine. What changed, a line each.
+    ///
+    /// # Errors
+    /// When a file cannot be read or removed.
+    pub fn remove(&self) -> Result<Vec<String>, ApiError> {
+        let mut ours = Vec::new();
+        // podman's configuration may have changed since.
+        for link in [self.plugins.as_path(), Path::new(settings::PLUGINS)].map(|directory| directory.join(DRIVER)) {
+            if linked(&link).is_ok_and(|program| program.is_some()) && !ours.contains(&link) {
+                ours.push(link);
+            }
+        }
+        for file in self.drop_ins() {
+            ours.extend((read_if_there(&file)?.as_deref() == Some(ORDER)).then_some(file));
+        }
+        let remove = |file: PathBuf| {
+            fs::remove_file(&file).map_err(|error| failed(&file, &error))?;
+            // Fails, as it should, while anything else is in there.
+            let _ = file.parent().map(fs::remove_dir);
+            Ok(format!("{} removed", file.display()))
+        };
+        ours.into_iter().map(remove).collect()
+    }
+
+    /// podman's networks that need the plugin, with what to do, a line each.
+    #[must_use]
+    pub fn networks_left() -> Vec<String> {
+        let mut names: Vec<String> = Memberships::default().of_podman().into_iter().map(|one| one.name).collect();
+        names.sort_unstable();
+        let told = |name| {
+            format!("no container can start in podman's network {name} now; to remove it: podman network rm {name}")
+        };
+        names.into_iter().map(told).collect()
+    }
+
+    fn drop_ins(&self) -> [PathBuf; 4] {
+        KINDS.map(|kind| self.quadlet.join(format!("{kind}.d/50-overlayd.conf")))
+    }
+}
+
+/// Where a link of ours leads; `None` where there is nothing.
+fn linked(link: &Path) -> Result<Option<PathBuf>, ApiError> {
+    match fs::read_link(link) {
+        Ok(program) if program.ends_with(PROGRAM) => Ok(Some(program)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() != io::ErrorKind::InvalidInput => Err(failed(link, &error)),
+        _ => Err(foreign(link)),
+    }
+}
+
+fn make(path: &Path, write: impl FnOnce() -> io::Result<()>) -> Result<(), ApiError> {
+    path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| write()).map_err(|error| failed(path, &error))
+}
+
+fn foreign(path: &Path) -> ApiError {
+    let what = format!("{} was not written by overlayctl", path.display());
+    ApiError::new(Code::Conflict, what, "it would be lost", "move it away")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_others_stop_the_installation_before_anything_is_changed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [program, plugins, quadlet] = [PROGRAM, "plugins", "quadlet"].map(|name| directory.path().join(name));
+        let plan = PodmanInstall { program, plugins, quadlet };
+        assert_eq!(plan.install().unwrap_err().code.as_str(), Code::NotFound.name());
+        fs::write(&plan.program, "").unwrap();
+        let [link, last] = [plan.plugins.join(DRIVER), plan.drop_ins()[3].clone()];
+        for (theirs, ours) in [(&link, &last), (&last, &link)] {
+            make(theirs, || fs::write(theirs, "theirs")).unwrap();
+            assert_eq!(plan.install().unwrap_err().code.as_str(), Code::Conflict.name());
+            assert!(!ours.exists() && fs::read_to_string(theirs).unwrap() == "theirs");
+            fs::remove_file(theirs).unwrap();
+        }
+        assert_eq!([plan.install().unwrap().len(), plan.install().unwrap().len()], [5, 0]);
+    }
+}

@@ -1,0 +1,144 @@
+//! The plugin for netavark, the network backend of podman 5 (plugin API 1.0.0).
+//!
+//! One call: the verb is an argument, the network and the container come as JSON on standard input, and the result or
+//! `{"error": …}` goes to standard output. podman itself calls `create`; netavark calls `setup` and `teardown`, once for each network
+//! of a container. Nobody says when a network is removed.
+
+mod caller;
+mod container;
+mod install;
+mod membership;
+mod message;
+mod network;
+mod pod;
+mod resolv_conf;
+mod settings;
+mod setup;
+
+use std::io::{self, Read};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, Stdio};
+
+use serde::Serialize;
+use serde_json::json;
+
+pub use install::{PROGRAM, PodmanInstall};
+pub use membership::leave_unused;
+
+use crate::Answer;
+use crate::link::{Cause, LinkError};
+use message::Call;
+
+/// The name of the driver, and of the plugin's file where netavark looks for it.
+const DRIVER: &str = "overlayd";
+/// The longest input read, in bytes.
+const LONGEST_INPUT: u64 = 4 << 20;
+/// The longest error told, in characters: what was sent is never quoted whole.
+const LONGEST_ERROR: usize = 1000;
+
+/// Carries out one call; `words` are the program's arguments.
+pub fn answer(words: &[&str], input: &mut dyn Read) -> Answer {
+    match run(words, input) {
+        Ok(text) => Answer { text, failed: false },
+        Err(error) => Answer { text: json!({ "error": told(&error) }).to_string(), failed: true },
+    }
+}
+
+/// Reads bytes as everything that comes from podman, for tests that throw anything at it. Nothing is done.
+///
+/// # Errors
+/// What podman would be told of them as the input of `setup`.
+pub fn look_at_input(bytes: &[u8]) -> Result<(), String> {
+    let _ = message::parse(bytes).and_then(|network| network::Options::of(&network));
+    container::look(bytes);
+    resolv_conf::look(bytes);
+    let wanted = message::parse(bytes).and_then(|call: Call| setup::look(&call));
+    wanted.map_err(|error| told(&error))
+}
+
+fn run(words: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
+    let nothing = |()| String::new();
+    match words {
+        ["info"] => Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }).to_string()),
+        ["create"] => read(input).and_then(|bytes| check_root().and_then(|()| network::create(&bytes))),
+        ["setup", netns] => read(input).and_then(|bytes| check_root().and_then(|()| setup::setup(netns, &bytes))),
+        ["teardown", netns] => {
+            let call = message::parse(&read(input)?)?;
+            // Nothing can have been set up without root.
+            check_root().map_or(Ok(()), |()| setup::teardown(netns, &call)).map(nothing)
+        }
+        [pod::VERB, task] => pod::await_labels(task, &message::parse(&read(input)?)?).map(nothing),
+        [resolv_conf::VERB, task] => resolv_conf::watch(task).map(nothing),
+        _ => {
+            let why = "podman calls it with create, setup NETNS, teardown NETNS or info; see `overlayctl plugin podman install`";
+            Err(LinkError::new(Cause::Request, format!("{PROGRAM} is a plugin of podman"), why))
+        }
+    }
+}
+
+fn read(input: &mut dyn Read) -> Result<Vec<u8>, LinkError> {
+    let mut bytes = Vec::new();
+    let read = input.take(LONGEST_INPUT + 1).read_to_end(&mut bytes);
+    read.map_err(|error| LinkError::new(Cause::Io, "standard input could not be read", error.to_string()))?;
+    if bytes.len() as u64 > LONGEST_INPUT {
+        return Err(LinkError::new(
+            Cause::Request,
+            "the input is too long",
+            format!("it has over {LONGEST_INPUT} bytes"),
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Rootless podman calls its plugins as root of a user namespace, and says so in their environment.
+fn check_root() -> Result<(), LinkError> {
+    let is_rootless = std::env::var("_CONTAINERS_ROOTLESS_UID").is_ok_and(|user| !matches!(user.as_str(), "" | "0"));
+    if rustix::process::geteuid().is_root() && !is_rootless {
+        return Ok(());
+    }
+    let why = "an overlay network needs a link between the container and the host's own network, and only root may make one; \
+               run podman as root, with `--userns=auto` if the container itself must not be root";
+    Err(LinkError::new(Cause::Refused, "rootless podman is not supported", why))
+}
+
+/// This program once more, for a task that outlasts the call. netavark and podman wait until the plugin's output is closed, so it gets
+/// none.
+fn staying(verb: &str, task: &impl Serialize) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    // In a group of its own, so that a Ctrl-C for podman does not end it.
+    command.arg(verb).arg(serde_json::to_string(task)?).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+    Ok(command)
+}
+
+fn told(error: &LinkError) -> String {
+    error.to_string().chars().take(LONGEST_ERROR).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn every_failure_is_one_short_error_in_podmans_format() {
+        let long = format!(r#"{{"container_id":["{}"]}}"#, "x".repeat(100_000));
+        let endless = "x".repeat(5 << 20);
+        let inputs = ["", "[]", "{}", "\u{feff}{}", r#"{"name":7}"#, &long, &endless];
+        for words in [&["create"][..], &["setup", "/none"], &["teardown", "/none"], &["setup"], &[]] {
+            for input in inputs {
+                let answer = answer(words, &mut input.as_bytes());
+                let error: Value = serde_json::from_str(&answer.text).unwrap();
+                assert!(answer.failed && answer.text.len() < 2 * LONGEST_ERROR, "{words:?}: {}", answer.text);
+                // podman refuses an error with any other field.
+                assert!(error["error"].is_string() && error.as_object().unwrap().len() == 1, "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn info_names_the_version_of_the_api() {
+        let answer = answer(&["info"], &mut std::io::empty());
+        assert_eq!(serde_json::from_str::<Value>(&answer.text).unwrap()["api_version"], "1.0.0");
+    }
+}

@@ -1,0 +1,186 @@
+//! A network of podman: its options, and `podman network create`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::NetworkInfo;
+use overlay_wire::Prefix;
+use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::identities::check_labels;
+use overlay_wire::gossip::networks::{DEFAULT_NETWORK, is_network_name};
+use serde_json::Value;
+
+use super::membership::Memberships;
+use super::message::{self, Network};
+use crate::daemon::{self, Daemon};
+use crate::link::{Cause, LinkError};
+use crate::{container_labels, service_words};
+
+/// How long the daemon may take for its first answer, so that podman has reported a hung one within 3 s.
+const FIRST_ANSWER: Duration = Duration::from_secs(2);
+/// The least MTU that IPv6 allows, in bytes.
+const LEAST_MTU: u16 = 1280;
+
+/// What the options of a network say.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Options {
+    /// The network of the cluster.
+    pub(super) cluster: String,
+    /// The daemon's control socket.
+    pub(super) socket: PathBuf,
+    pub(super) mtu: Option<u16>,
+    /// What all its containers get.
+    pub(super) words: Words,
+}
+
+/// Labels and services that are given as options, of a network or of one container in it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Words {
+    pub(super) labels: Labels,
+    pub(super) services: BTreeMap<String, String>,
+}
+
+impl Words {
+    /// Reads options that must all be labels or services; `others` names those that the caller has taken out.
+    pub(super) fn of(options: &BTreeMap<String, String>, others: &str) -> Result<Self, LinkError> {
+        let mut words = Self::default();
+        for (key, value) in options {
+            if let Some(label) = key.strip_prefix(container_labels::OPTION) {
+                words.labels.insert(label.to_owned(), value.clone());
+            } else if key.starts_with(service_words::PREFIX) {
+                words.services.insert(key.clone(), value.clone());
+            } else {
+                let shown: String = key.chars().take(64).collect();
+                let why = format!("there are {others}, overlay.label.KEY and overlay.service.WORD");
+                return Err(refused(format!("the option {shown:?} is unknown"), why));
+            }
+        }
+        check_labels(&words.labels).map_err(|why| refused("the labels are not acceptable", why.to_string()))?;
+        Ok(words)
+    }
+}
+
+impl Options {
+    /// Reads the options, and refuses what else was asked for and an overlay network cannot do.
+    pub(super) fn of(network: &Network) -> Result<Self, LinkError> {
+        check_flags(network)?;
+        let mut options = network.options.clone();
+        let cluster = cluster_name(network).to_owned();
+        if cluster != DEFAULT_NETWORK && !is_network_name(&cluster) {
+            let shown: String = cluster.chars().take(64).collect();
+            let why = "use at most 63 letters, digits, dots, dashes and underscores, or name another with `--opt network=NAME`";
+            return Err(refused(format!("no network of the cluster can be called {shown:?}"), why));
+        }
+        let socket = socket(network);
+        let mtu = [options.remove("mtu"), options.remove("com.docker.network.driver.mtu")].into_iter().flatten().next();
+        let read = |text: String| text.parse().ok().filter(|mtu| *mtu >= LEAST_MTU);
+        let too_small =
+            || refused("the option mtu is not acceptable", format!("it is a number from {LEAST_MTU} to 65535"));
+        let mtu = mtu.map(|text| read(text).ok_or_else(too_small)).transpose()?;
+        // Networks of the overlay are always isolated from each other.
+        options.retain(|key, _| !matches!(key.as_str(), "network" | "socket" | "isolate"));
+        Ok(Self { cluster, socket, mtu, words: Words::of(&options, "network, mtu, socket")? })
+    }
+
+    /// The network of the cluster as the daemon knows it. The first question of every call, and one that changes nothing: a
+    /// daemon that hangs would carry out a change later, when nobody wants it any more.
+    pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
+        Ok(Daemon::connect_until(&self.socket, Instant::now() + FIRST_ANSWER)?.show_network(&self.cluster)?)
+    }
+}
+
+/// The name of the network of the cluster that a network of podman is.
+pub(super) fn cluster_name(network: &Network) -> &str {
+    network.options.get("network").unwrap_or(&network.name)
+}
+
+/// The control socket of a network's daemon.
+pub(super) fn socket(network: &Network) -> PathBuf {
+    network.options.get("socket").map_or(daemon::SOCKET, String::as_str).into()
+}
+
+/// Takes part in the network of the cluster; the network as podman is to keep it.
+pub(super) fn create(input: &[u8]) -> Result<String, LinkError> {
+    let (network, mut kept): (Network, serde_json::Map<String, Value>) =
+        (message::parse(input)?, message::parse(input)?);
+    let options = Options::of(&network)?;
+    options.look_up()?;
+    let mut daemon = Daemon::connect(&options.socket)?;
+    let memberships = Memberships::default();
+    // First, so that a network can be removed and made again in another way.
+    memberships.leave_unused(&mut daemon)?;
+    let known = daemon.show_network(&options.cluster)?;
+    let pool = known.as_ref().map(|known| known.pool.as_slice()).unwrap_or_default();
+    let is_usable = |own: &Prefix| !own.is_ipv4() && (pool.is_empty() || pool.iter().any(|part| part.overlaps(own)));
+    let has_ipv6 = daemon.addresses()?.own.iter().any(is_usable);
+    if network.ipv6_enabled && !has_ipv6 {
+        let why =
+            "this host has no IPv6 prefix for it (`overlayctl status`, `overlayctl network list`); leave out --ipv6";
+        return Err(refused(format!("the network {} has no IPv6", options.cluster), why));
+    }
+    if options.cluster != DEFAULT_NETWORK {
+        memberships.join(&mut daemon, &options.cluster, &network, known.as_ref())?;
+    }
+    let is_internal = known.is_some_and(|known| known.internal);
+    if is_internal && !network.internal {
+        eprintln!("note: {} is an internal network of the cluster, and so is this one", options.cluster);
+    }
+    kept.insert("internal".to_owned(), (is_internal || network.internal).into());
+    kept.insert("ipv6_enabled".to_owned(), has_ipv6.into());
+    Ok(Value::Object(kept).to_string())
+}
+
+fn check_flags(network: &Network) -> Result<(), LinkError> {
+    let addresses = "the overlay gives each host's containers addresses of that host's prefix, and `podman run --ip` needs no \
+                     subnet; to confine them, run `overlayctl network create NAME --pool PREFIX` first";
+    let has_ipam = network.ipam_options.iter().any(|(key, value)| key != "driver" || value == "dhcp");
+    let flags = [
+        (!network.subnets.is_empty(), "--subnet", addresses),
+        (has_ipam, "this --ipam-driver", addresses),
+        (!network.routes.is_empty(), "--route", "the host routes for its containers; see `overlayctl route add`"),
+        (!network.network_interface.is_empty(), "--interface-name", "the network has no interface on the host"),
+    ];
+    let found = flags.into_iter().find(|(is_given, ..)| *is_given);
+    found.map_or(Ok(()), |(_, flag, why)| Err(refused(format!("an overlay network cannot have {flag}"), why)))
+}
+
+fn refused(what: impl Into<String>, why: impl Into<String>) -> LinkError {
+    LinkError::new(Cause::Request, what, why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(fields: &str) -> Result<Options, String> {
+        let network = message::parse(format!(r#"{{"name":"front"{fields}}}"#).as_bytes()).unwrap();
+        Options::of(&network).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn network_is_the_clusters_of_its_name_unless_an_option_names_another() {
+        assert_eq!(options(r#","options":null,"ipam_options":{"driver":"host-local"}"#).unwrap().cluster, "front");
+        let given = r#","options":{"network":"web","mtu":"1300","overlay.label.a":"b","overlay.service.name":"c"}"#;
+        let Options { cluster, mtu, words, .. } = options(given).unwrap();
+        assert_eq!((cluster.as_str(), mtu, words.labels["a"].as_str()), ("web", Some(1300), "b"));
+        assert_eq!(words.services["overlay.service.name"], "c");
+    }
+
+    #[test]
+    fn what_an_overlay_network_cannot_do_is_refused_by_name() {
+        for (fields, said) in [
+            (r#","subnets":[{"subnet":"10.1.0.0/24"}]"#, "--subnet"),
+            (r#","routes":[{}]"#, "--route"),
+            (r#","network_interface":"br0""#, "--interface-name"),
+            (r#","ipam_options":{"driver":"dhcp"}"#, "--ipam-driver"),
+            (r#","options":{"vlan":"5"}"#, "\"vlan\" is unknown"),
+            (r#","options":{"mtu":"576"}"#, "1280"),
+            (r#","options":{"network":"../x"}"#, "network=NAME"),
+            (r#","options":{"overlay.label.role":"a b"}"#, "labels"),
+        ] {
+            let error = options(fields).unwrap_err();
+            assert!(error.contains(said), "{fields}: {error}");
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The `resolv.conf` of a container that is in several networks.
+//!
+//! podman writes it after the plugin has answered, and gets three things wrong for us. It lists the servers of the networks in a random
+//! order, and aardvark-dns denies our names where it comes first. `network disconnect` removes our server although another overlay
+//! network still needs it. `network connect` adds no search domain. So the plugin leaves a process behind that waits for podman's next
+//! write, puts the file right and ends. Our server refuses the names of aardvark-dns, which sends resolvers on to that.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::mem::MaybeUninit;
+use std::net::IpAddr;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use serde::{Deserialize, Serialize};
+
+use super::caller::{self, Caller};
+use super::{message, settings, staying};
+use crate::link::{Cause, LinkError};
+
+/// The verb by which the plugin calls itself.
+pub(super) const VERB: &str = "watch-resolv-conf";
+const NAME: &str = "resolv.conf";
+/// The search domain of aardvark-dns. It goes before ours, so that a neighbour on podman's bridge wins over a container of the same
+/// name in some other network of the cluster.
+const PODMAN_DOMAIN: &str = "dns.podman";
+/// How long podman's write is waited for where podman itself stays, as a service or in the foreground.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// How often the watcher looks whether podman is still there.
+const AGAIN: Duration = Duration::from_millis(100);
+/// A longer file is left alone, in bytes; the container may write to it.
+const LONGEST: u64 = 1 << 16;
+
+/// The file of one container.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ResolvConf(PathBuf);
+
+/// What the file must have.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Wanted {
+    /// The first server.
+    pub(super) server: IpAddr,
+    /// A domain to search.
+    pub(super) domain: Option<String>,
+    /// The host's ends of the container's overlay links; when all are gone, nothing is wanted any more.
+    pub(super) links: Vec<String>,
+}
+
+/// What the watcher is told.
+#[derive(Debug, Serialize, Deserialize)]
+struct Task {
+    file: ResolvConf,
+    wanted: Wanted,
+    podman: Option<u32>,
+}
+
+impl ResolvConf {
+    /// Where podman has the file of a container, or will write it.
+    pub(super) fn of(caller: &Caller, container: &str) -> Option<Self> {
+        let run_root = caller.option("--runroot").map_or_else(settings::run_root, PathBuf::from);
+        // One for each storage driver: `overlay-containers`.
+        let stores = fs::read_dir(run_root).ok()?.flatten().map(|entry| entry.path());
+        let found = stores.map(|store| store.join(container).join("userdata")).find(|directory| directory.is_dir());
+        found.map(|directory| Self(directory.join(NAME)))
+    }
+
+    /// The server that is asked first.
+    pub(super) fn first_server(&self) -> Option<IpAddr> {
+        let text = read(&File::open(&self.0).ok()?).ok()?;
+        text.lines().find_map(|line| words(line, "nameserver")?.next()?.parse().ok())
+    }
+
+    /// Whether podman has written it, for this start of the container or an earlier one.
+    pub(super) fn is_written(&self) -> bool {
+        self.0.metadata().is_ok_and(|file| file.len() > 0)
+    }
+
+    /// Puts it right, now and after podman's next write. A failure costs names only, and is told to whoever runs podman.
+    pub(super) fn keep(self, wanted: Wanted, caller: &Caller) {
+        let path = self.0.clone();
+        let task = Task { file: self, wanted, podman: caller.process };
+        if let Err(error) = task.mend().and_then(|_| task.start_watcher()) {
+            eprintln!("warning: the container may not find names of the overlay: {}: {error}", path.display());
+        }
+    }
+}
+
+impl Task {
+    /// The watch is set here and handed over, so that the watcher misses nothing while it starts.
+    fn start_watcher(&self) -> io::Result<()> {
+        let changes = inotify::init(CreateFlags::CLOEXEC)?;
+        let directory = self.file.0.parent().unwrap_or(Path::new("/"));
+        inotify::add_watch(&changes, directory, WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO)?;
+        staying(VERB, self)?.stdin(changes).spawn().map(drop)
+    }
+
+    /// Whether there was a file to put right: podman makes an empty one first.
+    fn mend(&self) -> io::Result<bool> {
+        let file = match File::open(&self.file.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            other => other?,
+        };
+        let before = read(&file)?;
+        let is_linked = self.wanted.links.iter().any(|link| Path::new("/sys/class/net").join(link).exists());
+        let after = mended(&before, &self.wanted);
+        if !before.is_empty() && is_linked && after != before {
+            // In place, because the file is mounted in the container; and never empty, because programs read it meanwhile.
+            let file = File::options().write(true).open(&self.file.0)?;
+            file.write_all_at(after.as_bytes(), 0)?;
+            file.set_len(after.len() as u64)?;
+        }
+        Ok(!before.is_empty())
+    }
+}
+
+/// The watcher: standard input tells of writes in the file's directory.
+pub(super) fn watch(task: &str) -> Result<(), LinkError> {
+    let task: Task = message::parse(task.as_bytes())?;
+    let (podman, end) = (task.podman, Instant::now() + PATIENCE);
+    let (done, is_done) = std::sync::mpsc::channel();
+    let follow = move || {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut changes = inotify::Reader::new(io::stdin(), &mut buffer);
+        while let Ok(change) = changes.next() {
+            let is_it = change.file_name().is_some_and(|name| name.to_bytes() == NAME.as_bytes());
+            if is_it && task.mend().unwrap_or(true) {
+                break;
+            }
+        }
+        let _ = done.send(());
+    };
+    let started = std::thread::Builder::new().spawn(follow);
+    started.map_err(|error| LinkError::new(Cause::Io, "no thread could be started", error.to_string()))?;
+    let mut is_awaited = true;
+    // One round more after podman's end, for a write just before it.
+    while is_done.recv_timeout(AGAIN).is_err() && is_awaited {
+        is_awaited = Instant::now() < end && podman.is_none_or(|process| caller::file(process, "exe").exists());
+    }
+    Ok(())
+}
+
+/// Reads bytes as the file.
+pub(super) fn look(bytes: &[u8]) {
+    let wanted = Wanted { server: [10, 42, 0, 1].into(), domain: Some("ctr.example".to_owned()), links: Vec::new() };
+    let _ = mended(&String::from_utf8_lossy(bytes), &wanted);
+}
+
+fn read(file: &File) -> io::Result<String> {
+    let mut text = String::new();
+    if file.take(LONGEST + 1).read_to_string(&mut text)? as u64 > LONGEST {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(text)
+}
+
+/// The words of a line that begins with a keyword.
+fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a str> + use<'a>> {
+    let mut words = line.split_ascii_whitespace();
+    (words.next() == Some(keyword)).then_some(words)
+}
+
+/// The file with our server first, our domain behind podman's, nothing twice, and all other lines as they were.
+fn mended(text: &str, wanted: &Wanted) -> String {
+    let once = |all: Vec<&str>| -> Vec<String> {
+        let mut seen = std::collections::BTreeSet::new();
+        all.into_iter().filter(|word| seen.insert(*word)).map(str::to_owned).collect()
+    };
+    let server = wanted.server.to_string();
+    let servers = text.lines().filter_map(|line| words(line, "nameserver")?.next());
+    let servers = once([server.as_str()].into_iter().chain(servers).collect());
+    // The last line counts.
+    let mut search: Vec<&str> =
+        text.lines().rev().find_map(|line| words(line, "search")).into_iter().flatten().collect();
+    if let Some(domain) = &wanted.domain {
+        let first = search.contains(&PODMAN_DOMAIN).then_some(PODMAN_DOMAIN);
+        search.splice(..0, first.into_iter().chain([domain.as_str()]));
+    }
+    let search = Some(once(search)).filter(|all| !all.is_empty()).map(|all| format!("search {}", all.join(" ")));
+    let servers = servers.into_iter().map(|server| format!("nameserver {server}"));
+    let rest = text.lines().filter(|line| words(line, "nameserver").is_none() && words(line, "search").is_none());
+    search.into_iter().chain(servers).chain(rest.map(str::to_owned)).map(|line| line + "\n").collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted(domain: Option<&str>, link: &str) -> Wanted {
+        Wanted { server: [10, 42, 0, 1].into(), domain: domain.map(str::to_owned), links: vec![link.to_owned()] }
+    }
+
+    #[test]
+    fn our_server_comes_first_and_podmans_domain_before_ours() {
+        let text = "search ctr.o lan dns.podman ctr.o lan\nnameserver 10.89.0.1\nnameserver 10.42.0.1\r\nnameserver 10.42.0.1\noptions ndots:2";
+        let right = "search dns.podman ctr.o lan\nnameserver 10.42.0.1\nnameserver 10.89.0.1\noptions ndots:2\n";
+        assert_eq!(mended(text, &wanted(Some("ctr.o"), "")), right);
+        assert_eq!(mended(right, &wanted(Some("ctr.o"), "")), right);
+        assert_eq!(mended("search lan\n", &wanted(Some("ctr.o"), "")), "search ctr.o lan\nnameserver 10.42.0.1\n");
+        assert_eq!(mended("search b a\n", &wanted(None, "")), "search b a\nnameserver 10.42.0.1\n");
+    }
+
+    #[test]
+    fn file_is_left_alone_while_empty_or_huge_and_when_no_link_is_left() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let after = |text: &str, link| {
+            fs::write(&file, text).unwrap();
+            let _ = Task { file: ResolvConf(file.path().to_owned()), wanted: wanted(None, link), podman: None }.mend();
+            fs::read_to_string(&file).unwrap()
+        };
+        assert_eq!(after("nameserver 10.42.0.1\nnameserver 10.42.0.1\n", "lo"), "nameserver 10.42.0.1\n");
+        for (text, link) in [("", "lo"), ("#".repeat(1 << 17).as_str(), "lo"), ("search a\n", "no-such-link")] {
+            assert_eq!(after(text, link), text);
+        }
+    }
+}

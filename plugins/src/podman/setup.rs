@@ -1,0 +1,228 @@
+//! `setup` and `teardown`: one container in one network.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use overlay_control::api::{EndpointRequest, EngineNetwork, PODMAN_OWNER};
+use overlay_wire::Prefix;
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use serde_json::{Value, json};
+
+use super::caller::Caller;
+use super::container::Container;
+use super::membership::Memberships;
+use super::message::{self, Call};
+use super::network::{self, Options, Words};
+use super::pod;
+use super::resolv_conf::{self, ResolvConf};
+use crate::attach::Namespace;
+use crate::container_labels::for_rules;
+use crate::daemon::Daemon;
+use crate::docker_dns::Names;
+use crate::lead::claims::Claims;
+use crate::link::{self, Cause, Control, LinkError, Made, Wanted, inspect, naming};
+use crate::service_words;
+
+/// How much of a container's id makes the ids of its instances unique.
+const SHORT_ID: usize = 12;
+/// How often a daemon that is away is offered late labels, and with what pause.
+const ATTEMPTS: u32 = 300;
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// Attaches the container; the status that netavark wants.
+pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
+    let call: &Call = &message::parse(input)?;
+    let options = Options::of(&call.network)?;
+    // What is wrong with the call itself is found before anybody is asked.
+    wanted(netns, call, &options, &Container::default())?;
+    Namespace::named(netns).check().map_err(|error| {
+        let why = format!("{}; the container has probably ended, start it again", error.why);
+        LinkError::new(Cause::Namespace, error.what, why)
+    })?;
+    let known = options.look_up()?;
+    let caller = Caller::find();
+    let container = Container::of(&caller, &call.container_id)?;
+    let (mut wanted, left_out) = wanted(netns, call, &options, &container)?;
+    if options.cluster != DEFAULT_NETWORK && !known.as_ref().is_some_and(|known| known.here) {
+        // Somebody has taken the host out of it, or the host has joined the cluster anew.
+        let mut daemon = Daemon::connect(&options.socket)?;
+        Memberships::default().join(&mut daemon, &options.cluster, &call.network, known.as_ref())?;
+    }
+    if call.network.internal || known.is_some_and(|known| known.internal) {
+        wanted.claims.ports.clear();
+    }
+    let made = link::make(Control { socket: &options.socket, engine_sockets: &sockets(&caller, call) }, &wanted)?;
+    if let Some(pod) = container.pod_with_unknown_labels() {
+        let task = pod::Task { pod: pod.to_owned(), netns: netns.to_owned(), caller: caller.clone() };
+        if let Err(error) = task.start(input) {
+            teardown(netns, call)?;
+            return Err(LinkError::new(Cause::Io, "nobody can wait for the pod's labels", error.to_string()));
+        }
+    }
+    if !left_out.is_empty() {
+        eprintln!("note: rules of the overlay cannot name these labels: {}", left_out.join(", "));
+    }
+    let names = names(call, &container, &made);
+    if let (Some(server), [domain, ..]) = (names.servers.first(), names.search.as_slice())
+        && let Some(file) = ResolvConf::of(&caller, &call.container_id)
+        && (container.has_several_networks() || file.is_written())
+    {
+        let domain = (!container.was_made_with("--dns-search")).then(|| domain.clone());
+        let links = vec![made.lease.host_interface.clone()];
+        file.keep(resolv_conf::Wanted { server: *server, domain, links }, &caller);
+    }
+    Ok(status(&made, &names).to_string())
+}
+
+/// Gives a link the labels and services that were not known when it was made.
+pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, caller: &Caller) -> Result<(), LinkError> {
+    let options = Options::of(&call.network)?;
+    let (wanted, _) = wanted(netns, call, &options, container)?;
+    let supply = || link::supply(Control { socket: &options.socket, engine_sockets: &sockets(caller, call) }, &wanted);
+    // The daemon may be restarting just now.
+    for _ in 0..ATTEMPTS {
+        match supply() {
+            Err(error) if error.cause == Cause::Temporary => std::thread::sleep(AGAIN),
+            outcome => return outcome,
+        }
+    }
+    supply()
+}
+
+/// Detaches the container, whatever has become of it, of its network's options and of the daemon.
+pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
+    let (endpoint, caller) = (endpoint(call)?, Caller::find());
+    let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call) };
+    link::remove(control, &endpoint, &call.link.interface_name, Some(&Namespace::named(netns)))?;
+    let is_ours_told = call.network.dns_enabled && call.network.network_dns_servers.is_empty();
+    if !is_ours_told || Namespace::named(netns).is_bare() {
+        return Ok(());
+    }
+    let links = inspect::links_of(&naming::start(&call.container_id))?;
+    if let Some(file) = ResolvConf::of(&caller, &call.container_id).filter(|_| !links.is_empty())
+        && let Some(server) = file.first_server()
+    {
+        file.keep(resolv_conf::Wanted { server, domain: None, links }, &caller);
+    }
+    Ok(())
+}
+
+/// Judges a call as `setup` does before it asks anybody.
+pub(super) fn look(call: &Call) -> Result<(), LinkError> {
+    wanted("", call, &Options::of(&call.network)?, &Container::default()).map(drop)
+}
+
+fn endpoint(call: &Call) -> Result<String, LinkError> {
+    naming::check_id("the container's id", &call.container_id)?;
+    naming::check_id("the network's name", &call.network.name)?;
+    naming::check_interface("the interface name", &call.link.interface_name)?;
+    Ok(naming::endpoint(&call.network.name, &call.container_id, &call.link.interface_name))
+}
+
+/// The link, and the keys of the labels that rules cannot name. Options for this container in this network replace the container's
+/// labels, and those replace the options of the network.
+fn wanted(
+    netns: &str,
+    call: &Call,
+    options: &Options,
+    container: &Container,
+) -> Result<(Wanted, Vec<String>), LinkError> {
+    let own = Words::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
+    let mut given = options.words.labels.clone();
+    given.retain(|key, _| !container.labels.contains_key(key));
+    given.extend(own.labels);
+    let (labels, left_out) = for_rules(&given, &container.labels);
+    let mut services = options.words.services.clone();
+    services.extend(container.labels.clone().into_iter().filter(|(key, _)| key.starts_with(service_words::PREFIX)));
+    services.extend(own.services);
+    let request = EndpointRequest {
+        name: endpoint(call)?,
+        interface: call.link.interface_name.clone(),
+        netns: netns.to_owned(),
+        addresses: call.addresses(),
+        every_family: true,
+        owner: Some(format!("{PODMAN_OWNER}{}", call.network.name)),
+        engine: Some(EngineNetwork { gateways: Vec::new(), mtu: options.mtu, internal: call.network.internal }),
+        network: Some(options.cluster.clone()).filter(|name| name != DEFAULT_NETWORK),
+        labels,
+        labels_awaited: container.pod_with_unknown_labels().is_some(),
+    };
+    let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
+    // podman has the short id and the host name among the aliases.
+    let names = naming::dns_names([&call.container_name].into_iter().chain(&call.link.aliases).map(String::as_str));
+    let claims =
+        Claims { netns: netns.to_owned(), container: short_id, ports: call.ports()?, services, recovered: Vec::new() };
+    let mac = Some(call.link.static_mac.as_str()).filter(|text| !text.is_empty()).map(naming::mac).transpose()?;
+    Ok((Wanted { request, claims, mac, names, limits: None }, left_out))
+}
+
+fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
+    let has_ports = call.ports().is_ok_and(|ports| !ports.is_empty());
+    if has_ports { caller.sockets(&call.container_id) } else { Vec::new() }
+}
+
+/// What the container is told. podman ignores `--dns` as soon as a network names a server, so then this one names none.
+fn names(call: &Call, container: &Container, made: &Made) -> Names {
+    let only = |servers| Names { servers, search: Vec::new() };
+    if !call.network.dns_enabled || container.was_made_with("--dns") {
+        return only(Vec::new());
+    }
+    if !call.network.network_dns_servers.is_empty() {
+        return only(call.network.network_dns_servers.clone());
+    }
+    // Resolvers read three servers, and the container's other networks need room too.
+    let is_reached = |server: &IpAddr| made.lease.addresses.iter().any(|own| own.is_ipv4() == server.is_ipv4());
+    let server = made.dns.servers.iter().copied().filter(is_reached).min_by_key(IpAddr::is_ipv6);
+    let Some(server) = server.filter(|_| made.dns.enabled) else { return only(Vec::new()) };
+    let of_host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    Names::new(vec![server], format!("ctr.{}", made.dns.domain), &of_host)
+}
+
+fn status(made: &Made, names: &Names) -> Value {
+    let subnet = |address: &IpAddr| {
+        let gateway = made.lease.gateways.iter().find(|gateway| gateway.is_ipv4() == address.is_ipv4());
+        json!({ "ipnet": format!("{address}/{}", Prefix::host(*address).len()), "gateway": gateway })
+    };
+    let subnets: Vec<Value> = made.lease.addresses.iter().map(subnet).collect();
+    json!({
+        "interfaces": { &made.inside.name: { "mac_address": made.inside.mac, "subnets": subnets } },
+        "dns_server_ips": names.servers,
+        "dns_search_domains": names.search,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::message::tests::call;
+    use super::*;
+
+    #[test]
+    fn particular_labels_and_services_replace_general_ones() {
+        let general = json!({ "overlay.label.a": "net", "overlay.label.b": "net", "overlay.service.port": "80" });
+        let particular = json!({ "overlay.label.c": "link", "overlay.service.name": "link" });
+        let call = call(&[("/network/options", general), ("/network_options/options", particular)]);
+        let labels = json!({ "b": "run", "c": "run", "note": "a b", "overlay.service.name": "run" });
+        let container = serde_json::from_value(json!({ "labels": labels })).unwrap();
+        let (wanted, left_out) = wanted("", &call, &Options::of(&call.network).unwrap(), &container).unwrap();
+        assert_eq!(json!(wanted.request.labels), json!({ "a": "net", "b": "run", "c": "link" }));
+        assert_eq!(
+            json!(wanted.claims.services),
+            json!({ "overlay.service.name": "link", "overlay.service.port": "80" })
+        );
+        assert_eq!(left_out, ["note"]);
+    }
+
+    #[test]
+    fn words_that_could_be_misread_are_refused() {
+        assert_eq!(look(&call(&[])), Ok(()));
+        for (place, value) in [
+            ("/container_id", json!("../../etc")),
+            ("/network/name", json!("")),
+            ("/network_options/interface_name", json!("eth0 up")),
+            ("/network_options/static_mac", json!("01:00:00:00:00:01")),
+            ("/network_options/options", json!({ "ipp": "10.42.0.9" })),
+        ] {
+            assert_eq!(look(&call(&[(place, value)])).unwrap_err().cause, Cause::Request, "{place}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Labels for the policy and for services.
+
+use super::*;
+
+/// Starts a pod from a manifest, with one container, `NAME-box`.
+fn play(host: &Host, name: &str, labels: &str, command: &str) {
+    let container = format!("{{ name: box, image: localhost/box, command: [{command}] }}");
+    host.sh(&format!(
+        "podman kube play --network front - <<END
+apiVersion: v1
+kind: Pod
+metadata: {{ name: {name}, labels: {{ {labels} }} }}
+spec: {{ restartPolicy: Never, containers: [{container}] }}
+END"
+    ));
+}
+
+#[test]
+fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
+    let Some(hosts) = start("pmlabel", 2) else { return };
+    let [h1, h2] = &hosts.machines[..] else { unreachable!() };
+    h1.sh("printf 'default deny\nallow tcp/80 from role=web to role=db\nallow tcp/80 from role=app to role=db\n' >/tmp/policy
+           overlayctl policy apply /tmp/policy");
+    h2.run("db", "--network front --label role=db");
+    let db = &h2.addresses("db", "front")[0];
+    h1.sh("podman network create --driver overlayd --opt network=front --opt overlay.label.role=app apps
+           podman pod create --network front --label role=app pod1");
+    h1.until(&format!("podman run --rm --network front --label role=app box fetch {db}"));
+    for (options, passes) in [
+        ("--network front --label role=app", true),
+        ("--network front:overlay.label.role=web", true),
+        ("--network apps", true),
+        ("--pod pod1", true),
+        ("--network apps --label role=other", false),
+        // The image says role=web.
+        ("--network front", false),
+    ] {
+        assert_eq!(h1.succeeds(&format!("podman run --rm {options} box fetch {db}")), passes, "{options}");
+    }
+    // A pod from a manifest tells its labels only when it runs; its first packet waits for them.
+    for (role, end) in [("app", "0"), ("other", "143")] {
+        play(h1, role, &format!("role: {role}"), &format!("fetch, {db}"));
+        assert_eq!(h1.sh(&format!("podman wait {role}-box")), end);
+    }
+    let said = h1.sh("podman run --rm --network front --label 'note=a b' box true 2>&1");
+    assert!(said.contains("cannot name these labels: note"), "{said}");
+}
+
+#[test]
+fn labels_make_instances_of_a_service_that_end_with_their_container() {
+    let Some(hosts) = start("pmsvc", 2) else { return };
+    let [h1, h2] = &hosts.machines[..] else { unreachable!() };
+    let labels = "--label overlay.service.name=shop --label overlay.service.port=80";
+    h1.run("one", &format!("--network front {labels}"));
+    h2.run("client", "--network front");
+    assert_eq!(h2.answers("client", "shop.svc.overlay.internal"), "one");
+    play(h1, "two", "overlay.service.name: shop, overlay.service.port: '80'", "serve");
+    h1.sh("podman rm -f one");
+    h2.until("podman exec client fetch shop.svc.overlay.internal | grep '^two '");
+    h1.sh("podman pod rm -f two");
+    h2.until("! overlayctl instance list | grep shop");
+    h1.refused("podman run --rm --network front --label overlay.service.port=80 box true", "name is missing");
+    h1.is_clean();
+}

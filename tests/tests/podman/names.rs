@@ -1,0 +1,60 @@
+//! Names, beside podman's own bridges and their aardvark-dns.
+
+use super::*;
+
+#[test]
+fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_start() {
+    let Some(hosts) = start("pmdns", 2) else { return };
+    let [h1, h2] = &hosts.machines[..] else { unreachable!() };
+    h2.run("far", "--network front");
+    h1.sh("podman network create --ipv6 local; echo 'search lan.example' >/etc/resolv.conf");
+    h1.run("near", "--network local");
+    h1.sh("pgrep -x aardvark-dns");
+    let [far4, far6] = h2.addresses("far", "front");
+    h1.until("podman run --rm --network front box fetch far");
+    // The order of the networks, and of their servers, is left to chance at each start.
+    let script = format!(
+        "cat /etc/resolv.conf; for to in far near {far4} [{far6}]; do fetch $to | cut -d\" \" -f1; done
+         ip route get 192.0.2.2 | cut -d\" \" -f3"
+    );
+    for _ in 0..12 {
+        let said = h1.sh(&format!("podman run --rm --network front --network local box sh -c '{script}'"));
+        assert!(
+            said.starts_with("search dns.podman ctr.overlay.internal lan.example\nnameserver 10.42.0.1\n"),
+            "{said}"
+        );
+        assert!(said.ends_with("\nfar\nnear\nfar\nfar\n10.89.0.1"), "{said}");
+    }
+
+    // Connected later, in either order.
+    h1.sh("podman network connect front near");
+    assert_eq!([h1.answers("near", "far"), h2.answers("far", "near")], ["far", "near"]);
+    h1.run("late", "--network front -p 8080:80");
+    h1.sh("podman network connect local late");
+    assert_eq!([h1.answers("late", &far6), first_word(&h2.sh("fetch 192.0.2.1:8080"))], ["far", "late"]);
+    h1.sh("podman network reload late");
+    assert_eq!([h1.answers("late", "far"), h1.answers("late", "near.dns.podman")], ["far", "near"]);
+    h1.sh("podman network disconnect front near");
+    assert_eq!(h1.answers("near", "late.dns.podman"), "late");
+    h1.sh("podman rm -af");
+    h1.is_clean();
+}
+
+#[test]
+fn servers_that_the_user_names_replace_ours() {
+    let Some(hosts) = start("pmserv", 1) else { return };
+    let h1 = &hosts.machines[0];
+    h1.sh("echo 'nameserver 192.0.2.53' >/etc/resolv.conf
+           podman network create --driver overlayd --dns 192.0.2.54 own
+           podman network create --driver overlayd --disable-dns off");
+    for (options, server) in [
+        ("--network front", "10.42.0.1"),
+        ("--network front --dns 192.0.2.55", "192.0.2.55"),
+        ("--network front --network own --dns=192.0.2.55", "192.0.2.55"),
+        ("--network own", "192.0.2.54"),
+        ("--network off", "192.0.2.53"),
+    ] {
+        let said = h1.sh(&format!("podman run --rm {options} box grep nameserver /etc/resolv.conf"));
+        assert_eq!(said, format!("nameserver {server}"), "{options}");
+    }
+}
