@@ -11,5 +11,6 @@ pub mod identity;
 pub mod membership;
 pub mod networks;
 pub mod ownership;
+pub mod peering;
 pub mod policy;
 pub mod rib;
