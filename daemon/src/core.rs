@@ -29,18 +29,18 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::asking::{Question, Told};
 use crate::cluster_policy::{Heard, PolicyChange, PolicyState};
-use crate::events::EventLog;
-use crate::flow_store::SaveFigures;
+use crate::discovery::names::{NameCounters, Upstreams};
+use crate::discovery::services::{self, Registry};
+use crate::health::events::EventLog;
 use crate::http::HttpFigures;
 use crate::limits::Limits;
 use crate::membership::{IssuerView, Store, Work};
-use crate::names::{NameCounters, Upstreams};
-use crate::peers::{Peer, PeerKind};
-use crate::plumbing::PlumbingHandle;
-use crate::services::{self, Registry};
-use crate::shared::SharedRef;
-use crate::wireguard::Keys;
-use crate::worker::Workers;
+use crate::storage::flows::SaveFigures;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::shared::SharedRef;
+use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::worker::Workers;
+use overlay_plumbing::PlumbingHandle;
 
 /// What gossip last reported.
 #[derive(Debug, Default)]
@@ -181,7 +181,7 @@ pub struct Core {
     /// Whether a kernel tunnel stands in the way of plain encapsulations.
     pub kernel_tunnels: BTreeMap<String, String>,
     /// Whether super-packets cross the device.
-    pub offload: crate::device::Offload,
+    pub offload: overlay_forwarder::device::Offload,
     /// The CLI layer's file may be written by one change at a time.
     pub layer_lock: tokio::sync::Mutex<()>,
     /// Whether start-up was complete once.
@@ -312,7 +312,7 @@ pub struct CoreParts {
     /// See [`Core`].
     pub kernel_tunnels: BTreeMap<String, String>,
     /// See [`Core`].
-    pub offload: crate::device::Offload,
+    pub offload: overlay_forwarder::device::Offload,
     /// See [`Core`].
     pub events: EventLog,
     /// See [`Core`].

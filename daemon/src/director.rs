@@ -4,12 +4,14 @@
 mod endpoints;
 mod identities;
 mod journal;
+pub(crate) mod key_holders;
 mod membership;
 mod names;
 mod networks;
 mod path_mtus;
 mod path_probes;
 mod policy;
+pub mod rebuild;
 mod services;
 mod sources;
 mod stale;
@@ -40,15 +42,15 @@ pub(crate) use traces::TraceDesk;
 
 use crate::asking::{Listeners, Question, Told};
 use crate::core::{Change, Core, View, unix_ms};
+use crate::director::rebuild::{Known, MemberInput, rebuild};
 use crate::membership::{Kept, Work};
-use crate::netlink::has_ipsec_policies;
-use crate::peers::PeerKind;
-use crate::plumbing::LearnedRoutes;
-use crate::plumbing::lease::OwnLabels;
-use crate::plumbing::resident::linked;
-use crate::probe::{self, DataState};
-use crate::rebuild::{Known, MemberInput, rebuild};
-use crate::shared::{Datagram, WorkerEvent};
+use overlay_forwarder::netlink::has_ipsec_policies;
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::probe::{self, DataState};
+use overlay_forwarder::shared::{Datagram, WorkerEvent};
+use overlay_plumbing::LearnedRoutes;
+use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::resident::linked;
 
 /// How often a peer is probed whose data path is up.
 const PROBE_EVERY: Duration = Duration::from_secs(1);

@@ -9,8 +9,8 @@ use overlay_wire::{PeerIndex, Prefix};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::plumbing::lease::{Lease, LeaseState};
-use crate::state::{Slots, StateDir, StateError};
+use crate::storage::{Slots, StateDir, StateError};
+use overlay_plumbing::lease::{Lease, LeaseState};
 
 /// Limits on one host, at most.
 pub(crate) const MAX_LIMITS: usize = 4096;

@@ -17,9 +17,23 @@ use tracing_subscriber::{fmt, reload};
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 fn filter(level: LogLevel) -> Targets {
-    let asked = std::env::var("OVERLAY_LOG").ok().and_then(|text| text.parse().ok());
+    let asked = std::env::var("OVERLAY_LOG").ok().and_then(|text| text.parse().ok()).map(with_all_crates);
     // boringtun reports what is ordinary to us, such as a peer that does not answer, as errors.
     asked.unwrap_or_else(|| Targets::new().with_default(enabled(level)).with_target("boringtun", LevelFilter::OFF))
+}
+
+/// Has `overlay_daemon` in a filter stand for all of overlayd, the forwarder and the plumbing included.
+fn with_all_crates(asked: Targets) -> Targets {
+    let mut all = Targets::new();
+    for (target, level) in &asked {
+        let Some(module) = target.strip_prefix("overlay_daemon") else { continue };
+        all = all.with_target(format!("overlay_forwarder{module}"), level);
+        if let Some(rest) = module.strip_prefix("::plumbing").or(module.is_empty().then_some("")) {
+            all = all.with_target(format!("overlay_plumbing{rest}"), level);
+        }
+    }
+    // What names those crates itself comes last, and so counts.
+    asked.default_level().into_iter().fold(all.with_targets(&asked), Targets::with_default)
 }
 
 fn enabled(level: LogLevel) -> LevelFilter {
@@ -120,6 +134,15 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn filter_for_the_daemon_covers_its_other_crates_unless_it_names_them() {
+        let shows = |filter: &str, target| with_all_crates(filter.parse().unwrap()).would_enable(target, &Level::DEBUG);
+        assert!(shows("overlay_daemon=debug", "overlay_forwarder::worker") && shows("debug", "overlay_plumbing"));
+        assert!(shows("overlay_daemon::plumbing=debug", "overlay_plumbing::nft"));
+        assert!(!shows("overlay_daemon::plumbing=debug", "overlay_forwarder::worker"));
+        assert!(!shows("overlay_daemon=debug,overlay_plumbing=info", "overlay_plumbing::nft"));
+    }
 
     #[test]
     fn event_is_one_line_whatever_it_holds() {

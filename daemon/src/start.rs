@@ -7,6 +7,7 @@ mod member;
 mod removal;
 pub(crate) mod signals;
 mod sockets;
+pub(crate) mod standby;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -16,10 +17,9 @@ use overlay_config::{Config, MembershipLayer, Role};
 use overlay_control::client::last_failure;
 use overlay_control::{ApiError, Code};
 
-use crate::api::{Access, Server};
+use crate::control_socket::{Access, Server};
 use crate::membership::Store;
-use crate::standby;
-use crate::state::StateDir;
+use crate::storage::StateDir;
 use errors::{config_error, internal};
 pub(crate) use member::plumbing_config;
 pub use removal::remove_plumbing;
@@ -116,8 +116,8 @@ async fn serve(config_path: &Path, text: String, config: Config) -> Result<(), A
     let name = format!("{}.lock", config.overlay.interface);
     let locks =
         locks::lock([config.paths.runtime_dir.join(name), config.paths.state_dir.join("overlayd.lock")]).await?;
-    let server =
-        Server::bind(&config.paths.socket, Access::new(crate::device::own_uid())).map_err(|error| error.to_api())?;
+    let server = Server::bind(&config.paths.socket, Access::new(overlay_forwarder::device::own_uid()))
+        .map_err(|error| error.to_api())?;
     last_failure::clear(&config.paths.socket);
     let mut process = Process {
         config_path: config_path.to_owned(),

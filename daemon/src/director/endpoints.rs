@@ -19,12 +19,12 @@ use lookup::Lookups;
 use super::sources::Sources;
 use super::{ANYWHERE, Director};
 use crate::core::Core;
-use crate::peers::{Peer, PeerKind};
-use crate::plumbing::uplinks::{Ours, Uplinks, watch};
-use crate::probe::DataState;
-use crate::shared::Datagram;
 use crate::start::plumbing_config;
-use crate::underlay::route::route_to;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::probe::DataState;
+use overlay_forwarder::shared::Datagram;
+use overlay_forwarder::underlay::route::route_to;
+use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
 
 /// Addresses of this host that are published at most: room is left for one of each family seen from outside.
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;

@@ -7,7 +7,7 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::PeerIndex;
 
 use super::Director;
-use crate::peers::PeerKind;
+use overlay_forwarder::peers::PeerKind;
 
 impl Director {
     /// Publishes the labels that the plumbing has; in force on this host when it returns, but for what the kernel filters:

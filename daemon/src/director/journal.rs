@@ -7,7 +7,7 @@ use overlay_control::api::Severity::{Error, Info, Warn};
 use overlay_routing::gossip::{GossipEvent, Shares};
 use overlay_wire::HostId;
 
-use crate::events::EventLog;
+use crate::health::events::EventLog;
 
 /// Lines of one kind about one member: so many at once, and then one in each interval.
 const SHARE: (u32, Duration) = (20, Duration::from_secs(10));

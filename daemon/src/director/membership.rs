@@ -18,7 +18,7 @@ use overlay_wire::membership::SignedCertificate;
 use super::Director;
 use crate::core::{Core, MembershipChange};
 use crate::membership::{Bytes, Kept, Work};
-use crate::peers::PeerKind;
+use overlay_forwarder::peers::PeerKind;
 
 /// The kinds of records that an issuer goes by.
 const FOR_ISSUERS: [RecordKind; 4] =

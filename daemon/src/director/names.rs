@@ -9,7 +9,7 @@ use overlay_wire::gossip::RecordKind;
 
 use super::Director;
 use crate::core::host_addresses;
-use crate::plumbing::resident::linked;
+use overlay_plumbing::resident::linked;
 
 /// Whether an event may change what is known by name.
 pub(super) fn concerns(event: &GossipEvent) -> bool {

@@ -7,8 +7,8 @@ use std::ops::Bound;
 use overlay_routing::gossip::Authority;
 
 use crate::core::Core;
-use crate::rebuild::foreign_address;
-use crate::underlay::route::route_to;
+use crate::director::rebuild::foreign_address;
+use overlay_forwarder::underlay::route::route_to;
 
 /// Members asked about at a time, beside new ones. Each question takes a socket; in the largest cluster every member has its
 /// turn within 2 s.

@@ -8,9 +8,9 @@ use overlay_dataplane::probing::{Findings, Pace, ProbedPath, Round, Runs};
 use overlay_routing::gossip::MemberView;
 
 use crate::core::{Core, host_address};
-use crate::peers::{Peer, PeerKind};
-use crate::probe::{self, DataState};
-use crate::snapshot::Snapshot;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::probe::{self, DataState};
+use overlay_forwarder::snapshot::Snapshot;
 
 /// The shortest pause between two checks of one path.
 const CHECK_EVERY: Duration = Duration::from_secs(10);

@@ -14,7 +14,7 @@ use super::Director;
 use super::membership::unix_now;
 use crate::cluster_policy::{Heard, PolicyChange, PolicyState};
 use crate::core::{Change, Core};
-use crate::rebuild::{Known, host_policy};
+use crate::director::rebuild::{Known, host_policy};
 
 /// The director's part that knows of the cluster's policy.
 #[derive(Debug)]

@@ -20,9 +20,9 @@ use overlay_wire::service::{Definition, Instance};
 
 use super::Director;
 use crate::core::{host_addresses, unix_ms};
-use crate::peers::PeerKind;
-use crate::probe::DataState;
-use crate::services::{Homeless, TableBuilder, TableInput, Unreachable};
+use crate::discovery::services::{Homeless, TableBuilder, TableInput, Unreachable};
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::probe::DataState;
 
 /// Changes within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);

@@ -7,7 +7,7 @@ use overlay_routing::gossip::Transmit;
 use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 
 use super::GossipSockets;
-use crate::underlay::{Destination, OuterFragments, SendBatch};
+use overlay_forwarder::underlay::{Destination, OuterFragments, SendBatch};
 
 /// Room for one datagram with an address of choice.
 pub(super) struct Sources(SendBatch);

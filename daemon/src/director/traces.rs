@@ -9,8 +9,8 @@ use overlay_wire::gossip::{TraceAnswer, TracedPacket};
 use tokio::sync::oneshot;
 
 use super::Director;
-use crate::backend::Api;
 use crate::core::Change;
+use crate::requests::Api;
 
 /// Questions of members worked on at once, and of one of them; more are not answered, and asked again.
 const AT_ONCE: usize = 8;

@@ -16,8 +16,8 @@ use axum::http::StatusCode;
 
 use super::guest;
 use super::refusal::Refusal;
-use crate::api::access::{Access, Right};
-use crate::netlink::{TcpSocket, tcp_socket};
+use crate::control_socket::access::{Access, Right};
+use overlay_forwarder::netlink::{TcpSocket, tcp_socket};
 
 /// An established connection, in the numbers of the kernel.
 const OPEN: u8 = 1;
@@ -76,7 +76,7 @@ impl User {
     fn right(&self) -> Right {
         *self.right.get_or_init(|| {
             let user = self.loopback.as_ref().and_then(Loopback::owner);
-            user.map_or(Right::None, |uid| Access::new(crate::device::own_uid()).right_of_user(uid))
+            user.map_or(Right::None, |uid| Access::new(overlay_forwarder::device::own_uid()).right_of_user(uid))
         })
     }
 }
@@ -226,7 +226,7 @@ mod tests {
             let to = connect.map_or(server, |ip| SocketAddr::new(ip.parse().expect("an address"), server.port()));
             let client = TcpStream::connect(to).expect("it listens");
             let (accepted, peer) = listener.accept().expect("a client");
-            let own = Some(crate::device::own_uid());
+            let own = Some(overlay_forwarder::device::own_uid());
             assert_eq!(user_of(peer, server), own, "{listen} {connect:?}");
             let loopback = Loopback::new(&accepted, peer, server).expect("a connection");
             assert_eq!((loopback.user(), loopback.owner()), (own, own), "{listen} {connect:?}");

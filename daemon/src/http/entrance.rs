@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::caller::{Client, Loopback, User};
-use crate::api::access::Right;
-use crate::api::socket_file::SocketFile;
-use crate::api::{Access, Caller};
+use crate::control_socket::access::Right;
+use crate::control_socket::socket_file::SocketFile;
+use crate::control_socket::{Access, Caller};
 use crate::core::Core;
 
 /// One listening socket.

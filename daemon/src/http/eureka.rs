@@ -22,7 +22,7 @@ use super::consul::text;
 use super::guest::By;
 use super::refusal::{Refusal, json as answer};
 use super::rendered::Key;
-use crate::services::UnnamedChecks;
+use crate::discovery::services::UnnamedChecks;
 
 type Answer = Result<Response, Refusal>;
 

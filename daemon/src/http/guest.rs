@@ -13,7 +13,7 @@ use overlay_wire::service::{CheckSpec, Probe, Registration};
 use super::Face;
 use super::caller::Client;
 use super::refusal::Refusal;
-use crate::services::{Actor, Attachment, Origin, UnnamedChecks};
+use crate::discovery::services::{Actor, Attachment, Origin, UnnamedChecks};
 
 /// Where containers may read: what services there are, and nothing of this host, its flows and its events.
 const OPEN: [&str; 10] = [

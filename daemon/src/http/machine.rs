@@ -17,8 +17,8 @@ use super::Face;
 use super::guest::By;
 use super::refusal::Refusal;
 use crate::core::Core;
-use crate::netlink;
-use crate::services::UnnamedChecks;
+use crate::discovery::services::UnnamedChecks;
+use overlay_forwarder::netlink;
 
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use axum::body::Bytes;
 use parking_lot::Mutex;
 
-use crate::names::{Share, Stock};
+use crate::discovery::names::{Share, Stock};
 
 /// What is no larger is not counted: a connection has as much room for the head of a request.
 pub(super) const SMALL_BYTES: usize = 16 * 1024;

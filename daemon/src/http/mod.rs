@@ -38,15 +38,15 @@ use overlay_control::api::{PortProtocol, Problem};
 use overlay_services::{Part, Watched};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::api::Access;
-use crate::api::socket_file::{self, SocketFile};
-use crate::backend::Api;
-use crate::consul_agent::leave_to_agent;
+use crate::control_socket::Access;
+use crate::control_socket::socket_file::{self, SocketFile};
 use crate::core::Core;
-use crate::names::has_settled;
-use crate::plumbing::ports::table::{OwnServer, SERVICES_PORT};
+use crate::discovery::consul_agent::leave_to_agent;
+use crate::discovery::names::has_settled;
+use crate::requests::Api;
 use entrance::{Entrance, Guests};
 use memory::Memory;
+use overlay_plumbing::ports::table::{OwnServer, SERVICES_PORT};
 use refusal::Refusal;
 use rendered::Rendered;
 use server::Limits;
@@ -212,7 +212,7 @@ impl Doors {
         };
         let config = core.config.load();
         let file = config.paths.runtime_dir.join(SOCKET);
-        let file = socket_file::bind(&file, &Access::new(crate::device::own_uid()));
+        let file = socket_file::bind(&file, &Access::new(overlay_forwarder::device::own_uid()));
         let is_open = config.services.containers != ContainerAccess::Off;
         // Without an address on the overlay the host itself is still served.
         let refused =
@@ -240,7 +240,8 @@ impl Doors {
         let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users)];
         if let Some((listener, file)) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
-            let (access, users) = (Access::new(crate::device::own_uid()), Guests::new(Limits::few().of_user()));
+            let (access, users) =
+                (Access::new(overlay_forwarder::device::own_uid()), Guests::new(Limits::few().of_user()));
             all.push(Entrance::File { listener, access, users, _file: file });
         }
         for listener in self.overlay {

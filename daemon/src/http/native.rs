@@ -22,8 +22,8 @@ use super::asked::Pairs;
 use super::guest::By;
 use super::refusal::{Native, Refusal, json as answer};
 use super::{Face, Place};
-use crate::api::{Backend as _, Caller};
-use crate::services::UnnamedChecks;
+use crate::control_socket::{Backend as _, Caller};
+use crate::discovery::services::UnnamedChecks;
 
 /// Who asks: nobody that the kernel could name.
 const CALLER: Caller = Caller { uid: u32::MAX, gid: u32::MAX, pid: None };

@@ -41,8 +41,8 @@ async fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::counters;
     use overlay_dataplane::DropReason;
+    use overlay_forwarder::counters;
 
     /// The largest the files may be together.
     const MAX_BYTES: usize = 60_000;

@@ -19,7 +19,7 @@ use super::asked::Pairs;
 use super::consul::text;
 use super::refusal::{Native, json as answer};
 use super::rendered::Key;
-use crate::metrics::{CONTENT_TYPE, Source as _};
+use crate::health::metrics::{CONTENT_TYPE, Source as _};
 
 /// What the older text is.
 const OLDER_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

@@ -28,8 +28,8 @@ use super::memory::{Memory, SMALL_BYTES};
 use super::refusal::Refusal;
 use super::timely::Timely;
 use super::{HttpFigures, MAX_WAITING};
-use crate::host_guard::{Asked, who_is_asked};
-use crate::names::Share;
+use crate::discovery::names::Share;
+use crate::host_header::{Asked, who_is_asked};
 
 /// The largest body of a request.
 const MAX_BODY_BYTES: usize = 512 * 1024;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::services::View;
+use crate::discovery::services::View;
 
 /// The parts that somebody waits for, with the number that was told last.
 #[derive(Debug, Default)]

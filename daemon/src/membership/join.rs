@@ -14,8 +14,8 @@ use tokio::net::UdpSocket;
 
 use super::kept::{Bytes, Kept, SavedPeer};
 use crate::start::errors::{internal, socket_error};
-use crate::underlay::route::are_private_elsewhere;
-use crate::underlay::{Family, Port, SocketError, open_udp};
+use overlay_forwarder::underlay::route::are_private_elsewhere;
+use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
 
 /// How long an issuer may take to answer: several repetitions over a bad path.
 const PATIENCE: Duration = Duration::from_secs(15);

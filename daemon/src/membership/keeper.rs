@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::kept::Kept;
 use super::store::Store;
 use crate::core::Core;
-use crate::state::{BootEpoch, save_boot_epoch};
+use crate::storage::{BootEpoch, save_boot_epoch};
 
 /// How long to wait before a write that failed is tried again.
 const RETRY: Duration = Duration::from_secs(2);

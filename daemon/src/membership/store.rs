@@ -9,7 +9,7 @@ use overlay_routing::membership::Issuer;
 use parking_lot::Mutex;
 
 use super::kept::Kept;
-use crate::state::{Loaded, Slots, StateDir, StateError};
+use crate::storage::{Loaded, Slots, StateDir, StateError};
 
 /// The version of the member's file.
 const MEMBERSHIP_VERSION: u16 = 1;

@@ -5,15 +5,14 @@ use std::path::Path;
 use overlay_config::Problems;
 use overlay_control::{ApiError, Code};
 
-use crate::device::DeviceError;
-use crate::plumbing;
-use crate::underlay::SocketError;
+use overlay_forwarder::device::DeviceError;
+use overlay_forwarder::underlay::SocketError;
 
 pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::Internal, what, error.to_string(), "report this with the log lines around it")
 }
 
-pub(super) fn plumbing_error(error: &plumbing::PlumbingError) -> ApiError {
+pub(super) fn plumbing_error(error: &overlay_plumbing::PlumbingError) -> ApiError {
     ApiError::new(Code::Plumbing, "the host cannot be plumbed", error.to_string(), error.next())
 }
 

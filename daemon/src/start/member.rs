@@ -25,37 +25,37 @@ use super::signals::{Asked, Signals, monotonic, notify};
 use super::sockets::{Sockets, open_sockets};
 use super::{Next, Process, check_identities};
 use crate::asking::Listeners;
-use crate::backend::Api;
-use crate::capture::Captures;
 use crate::cluster_policy::PolicyState;
 use crate::core::{Change, Core, CoreParts, host_addresses, unix_ms};
-use crate::counters::PathCounters;
-use crate::device::{Credits, DeviceConfig, DeviceError, Offload, OffloadFaults, Queue, QueueIndex};
+use crate::director::rebuild::{Remembered, first_host_policy};
 use crate::director::{
     ANYWHERE, Director, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints, own_host,
     publish, static_members,
 };
-use crate::events::EventLog;
-use crate::flow_store::{FlowSaver, FlowStore};
-use crate::handshake::HandshakeThread;
+use crate::discovery::names::{self, Enclosed, NameParts};
+use crate::discovery::services::{self, KeptFlows, Registry};
+use crate::health::events::EventLog;
+use crate::health::metrics;
 use crate::http;
 use crate::limits::Limits;
 use crate::membership::{IssuerTask, Kept, Work, keep, keep_epoch};
-use crate::metrics;
-use crate::names::{self, Enclosed, NameParts};
-use crate::plumbing::lease::Journal;
-use crate::plumbing::ledger::Ledger;
-use crate::plumbing::ports::table::OwnServer;
-use crate::plumbing::{self, Masquerade, PlumbingConfig, PlumbingHandle, UnderlayTracking};
-use crate::rebuild::{Remembered, first_host_policy};
-use crate::services::{self, KeptFlows, Registry};
-use crate::shared::{HandshakeMessage, LockWaits, Shared};
-use crate::sizes;
-use crate::snapshot::Snapshot;
-use crate::state;
-use crate::underlay::route::route_to;
-use crate::wireguard::Keys;
-use crate::worker::{Worker, WorkerHandle, WorkerParts, Workers};
+use crate::requests::Api;
+use crate::storage;
+use crate::storage::flows::{FlowSaver, FlowStore};
+use overlay_forwarder::capture::Captures;
+use overlay_forwarder::counters::PathCounters;
+use overlay_forwarder::device::{Credits, DeviceConfig, DeviceError, Offload, OffloadFaults, Queue, QueueIndex};
+use overlay_forwarder::handshake::HandshakeThread;
+use overlay_forwarder::shared::{HandshakeMessage, LockWaits, Shared};
+use overlay_forwarder::sizes;
+use overlay_forwarder::snapshot::Snapshot;
+use overlay_forwarder::underlay::route::route_to;
+use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::worker::{Worker, WorkerHandle, WorkerParts, Workers};
+use overlay_plumbing::lease::Journal;
+use overlay_plumbing::ledger::Ledger;
+use overlay_plumbing::ports::table::OwnServer;
+use overlay_plumbing::{self, Masquerade, PlumbingConfig, PlumbingHandle, UnderlayTracking};
 
 /// Handshake messages between worker and handshake thread, at most.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -136,12 +136,13 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
     let plumbing = &config.plumbing;
     PlumbingConfig {
         interface: config.overlay.interface.clone(),
+        encapsulator: overlay_forwarder::underlay::encapsulator::device_name(&config.overlay.interface),
         mtu: u32::from(mtu.get()),
         txqueuelen: TX_QUEUE_LEN,
         host_addresses: host_addresses(&config.node.prefixes),
         own_prefixes: config.node.prefixes.clone(),
         pool: config.overlay.pool.clone(),
-        tables: plumbing::Tables {
+        tables: overlay_plumbing::Tables {
             local: plumbing.table_local,
             overlay: plumbing.table_overlay,
             egress: plumbing.table_egress,
@@ -172,7 +173,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     check_identities(&config)?;
     let identity = identity(&config)?;
     let keys = wireguard_keys(&config)?;
-    let boot_epoch = state::next_boot_epoch(&config.paths.state_dir, unix_ms())?;
+    let boot_epoch = storage::next_boot_epoch(&config.paths.state_dir, unix_ms())?;
     let workers = worker_count(&config);
     let mut sockets = open_sockets(&config, workers)?;
     let kept = process.store.kept();
@@ -187,11 +188,11 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         mtu,
         credits: credits.ok().map(Arc::new),
     };
-    if crate::device::has_carrier(&device.name) {
+    if overlay_forwarder::device::has_carrier(&device.name) {
         return Err(device_error(DeviceError::Busy { name: device.name }));
     }
     // Containers may be attached already: what an earlier run left stays whatever becomes of this start.
-    let found = if crate::device::exists(&device.name) { Found::Plumbed } else { Found::Bare };
+    let found = if overlay_forwarder::device::exists(&device.name) { Found::Plumbed } else { Found::Bare };
     let mut queues = vec![Queue::open(&device, QueueIndex(0)).map_err(device_error)?];
     let offload = queues[0].offload();
     if offload == Offload::None {
@@ -223,7 +224,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let (services, served) = kept_services(process, &config, kept.as_ref());
     let remembered = Remembered { networks: ledger.networks(), labels, services, served };
     let first_policy = first_host_policy(&config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
-    let started = plumbing::start(plumbing_config(&config, mtu), first_policy).await;
+    let started = overlay_plumbing::start(plumbing_config(&config, mtu), first_policy).await;
     let (plumbing, first, plumbing_thread) = started.map_err(|error| {
         remove_device(&queues[0], found);
         plumbing_error(&error)
@@ -261,7 +262,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         probe_id: (OsRng.next_u32() >> 16) as u16,
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
-        pings: crate::ping::Pings::default(),
+        pings: overlay_forwarder::ping::Pings::default(),
         captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
         handshakes,
         gossip: gossip_datagrams,
@@ -431,7 +432,7 @@ async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: Found) {
 /// The device of a start that failed goes with its last queue.
 fn remove_device(queue: &Queue, found: Found) {
     if found == Found::Bare
-        && let Err(error) = crate::device::clear_persistence(queue)
+        && let Err(error) = overlay_forwarder::device::clear_persistence(queue)
     {
         tracing::warn!(cause = %error, "the TUN device stays");
     }
@@ -533,7 +534,7 @@ fn kept_services(process: &Process, config: &Config, kept: Option<&Kept>) -> (Ca
 
 /// Takes up the flows of the last run; where they are kept.
 fn restored_flows(core: &Core) -> FlowStore {
-    let store = FlowStore::new(&core.config.load().paths.state_dir, core.host, crate::device::own_uid());
+    let store = FlowStore::new(&core.config.load().paths.state_dir, core.host, overlay_forwarder::device::own_uid());
     match store.restore(&core.conntrack) {
         Ok(None) => {}
         Ok(Some(told)) => core.events.info("flows-restored", None, told),
@@ -590,8 +591,8 @@ fn issuer(
 /// What the director is made of beside the core.
 struct DirectorParts {
     boot_epoch: u64,
-    datagrams: mpsc::Receiver<crate::shared::Datagram>,
-    worker_events: mpsc::Receiver<crate::shared::WorkerEvent>,
+    datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
+    worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
     changes: mpsc::Receiver<Change>,
     work: mpsc::Sender<Work>,
     keeper: watch::Sender<Option<Kept>>,

@@ -10,7 +10,7 @@ use overlay_wire::Mtu;
 
 use super::errors::internal;
 use super::{load_text, peek_layer, plumbing_config};
-use crate::plumbing::{Plumber, PlumbingConfig};
+use overlay_plumbing::{Plumber, PlumbingConfig};
 
 /// Removes links, routes, rules, tables and the device; whether there was anything. A configuration that cannot be used is in nobody's
 /// way: what is on the host is written down in the state directory.
@@ -42,13 +42,13 @@ pub fn remove_plumbing(config_path: &Path) -> Result<bool, ApiError> {
     }
     let otherwise = configured(&text, config_path, &state_dir);
     if let Some(config) = &otherwise
-        && crate::device::has_carrier(&config.interface)
+        && overlay_forwarder::device::has_carrier(&config.interface)
     {
         return Err(running(format!("a daemon holds {}", config.interface)));
     }
     // Files that root makes there would keep the daemon from starting.
     if let Ok(directory) = state_dir.metadata() {
-        crate::device::use_files_as(directory.uid(), directory.gid());
+        overlay_forwarder::device::use_files_as(directory.uid(), directory.gid());
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -8,10 +8,10 @@ use overlay_control::ApiError;
 
 use super::errors::{internal, socket_error};
 use crate::director::GossipSockets;
-use crate::underlay::socket::duplicate;
-use crate::underlay::{Encapsulator, Family, Port, RawProtocol, SocketError, open_raw, open_udp};
-use crate::underlay::{encapsulator, segment_sizes};
-use crate::worker::{RawSocket, ReceiveSockets, SendSockets};
+use overlay_forwarder::underlay::socket::duplicate;
+use overlay_forwarder::underlay::{Encapsulator, Family, Port, RawProtocol, SocketError, open_raw, open_udp};
+use overlay_forwarder::underlay::{encapsulator, segment_sizes};
+use overlay_forwarder::worker::{RawSocket, ReceiveSockets, SendSockets};
 
 /// The underlay's sockets.
 pub(super) struct Sockets {

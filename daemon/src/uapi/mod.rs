@@ -23,7 +23,7 @@ const DIRECTORY: &str = "/var/run/wireguard";
 
 /// What is wrong with the directory of the sockets, if others than root and this daemon may write there.
 pub(crate) fn exposure() -> Option<Problem> {
-    let access = crate::api::Access::new(crate::device::own_uid());
+    let access = crate::control_socket::Access::new(overlay_forwarder::device::own_uid());
     server::exposure(Path::new(DIRECTORY), access.socket_gid())
 }
 

@@ -15,7 +15,7 @@ use overlay_config::{ForeignKind, ForeignPeer, PublicKey};
 use overlay_wire::Prefix;
 
 use super::request::{Allowed, PeerChange, Secret, Set};
-use crate::wireguard::{Keys, PublicKeyBytes, is_low_order};
+use overlay_forwarder::wireguard::{Keys, PublicKeyBytes, is_low_order};
 
 /// A peer that the interface shows and does not change.
 #[derive(Debug, Clone, Default)]

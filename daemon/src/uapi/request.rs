@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use overlay_wire::Prefix;
 use zeroize::Zeroizing;
 
-use crate::wireguard::PublicKeyBytes;
+use overlay_forwarder::wireguard::PublicKeyBytes;
 
 /// A secret of 32 bytes, wiped when dropped.
 pub(super) type Secret = Zeroizing<[u8; 32]>;

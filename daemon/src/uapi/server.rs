@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::request::Request;
-use crate::backend::Api;
+use crate::requests::Api;
 
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 16;

@@ -8,7 +8,7 @@ use overlay_wire::Prefix;
 use zeroize::Zeroizing;
 
 use super::request::Secret;
-use crate::wireguard::PublicKeyBytes;
+use overlay_forwarder::wireguard::PublicKeyBytes;
 
 /// What is shown of the interface.
 #[derive(Default)]

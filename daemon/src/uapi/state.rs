@@ -17,8 +17,8 @@ use zeroize::Zeroizing;
 use super::plan::{Fixed, Plan, Present, Refusal, plan};
 use super::request::{Secret, Set};
 use super::show::{Device, Preshared, Shown};
-use crate::backend::Api;
-use crate::peers::{Peer, PeerKind};
+use crate::requests::Api;
+use overlay_forwarder::peers::{Peer, PeerKind};
 
 /// Where preshared keys are kept, below the state directory.
 const SECRETS: &str = "uapi";

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::plan::{Fixed, Plan, Present, Refusal, plan};
 use super::request::{Allowed, ParseError, Request, Secret, Set};
 use super::show::{Device, Preshared, Shown};
-use crate::wireguard::Keys;
+use overlay_forwarder::wireguard::Keys;
 
 const OWN: [u8; 32] = [5; 32];
 

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::core::Core;
 use crate::director::{Director, static_members};
-use crate::peers::PeerKind;
+use overlay_forwarder::peers::PeerKind;
 
 /// Questions under way at most.
 const AT_ONCE: usize = 8;

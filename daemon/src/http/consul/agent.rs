@@ -21,7 +21,7 @@ use super::super::Face;
 use super::super::asked::{Pairs, Question};
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
-use crate::services::{RegistryError, UnnamedChecks};
+use crate::discovery::services::{RegistryError, UnnamedChecks};
 
 type Answer = Result<Response, Refusal>;
 

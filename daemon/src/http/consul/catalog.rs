@@ -17,7 +17,7 @@ use super::super::asked::Question;
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
 use super::{KV_INDEX, text, with_index};
-use crate::services::UnnamedChecks;
+use crate::discovery::services::UnnamedChecks;
 
 /// The port that Consul's servers have among themselves; nobody listens there.
 const SERVER_PORT: u16 = 8300;

@@ -14,7 +14,7 @@ use super::super::Face;
 use super::super::asked::Pairs;
 use super::super::guest::By;
 use super::super::refusal::Refusal;
-use crate::services::RegistryError;
+use crate::discovery::services::RegistryError;
 
 type Answer = Result<Response, Refusal>;
 

@@ -1,0 +1,655 @@
+//! Building the packet path's snapshot from configuration and gossip: peers, tunnels, encapsulations, owners, policy.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use overlay_config::{Config, ForeignKind, ForeignPeer};
+use overlay_dataplane::policy::HostResolver;
+use overlay_dataplane::probing::{ProbedPath, Runs};
+use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
+use overlay_routing::fib::Fib;
+use overlay_routing::gossip::MemberView;
+use overlay_routing::identities::{HostIdentities, Identities};
+use overlay_routing::networks::{Announcement, Networks};
+use overlay_routing::ownership::Owner;
+use overlay_routing::rib::{LocalClaims, Rib, RibInput};
+use overlay_services::Catalogue;
+use overlay_wire::gossip::{NetworkEntry, PlainStatus};
+use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
+use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
+
+use crate::core::{Core, host_address};
+use crate::director::key_holders::KeyHolders;
+use overlay_forwarder::netlink::has_ipsec_policies;
+use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings};
+use overlay_forwarder::probe::ProbeState;
+use overlay_forwarder::sizes;
+use overlay_forwarder::snapshot::{GreOptions, PathPeer, Sending, Snapshot};
+use overlay_forwarder::underlay::Destination;
+use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
+use overlay_forwarder::wireguard::{Tunnel, is_low_order};
+use overlay_plumbing::kept::KeptNetworks;
+use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::{LearnedRoutes, Openings};
+
+/// MTU assumed while a peer's address is not known.
+const ASSUMED_MTU: u16 = 1500;
+
+/// A member together with its configuration and keys.
+#[derive(Debug)]
+pub struct MemberInput<'a> {
+    /// What gossip says.
+    pub view: &'a MemberView,
+    /// The own address that gossip sends to it from, where that is not the kernel's choice.
+    pub source: Option<IpAddr>,
+    /// The encapsulation that the configuration asks for with it, where it names one.
+    pub encapsulation: Option<Encapsulation>,
+    /// GRE key shared with it, and the previous one.
+    pub gre: Option<(u32, Option<u32>)>,
+}
+
+/// The snapshot, and what gossip must be told.
+#[derive(Debug)]
+pub struct Rebuilt {
+    /// For the packet path.
+    pub snapshot: Snapshot,
+    /// What we accept from each member.
+    pub plain: BTreeMap<HostId, PlainStatus>,
+    /// Prefixes owned by others and the underlay addresses inside them, for the kernel's routes.
+    pub learned: LearnedRoutes,
+    /// What the kernel is to let pass between this host and its containers.
+    pub host_policy: HostPolicy,
+}
+
+/// Builds everything anew. Tunnels are kept unless the peer's key changed.
+#[must_use]
+pub fn rebuild(core: &Core, config: &Config, members: &[MemberInput<'_>], known: Known<'_>) -> Rebuilt {
+    let mut builder = Builder {
+        core,
+        config,
+        holders: KeyHolders::new(core, config, members),
+        paths: HashMap::new(),
+        infos: HashMap::new(),
+        by_source: HashMap::new(),
+        plain: BTreeMap::new(),
+        owners: HashMap::new(),
+        hosts: Vec::new(),
+        // The kernel encrypts what leaves a raw socket, and not what a program redirects.
+        may_redirect: config.overlay.offload && config.may_send_plain() && !has_ipsec_policies(),
+        untested: sending_where_untested(core, members),
+    };
+    let shared_sources = duplicate_sources(members);
+    for member in members {
+        builder.member(member, &shared_sources);
+    }
+    for (place, foreign) in config.peers.iter().enumerate() {
+        builder.foreign(place as u32, foreign);
+    }
+    builder.finish(known, members)
+}
+
+/// What gossip knows of the overlay's addresses.
+#[derive(Debug, Clone, Copy)]
+pub struct Known<'a> {
+    /// Whose they are.
+    pub rib: &'a Rib,
+    /// Which networks they are in.
+    pub networks: &'a Networks,
+    /// Which labels they carry.
+    pub identities: &'a Identities,
+    /// Which services they belong to.
+    pub services: &'a Catalogue,
+}
+
+/// Underlay addresses from which more than one member answers: plain packets from them cannot be told apart.
+fn duplicate_sources(members: &[MemberInput<'_>]) -> Vec<IpAddr> {
+    let mut seen: Vec<IpAddr> =
+        members.iter().filter_map(|member| member.view.validated_source).map(|source| source.ip()).collect();
+    seen.sort_unstable();
+    let mut twice: Vec<IpAddr> = seen.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
+    twice.dedup();
+    twice
+}
+
+/// Runs are spoiled by this host's kernel or card, so paths that were not probed go by the majority of those that were. One member
+/// cannot outvote the others.
+fn sending_where_untested(core: &Core, members: &[MemberInput<'_>]) -> Sending {
+    let peers = members.iter().filter_map(|member| core.find_peer(&PeerKind::Member(member.view.host)));
+    let found: Vec<Runs> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
+    let count = |runs: Runs| found.iter().filter(|found| **found == runs).count();
+    if count(Runs::Spoiled) > count(Runs::Intact) { Sending::OneByOne } else { Sending::InRuns }
+}
+
+struct Builder<'a> {
+    core: &'a Core,
+    config: &'a Config,
+    holders: KeyHolders<'a>,
+    paths: HashMap<PeerIndex, PathPeer>,
+    infos: HashMap<PeerIndex, PeerInfo>,
+    by_source: HashMap<(IpAddr, Encapsulation), PeerIndex>,
+    plain: BTreeMap<HostId, PlainStatus>,
+    owners: HashMap<Owner, PeerIndex>,
+    /// The addresses that members say their hosts have.
+    hosts: Vec<(IpAddr, PeerIndex)>,
+    /// Whether plain packets may go past the kernel's output.
+    may_redirect: bool,
+    /// How datagrams leave on paths where no probe has told.
+    untested: Sending,
+}
+
+impl Builder<'_> {
+    fn route(&self, to: SocketAddr) -> Option<UnderlayRoute> {
+        route_to(to, self.config.plumbing.mark_socket).ok()
+    }
+
+    fn member(&mut self, input: &MemberInput<'_>, shared_sources: &[IpAddr]) {
+        let view = input.view;
+        let peer = self.core.peer(&PeerKind::Member(view.host), &view.name);
+        let endpoint = view.validated_source.or(view.endpoint);
+        let route = endpoint.and_then(|endpoint| self.route(endpoint));
+        if let Some(record) = &view.host_record {
+            match self.holders.other(&record.wireguard_key, view.host) {
+                Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
+                None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
+            }
+            self.hosts.extend(record.prefixes.iter().map(|prefix| (host_address(prefix), peer.index)));
+        }
+        let asked = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
+        let ends = plain_ends(input.source, route, view.validated_source);
+        let (ours, plain_to) = if self.core.kernel_tunnels.is_empty() {
+            judge_plain(self.config, asked, ends, shared_sources)
+        } else {
+            (PlainStatus::Refused, None)
+        };
+        self.plain.insert(view.host, ours);
+        let theirs = asked_for(view.plain);
+        let mine = asked_for(ours);
+        // Both ends must ask for a plain kind, and then the stronger of the two is used.
+        let plain_kind = mine.zip(theirs).map(|(mine, theirs)| mine.max(theirs));
+        // Accepted as soon as both have asked, sent only when the other has heard us ask: so it accepts by then.
+        let heard = view.plain_heard == ours;
+        let (encapsulation, plain) = match (plain_kind, plain_to) {
+            (Some(kind), Some(destination)) if heard => (kind, Some(destination)),
+            _ => (Encapsulation::Wireguard, None),
+        };
+        let gre = GreOptions {
+            key: input.gre.map(|(key, _)| key),
+            previous_key: input.gre.and_then(|(_, previous)| previous),
+            ..GreOptions::default()
+        };
+        // What the other end will use once it hears that we accept: the stronger of both, as it computes it too.
+        let accepts_plain = plain_kind.filter(|_| plain_to.is_some());
+        if let (Some(kind), Some(destination)) = (accepts_plain, plain_to) {
+            self.by_source.insert((destination.to.ip(), kind), peer.index);
+        }
+        let theirs_mtu = view.host_record.as_ref().map(|record| record.mtu);
+        self.owners.insert(Owner::Member(view.host), peer.index);
+        let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
+        self.add(path, &view.name, endpoint.map(|to| (to.ip(), route)), theirs_mtu);
+    }
+
+    fn foreign(&mut self, place: u32, foreign: &ForeignPeer) {
+        let encapsulation = foreign.kind.encapsulation();
+        let endpoint = configured_address(&foreign.kind);
+        let gre = match &foreign.kind {
+            ForeignKind::Gre { key, checksum, sequence, .. } => {
+                GreOptions { key: *key, previous_key: None, checksum: *checksum, sequence: *sequence }
+            }
+            ForeignKind::Wireguard { .. } | ForeignKind::Ipip { .. } => GreOptions::default(),
+        };
+        let peer = self.core.peer(&PeerKind::foreign(&foreign.kind), &foreign.name);
+        if let ForeignKind::Wireguard { public_key, preshared_key_file, persistent_keepalive, .. } = &foreign.kind {
+            let preshared = peer.state.lock().read_preshared(preshared_key_file.as_deref());
+            if let Ok(preshared) = preshared {
+                let settings = TunnelSettings { preshared, keepalive: *persistent_keepalive, endpoint };
+                self.tunnel(&peer, &public_key.0, endpoint, settings);
+            }
+        }
+        let asked = whereabouts(&peer, endpoint);
+        let route = asked.and_then(|endpoint| self.route(endpoint));
+        let mut plain = None;
+        if let ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } = &foreign.kind {
+            let local_trusted = route.is_some_and(|route| is_trusted(self.config, route.source));
+            if is_trusted(self.config, *endpoint) && local_trusted && self.core.kernel_tunnels.is_empty() {
+                let source = route.map(|route| route.source);
+                plain = Some(Destination { to: SocketAddr::new(*endpoint, 0), source, tos: 0 });
+                self.by_source.insert((*endpoint, encapsulation), peer.index);
+            }
+        }
+        let accepts_plain = plain.map(|_| encapsulation);
+        self.owners.insert(Owner::Foreign(place), peer.index);
+        let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
+        self.add(path, &foreign.name, asked.map(|to| (to.ip(), route)), None);
+    }
+
+    /// Builds a peer's tunnel, or keeps the one it has when nothing it was built from changed.
+    fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], found: Option<SocketAddr>, settings: TunnelSettings) {
+        let mut state = peer.state.lock();
+        if !state.keep_tunnel(public_key, &settings) {
+            if is_low_order(public_key) {
+                tracing::error!(peer = %peer.name, "the peer's WireGuard key is a low-order point; no tunnel");
+                return;
+            }
+            let (preshared, keepalive) = (settings.preshared, settings.keepalive);
+            let tunnel = Tunnel::new(&self.core.keys, public_key, preshared, keepalive, peer.receiver);
+            state.tunnel = Some(tunnel.with_pace(peer.kind.pace()));
+            state.public_key = Some(*public_key);
+            state.settings = settings;
+            state.path = None;
+        }
+        if let (None, Some(to)) = (state.path, found) {
+            state.path = Some(Destination { to, source: None, tos: 0 });
+        }
+    }
+
+    /// Leaves a member without a tunnel that says it has the key of another peer.
+    fn refuse_key(&self, peer: &Peer, public_key: &[u8; 32], holder: &str) {
+        let mut state = peer.state.lock();
+        (state.tunnel, state.public_key, state.path) = (None, None, None);
+        if state.refused_key.replace(*public_key) != Some(*public_key) {
+            let cause = format!(
+                "it and {holder} say that they have the same WireGuard key; {holder} is believed, so there is no tunnel with this \
+                 one. Where {holder} is gone for good: overlayctl node forget {holder}"
+            );
+            self.core.events.warn("key-refused", Some(&peer.name), cause);
+        }
+    }
+
+    /// Adds a peer with the sizes that its route, its own MTU and the probes of its path allow. `underlay` is its address and the
+    /// route there, as far as they are known.
+    fn add(
+        &mut self,
+        mut path: PathPeer,
+        name: &str,
+        underlay: Option<(IpAddr, Option<UnderlayRoute>)>,
+        theirs: Option<Mtu>,
+    ) {
+        let (to, route) = underlay.unwrap_or((IpAddr::from([0; 4]), None));
+        let (encapsulation, member) = (path.encapsulation, matches!(path.peer.kind, PeerKind::Member(_)));
+        let findings = path.peer.probes.lock().path.findings();
+        let overhead = sizes::overhead(encapsulation, to, &path.gre);
+        let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
+        let path_mtu = findings.path_mtu.map_or(route_mtu, |found| found.min(route_mtu));
+        let [ceiling, inner_mtu] =
+            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.core.mtu, theirs));
+        let is_wireguard = encapsulation == Encapsulation::Wireguard;
+        let tcp_mtu =
+            if is_wireguard { sizes::tcp_mtu(inner_mtu, path_mtu.saturating_sub(overhead), theirs) } else { inner_mtu };
+        let has_runs = is_wireguard && self.config.overlay.udp_segmentation;
+        path.sending = match findings.runs {
+            // A raw socket sends one by one whatever this says.
+            _ if !is_wireguard => Sending::InRuns,
+            _ if !has_runs => Sending::OneByOne,
+            Runs::Untested => self.untested,
+            Runs::Intact => Sending::InRuns,
+            Runs::Spoiled => Sending::OneByOne,
+        };
+        let probed = |from| ProbedPath { from, to, encapsulation, ceiling: ceiling.get(), overhead, has_runs };
+        path.probed = route.filter(|_| member).map(|route| probed(route.source));
+        let (plain, mark) = (path.plain.filter(|_| self.may_redirect), self.config.plumbing.mark_socket);
+        path.interface = plain.and_then(|plain| interface_to(plain.to.ip(), plain.source, mark).ok());
+        // Who may also send in clear is not authenticated, whatever is sent to it.
+        let authenticated = encapsulation.is_encrypted() && path.accepts_plain.is_none_or(Encapsulation::is_encrypted);
+        self.infos
+            .insert(path.peer.index, PeerInfo { name: name.to_owned(), inner_mtu, tcp_mtu, authenticated, member });
+        self.paths.insert(path.peer.index, path);
+    }
+
+    /// The underlay addresses of peers that lie inside a prefix of a peer. A member's word alone counts only inside its own prefixes, or
+    /// it could take any address away from another.
+    fn claimed_underlay(&self, owners: &Fib<Route>, members: &[MemberInput<'_>]) -> Vec<IpAddr> {
+        let claimant = |address: IpAddr| match owners.lookup_entry(address) {
+            Some((prefix, Route::Peer(peer))) if !prefix.is_default_route() => Some(peer),
+            _ => None,
+        };
+        let found = members.iter().filter_map(|MemberInput { view, .. }| {
+            let is_its_own = |at: &SocketAddr| claimant(at.ip()) == self.owners.get(&Owner::Member(view.host));
+            view.validated_source.or(view.endpoint.filter(is_its_own))
+        });
+        let configured = self.config.members.iter().filter_map(|member| member.endpoint);
+        let foreign = self.config.peers.iter().filter_map(|peer| configured_address(&peer.kind));
+        let all = found.chain(configured).chain(foreign).map(|at| at.ip());
+        all.filter(|address| claimant(*address).is_some()).collect()
+    }
+
+    fn finish(mut self, known: Known<'_>, members: &[MemberInput<'_>]) -> Rebuilt {
+        let Known { rib, networks, .. } = known;
+        let mut routes = Vec::new();
+        let mut remote = Vec::new();
+        for claim in rib.best() {
+            let route = match claim.owner {
+                Owner::Local => Route::Local,
+                other => match self.owners.get(&other) {
+                    Some(index) => {
+                        remote.push(claim.prefix);
+                        Route::Peer(*index)
+                    }
+                    None => continue,
+                },
+            };
+            routes.push((claim.prefix, route));
+        }
+        let owners = Fib::build(routes);
+        // What a member says counts where the address is its own.
+        self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
+        let hosts = self.hosts.iter().map(|(address, _)| *address).chain(self.core.host_addresses.iter().copied());
+        let learned =
+            LearnedRoutes { remote, underlay: self.claimed_underlay(&owners, members), ..LearnedRoutes::default() };
+        let Openings { published, kept } = self.core.plumbing.openings().borrow().clone();
+        let names = Names::new(self.config, known).without(&kept, self.config);
+        let in_force = self.core.policy();
+        let served = Served::new(self.core.catalogue.served(), &in_force, &names);
+        let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served, networks);
+        let policy = CompiledPolicy::compile(&in_force, &names)
+            .with_hits_of(&self.core.shared.snapshot.load().tables.policy)
+            .with_published(published)
+            .with_served(served)
+            .with_networks(networks)
+            .with_hosts(hosts);
+        let mut snapshot = Snapshot {
+            tables: Tables {
+                owners,
+                kept: Fib::build(kept.all().iter().map(|network| (*network, ())).collect()),
+                policy,
+                revision: self.core.next_revision(),
+                peers: Vec::new(),
+                local: LocalAddresses {
+                    host: self.core.host_addresses.clone(),
+                    prefixes: self.config.node.prefixes.clone(),
+                    pool: self.config.overlay.pool.clone(),
+                    announced: self.core.announced_in_use(rib),
+                },
+                ..Tables::default()
+            },
+            by_source: std::mem::take(&mut self.by_source),
+            ..Snapshot::default()
+        };
+        for peer in self.core.all_peers() {
+            let (path, info) = match (self.paths.remove(&peer.index), self.infos.remove(&peer.index)) {
+                (Some(path), Some(info)) => {
+                    snapshot.by_receiver.insert(peer.receiver, peer.index);
+                    (path, info)
+                }
+                // Removed from the configuration: it keeps its place and nothing else.
+                _ => gone(peer, self.core.mtu),
+            };
+            snapshot.peers.push(path);
+            snapshot.tables.peers.push(info);
+        }
+        snapshot.tables.rates = self.core.limits.table(|name| snapshot.named(name));
+        Rebuilt { snapshot, plain: self.plain, learned, host_policy }
+    }
+}
+
+/// What rules name: members and networks.
+#[derive(Debug)]
+pub(crate) struct Names<'a> {
+    members: HashMap<String, Vec<Prefix>>,
+    networks: &'a Networks,
+    identities: &'a Identities,
+    services: &'a Catalogue,
+}
+
+impl<'a> Names<'a> {
+    pub(crate) fn new(config: &Config, known: Known<'a>) -> Self {
+        let Known { rib, networks, identities, services } = known;
+        let mut members: HashMap<String, Vec<Prefix>> = HashMap::new();
+        members.insert(config.node.name.clone(), config.node.prefixes.clone());
+        for claim in rib.best() {
+            members.entry(claim.name.clone()).or_default().push(claim.prefix);
+        }
+        for member in &config.members {
+            members.entry(member.name.clone()).or_default();
+        }
+        Self { members, networks, identities, services }
+    }
+
+    /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
+    fn without(mut self, kept: &KeptNetworks, config: &Config) -> Self {
+        let rest = |prefix: &Prefix| {
+            let is_in_pool = config.overlay.pool.iter().any(|pool| pool.covers(prefix));
+            if is_in_pool { vec![*prefix] } else { kept.rest_of(*prefix) }
+        };
+        for (_, prefixes) in self.members.iter_mut().filter(|(name, _)| **name != config.node.name) {
+            *prefixes = prefixes.iter().flat_map(rest).collect();
+        }
+        self
+    }
+}
+
+impl HostResolver for Names<'_> {
+    fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
+        self.members.get(name).cloned()
+    }
+
+    fn network(&self, name: &str) -> Option<Vec<Prefix>> {
+        self.networks.prefixes(name)
+    }
+
+    fn service(&self, name: &str) -> Option<Vec<Prefix>> {
+        let service = self.services.services.get(name)?;
+        Some(service.members.iter().map(|member| Prefix::host(member.instance.address)).collect())
+    }
+
+    fn identities(&self) -> Option<&Identities> {
+        Some(self.identities)
+    }
+}
+
+/// What the kernel is to let pass between this host and its containers under a policy.
+#[must_use]
+pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served: BTreeSet<SocketAddr>) -> HostPolicy {
+    let names = Names::new(config, known);
+    let served = Served::new(served, policy, &names);
+    HostPolicy::new(policy, &names, &config.node.prefixes).with_served(&served, known.networks)
+}
+
+/// What this host has kept about itself from its last run.
+#[derive(Debug)]
+pub struct Remembered {
+    /// Its networks.
+    pub networks: BTreeMap<String, NetworkEntry>,
+    /// The labels of its addresses.
+    pub labels: OwnLabels,
+    /// Its instances.
+    pub services: Catalogue,
+    /// The ports at which its own programs serve them.
+    pub served: BTreeSet<SocketAddr>,
+}
+
+/// What the kernel is to let pass between this host and its containers before anything is learned of other members.
+#[must_use]
+pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -> HostPolicy {
+    let Remembered { networks, labels, services, mut served } = own;
+    // Not all instances in containers are known yet, so a port that is closed to those of a service waits for them.
+    for rule in policy.rules.iter().filter(|rule| rule.action != Action::Allow) {
+        if matches!(rule.from, Selector::Service(_)) && [Protocol::Any, Protocol::TCP].contains(&rule.protocol) {
+            served.retain(|at| !rule.ports.is_empty() && !rule.ports.iter().any(|range| range.contains(at.port())));
+        }
+    }
+    let announcement = Announcement { host: None, name: config.node.name.clone(), decides: true, networks };
+    let local =
+        LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
+    let rib = Rib::build(&RibInput { local, ..RibInput::default() });
+    let networks = Networks::new(&[announcement], &rib, Vec::new());
+    let addresses = labels.known.into_iter().map(|(address, labels)| (address, Arc::new(labels))).collect();
+    let hosts = BTreeMap::from([(None, Arc::new(HostIdentities { addresses }))]);
+    let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
+    host_policy(
+        config,
+        policy,
+        Known { rib: &rib, networks: &networks, identities: &identities, services: &services },
+        served,
+    )
+}
+
+fn is_trusted(config: &Config, ip: IpAddr) -> bool {
+    config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(ip))
+}
+
+/// The own address that plain packets to a member leave from, and where they go. The member knows this host by the address that
+/// gossip sends from, which is the kernel's choice unless there is another `source`.
+fn plain_ends(
+    source: Option<IpAddr>,
+    route: Option<UnderlayRoute>,
+    to: Option<SocketAddr>,
+) -> Option<(IpAddr, SocketAddr)> {
+    Some((source.unwrap_or(route?.source), to?))
+}
+
+/// Whether packets between an own address and a member's may be carried in clear, and where to.
+fn judge_plain(
+    config: &Config,
+    asked: Encapsulation,
+    ends: Option<(IpAddr, SocketAddr)>,
+    shared_sources: &[IpAddr],
+) -> (PlainStatus, Option<Destination>) {
+    let wish = match asked {
+        Encapsulation::Wireguard => return (PlainStatus::Refused, None),
+        Encapsulation::Ipip => PlainStatus::Ipip,
+        Encapsulation::Gre => PlainStatus::Gre,
+    };
+    let Some((own, to)) = ends.map(|(own, to)| (own, to.ip())) else { return (PlainStatus::Unknown, None) };
+    if !is_trusted(config, to) || !is_trusted(config, own) || shared_sources.contains(&to) {
+        return (PlainStatus::Refused, None);
+    }
+    (wish, Some(Destination { to: SocketAddr::new(to, 0), source: Some(own), tos: 0 }))
+}
+
+fn asked_for(status: PlainStatus) -> Option<Encapsulation> {
+    match status {
+        PlainStatus::Ipip => Some(Encapsulation::Ipip),
+        PlainStatus::Gre => Some(Encapsulation::Gre),
+        PlainStatus::Unknown | PlainStatus::Refused => None,
+    }
+}
+
+/// Where a foreign peer is on the underlay, as far as that is known.
+pub(crate) fn foreign_address(core: &Core, foreign: &ForeignPeer) -> Option<SocketAddr> {
+    whereabouts(&*core.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
+}
+
+fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {
+    match kind {
+        ForeignKind::Wireguard { endpoint, .. } => *endpoint,
+        ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } => Some(SocketAddr::new(*endpoint, 0)),
+    }
+}
+
+/// The address to ask the route to a foreign peer for: a WireGuard peer may be elsewhere than configured.
+fn whereabouts(peer: &Peer, configured: Option<SocketAddr>) -> Option<SocketAddr> {
+    let learned = peer.state.lock().path.map(|path| path.to);
+    // Connecting a UDP socket to port zero is refused; any port asks the same route.
+    let mut to = learned.or(configured)?;
+    to.set_port(to.port().max(1));
+    Some(to)
+}
+
+fn gone(peer: Arc<Peer>, mtu: Mtu) -> (PathPeer, PeerInfo) {
+    // When it comes back it is new, as a tunnel device that was deleted and made again. No packet waits for it, and no answer of
+    // its is late.
+    *peer.state.lock() = PeerState::default();
+    *peer.probes.lock() = ProbeState::default();
+    let info = PeerInfo { name: peer.name.clone(), inner_mtu: mtu, tcp_mtu: mtu, authenticated: false, member: false };
+    (PathPeer::of(peer), info)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+    use crate::discovery::services::{Registry, UnnamedChecks};
+
+    fn peer(place: u32, name: &str) -> Arc<Peer> {
+        Arc::new(Peer::new(PeerIndex(place), PeerKind::Member(HostId([place as u8; 16])), name.to_owned(), place))
+    }
+
+    #[test]
+    fn name_means_the_peer_that_has_it_now() {
+        let mut snapshot = Snapshot::default();
+        // The first name of each, and the one now; without one it is gone.
+        let peers = [("h1", None), ("h2", Some("h2")), ("h1", Some("h1")), ("h3", None), ("old", Some("new"))];
+        for (place, (first, now)) in (0u32..).zip(peers) {
+            let peer = peer(place, first);
+            let (path, mut info) = gone(Arc::clone(&peer), Mtu::ETHERNET);
+            if let Some(now) = now {
+                info.name = now.to_owned();
+                snapshot.by_receiver.insert(peer.receiver, peer.index);
+            }
+            snapshot.peers.push(path);
+            snapshot.tables.peers.push(info);
+        }
+        for (name, place) in [("h1", Some(2)), ("h2", Some(1)), ("h3", None), ("old", None), ("new", Some(4))] {
+            assert_eq!(snapshot.named(name), place.map(PeerIndex), "{name}");
+        }
+    }
+
+    #[test]
+    fn plain_packets_leave_from_the_address_by_which_the_member_knows_this_host() {
+        let mut config = Config::parse("", "empty").expect("an empty file is one of a host in standby");
+        config.overlay.trusted_underlay = vec!["192.0.2.0/24".parse().expect("a prefix")];
+        let [trusted, other] = [[192, 0, 2, 1], [198, 51, 100, 1]].map(IpAddr::from);
+        let judged = |source: Option<IpAddr>, kernel: IpAddr| {
+            let route = UnderlayRoute { source: kernel, mtu: 1500 };
+            let ends = plain_ends(source, Some(route), Some(SocketAddr::from(([192, 0, 2, 9], 51821))));
+            let (status, way) = judge_plain(&config, Encapsulation::Gre, ends, &[]);
+            (status, way.and_then(|way| way.source))
+        };
+        assert_eq!(judged(Some(trusted), other), (PlainStatus::Gre, Some(trusted)));
+        assert_eq!(judged(Some(other), trusted), (PlainStatus::Refused, None));
+        assert_eq!(judged(None, trusted), (PlainStatus::Gre, Some(trusted)));
+        assert_eq!(judged(None, other), (PlainStatus::Refused, None));
+    }
+
+    #[test]
+    fn path_to_a_peer_is_measured_where_it_is() {
+        let peer = peer(0, "laptop");
+        let configured = Some(SocketAddr::from(([192, 0, 2, 1], 0)));
+        assert_eq!(whereabouts(&peer, None), None);
+        assert_eq!(whereabouts(&peer, configured), Some(SocketAddr::from(([192, 0, 2, 1], 1))));
+        let roamed: SocketAddr = "[2001:db8::7]:51820".parse().expect("an address");
+        Peer::learn_path(&mut peer.state.lock(), roamed, None);
+        assert_eq!(whereabouts(&peer, configured), Some(roamed));
+        assert_eq!(whereabouts(&peer, None), Some(roamed));
+    }
+
+    #[test]
+    fn peer_that_was_removed_is_not_late_and_no_packet_waits_for_it() {
+        let (peer, now) = (peer(0, "h1"), Instant::now());
+        let later = now + Duration::from_secs(10);
+        let answered = peer.probes.lock().send(now);
+        assert!(peer.probes.lock().answer(answered, now).is_some());
+        peer.probes.lock().send(now);
+        assert!(peer.probes.lock().is_late(later));
+        peer.state.lock().hold(&[0; 20], later);
+        drop(gone(Arc::clone(&peer), Mtu::ETHERNET));
+        assert!(!peer.probes.lock().is_late(later));
+        assert_eq!(peer.state.lock().next_held(), None);
+    }
+
+    #[test]
+    fn first_table_opens_a_registered_port_unless_a_rule_may_keep_it_closed() {
+        let mut config = Config::parse("", "empty").expect("an empty file is one of a host in standby");
+        config.node.prefixes = vec!["10.42.1.0/24".parse().expect("a prefix")];
+        let place = tempfile::tempdir().expect("a directory");
+        let directory = Arc::new(crate::storage::StateDir::open(place.path()).expect("it is ours"));
+        let registry = Registry::open(&directory, Default::default(), Instant::now()).expect("it is empty");
+        let nomad = overlay_wire::service::Registration::new("nomad", [10, 42, 1, 1].into(), 4646);
+        registry.register_on_host(nomad, UnnamedChecks::Go).expect("a registration");
+        for (policy, is_open) in [
+            ("default members", true),
+            ("allow tcp/4646 from role=admin to service:nomad", false),
+            ("deny tcp/4646 from service:web to any", false),
+            ("deny tcp/22 from service:web to any", true),
+        ] {
+            let services = registry.first_catalogue("h1", None);
+            let served = registry.served(&services, "h1");
+            let own = Remembered { networks: BTreeMap::new(), labels: OwnLabels::default(), services, served };
+            let table = first_host_policy(&config, &policy.parse().expect("a policy"), own);
+            let rules = table.rules(overlay_dataplane::HostWay::ToHost);
+            assert_eq!(rules.iter().any(|rule| rule.action == Action::Allow), is_open, "{policy}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Denials just after the start. Until this host has heard of the others it knows no names but its own, and what it would deny
+//! may be there. Resolvers believe a denial at once, most of them take a failure for one, and all wait some seconds for an answer. So such
+//! a question is kept until its name is known, or until denials count.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use overlay_forwarder::shared::Shared;
+
+/// How long after its start the daemon is believed that it has not heard everything yet.
+const SETTLES_WITHIN: Duration = Duration::from_secs(10);
+/// How often there is a look at what was heard.
+const LOOK: Duration = Duration::from_millis(50);
+/// Questions kept at once. Who asks one more gets no answer, and asks again.
+const MOST: usize = 1000;
+
+/// Whether what this host does not know now is not there, as the packet path has it, or after a while in any case.
+pub(crate) fn has_settled(shared: &Shared) -> bool {
+    shared.services.load().is_settled || shared.start.elapsed() >= SETTLES_WITHIN
+}
+
+/// The time until denials count.
+#[derive(Debug)]
+pub(super) struct Settling {
+    /// The serial of the zone; none once denials count.
+    heard: watch::Sender<Option<u32>>,
+}
+
+impl Default for Settling {
+    fn default() -> Self {
+        Self { heard: watch::Sender::new(Some(0)) }
+    }
+}
+
+impl Settling {
+    /// Whether denials count.
+    pub(super) fn is_over(&self) -> bool {
+        self.heard.borrow().is_none()
+    }
+
+    /// Looks at the zone's serial until the host has settled.
+    pub(super) async fn run(&self, serial: impl Fn() -> u32, has_settled: impl Fn() -> bool) {
+        while !has_settled() {
+            let now = Some(serial());
+            self.heard.send_if_modified(|known| std::mem::replace(known, now) != now);
+            tokio::time::sleep(LOOK).await;
+        }
+        self.heard.send_replace(None);
+    }
+
+    /// Asks again with everything that is heard until there is an answer; `None`: too many wait for theirs.
+    pub(super) async fn until<T>(&self, answer: impl Fn() -> Option<T>) -> Option<T> {
+        if self.heard.receiver_count() >= MOST {
+            return None;
+        }
+        let mut heard = self.heard.subscribe();
+        loop {
+            if let Some(answer) = answer() {
+                return Some(answer);
+            }
+            heard.changed().await.ok()?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn question_is_kept_until_its_name_is_heard_or_denials_count() {
+        let (settling, serial, has_settled) = (Settling::default(), Cell::new(1), Cell::new(false));
+        let known = |name: u32| (serial.get() >= name).then_some("there");
+        let denied = || settling.is_over().then_some("not there");
+        let early = async {
+            let found = settling.until(|| known(2).or_else(denied)).await;
+            assert!(!settling.is_over(), "it is answered as soon as it can be");
+            has_settled.set(true);
+            found
+        };
+        let others = async {
+            // Everybody waits by now.
+            tokio::task::yield_now().await;
+            serial.set(2);
+        };
+        let never = settling.until(|| known(3).or_else(denied));
+        let running = settling.run(|| serial.get(), || has_settled.get());
+        let (early, never, (), ()) = tokio::join!(early, never, others, running);
+        assert_eq!((early, never), (Some("there"), Some("not there")));
+    }
+
+    #[tokio::test]
+    async fn no_more_than_so_many_questions_are_kept() {
+        let settling = Settling::default();
+        let kept: Vec<_> = (0..MOST).map(|_| settling.heard.subscribe()).collect();
+        assert_eq!(settling.until(|| Some(())).await, None);
+        drop(kept);
+        assert_eq!(settling.until(|| Some(())).await, Some(()));
+    }
+}

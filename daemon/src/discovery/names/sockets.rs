@@ -1,0 +1,153 @@
+//! Where the server of names listens, and how clients are kept apart there.
+//!
+//! One client can send more garbage than is answered. With one socket for all it would fill the queue, and the questions
+//! of the others would be lost; so each address is listened on by several sockets, and the kernel leads a client to one of
+//! them by the client's address (`SO_ATTACH_REUSEPORT_CBPF`, socket(7)). The server takes its turns from all.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+
+use overlay_control::api::PortProtocol;
+use socket2::{Domain, SockRef, Socket, Type};
+
+use overlay_forwarder::underlay;
+use overlay_plumbing::ports::own;
+use overlay_plumbing::ports::table::{NAMES_PORT, OwnServer};
+
+/// Sockets for datagrams at one address. Containers of a host have neighbouring addresses, so that up to so many of them
+/// never share one.
+const LANES: u32 = 16;
+/// Room for the questions of a lane that come while others are answered, in bytes.
+const RECEIVE_BUFFER: usize = 1 << 20;
+
+/// One address and port, for both protocols.
+#[derive(Debug)]
+pub(super) struct Place {
+    pub(super) lanes: Vec<UdpSocket>,
+    pub(super) listener: TcpListener,
+}
+
+/// All places.
+#[derive(Debug)]
+pub(super) struct Sockets {
+    pub(super) places: Vec<Place>,
+}
+
+impl Sockets {
+    /// Listens on a free port of each address. One that is not there, as where IPv6 is off, keeps the others from nothing.
+    pub(super) fn bind(addresses: &[IpAddr]) -> io::Result<Self> {
+        let bind = |ip: &IpAddr| {
+            let lanes = lanes(*ip)?;
+            let listener = TcpListener::bind(SocketAddr::new(*ip, 0))?;
+            listener.set_nonblocking(true)?;
+            // Without the right to it no packets are led here.
+            let marked =
+                lanes.iter().try_for_each(|lane| own::mark(lane, *ip)).and_then(|()| own::mark(&listener, *ip));
+            if let Err(error) = marked {
+                tracing::warn!(address = %ip, cause = %error, "no names are answered at this address: its sockets cannot be marked as ours");
+            }
+            Ok(Place { lanes, listener })
+        };
+        let (mut places, mut refused) = (Vec::new(), None);
+        for ip in addresses {
+            match bind(ip) {
+                Ok(place) => places.push(place),
+                Err(error) => {
+                    tracing::warn!(address = %ip, cause = %error, "no names are answered at this address");
+                    refused = Some(error);
+                }
+            }
+        }
+        match refused {
+            Some(error) if places.is_empty() => Err(error),
+            _ => Ok(Self { places }),
+        }
+    }
+
+    /// Listens where clients of Consul ask, too; both protocols at one port.
+    pub(super) fn add(&mut self, address: SocketAddr) -> io::Result<()> {
+        let (udp, listener) = (UdpSocket::bind(address)?, TcpListener::bind(address)?);
+        udp.set_nonblocking(true)?;
+        listener.set_nonblocking(true)?;
+        self.places.push(Place { lanes: vec![udp], listener });
+        Ok(())
+    }
+
+    /// What questions are led to.
+    pub(super) fn own_servers(&self) -> io::Result<Vec<OwnServer>> {
+        let mut servers = Vec::new();
+        for Place { lanes, listener } in &self.places {
+            let udp = lanes.first().ok_or(io::ErrorKind::NotFound)?.local_addr()?;
+            for (protocol, address) in [(PortProtocol::Udp, udp), (PortProtocol::Tcp, listener.local_addr()?)] {
+                servers.push(OwnServer { asked: NAMES_PORT, protocol, address });
+            }
+        }
+        Ok(servers)
+    }
+}
+
+/// Sockets that share one free port.
+fn lanes(ip: IpAddr) -> io::Result<Vec<UdpSocket>> {
+    // The first is alone at its port when it binds: among sockets that share, the kernel could choose one in use.
+    let first = UdpSocket::bind(SocketAddr::new(ip, 0))?;
+    let address = first.local_addr()?;
+    SockRef::from(&first).set_reuse_port(true)?;
+    let mut lanes = vec![first];
+    for _ in 1..LANES {
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+        socket.set_reuse_port(true)?;
+        socket.bind(&address.into())?;
+        lanes.push(socket.into());
+    }
+    for lane in &lanes {
+        underlay::socket::grow_receive_buffer(lane, RECEIVE_BUFFER);
+        lane.set_nonblocking(true)?;
+    }
+    underlay::socket::lead_by_source(&lanes[0], ip.is_ipv4(), LANES)?;
+    Ok(lanes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What a place has received, by client.
+    fn received(place: &Place) -> Vec<IpAddr> {
+        let mut clients = Vec::new();
+        for lane in &place.lanes {
+            while let Ok((_, client)) = lane.recv_from(&mut [0; 64]) {
+                clients.push(client.ip());
+            }
+        }
+        clients
+    }
+
+    #[test]
+    fn client_that_fills_its_queue_takes_no_room_of_another() {
+        let sockets = Sockets::bind(&["127.0.0.1".parse().unwrap()]).unwrap();
+        let place = &sockets.places[0];
+        let server = place.lanes[0].local_addr().unwrap();
+        let client = |ip: &str| UdpSocket::bind((ip, 0)).unwrap();
+        // Several ports make no more room: only the address counts.
+        let loud: Vec<_> = (0..64).map(|_| client("127.0.0.2")).collect();
+        for number in 0..100_000 {
+            loud[number % loud.len()].send_to(b"garbage", server).unwrap();
+        }
+        client("127.0.0.3").send_to(b"question", server).unwrap();
+        let clients = received(place);
+        assert!(clients.len() < 100_000, "the queue was never full");
+        assert_eq!(clients.iter().filter(|ip| **ip == IpAddr::from([127, 0, 0, 3])).count(), 1);
+    }
+
+    #[test]
+    fn all_sockets_of_an_address_share_a_port() {
+        for ip in ["127.0.0.1", "::1"] {
+            let sockets = Sockets::bind(&[ip.parse().unwrap()]).unwrap();
+            let place = &sockets.places[0];
+            let server = place.lanes[0].local_addr().unwrap();
+            assert!(place.lanes.iter().all(|lane| lane.local_addr().unwrap() == server));
+            UdpSocket::bind((ip, 0)).unwrap().send_to(b"question", server).unwrap();
+            assert_eq!(received(place), [ip.parse::<IpAddr>().unwrap()]);
+        }
+    }
+}

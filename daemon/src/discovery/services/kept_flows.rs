@@ -1,0 +1,193 @@
+//! Flows through virtual addresses, kept in the state directory over a restart of the daemon.
+//!
+//! Their packets would find their way again by the tracked flows alone, but not the instance they were given to.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::service::{SavedFlow, Translator};
+use serde::{Deserialize, Serialize};
+
+use crate::storage::StateDir;
+use crate::storage::flows::BootTime;
+
+const FILE: &str = "service-flows.json";
+const VERSION: u16 = 1;
+/// The most bytes of one flow in the file.
+const FLOW_BYTES: u64 = 256;
+/// The most bytes of what stands before the flows, and of the few that a table holds beyond its capacity.
+const HEAD_BYTES: u64 = 8 << 10;
+/// A file of this size is read in any case: the table that it was written from may have been larger.
+const USUAL_BYTES: u64 = 16 << 20;
+/// A pause is at least this many times as long as the flows took to gather: two hundredths of one processor at most.
+const PAUSE_PER_WORK: u32 = 50;
+/// And this many times as long as the save took, the disk included: a slow disk is ours for a tenth at most.
+const PAUSE_PER_SAVE: u32 = 10;
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Kept {
+    version: u16,
+    /// Containers of an earlier boot are gone, and their addresses may be others' by now.
+    boot: [u8; 16],
+    seed: [u8; 16],
+    flows: Vec<Flow>,
+}
+
+/// Protocol, client, virtual address, instance, mask, idle time in milliseconds, the next bytes that the ends wait for.
+type Flow = (u8, SocketAddr, SocketAddr, SocketAddr, Option<SocketAddr>, u64, [u32; 2]);
+
+/// How saving goes on: where it takes long, it is done less often.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Saving {
+    /// Whether the last file had flows; that of the last run may have.
+    had_any: bool,
+    rests_until: Option<Instant>,
+}
+
+impl Default for Saving {
+    fn default() -> Self {
+        Self { had_any: true, rests_until: None }
+    }
+}
+
+impl Saving {
+    /// The next save is made whenever it comes.
+    pub(crate) fn without_rest(self) -> Self {
+        Self { rests_until: None, ..self }
+    }
+}
+
+/// The file.
+#[derive(Debug, Clone)]
+pub(crate) struct KeptFlows(Arc<StateDir>);
+
+impl KeptFlows {
+    pub(crate) fn new(directory: &Arc<StateDir>) -> Self {
+        Self(Arc::clone(directory))
+    }
+
+    /// Makes the table, with the flows of the last run in it.
+    pub(crate) fn restore(&self, capacity: usize, seed: [u8; 16], now: Instant) -> Translator {
+        let boot = BootTime::now().map(|clock| clock.boot).ok();
+        let kept = self.load(capacity).unwrap_or_else(|cause| {
+            tracing::warn!(cause, "connections through virtual addresses begin anew: their file is not used");
+            None
+        });
+        let Some(kept) = kept.filter(|kept| kept.version == VERSION && Some(kept.boot) == boot) else {
+            return Translator::new(capacity, seed, now);
+        };
+        // The same keys put each flow where it was.
+        let translator = Translator::new(capacity, kept.seed, now);
+        let flow = |(protocol, client, vip, backend, mask, idle_ms, expects)| SavedFlow {
+            protocol,
+            client,
+            vip,
+            backend,
+            mask,
+            idle_ms,
+            expects,
+        };
+        let flows: Vec<SavedFlow> = kept.flows.into_iter().map(flow).collect();
+        let count = translator.restore(&flows, now);
+        if count > 0 {
+            tracing::info!(count, "flows through virtual addresses are taken up again");
+        }
+        translator
+    }
+
+    fn load(&self, capacity: usize) -> Result<Option<Kept>, String> {
+        let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(USUAL_BYTES);
+        let read = self.0.read(FILE, most).map_err(|error| error.to_string())?;
+        read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
+    }
+
+    /// Writes the flows as they are; nothing where there were and are none, and while saving rests.
+    pub(crate) fn save(&self, translator: &Translator, saving: &mut Saving) {
+        let start = Instant::now();
+        if saving.rests_until.is_some_and(|until| start < until) {
+            return;
+        }
+        let flows = translator.save(start);
+        if flows.is_empty() && !saving.had_any {
+            return;
+        }
+        saving.had_any = !flows.is_empty();
+        let Ok(clock) = BootTime::now() else { return };
+        let flow = |it: SavedFlow| (it.protocol, it.client, it.vip, it.backend, it.mask, it.idle_ms, it.expects);
+        let flows = flows.into_iter().map(flow).collect();
+        let kept = Kept { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
+        let written = serde_json::to_vec(&kept).map_err(|error| error.to_string());
+        let worked = start.elapsed();
+        if let Err(error) = written.and_then(|bytes| self.0.replace(FILE, &bytes).map_err(|error| error.to_string())) {
+            tracing::debug!(cause = error, "flows through virtual addresses are not kept for now");
+        }
+        saving.rests_until = Some(Instant::now() + pause_after(worked, start.elapsed()));
+    }
+}
+
+fn pause_after(worked: Duration, took: Duration) -> Duration {
+    (worked * PAUSE_PER_WORK).max(took * PAUSE_PER_SAVE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+
+    /// A state directory, and a table with one flow.
+    fn world(now: Instant) -> (tempfile::TempDir, KeptFlows, Translator) {
+        let place = tempfile::tempdir().expect("a directory");
+        let directory = Arc::new(StateDir::open(place.path()).expect("a state directory"));
+        let translator = Translator::new(1024, [7; 16], now);
+        let at = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let flow = SavedFlow {
+            protocol: 6,
+            client: at("10.42.1.5:1000"),
+            vip: at("10.96.0.1:80"),
+            backend: at("10.42.2.5:8080"),
+            mask: None,
+            idle_ms: 0,
+            expects: [1, 2],
+        };
+        assert_eq!(translator.restore(&[flow], now), 1);
+        (place, KeptFlows::new(&directory), translator)
+    }
+
+    #[test]
+    fn file_of_a_large_table_is_read_and_one_beyond_all_bounds_is_not() {
+        let now = Instant::now();
+        let (place, kept, translator) = world(now);
+        kept.save(&translator, &mut Saving::default());
+        let path = place.path().join(FILE);
+        let mut bytes = std::fs::read(&path).expect("saved");
+        // Space behind JSON means nothing.
+        bytes.resize(USUAL_BYTES as usize + 1, b' ');
+        std::fs::write(&path, bytes).expect("writable");
+        assert_eq!(kept.restore(100_000, [8; 16], now).len(), 1);
+        assert!(kept.load(1024).is_err());
+        assert!(kept.restore(1024, [8; 16], now).is_empty());
+    }
+
+    #[test]
+    fn longest_flow_fits_into_its_part_of_the_bound() {
+        let end = SocketAddr::new(IpAddr::from([u16::MAX; 8]), u16::MAX);
+        let flow: Flow = (u8::MAX, end, end, end, Some(end), u64::MAX, [u32::MAX; 2]);
+        let written = serde_json::to_vec(&flow).expect("plain values");
+        assert!((written.len() as u64) < FLOW_BYTES, "{}", written.len());
+    }
+
+    #[test]
+    fn saving_rests_after_it_took_long() {
+        let (ms, now) = (Duration::from_millis, Instant::now());
+        assert_eq!(pause_after(ms(100), ms(200)), ms(5000));
+        assert_eq!(pause_after(ms(10), ms(3000)), ms(30_000));
+        let (place, kept, translator) = world(now);
+        let mut saving = Saving { rests_until: Some(now + Duration::from_secs(3600)), ..Saving::default() };
+        kept.save(&translator, &mut saving);
+        assert!(!place.path().join(FILE).exists());
+        kept.save(&translator, &mut saving.without_rest());
+        assert!(place.path().join(FILE).exists());
+    }
+}

@@ -1,0 +1,669 @@
+//! What is registered on this host: instances, their checks, and what this host says services are. Kept on disk, so that a
+//! restart loses no registration and no time of a check that waits to be told.
+
+mod attached;
+mod guests;
+mod home;
+mod host;
+mod runs;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
+
+use overlay_config::Services;
+use overlay_control::api::CheckInfo;
+use overlay_services::Catalogue;
+use overlay_services::consul::NODE_MAINTENANCE;
+use overlay_services::health::Change;
+use overlay_wire::gossip::services::{Said, said_after};
+use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Probe, Registration, SpecError};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::entry::{Entry, MAINTENANCE, Origin, SavedEntry};
+use crate::health::events::EventLog;
+use crate::storage::{Slots, StateDir, StateError};
+use host::HOST;
+
+pub use attached::Attachment;
+pub use guests::Actor;
+pub(super) use home::Home;
+pub(crate) use home::Homeless;
+pub(crate) use host::Unreachable;
+pub(super) use runs::Due;
+
+const FILE: &str = "services";
+const VERSION: u16 = 1;
+/// The most instances of one host: as many as its records have room for with short texts.
+const MAX_INSTANCES: usize = 4096;
+
+/// Why something was not registered.
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    /// A value cannot be.
+    #[error("{0}")]
+    Spec(#[from] SpecError),
+    /// There is nothing of this name.
+    #[error("there is no {what} `{name}` on this host")]
+    Unknown {
+        /// An instance, a check, a service.
+        what: &'static str,
+        /// Its name.
+        name: String,
+    },
+    /// It is the file's.
+    #[error("{what} `{name}` is set by the configuration file")]
+    OfFile {
+        /// An instance or a service.
+        what: &'static str,
+        /// Its name.
+        name: String,
+    },
+    /// There are too many.
+    #[error("this host has {MAX_INSTANCES} instances already")]
+    Full,
+    /// A container asked to change an instance that is somewhere else.
+    #[error("instance `{0}` is not in your container")]
+    NotOwn(String),
+    /// A container has registered as many as it may.
+    #[error("a container has {} instances at most", guests::MOST)]
+    ShareUsed,
+    /// It waits for nobody.
+    #[error("check `{0}` runs by itself: only one with a TTL can be told how it is")]
+    NotTold(String),
+    /// It cannot be kept, so it is not in force either.
+    #[error("{0}")]
+    State(#[from] StateError),
+}
+
+/// What becomes of an instance's checks that a new registration of it does not name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnnamedChecks {
+    /// They stay as far as there is room: they were registered by themselves.
+    Stay,
+    /// They go: the registration is the whole.
+    Go,
+}
+
+/// What is on disk.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Saved {
+    instances: Vec<SavedEntry>,
+    /// The checks of the host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<SavedEntry>,
+    /// The host's addresses on the overlay.
+    addresses: Vec<IpAddr>,
+    definitions: BTreeMap<String, Said>,
+    /// Definitions that are kept here for other hosts.
+    copies: BTreeSet<String>,
+    /// Definitions that came from the file when it was read last.
+    of_file: BTreeSet<String>,
+    maintenance: Option<String>,
+    index: u64,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Instances by id, and the checks of the host under [`HOST`].
+    entries: BTreeMap<String, Entry>,
+    addresses: Vec<IpAddr>,
+    /// What the change that waits for the disk has replaced or removed. These end with their containers too.
+    displaced: BTreeMap<String, Entry>,
+    definitions: BTreeMap<String, Said>,
+    copies: BTreeSet<String>,
+    of_file: BTreeSet<String>,
+    maintenance: Option<String>,
+    index: u64,
+}
+
+/// Everything registered here.
+#[derive(Debug)]
+pub struct Registry {
+    state: Mutex<State>,
+    file: Mutex<Slots>,
+    /// Whether something changed that is not on disk.
+    is_unsaved: AtomicBool,
+    changed: watch::Sender<u64>,
+    events: EventLog,
+}
+
+impl Registry {
+    /// Takes up what was kept.
+    ///
+    /// # Errors
+    /// When the file is newer, damaged beyond repair, foreign or unreadable.
+    pub fn open(directory: &Arc<StateDir>, events: EventLog, now: Instant) -> Result<Self, StateError> {
+        let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
+        let saved: Saved = loaded.map_or_else(Saved::default, |loaded| {
+            serde_json::from_slice(&loaded.payload).unwrap_or_else(|error| {
+                tracing::error!(cause = %error, "the services that were kept cannot be read; register them again");
+                Saved::default()
+            })
+        });
+        let Saved { instances, host, addresses, definitions, copies, of_file, maintenance, index } = saved;
+        let entries = instances.into_iter().take(MAX_INSTANCES).chain(host);
+        let entries = entries.map(|saved| (saved.registration.id.clone(), Entry::restore(saved, now))).collect();
+        let state =
+            State { entries, addresses, displaced: BTreeMap::new(), definitions, copies, of_file, maintenance, index };
+        let changed = watch::Sender::new(0);
+        Ok(Self {
+            state: Mutex::new(state),
+            file: Mutex::new(file),
+            is_unsaved: AtomicBool::new(false),
+            changed,
+            events,
+        })
+    }
+
+    /// Told of each change that others are to hear.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.changed.subscribe()
+    }
+
+    /// The largest number that an earlier run may have told to who watches.
+    #[must_use]
+    pub fn index(&self) -> u64 {
+        self.state.lock().index
+    }
+
+    /// Remembers the number told last.
+    pub(crate) fn note_index(&self, index: u64) {
+        self.state.lock().index = index;
+        self.is_unsaved.store(true, Relaxed);
+    }
+
+    /// Changes something, keeps it, and tells; a change that cannot be kept is taken back.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> Result<T, RegistryError>) -> Result<T, RegistryError> {
+        self.change_with(change, write)
+    }
+
+    fn change_with<T>(
+        &self,
+        change: impl FnOnce(&mut State) -> Result<T, RegistryError>,
+        write: impl FnOnce(&mut Slots, &Saved) -> Result<(), StateError>,
+    ) -> Result<T, RegistryError> {
+        // One change after the other. The state is free while the disk is waited for: gossip asks for it all the time.
+        let mut file = self.file.lock();
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        let before = save(&state, now);
+        let outcome = change(&mut state)?;
+        let after = save(&state, now);
+        let restored = |old: &SavedEntry| (old.registration.id.clone(), Entry::restore(old.clone(), now));
+        state.displaced = only_in(&before, &after).map(restored).collect();
+        drop(state);
+        let written = write(&mut file, &after);
+        let mut state = self.state.lock();
+        let displaced = std::mem::take(&mut state.displaced);
+        if let Err(error) = written {
+            // Only this change is taken back: what happened to other instances meanwhile stands.
+            for new in only_in(&after, &before) {
+                state.entries.remove(&new.registration.id);
+            }
+            state.entries.extend(displaced);
+            (state.definitions, state.copies) = (before.definitions, before.copies);
+            (state.of_file, state.maintenance) = (before.of_file, before.maintenance);
+            drop(state);
+            // Somebody may have seen it.
+            self.tell();
+            return Err(error.into());
+        }
+        drop((state, file));
+        self.tell();
+        Ok(outcome)
+    }
+
+    fn tell(&self) {
+        self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Writes what changed since the last time: results of checks.
+    pub(crate) fn settle(&self) {
+        if self.is_unsaved.swap(false, Relaxed) {
+            let mut file = self.file.lock();
+            let saved = save(&self.state.lock(), Instant::now());
+            if let Err(error) = write(&mut file, &saved) {
+                self.is_unsaved.store(true, Relaxed);
+                tracing::debug!(cause = %error, "the state of checks is not kept for now");
+            }
+        }
+    }
+
+    /// Registers an instance, or replaces it; whether it is new.
+    ///
+    /// # Errors
+    /// When a value cannot be, there are too many, or it cannot be kept.
+    pub fn register(
+        &self,
+        registration: Registration,
+        origin: Origin,
+        unnamed: UnnamedChecks,
+    ) -> Result<bool, RegistryError> {
+        let registration = registration.complete()?;
+        self.change(|state| {
+            let whole = with_staying_checks(state, &registration, unnamed)?;
+            let is_new = place(state, whole, origin, Actor::Host)?;
+            if let Some(entry) = state.entries.get_mut(&registration.id) {
+                // Who registers it means the container that is there now.
+                (entry.home, entry.is_away, entry.listener) = (None, false, None);
+            }
+            Ok(is_new)
+        })
+    }
+
+    /// Takes an instance away.
+    ///
+    /// # Errors
+    /// When there is none, it is the file's, or that cannot be kept.
+    pub fn deregister(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
+        self.change(|state| {
+            let entry = state.entries.get(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?;
+            by.may_change(entry)?;
+            if entry.origin == Origin::File {
+                return Err(RegistryError::OfFile { what: "instance", name: id.to_owned() });
+            }
+            state.entries.remove(id);
+            Ok(())
+        })
+    }
+
+    /// Changes one instance.
+    fn with<T>(
+        &self,
+        id: &str,
+        change: impl FnOnce(&mut Entry) -> Result<T, RegistryError>,
+    ) -> Result<T, RegistryError> {
+        self.change(|state| {
+            change(state.entries.get_mut(id).filter(|_| id != HOST).ok_or_else(|| unknown("instance", id))?)
+        })
+    }
+
+    /// Gives an instance one more check, or another one in the place of that with its id.
+    ///
+    /// # Errors
+    /// When there is no such instance, it is the file's, a value cannot be, or it cannot be kept.
+    pub fn set_check(&self, by: Actor, instance: &str, check: CheckSpec) -> Result<(), RegistryError> {
+        self.change(|state| {
+            let id = check.id.clone();
+            change_checks(state, by, instance, |checks| {
+                checks.retain(|known| known.id != id);
+                checks.push(check);
+            })?;
+            if let Some(check) = state.entries.get_mut(instance).and_then(|entry| entry.checks.get_mut(&id)) {
+                check.is_of_guest = by != Actor::Host;
+            }
+            Ok(())
+        })
+    }
+
+    /// Takes a check away from its instance.
+    ///
+    /// # Errors
+    /// When there is none, its instance is the file's, or that cannot be kept.
+    pub fn remove_check(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
+        self.change(|state| {
+            let owner = by.holder_of_check(state, id)?.registration.id.clone();
+            let without = |checks: &mut Vec<CheckSpec>| checks.retain(|known| known.id != id);
+            if owner == HOST { host::change_checks(state, without) } else { change_checks(state, by, &owner, without) }
+        })
+    }
+
+    /// Adds metadata to an instance, in the place of pairs with the same keys.
+    ///
+    /// # Errors
+    /// When there is no such instance, it is the file's, a value cannot be, or it cannot be kept.
+    pub fn add_meta(&self, by: Actor, id: &str, pairs: BTreeMap<String, String>) -> Result<(), RegistryError> {
+        self.with(id, |entry| {
+            by.may_change(entry)?;
+            if entry.origin == Origin::File {
+                return Err(RegistryError::OfFile { what: "instance", name: id.to_owned() });
+            }
+            let mut next = entry.registration.clone();
+            next.meta.extend(pairs);
+            entry.registration = next.complete()?;
+            Ok(())
+        })
+    }
+
+    /// Sets the share of new connections of an instance.
+    ///
+    /// # Errors
+    /// When there is none, the weight cannot be, or it cannot be kept.
+    pub fn set_weight(&self, id: &str, weight: u16) -> Result<(), RegistryError> {
+        self.with(id, |entry| {
+            let next = Registration { weight, ..entry.registration.clone() };
+            entry.registration = next.complete()?;
+            Ok(())
+        })
+    }
+
+    /// Lets an instance finish what it has, or gives it new connections again.
+    ///
+    /// # Errors
+    /// When there is none, or it cannot be kept.
+    pub fn set_draining(&self, id: &str, draining: bool) -> Result<(), RegistryError> {
+        self.with(id, |entry| {
+            (entry.draining, entry.ending) = (draining, None);
+            Ok(())
+        })
+    }
+
+    /// Puts an instance, or the whole host, in maintenance with a reason, or back.
+    ///
+    /// # Errors
+    /// When there is no such instance, or it cannot be kept.
+    pub fn set_maintenance(&self, by: Actor, id: Option<&str>, reason: Option<String>) -> Result<(), RegistryError> {
+        match id {
+            Some(id) => self.with(id, |entry| {
+                by.may_change(entry)?;
+                entry.maintenance = reason;
+                Ok(())
+            }),
+            None => self.change(|state| {
+                state.maintenance = reason;
+                Ok(())
+            }),
+        }
+    }
+
+    /// Says what a service is, or that it is no more; `at_ms` is above every word that is known of it.
+    ///
+    /// # Errors
+    /// When a value cannot be, the file says it, or it cannot be kept.
+    pub fn define(&self, name: &str, definition: Option<Definition>, at_ms: u64) -> Result<(), RegistryError> {
+        if !overlay_wire::service::is_service_name(name) {
+            return Err(SpecError { field: "service", why: SpecError::name(name) }.into());
+        }
+        definition.as_ref().map_or(Ok(()), Definition::check)?;
+        self.change(|state| {
+            if state.of_file.contains(name) {
+                return Err(RegistryError::OfFile { what: "service", name: name.to_owned() });
+            }
+            state.say(name, Said { at_ms, definition });
+            Ok(())
+        })
+    }
+
+    /// Changes what is kept here for other hosts: by service the word, or `None` for one that nobody needs here any more. It may reach the
+    /// disk a moment later: what is lost is heard again.
+    pub(crate) fn keep_copies(&self, changes: BTreeMap<String, Option<Said>>) {
+        let mut state = self.state.lock();
+        for (name, word) in changes {
+            // Somebody may have said something here meanwhile.
+            let is_own = !state.copies.contains(&name);
+            match (word, state.definitions.get(&name)) {
+                (Some(_), Some(_)) if is_own => {}
+                (None, Some(said)) if is_own && said.definition.is_some() => {}
+                (Some(said), _) => {
+                    state.definitions.insert(name.clone(), said);
+                    state.copies.insert(name);
+                }
+                (None, _) => {
+                    state.definitions.remove(&name);
+                    state.copies.remove(&name);
+                }
+            }
+        }
+        drop(state);
+        self.is_unsaved.store(true, Relaxed);
+        self.tell();
+    }
+
+    /// Takes what the configuration file says now. Where that is new, it counts above what was `heard`.
+    ///
+    /// # Errors
+    /// When it is not on disk yet. It is in force all the same, and written later: the file will say it again.
+    pub fn apply(&self, services: &Services, heard: &Catalogue, now_ms: u64) -> Result<(), StateError> {
+        let mut file = self.file.lock();
+        let mut state = self.state.lock();
+        state.take_file(services, heard, now_ms);
+        let saved = save(&state, Instant::now());
+        drop(state);
+        let written = write(&mut file, &saved);
+        if written.is_err() {
+            self.is_unsaved.store(true, Relaxed);
+        }
+        drop(file);
+        self.tell();
+        written
+    }
+
+    /// Instances that others are told of, by id: their container is there, and their address is the host's to publish.
+    #[must_use]
+    pub fn published(&self) -> BTreeMap<String, Instance> {
+        let state = self.state.lock();
+        let of_host = state.host_checks();
+        let told = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_stranded);
+        told.filter_map(|(id, entry)| Some((id.clone(), entry.published(&of_host, &state.addresses)?))).collect()
+    }
+
+    /// Instances as they are, by id.
+    #[must_use]
+    pub fn instances(&self) -> BTreeMap<String, Instance> {
+        let state = self.state.lock();
+        let of_host = state.host_checks();
+        state.instances().map(|(id, entry)| (id.clone(), entry.instance(&of_host))).collect()
+    }
+
+    /// What this host says services are, and which of them it keeps for other hosts.
+    #[must_use]
+    pub fn definitions(&self) -> (BTreeMap<String, Said>, BTreeSet<String>) {
+        let state = self.state.lock();
+        (state.definitions.clone(), state.copies.clone())
+    }
+
+    /// Registrations with who made them.
+    #[must_use]
+    pub fn registrations(&self) -> Vec<(Registration, Origin)> {
+        self.state.lock().instances().map(|(_, entry)| (entry.registration.clone(), entry.origin)).collect()
+    }
+
+    /// Why this host is in maintenance, if it is.
+    #[must_use]
+    pub fn maintenance(&self) -> Option<String> {
+        self.state.lock().maintenance.clone()
+    }
+
+    /// The reasons for maintenance that somebody may know, by the id of the check that stands for it.
+    pub(crate) fn reasons_for(&self, by: Actor) -> BTreeMap<String, String> {
+        let state = self.state.lock();
+        let own = state.instances().filter(|(_, entry)| by.owns(entry));
+        let own = own.filter_map(|(id, entry)| Some((format!("{MAINTENANCE}{id}"), entry.maintenance.clone()?)));
+        let of_host = state.maintenance.clone().filter(|_| by == Actor::Host);
+        own.chain(of_host.map(|reason| (NODE_MAINTENANCE.to_owned(), reason))).collect()
+    }
+
+    /// Every check.
+    #[must_use]
+    pub fn checks(&self) -> Vec<CheckInfo> {
+        self.checks_for(Actor::Host)
+    }
+
+    /// The checks that somebody may know everything of: a container sees only its own.
+    #[must_use]
+    pub fn checks_for(&self, by: Actor) -> Vec<CheckInfo> {
+        let state = self.state.lock();
+        let all = state
+            .entries
+            .values()
+            .filter(|entry| by.owns(entry))
+            .flat_map(|entry| entry.checks.values().map(move |check| (entry, check)));
+        all.map(|(entry, check)| CheckInfo {
+            id: check.spec.id.clone(),
+            name: check.spec.title(),
+            instance: entry.registration.id.clone(),
+            service: entry.registration.service.clone(),
+            health: check.state.health(),
+            output: check.state.output().to_owned(),
+            spec: check.spec.clone(),
+        })
+        .collect()
+    }
+
+    /// Takes word of a check that waits to be told; whether others are to hear of it.
+    ///
+    /// # Errors
+    /// When there is no such check, or it runs by itself.
+    pub fn tell_check(&self, by: Actor, id: &str, health: Health, output: String) -> Result<bool, RegistryError> {
+        let mut state = self.state.lock();
+        let check = by.holder_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
+        if !matches!(check.spec.probe, Probe::Ttl(_)) {
+            return Err(RegistryError::NotTold(id.to_owned()));
+        }
+        let change = check.state.handle_result(health, output, Instant::now());
+        drop(state);
+        // After a restart it counts from the last word on.
+        self.is_unsaved.store(true, Relaxed);
+        self.note(id, change);
+        Ok(change != Change::None)
+    }
+}
+
+impl State {
+    /// See [`Registry::apply`].
+    fn take_file(&mut self, services: &Services, heard: &Catalogue, now_ms: u64) {
+        let now = Instant::now();
+        let ids: BTreeSet<&String> = services.instances.iter().map(|instance| &instance.id).collect();
+        self.entries.retain(|id, entry| entry.origin != Origin::File || ids.contains(id));
+        for instance in &services.instances {
+            guests::give_way(self, instance);
+            let before = self.entries.remove(&instance.id);
+            let entry = Entry::new(instance.clone(), Origin::File, before, now);
+            self.entries.insert(instance.id.clone(), entry);
+        }
+        let gone =
+            std::mem::take(&mut self.of_file).into_iter().filter(|name| !services.definitions.contains_key(name));
+        for name in gone {
+            let at_ms = self.next_word(&name, heard, now_ms);
+            self.say(&name, Said { at_ms, definition: None });
+        }
+        for (name, definition) in &services.definitions {
+            let known = self.definitions.get(name).and_then(|said| said.definition.as_ref());
+            // What did not change keeps its time, so that a restart overrules nobody.
+            if known != Some(definition) {
+                let at_ms = self.next_word(name, heard, now_ms);
+                self.say(name, Said { at_ms, definition: Some(definition.clone()) });
+            }
+            self.copies.remove(name);
+            self.of_file.insert(name.clone());
+        }
+    }
+
+    /// Says something about a service here, in the place of what was kept for others.
+    fn say(&mut self, name: &str, said: Said) {
+        self.copies.remove(name);
+        self.definitions.insert(name.to_owned(), said);
+    }
+
+    /// The time of a new word about a service, above what was heard and what is kept here: at the start nobody was heard yet.
+    fn next_word(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
+        let kept = self.definitions.get(name).map_or(0, |said| said.at_ms);
+        said_after(kept.max(heard.said_at(name)), now_ms)
+    }
+}
+
+/// A registration together with the checks that stay from the one before.
+fn with_staying_checks(
+    state: &State,
+    registration: &Registration,
+    unnamed: UnnamedChecks,
+) -> Result<Registration, SpecError> {
+    let before = state.entries.get(&registration.id).filter(|_| unnamed == UnnamedChecks::Stay);
+    let known = before.into_iter().flat_map(|entry| {
+        // A container's checks do not follow the id to another address.
+        let is_there = entry.registration.address == registration.address;
+        entry.registration.checks.iter().filter(move |check| is_there || !entry.is_guest_check(&check.id))
+    });
+    // Some programs make up a new id with every start: what differs in nothing else is the same check.
+    let is_named = |check: &CheckSpec| {
+        let is_it = |own: &CheckSpec| own.id == check.id || *own == CheckSpec { id: own.id.clone(), ..check.clone() };
+        registration.checks.iter().any(is_it)
+    };
+    let mut staying: Vec<CheckSpec> = known.filter(|check| !is_named(check)).cloned().collect();
+    loop {
+        let checks = [&staying[..], &registration.checks[..]].concat();
+        match (Registration { checks, ..registration.clone() }).complete() {
+            // Too many, or too long: the oldest, which are first, keep nobody from registering.
+            Err(_) if !staying.is_empty() => drop(staying.remove(0)),
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Puts a complete registration in the place of one with its id; whether there was none.
+fn place(state: &mut State, registration: Registration, origin: Origin, by: Actor) -> Result<bool, RegistryError> {
+    let id = registration.id.clone();
+    by.may_use_check_ids(state, &registration)?;
+    let before = state.entries.get(&id);
+    if before.is_some_and(|before| before.origin == Origin::File && origin != Origin::File) {
+        return Err(RegistryError::OfFile { what: "instance", name: id });
+    }
+    let is_new = before.is_none();
+    if is_new && id != HOST && state.entries.len() - usize::from(state.entries.contains_key(HOST)) >= MAX_INSTANCES {
+        return Err(RegistryError::Full);
+    }
+    guests::give_way(state, &registration);
+    // Many programs register anew again and again: what did not change goes on as it was.
+    let before = state.entries.remove(&id);
+    state.entries.insert(id, Entry::new(registration, origin, before, Instant::now()));
+    Ok(is_new)
+}
+
+/// Changes the checks of an instance; those that stay go on as they were.
+fn change_checks(
+    state: &mut State,
+    by: Actor,
+    instance: &str,
+    change: impl FnOnce(&mut Vec<CheckSpec>),
+) -> Result<(), RegistryError> {
+    let entry =
+        state.entries.get(instance).filter(|_| instance != HOST).ok_or_else(|| unknown("instance", instance))?;
+    by.may_change(entry)?;
+    if entry.origin == Origin::File {
+        return Err(RegistryError::OfFile { what: "instance", name: instance.to_owned() });
+    }
+    let mut next = entry.registration.clone();
+    change(&mut next.checks);
+    let (next, origin) = (next.complete()?, entry.origin);
+    place(state, next, origin, by).map(drop)
+}
+
+fn unknown(what: &'static str, name: &str) -> RegistryError {
+    RegistryError::Unknown { what, name: name.chars().take(128).collect() }
+}
+
+/// The instances of `one` that `other` lacks or has in another form. Both are sorted by id.
+fn only_in<'s>(one: &'s Saved, other: &'s Saved) -> impl Iterator<Item = &'s SavedEntry> {
+    let host = one.host.iter().filter(|_| one.host != other.host);
+    host.chain(one.instances.iter().filter(|entry| {
+        let found = other.instances.binary_search_by_key(&&entry.registration.id, |it| &it.registration.id);
+        found.ok().and_then(|at| other.instances.get(at)) != Some(entry)
+    }))
+}
+
+fn write(file: &mut Slots, saved: &Saved) -> Result<(), StateError> {
+    file.store(&serde_json::to_vec(saved).unwrap_or_default())
+}
+
+fn save(state: &State, now: Instant) -> Saved {
+    Saved {
+        instances: state.instances().map(|(_, entry)| entry.save(now)).collect(),
+        host: state.entries.get(HOST).map(|entry| entry.save(now)),
+        addresses: state.addresses.clone(),
+        definitions: state.definitions.clone(),
+        copies: state.copies.clone(),
+        of_file: state.of_file.clone(),
+        maintenance: state.maintenance.clone(),
+        index: state.index,
+    }
+}
+
+#[cfg(test)]
+mod tests;

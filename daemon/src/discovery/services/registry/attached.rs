@@ -1,0 +1,345 @@
+//! Instances that run in a container and end with it, however its endpoint ends.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use overlay_wire::service::Registration;
+use serde::{Deserialize, Serialize};
+
+use super::{Actor, Entry, Origin, Registry, RegistryError, home, place};
+use overlay_plumbing::resident::Resident;
+
+/// The endpoint that an instance ends with.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    /// Its name.
+    pub endpoint: String,
+    /// The number of its lease: a name that is attached anew has another.
+    pub lease: u64,
+}
+
+impl Registry {
+    /// Says which instances run in a container, in place of those that were named before; one that did not change goes on
+    /// as it was. What was refused, with the reason; the others are registered.
+    ///
+    /// # Errors
+    /// When it cannot be kept; then nothing has changed.
+    pub fn attach(
+        &self,
+        attachment: &Attachment,
+        instances: Vec<Registration>,
+        origin: Origin,
+    ) -> Result<Vec<String>, RegistryError> {
+        self.change(|state| {
+            let mut refused = Vec::new();
+            let mut whole = Vec::with_capacity(instances.len());
+            for instance in instances {
+                let service = instance.service.clone();
+                match instance.complete() {
+                    Ok(instance) => whole.push(instance),
+                    Err(error) => refused.push(format!("service {service:?}: {error}")),
+                }
+            }
+            let wanted: BTreeSet<&String> = whole.iter().map(|instance| &instance.id).collect();
+            // What a container registered itself is not among what is named here, and stays.
+            let was_named = |entry: &Entry| is_of(entry, &attachment.endpoint) && entry.origin != Origin::Http;
+            state.entries.retain(|id, entry| !was_named(entry) || wanted.contains(id));
+            for instance in whole {
+                let id = instance.id.clone();
+                let is_same =
+                    |entry: &Entry| entry.attachment.as_ref() == Some(attachment) && entry.registration == instance;
+                if state.entries.get(&id).is_some_and(is_same) {
+                    continue;
+                }
+                match place(state, instance, origin, Actor::Host) {
+                    Ok(_) => {
+                        if let Some(entry) = state.entries.get_mut(&id) {
+                            if entry.attachment.as_ref() != Some(attachment) {
+                                // A container that was started anew has not been told to end.
+                                (entry.draining, entry.ending) = (false, None);
+                            }
+                            entry.attachment = Some(attachment.clone());
+                        }
+                    }
+                    Err(error) => refused.push(format!("instance {id}: {error}")),
+                }
+            }
+            Ok(refused)
+        })
+    }
+
+    /// Lets the instances in a container that is told to end finish what they have; whether it has any.
+    ///
+    /// # Errors
+    /// When it cannot be kept.
+    pub fn drain_endpoint(&self, endpoint: &str) -> Result<bool, RegistryError> {
+        if !self.is_attached(endpoint) {
+            return Ok(false);
+        }
+        self.change(|state| {
+            let now = Instant::now();
+            state.entries.values_mut().filter(|entry| is_of(entry, endpoint)).for_each(|entry| entry.end(now));
+            Ok(true)
+        })
+    }
+
+    /// Whether instances run in a container.
+    #[must_use]
+    pub fn is_attached(&self, endpoint: &str) -> bool {
+        self.state.lock().entries.values().any(|entry| is_of(entry, endpoint))
+    }
+
+    /// Takes instances away whose endpoint is not among these, and those out whose container is not there; whether others are to hear
+    /// of it. It may reach the disk a moment later: a start asks again.
+    pub fn keep_attached(&self, residents: &BTreeMap<String, Resident>) -> bool {
+        let is_there = |it: &Attachment| residents.get(&it.endpoint).is_some_and(|resident| resident.lease == it.lease);
+        let is_over = |entry: &Entry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
+        let mut state = self.state.lock();
+        state.displaced.retain(|_, entry| !is_over(entry));
+        home::settle(&mut state.displaced, residents);
+        let before = state.entries.len();
+        state.entries.retain(|_, entry| !is_over(entry));
+        let has_ended = state.entries.len() < before;
+        let (has_moved, is_unsaved) = home::settle(&mut state.entries, residents);
+        drop(state);
+        if has_ended || is_unsaved {
+            self.is_unsaved.store(true, Relaxed);
+        }
+        if has_ended || has_moved {
+            self.tell();
+        }
+        has_ended || has_moved
+    }
+}
+
+fn is_of(entry: &Entry, endpoint: &str) -> bool {
+    entry.attachment.as_ref().is_some_and(|attachment| attachment.endpoint == endpoint)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use overlay_wire::service::{CheckSpec, Health, MAX_CHECKS, Probe, Span};
+
+    use super::*;
+    use crate::discovery::services::UnnamedChecks;
+    use crate::health::events::EventLog;
+    use crate::storage::StateDir;
+
+    fn registry(directory: &std::path::Path) -> Registry {
+        let directory = Arc::new(StateDir::open(directory).unwrap());
+        Registry::open(&directory, EventLog::default(), Instant::now()).unwrap()
+    }
+
+    fn instance(id: &str) -> Registration {
+        let address = "10.42.1.4".parse().unwrap();
+        let check = CheckSpec::new(Probe::Tcp("10.42.1.4:80".parse().unwrap()));
+        Registration { id: id.into(), checks: vec![check], ..Registration::new("web", address, 80) }
+    }
+
+    /// Containers by name and number.
+    fn residents(there: &[(&str, u64)]) -> BTreeMap<String, Resident> {
+        let resident = |name: &str, lease| Resident {
+            lease,
+            addresses: Vec::new(),
+            network: "default".into(),
+            netns: String::new(),
+            names: vec![name.to_owned()],
+        };
+        there.iter().map(|(name, lease)| ((*name).to_owned(), resident(name, *lease))).collect()
+    }
+
+    /// Lets the checks of these instances run and pass.
+    fn pass(registry: &Registry, instances: &[&str]) {
+        let (due, _) = registry.handle_timeout(Instant::now(), || 0.5);
+        for run in due.iter().filter(|run| instances.contains(&run.instance.as_str())) {
+            registry.handle_result(run, Health::Passing, String::new());
+        }
+    }
+
+    fn ids(registry: &Registry) -> Vec<String> {
+        registry.instances().into_keys().collect()
+    }
+
+    #[test]
+    fn instances_end_with_their_endpoint_and_others_stay() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let of = |endpoint: &str, lease| Attachment { endpoint: endpoint.into(), lease };
+        registry.register(instance("own"), Origin::Cli, UnnamedChecks::Go).unwrap();
+        registry.attach(&of("a", 1), vec![instance("a1"), instance("a2")], Origin::Docker).unwrap();
+        registry.attach(&of("b", 2), vec![instance("b1")], Origin::Cni).unwrap();
+        assert_eq!(ids(&registry), ["a1", "a2", "b1", "own"]);
+        // Named anew: what is not named goes, what is the same goes on as it was.
+        pass(&registry, &["a1"]);
+        registry.attach(&of("a", 1), vec![instance("a1")], Origin::Docker).unwrap();
+        assert_eq!(ids(&registry), ["a1", "b1", "own"]);
+        assert_eq!(registry.instances()["a1"].health, Health::Passing);
+        assert!(registry.drain_endpoint("a").unwrap() && !registry.drain_endpoint("c").unwrap());
+        assert!(registry.instances()["a1"].draining && !registry.instances()["b1"].draining);
+        let there = residents(&[("a", 1), ("b", 3)]);
+        assert!(registry.keep_attached(&there), "b was attached anew");
+        assert!(!registry.keep_attached(&there));
+        assert_eq!(ids(&registry), ["a1", "own"]);
+    }
+
+    #[test]
+    fn instance_that_outlives_its_container_is_not_the_next_one_at_its_address() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let at = |name: &str, lease, ip: &str| {
+            let mut there = residents(&[(name, lease)]);
+            there.get_mut(name).unwrap().addresses = vec![ip.parse().unwrap()];
+            there
+        };
+        let told = |registry: &Registry| registry.published().into_keys().collect::<Vec<_>>();
+        let own = || Registration { checks: Vec::new(), ..instance("bank") };
+        registry.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
+        registry.keep_attached(&at("bank", 1, "10.42.1.4"));
+        assert_eq!(told(&registry), ["bank"]);
+        assert!(registry.keep_attached(&BTreeMap::new()), "others are to hear of it");
+        assert!(told(&registry).is_empty());
+        registry.keep_attached(&at("stranger", 2, "10.42.1.4"));
+        assert!(told(&registry).is_empty());
+        let homeless = registry.homeless();
+        assert_eq!((homeless[0].id.as_str(), homeless[0].container.as_str()), ("bank", "bank"));
+        // Also after a restart of the daemon.
+        registry.settle();
+        let again = self::registry(directory.path());
+        again.keep_attached(&at("stranger", 2, "10.42.1.4"));
+        assert!(told(&again).is_empty());
+        // Its own container is back, at another address and at its own.
+        again.keep_attached(&at("bank", 3, "10.42.1.5"));
+        assert!(told(&again).is_empty());
+        again.keep_attached(&at("bank", 4, "10.42.1.4"));
+        assert_eq!((told(&again), again.homeless().len()), (vec!["bank".to_owned()], 0));
+        // Who registers it for the other container means that one.
+        again.keep_attached(&at("stranger", 5, "10.42.1.4"));
+        again.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
+        again.keep_attached(&at("stranger", 5, "10.42.1.4"));
+        assert_eq!(told(&again), ["bank"]);
+    }
+
+    #[test]
+    fn instance_gets_connections_again_when_its_container_runs_on() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let attachment = Attachment { endpoint: "a".into(), lease: 1 };
+        registry.attach(&attachment, ["asked", "sick", "well"].map(instance).into(), Origin::Docker).unwrap();
+        pass(&registry, &["asked", "well"]);
+        registry.set_draining("asked", true).unwrap();
+        registry.drain_endpoint("a").unwrap();
+        let draining = |after: u64| {
+            registry.handle_timeout(Instant::now() + Duration::from_secs(after), || 0.5);
+            let all = registry.instances().into_iter().filter(|(_, instance)| instance.draining);
+            all.map(|(id, _)| id).collect::<Vec<_>>()
+        };
+        assert_eq!(draining(590), ["asked", "sick", "well"]);
+        assert_eq!(draining(601), ["asked", "sick"]);
+    }
+
+    #[test]
+    fn instance_in_the_place_of_one_that_drains_gets_connections() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let is_draining = || registry.instances()["own"].draining;
+        let register = |address: &str| {
+            let own = Registration { address: address.parse().unwrap(), checks: Vec::new(), ..instance("own") };
+            registry.register(own, Origin::Cli, UnnamedChecks::Go).unwrap();
+        };
+        register("10.42.1.4");
+        registry.set_draining("own", true).unwrap();
+        register("10.42.1.4");
+        assert!(is_draining(), "it is the same one");
+        register("10.42.1.5");
+        assert!(!is_draining());
+        // A container that is started again, at its old address.
+        let attach = |lease| {
+            let attachment = Attachment { endpoint: "a".into(), lease };
+            registry.attach(&attachment, vec![instance("own")], Origin::Docker).unwrap();
+        };
+        attach(1);
+        registry.drain_endpoint("a").unwrap();
+        attach(1);
+        assert!(is_draining());
+        attach(2);
+        assert!(!is_draining());
+    }
+
+    #[test]
+    fn instance_that_registered_itself_ends_with_its_container_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let of = |lease| Attachment { endpoint: "a".into(), lease };
+        registry.register_guest(of(1), instance("own"), UnnamedChecks::Stay).unwrap();
+        registry.attach(&of(1), vec![instance("labelled")], Origin::Docker).unwrap();
+        registry.attach(&of(1), Vec::new(), Origin::Docker).unwrap();
+        assert_eq!(ids(&registry), ["own"]);
+        assert!(registry.keep_attached(&residents(&[("a", 2)])));
+        assert!(ids(&registry).is_empty());
+    }
+
+    #[test]
+    fn instance_registered_again_keeps_the_checks_that_it_does_not_name() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let health = || registry.instances()["own"].health;
+        registry.register(instance("own"), Origin::Http, UnnamedChecks::Stay).unwrap();
+        pass(&registry, &["own"]);
+        let memory = CheckSpec { id: "memory".into(), ..CheckSpec::new(Probe::Ttl(Span::from_secs(60))) };
+        registry.set_check(Actor::Host, "own", memory).unwrap();
+        registry.tell_check(Actor::Host, "memory", Health::Warning, "nearly full".into()).unwrap();
+        registry.register(instance("own"), Origin::Http, UnnamedChecks::Stay).unwrap();
+        assert_eq!((registry.checks().len(), health()), (2, Health::Warning));
+        registry.register(instance("own"), Origin::Http, UnnamedChecks::Go).unwrap();
+        assert_eq!((registry.checks().len(), health()), (1, Health::Passing));
+    }
+
+    #[test]
+    fn instance_whose_check_has_another_id_with_every_start_registers_again_and_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let start = |number: usize, name: String| {
+            let check = CheckSpec::new(Probe::Ttl(Span::from_secs(60)));
+            let checks = vec![CheckSpec { id: format!("check-{number}"), name, ..check }];
+            let own = Registration { checks, ..instance("own") };
+            registry.register(own, Origin::Http, UnnamedChecks::Stay).unwrap();
+        };
+        let known = || registry.checks().into_iter().map(|check| check.id).collect::<Vec<_>>();
+        (10..30).for_each(|number| start(number, "alive".into()));
+        assert_eq!(known(), ["check-29"]);
+        // The name differs too: the latest stay.
+        (30..50).for_each(|number| start(number, format!("alive since {number}")));
+        assert_eq!(known(), (50 - MAX_CHECKS..50).map(|number| format!("check-{number}")).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn instance_with_other_checks_still_ends_with_its_endpoint() {
+        let directory = tempfile::tempdir().unwrap();
+        let registry = registry(directory.path());
+        let attachment = Attachment { endpoint: "a".into(), lease: 1 };
+        registry.attach(&attachment, vec![instance("one"), instance("other")], Origin::Docker).unwrap();
+        let more = CheckSpec { id: "more".into(), ..CheckSpec::new(Probe::Tcp("10.42.1.4:81".parse().unwrap())) };
+        registry.set_check(Actor::Host, "one", more).unwrap();
+        registry.remove_check(Actor::Host, "service:other").unwrap();
+        assert!(registry.keep_attached(&BTreeMap::new()));
+        assert!(ids(&registry).is_empty(), "{:?}", ids(&registry));
+    }
+
+    #[test]
+    fn attachment_outlives_a_restart_and_a_bad_instance_spares_the_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = registry(directory.path());
+        let attachment = Attachment { endpoint: "a".into(), lease: 1 };
+        let bad = Registration { weight: 1000, ..instance("bad") };
+        let refused = first.attach(&attachment, vec![bad, instance("good")], Origin::Docker).unwrap();
+        assert!(refused.len() == 1 && refused[0].contains("weight"), "{refused:?}");
+        drop(first);
+        let again = registry(directory.path());
+        assert_eq!(ids(&again), ["good"]);
+        assert!(again.keep_attached(&BTreeMap::new()) && ids(&again).is_empty());
+    }
+}

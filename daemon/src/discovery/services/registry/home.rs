@@ -1,0 +1,76 @@
+//! Which container an instance is in that somebody else registered for it. Such an instance outlives its container, which may be back at
+//! its address; meanwhile it is told to nobody, because the next container that is given the address is another one.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Entry, Registry};
+use overlay_plumbing::resident::Resident;
+
+/// The container at an instance's address when it was registered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::discovery::services) struct Home {
+    /// The number of its lease.
+    pub(super) lease: u64,
+    network: String,
+    names: Vec<String>,
+}
+
+impl Home {
+    fn of(resident: &Resident) -> Self {
+        Self { lease: resident.lease, network: resident.network.clone(), names: resident.names.clone() }
+    }
+
+    /// Whether a container is this one, or was made anew in its place.
+    fn is(&self, resident: &Resident) -> bool {
+        let shares_name = || resident.names.iter().any(|name| self.names.contains(name));
+        self.lease == resident.lease || (self.network == resident.network && shares_name())
+    }
+}
+
+/// An instance whose container is not there.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Homeless {
+    /// The instance's id.
+    pub(crate) id: String,
+    /// Its address.
+    pub(crate) address: IpAddr,
+    /// The container.
+    pub(crate) container: String,
+}
+
+/// Looks where the container of each instance is; whether that changes what others are told, and what is to be kept.
+pub(super) fn settle(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap<String, Resident>) -> (bool, bool) {
+    let at: BTreeMap<IpAddr, &Resident> =
+        residents.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one))).collect();
+    let (mut is_news, mut is_unsaved) = (false, false);
+    for entry in entries.values_mut().filter(|entry| entry.attachment.is_none()) {
+        let there = at.get(&entry.registration.address).copied();
+        let is_home = |there: &&Resident| entry.home.as_ref().is_none_or(|home| home.is(there));
+        let host = there.filter(is_home);
+        let is_away = entry.home.is_some() && host.is_none();
+        is_news |= std::mem::replace(&mut entry.is_away, is_away) != is_away;
+        // Its names may have come later.
+        if let Some(home) = host.map(Home::of).filter(|home| entry.home.as_ref() != Some(home)) {
+            entry.home = Some(home);
+            is_unsaved = true;
+        }
+    }
+    (is_news, is_unsaved)
+}
+
+impl Registry {
+    /// Instances of which nobody is told, because their container is not there.
+    pub(crate) fn homeless(&self) -> Vec<Homeless> {
+        let state = self.state.lock();
+        let away = state.entries.iter().filter(|(_, entry)| entry.is_away);
+        let homeless = |(id, entry): (&String, &Entry)| {
+            let name = entry.home.as_ref().and_then(|home| home.names.first());
+            let container = name.cloned().unwrap_or_default();
+            Homeless { id: id.clone(), address: entry.registration.address, container }
+        };
+        away.map(homeless).collect()
+    }
+}

@@ -1,0 +1,220 @@
+//! The facts that the checks judge, and the gatherer that looks them up without changing anything.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use overlay_control::api::Problem;
+use overlay_wire::{HostId, ruleset};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use serde::{Deserialize, Serialize};
+
+use super::asked::{Asked, Sizes};
+use super::networkd::Networkd;
+use overlay_forwarder::netlink;
+use overlay_forwarder::underlay::route::interface_to;
+use overlay_plumbing::interfaces::Interface;
+use overlay_plumbing::lease::write_durably;
+use overlay_plumbing::{PlumbingConfig, firewall, sysctl::Sysctl};
+
+/// What the daemon knows and a look at the host cannot tell.
+#[derive(Debug, Clone, Default)]
+pub struct Inputs {
+    /// Underlay addresses of peers.
+    pub endpoints: Vec<IpAddr>,
+    /// Whether a peer uses IPIP or GRE.
+    pub plain_in_use: bool,
+    /// Bytes that the largest encapsulation in use adds to a packet.
+    pub overhead: u32,
+    /// What peers said about packets sent to and from us.
+    pub reach: Vec<Reach>,
+    /// How far peers' clocks are ahead of ours, in seconds, by name.
+    pub clock_offsets: Vec<(String, i64)>,
+    /// How large packets to members may be, by name, when no peer is named.
+    pub paths: Vec<(String, Sizes)>,
+    /// What the peer answered that `--peer` names.
+    pub asked: Option<Asked>,
+    /// Where another host speaks with this host's identity, if one was seen.
+    pub twin: Option<String>,
+    /// This host's identity.
+    pub identity: Option<HostId>,
+    /// Where its key is, on a host that is a member by its file: others get a new one by joining anew.
+    pub identity_file: Option<PathBuf>,
+}
+
+/// The outcome of asking a peer to send one kind of packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reach {
+    /// The peer.
+    pub peer: String,
+    /// What was sent, as in `UDP port 51821` or `protocol 47`.
+    pub what: String,
+    /// Whether it arrived.
+    pub arrived: bool,
+}
+
+impl Reach {
+    /// Whether it is about the UDP port, which every encapsulation needs.
+    pub(super) fn is_udp(&self) -> bool {
+        self.what.starts_with("UDP")
+    }
+}
+
+/// Which machine a state directory was first used on with the identity it has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    /// The content of `/etc/machine-id`.
+    pub id: String,
+    /// Hardware addresses of physical interfaces.
+    pub hardware: BTreeSet<Vec<u8>>,
+    /// The identity; releases before wrote none.
+    #[serde(default)]
+    pub identity: Option<HostId>,
+}
+
+impl Machine {
+    /// Where it is remembered.
+    #[must_use]
+    pub fn path(state_dir: &Path) -> PathBuf {
+        state_dir.join("machine.json")
+    }
+}
+
+/// Everything the checks look at.
+#[derive(Debug, Clone, Default)]
+pub struct Facts {
+    /// `net.ipv4.ip_forward`.
+    pub ip_forward: Option<String>,
+    /// `net.ipv6.conf.all.forwarding`; absent without IPv6.
+    pub ipv6_forwarding: Option<String>,
+    /// Whether reverse path filtering on the TUN is strict.
+    pub rp_filter_strict: bool,
+    /// `rp_filter` of the TUN now.
+    pub rp_filter: Option<String>,
+    /// The nft ruleset, or why it cannot be read.
+    pub ruleset: Option<Result<String, String>>,
+    /// Firewalls of this host that do not open the UDP port.
+    pub closed_input: Vec<Problem>,
+    /// Routing rules of others that take the overlay's packets, or why they cannot be read.
+    pub rule_conflicts: Option<Result<Vec<Problem>, String>>,
+    /// systemd-networkd, where the host uses it.
+    pub networkd: Option<Networkd>,
+    /// Interfaces.
+    pub interfaces: Vec<Interface>,
+    /// Names of the interfaces that lead to peers.
+    pub underlay: BTreeSet<String>,
+    /// The clock.
+    pub now_unix: u64,
+    /// Whether the system says that its clock is synchronised.
+    pub clock_synchronised: Option<bool>,
+    /// This machine.
+    pub machine: Machine,
+    /// The machine that first used the state directory with this identity.
+    pub first_machine: Option<Machine>,
+    /// What the daemon knows.
+    pub inputs: Inputs,
+}
+
+/// Adds to what is known already: looks at the host, and waits for the programs that it asks. The machine is remembered in the state directory when it is not
+/// yet.
+#[must_use]
+pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
+    if let Ok(sysctl) = Sysctl::open(&config.state_dir) {
+        facts.ip_forward = sysctl.get("net/ipv4/ip_forward");
+        facts.ipv6_forwarding = sysctl.get("net/ipv6/conf/all/forwarding");
+        facts.rp_filter_strict = sysctl.rp_filter_is_strict(&config.interface);
+        facts.rp_filter = sysctl.get(&format!("net/ipv4/conf/{}/rp_filter", config.interface));
+    }
+    facts.ruleset = Some(firewall::ruleset().map_err(|error| error.to_string()));
+    if let Some(Ok(text)) = &facts.ruleset {
+        facts.closed_input =
+            firewall::input::port_problems(&ruleset::tables(text), &config.nft_table, config.listen_port);
+    }
+    let names = facts.interfaces.iter().map(|interface| interface.name.as_str());
+    facts.networkd =
+        Networkd::read(Path::new("/"), names.filter(|name| *name == config.interface || is_link_name(name)));
+    facts.underlay = outgoing_interfaces(&facts.inputs.endpoints, config.mark_socket);
+    facts.now_unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    facts.clock_synchronised = clock_synchronised();
+    facts.machine = Machine {
+        id: fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned(),
+        hardware: facts.interfaces.iter().filter_map(|interface| interface.hardware.clone()).collect(),
+        identity: facts.inputs.identity,
+    };
+    facts.first_machine = first_machine(&config.state_dir, &facts.machine);
+    facts
+}
+
+/// Whether a name is one that the host end of a container's link, or a bridge of ours, would have.
+fn is_link_name(name: &str) -> bool {
+    let number = name.strip_prefix("ov").or(name.strip_prefix("ob"));
+    number.is_some_and(|number| number.len() == 10 && number.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+/// The names of the interfaces by which packets to these addresses leave.
+fn outgoing_interfaces(addresses: &[IpAddr], mark: u32) -> BTreeSet<String> {
+    let found: BTreeSet<u32> = addresses.iter().filter_map(|address| interface_to(*address, None, mark).ok()).collect();
+    found.into_iter().filter_map(interface_name).collect()
+}
+
+fn interface_name(index: u32) -> Option<String> {
+    let mut question = LinkMessage::default();
+    question.header.index = index;
+    let answer = netlink::ask(RouteNetlinkMessage::GetLink(question), 0).ok()?;
+    let Some(RouteNetlinkMessage::NewLink(link)) = answer else { return None };
+    link.attributes.into_iter().find_map(|attribute| match attribute {
+        LinkAttribute::IfName(name) => Some(name),
+        _ => None,
+    })
+}
+
+/// The route to an address in the words of `ip route`, for a command that gives it another MTU.
+#[must_use]
+pub fn route_words(addr: IpAddr, mark: u32) -> Option<String> {
+    let text = said("ip", &["-o", "route", "get", &addr.to_string(), "mark", &mark.to_string()])?;
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let behind = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
+    let device = behind("dev")?;
+    // A gateway need not lie in a prefix of the device, as with a default route set `onlink`.
+    Some(match behind("via") {
+        Some(gateway) => format!("{addr} via {gateway} dev {device} onlink"),
+        None => format!("{addr} dev {device}"),
+    })
+}
+
+fn clock_synchronised() -> Option<bool> {
+    match said("timedatectl", &["show", "--property=NTPSynchronized", "--value"])?.trim() {
+        "yes" => Some(true),
+        "no" => Some(false),
+        _ => None,
+    }
+}
+
+fn said(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = Command::new(program).args(arguments).env("PATH", super::remedy::PATH).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The machine that is remembered; this one where there is none yet, or another identity was made since.
+pub(super) fn first_machine(state_dir: &Path, now: &Machine) -> Option<Machine> {
+    let path = Machine::path(state_dir);
+    let known: Option<Machine> = match fs::read(&path) {
+        Ok(bytes) => Some(serde_json::from_slice(&bytes).ok()?),
+        Err(_) => None,
+    };
+    let first = match known.clone() {
+        Some(known) if known.identity.is_none_or(|identity| Some(identity) == now.identity) => {
+            Machine { identity: now.identity, ..known }
+        }
+        _ => now.clone(),
+    };
+    if known.as_ref() != Some(&first) {
+        // Where it cannot be written there is nothing to compare with.
+        write_durably(&path, &serde_json::to_vec(&first).ok()?).ok()?;
+    }
+    Some(first)
+}

@@ -1,0 +1,121 @@
+//! `doctor`: what is wrong around the daemon, why it matters, the exact fix and its undo.
+//!
+//! Three parts: [`facts`] looks (and changes nothing), [`checks`] and [`asked`] are pure functions from facts to findings, [`remedy`]
+//! applies fixes and journals how to take them back before it does so.
+
+pub mod asked;
+pub mod checks;
+pub mod facts;
+pub mod networkd;
+pub mod remedy;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+
+use overlay_control::api::{DoctorMode, Finding, FindingStatus};
+use parking_lot::Mutex;
+
+pub use asked::{Asked, Carrier, Cause, Data, NoPath, Sizes, Udp};
+pub use checks::{Check, Outcome};
+pub use facts::{Facts, Inputs, Reach, gather, route_words};
+pub use remedy::{Action, Remedies};
+
+use overlay_plumbing::interfaces::interfaces;
+use overlay_plumbing::{PlumbingConfig, foreign_rules};
+
+/// What the largest encapsulation adds: WireGuard in UDP over IPv6 with its padding, in bytes.
+pub const OVERHEAD_BYTES: u32 = 80;
+
+/// Held by the one that runs: all write the same journal.
+static RUNNING: Mutex<()> = Mutex::new(());
+
+/// Runs `doctor` in a mode; must run inside a tokio runtime. Programs are waited for on a thread of their own, so that nothing
+/// else of the runtime is held up.
+pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> Vec<Finding> {
+    let interfaces = interfaces().await.unwrap_or_default();
+    let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
+    let (config, known) = (config.clone(), Facts { interfaces, rule_conflicts, inputs, ..Facts::default() });
+    let found = tokio::task::spawn_blocking(move || look(mode, &config, known)).await;
+    found.unwrap_or_else(|error| {
+        let why = format!("it ended before it had looked at everything: {error}");
+        vec![Finding { check: "doctor".to_owned(), status: FindingStatus::Bad, why, fix: None, undo: None }]
+    })
+}
+
+fn look(mode: DoctorMode, config: &PlumbingConfig, known: Facts) -> Vec<Finding> {
+    let _running = RUNNING.lock();
+    let mut remedies = Remedies::open(&config.state_dir);
+    if mode == DoctorMode::Undo {
+        return undo(&mut remedies);
+    }
+    let facts = gather(config, known);
+    let found = checks::all(config, &facts);
+    if mode == DoctorMode::Check {
+        return found.into_iter().map(|check| finding(&check, check.status())).collect();
+    }
+    let applied: Vec<(Check, Result<(), String>)> = found
+        .into_iter()
+        .map(|check| {
+            let result = fix(&check, &mut remedies);
+            (check, result)
+        })
+        .collect();
+    applied
+        .into_iter()
+        .map(|(check, result)| match result {
+            Ok(()) if check.outcome == Outcome::Bad && !check.actions.is_empty() => {
+                finding(&check, FindingStatus::Fixed)
+            }
+            Ok(()) => finding(&check, check.status()),
+            Err(why) => {
+                let mut finding = finding(&check, FindingStatus::Bad);
+                finding.why = format!("{}; it could not be fixed from here: {why}", finding.why);
+                finding
+            }
+        })
+        .collect()
+}
+
+fn fix(check: &Check, remedies: &mut Result<Remedies, String>) -> Result<(), String> {
+    if check.outcome != Outcome::Bad {
+        return Ok(());
+    }
+    let remedies = remedies.as_mut().map_err(|why| why.clone())?;
+    check.actions.iter().try_for_each(|action| remedies.apply(check.name, action))
+}
+
+fn undo(remedies: &mut Result<Remedies, String>) -> Vec<Finding> {
+    let done = match remedies {
+        Ok(remedies) => remedies.undo_all(),
+        Err(why) => vec![("undo".to_owned(), String::new(), Err(why.clone()))],
+    };
+    done.into_iter()
+        .map(|(check, command, result)| Finding {
+            check,
+            status: if result.is_ok() { FindingStatus::Undone } else { FindingStatus::Bad },
+            why: result.err().unwrap_or_else(|| command.clone()),
+            fix: (!command.is_empty()).then_some(command),
+            undo: None,
+        })
+        .collect()
+}
+
+fn finding(check: &Check, status: FindingStatus) -> Finding {
+    let joined = |commands: Vec<String>| (!commands.is_empty()).then(|| commands.join(" && "));
+    let bad = check.outcome == Outcome::Bad;
+    let advice = check.advice.clone().filter(|_| bad);
+    Finding {
+        check: check.name.to_owned(),
+        status,
+        why: check.why.clone(),
+        fix: joined(check.actions.iter().map(Action::command).collect()).or(advice),
+        undo: joined(check.actions.iter().rev().map(Action::undo_command).collect()),
+    }
+}
+
+/// Where the undo journal of a state directory is.
+#[must_use]
+pub fn journal_path(state_dir: &Path) -> std::path::PathBuf {
+    state_dir.join("doctor-undo.json")
+}

@@ -1,0 +1,5 @@
+//! How the daemon tells of its own condition: events, metrics and the doctor.
+
+pub mod doctor;
+pub mod events;
+pub mod metrics;

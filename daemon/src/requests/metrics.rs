@@ -1,0 +1,281 @@
+//! One reading of every metric, from counters that exist anyway.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Instant, UNIX_EPOCH};
+
+use blake2::{Blake2s256, Digest};
+use overlay_control::api::{ControlState, DataState};
+use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState};
+use overlay_wire::policy::PolicySet;
+
+use super::Api;
+use super::status::{control_state, data_state, foreign_state};
+use crate::health::metrics::{Metric, Page, Source};
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::shared::WorkerReport;
+use overlay_forwarder::snapshot::Snapshot;
+
+impl Source for Api {
+    async fn page(&self) -> Option<String> {
+        // Without the worker's answer half of the page would be zeros, which a collector takes for a restart.
+        let report = self.report().await?;
+        let mut page = Page::default();
+        self.put_daemon(&mut page);
+        self.put_peers(&mut page);
+        self.put_packets(&mut page, &report);
+        self.put_conntrack(&mut page);
+        self.put_names(&mut page).await;
+        self.put_services(&mut page);
+        self.put_gossip(&mut page);
+        page.text().ok()
+    }
+}
+
+impl Api {
+    fn put_daemon(&self, page: &mut Page) {
+        let core = self.core();
+        page.put(Metric::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1.0);
+        let started = core.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
+        page.put(Metric::DaemonStart, &[], started);
+        page.put(Metric::DaemonReady, &[], if self.missing().is_empty() { 1.0 } else { 0.0 });
+        page.count(Metric::DaemonProblems, &[], self.all_problems().len() as u64);
+        page.count(Metric::DaemonFallbacks, &[], super::fallbacks::all(&self.core).len() as u64);
+        page.count(Metric::DaemonReloads, &["applied"], core.reloads.applied.load(Relaxed));
+        page.count(Metric::DaemonReloads, &["refused"], core.reloads.refused.load(Relaxed));
+        if let Some(certificate) = core.own_certificate.load().as_deref() {
+            page.put(Metric::CertificateExpiry, &[], certificate.certificate.not_after as f64);
+        }
+        if let Some(issuer) = core.issuer.load().as_deref() {
+            page.count(Metric::IssuerRoom, &[], issuer.room);
+        }
+        let policy = core.policy();
+        page.put(Metric::PolicyInfo, &[&policy_hash(&policy)], 1.0);
+        page.count(Metric::PolicyRules, &[], policy.rules.len() as u64);
+        let cluster = core.cluster_policy.load();
+        let revision = cluster.tracker.in_force().map_or(0, |rules| rules.revision);
+        page.count(Metric::PolicyClusterRevision, &[], revision);
+        let counters = cluster.tracker.counters();
+        page.count(Metric::PolicyChanges, &["applied"], counters.applied);
+        page.count(Metric::PolicyChanges, &["refused"], counters.refused);
+        page.count(Metric::PolicyChanges, &["lapsed"], counters.lapsed);
+        let warnings = core.shared.snapshot.load().tables.policy.warnings().len();
+        page.count(Metric::PolicyWarnings, &[], warnings as u64);
+    }
+
+    async fn put_names(&self, page: &mut Page) {
+        let (core, counters) = (self.core(), &self.core().name_counters);
+        for (outcome, count) in [
+            ("answered", &counters.answered),
+            ("forwarded", &counters.forwarded),
+            ("failed", &counters.failed),
+            ("refused", &counters.refused),
+            ("malformed", &counters.malformed),
+        ] {
+            page.count(Metric::DnsQueries, &[outcome], count.load(Relaxed));
+        }
+        let (hosts, containers) = core.zone.load().count();
+        page.count(Metric::DnsNames, &["host"], hosts as u64);
+        page.count(Metric::DnsNames, &["container"], containers as u64);
+        let ports = core.plumbing.published().await.map_or(0, |ports| ports.len());
+        page.count(Metric::PortsPublished, &[], ports as u64);
+        for (code, count) in core.http_figures.answered() {
+            page.count(Metric::HttpRequests, &[code], count);
+        }
+        page.count(Metric::HttpWaiting, &[], core.http_figures.waiting());
+    }
+
+    fn put_services(&self, page: &mut Page) {
+        let (core, now) = (self.core(), Instant::now());
+        let (table, now_ms) = (core.shared.services.load(), core.shared.translator.now_ms(now));
+        let mut by_service: BTreeMap<&str, Vec<&Frontend>> = BTreeMap::new();
+        for frontend in table.frontends() {
+            by_service.entry(&frontend.service).or_default().push(frontend);
+        }
+        for (service, frontends) in by_service {
+            // Its ports share what only grows.
+            let Some(counts) = frontends.first().map(|it| &it.state.counts) else { continue };
+            for (result, count) in [
+                ("opened", &counts.opened),
+                ("retried", &counts.retried),
+                ("failed", &counts.failed),
+                ("limited", &counts.limited),
+                ("no_backend", &counts.empty),
+            ] {
+                page.count(Metric::ServiceConnections, &[service, result], count.load(Relaxed));
+            }
+            let sum = |count: fn(&FrontendState) -> u64| frontends.iter().map(|it| count(&it.state)).sum();
+            page.count(Metric::ServiceActive, &[service], sum(|state| state.active.load(Relaxed).into()));
+            page.count(Metric::ServicePending, &[service], sum(|state| state.pending.load(Relaxed).into()));
+            page.count(Metric::ServiceBytes, &[service, "sent"], counts.bytes[0].load(Relaxed));
+            page.count(Metric::ServiceBytes, &[service, "received"], counts.bytes[1].load(Relaxed));
+            let bounds = CONNECT_BOUNDS_US.iter().map(|us| f64::from(*us) / 1e6).chain([f64::INFINITY]);
+            let buckets = bounds.zip(&counts.connects).map(|(bound, count)| (bound, count.load(Relaxed))).collect();
+            let total = counts.connect_us.load(Relaxed) as f64 / 1e6;
+            page.histogram(Metric::ServiceConnect, &[service], total, buckets);
+            // The same instances stand behind each port and family.
+            let mut picks: BTreeMap<&str, (u64, bool)> = BTreeMap::new();
+            for backend in frontends.iter().flat_map(|frontend| frontend.backends()) {
+                picks.insert(&backend.id, (backend.state.picked.load(Relaxed), backend.state.is_ejected(now_ms)));
+            }
+            page.count(Metric::ServiceEjected, &[service], picks.values().filter(|(_, out)| *out).count() as u64);
+            // Every host knows all instances of the cluster, and uses few.
+            for (instance, (count, _)) in picks.into_iter().filter(|(_, (count, _))| *count > 0) {
+                page.count(Metric::ServicePicks, &[service, instance], count);
+            }
+        }
+        for service in core.catalogue.load().catalogue.services.values() {
+            let mut states = BTreeMap::from([("passing", 0), ("warning", 0), ("critical", 0), ("draining", 0)]);
+            for member in &service.members {
+                let state = if member.instance.draining { "draining" } else { member.health().name() };
+                *states.entry(state).or_default() += 1;
+            }
+            for (state, count) in states {
+                page.count(Metric::ServiceBackends, &[&service.name, state], count);
+            }
+        }
+        for check in core.registry.checks() {
+            let labels = [check.service.as_str(), &check.instance, &check.id];
+            page.count(Metric::CheckStatus, &labels, check.health as u64);
+        }
+    }
+
+    fn put_peers(&self, page: &mut Page) {
+        let core = self.core();
+        let (view, snapshot, config) = (core.view.load(), core.shared.snapshot.load(), core.config.load());
+        let now = Instant::now();
+        for member in &view.members {
+            let Some(peer) = core.find_peer(&PeerKind::Member(member.host)) else { continue };
+            if !self.put_peer(page, &snapshot, &peer, &member.name, "member", now) {
+                continue;
+            }
+            let control = match control_state(member.state) {
+                ControlState::Down | ControlState::None => 0.0,
+                ControlState::Unknown => 1.0,
+                ControlState::Suspect => 2.0,
+                ControlState::Up => 3.0,
+            };
+            page.put(Metric::PeerControl, &[&member.name], control);
+            let probes = peer.probes.lock();
+            put_data(page, &member.name, data_state(probes.state()));
+            if let Some(round_trip) = probes.round_trip() {
+                page.put(Metric::PeerRoundTrip, &[&member.name], round_trip.as_secs_f64());
+                page.put(Metric::PeerLoss, &[&member.name], probes.loss(now));
+            }
+        }
+        for foreign in &config.peers {
+            let Some(peer) = core.find_peer(&PeerKind::foreign(&foreign.kind)) else { continue };
+            if self.put_peer(page, &snapshot, &peer, &foreign.name, "foreign", now) {
+                put_data(page, &foreign.name, foreign_state(core, &peer, now));
+            }
+        }
+    }
+
+    /// What members and foreign peers have in common; false when the peer is on its way out.
+    fn put_peer(
+        &self,
+        page: &mut Page,
+        snapshot: &Snapshot,
+        peer: &Peer,
+        name: &str,
+        kind: &str,
+        now: Instant,
+    ) -> bool {
+        let Some(path) = snapshot.peer(peer.index) else { return false };
+        page.put(Metric::PeerInfo, &[name, kind, &path.encapsulation.to_string()], 1.0);
+        let handshake = peer.state.lock().tunnel.as_ref().and_then(|tunnel| tunnel.last_handshake());
+        if let Some(at) = handshake {
+            page.put(Metric::PeerHandshakeAge, &[name], now.saturating_duration_since(at).as_secs_f64());
+        }
+        if let Some(info) = snapshot.tables.peer(peer.index) {
+            page.count(Metric::PeerMtu, &[name], info.inner_mtu.get().into());
+        }
+        let counters = &peer.counters;
+        for (metric, counter) in [
+            (Metric::PeerSentBytes, &counters.tx_bytes),
+            (Metric::PeerReceivedBytes, &counters.rx_bytes),
+            (Metric::PeerSentPackets, &counters.tx_packets),
+            (Metric::PeerReceivedPackets, &counters.rx_packets),
+        ] {
+            page.count(metric, &[name], counter.load(Relaxed));
+        }
+        true
+    }
+
+    fn put_packets(&self, page: &mut Page, report: &WorkerReport) {
+        let WorkerReport { engine, turns } = report;
+        for (direction, traffic) in [("outbound", engine.outbound), ("inbound", engine.inbound)] {
+            page.count(Metric::FilterAcceptedPackets, &[direction], traffic.packets);
+            page.count(Metric::FilterAcceptedBytes, &[direction], traffic.bytes);
+        }
+        for (reason, count) in engine.drops() {
+            page.count(Metric::FilterDropped, &[reason.name()], count);
+        }
+        page.count(Metric::FilterAnswers, &[], engine.replies);
+        for (reason, count) in self.core().shared.counters.all() {
+            page.count(Metric::PathDropped, &[reason.name()], count);
+        }
+        page.count(Metric::WorkerTurns, &[], turns.turns);
+        page.count(Metric::WorkerSleeps, &[], turns.sleeps);
+        let lock_wait = self.core().shared.lock_waits.nanoseconds.load(Relaxed);
+        page.put(Metric::WorkerLockWait, &[], lock_wait as f64 / 1e9);
+        page.count(Metric::WorkerMessages, &["underlay"], turns.received);
+        page.count(Metric::WorkerMessages, &["device"], turns.read);
+    }
+
+    fn put_conntrack(&self, page: &mut Page) {
+        let core = self.core();
+        page.count(Metric::ConntrackFlows, &[], core.conntrack.len() as u64);
+        page.count(Metric::ConntrackLimit, &[], core.config.load().limits.conntrack_entries.into());
+        let saves = &core.flow_saves;
+        page.count(Metric::ConntrackSaves, &["done"], saves.saved.load(Relaxed));
+        page.count(Metric::ConntrackSaves, &["failed"], saves.failed.load(Relaxed));
+        page.count(Metric::ConntrackSaved, &[], saves.flows.load(Relaxed));
+        page.put(Metric::ConntrackSaveTime, &[], saves.took_us.load(Relaxed) as f64 / 1e6);
+    }
+
+    fn put_gossip(&self, page: &mut Page) {
+        let counters = self.core().view.load().counters;
+        page.count(Metric::GossipReceived, &[], counters.received);
+        page.count(Metric::GossipSent, &[], counters.sent);
+        page.count(Metric::GossipRecordsRefused, &[], counters.records_refused);
+        page.count(Metric::GossipLabelsRefused, &[], counters.identities_refused);
+        for (reason, count) in [
+            ("malformed", counters.malformed),
+            ("unknown_sender", counters.unknown_sender),
+            ("unauthenticated", counters.unauthenticated),
+            ("replayed", counters.replayed),
+            ("rate_limited", counters.rate_limited),
+            ("unknown_message", counters.unknown_message),
+            ("queue_full", counters.queue_full),
+        ] {
+            page.count(Metric::GossipDropped, &[reason], count);
+        }
+    }
+}
+
+fn put_data(page: &mut Page, name: &str, state: DataState) {
+    let state = match state {
+        DataState::Down => 0.0,
+        DataState::Idle => 1.0,
+        DataState::Up => 2.0,
+    };
+    page.put(Metric::PeerData, &[name], state);
+}
+
+/// A short name for a policy, equal wherever the rules are.
+fn policy_hash(policy: &PolicySet) -> String {
+    let mut hash = Blake2s256::new();
+    hash.update(policy.default.name());
+    for rule in &policy.rules {
+        hash.update("\n");
+        hash.update(rule.to_string());
+    }
+    let digest = hash.finalize();
+    digest.iter().take(6).fold(String::new(), |mut text, byte| {
+        // Writing to a string does not fail.
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}

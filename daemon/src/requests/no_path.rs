@@ -1,0 +1,171 @@
+//! Why a member cannot be reached from here, or none at all, in words for status, `peer show` and `doctor`.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::Problem;
+use overlay_routing::gossip::{DownReason, MemberState, MemberView};
+use overlay_wire::gossip::body::FEATURE_NAT;
+
+use crate::health::doctor::{Cause, NoPath};
+
+/// Members that are there have answered within this time after a start.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+
+/// Said of two hosts of which each says that it is behind a NAT.
+const BOTH_BEHIND_NAT: &str = "both ends behind NAT, no direct path";
+
+/// Whether a NAT stands in front of this host as its members see it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnSide {
+    /// Members see this host at its own address.
+    Direct,
+    /// They see it at another.
+    BehindNat,
+}
+
+impl OwnSide {
+    pub(super) fn of(is_behind_nat: bool) -> Self {
+        if is_behind_nat { Self::BehindNat } else { Self::Direct }
+    }
+}
+
+/// Whether a NAT stands in front of both ends.
+fn is_between_nats(member: &MemberView, own: OwnSide) -> bool {
+    let theirs = member.host_record.as_ref().is_some_and(|record| record.features & FEATURE_NAT != 0);
+    theirs && own == OwnSide::BehindNat
+}
+
+/// Why nothing comes back from a member that was looked for, and what to do about it. `is_elsewhere` says whether addresses are all
+/// private ones of networks that this host is not connected to.
+pub(super) fn explain(
+    member: &MemberView,
+    own: OwnSide,
+    port: u16,
+    is_elsewhere: impl Fn(&[SocketAddr]) -> bool,
+) -> NoPath {
+    let name = &member.name;
+    if is_between_nats(member, own) {
+        return NoPath {
+            why: BOTH_BEHIND_NAT.to_owned(),
+            next: format!(
+                "forward UDP {port} to one of the two in its router and write the outside address as node.endpoints there, \
+                 or let the routers keep the source port"
+            ),
+            cause: Cause::Nats,
+        };
+    }
+    let why = match member.candidates.as_slice() {
+        [] => "no address of it is known, and it has not called".to_owned(),
+        [only] => format!("no answer on {only}"),
+        all => {
+            let shown: Vec<String> = all.iter().map(ToString::to_string).collect();
+            format!("no answer on any of {} endpoints: {}", all.len(), shown.join(", "))
+        }
+    };
+    // One that was heard is reached through a router, as over a VPN, when it answers.
+    if member.last_heard.is_none() && is_elsewhere(&member.candidates) {
+        return NoPath {
+            why: format!("{why}; private addresses, of a network that this host is not connected to"),
+            next: format!(
+                "see that {name} runs, and write its public address beside the private one as node.endpoints there; then \
+                 `overlayctl config reload`, and open UDP {port}"
+            ),
+            cause: Cause::Elsewhere,
+        };
+    }
+    let next = format!(
+        "`overlayctl doctor --peer {name}`; where it has another address now: `overlayctl peer set {name} endpoint=ADDRESS`"
+    );
+    NoPath { why, next, cause: Cause::Silence }
+}
+
+/// What is wrong with this host, a member by certificate, where no other one answers. Members are silent to a host that was cut off
+/// while it was away, so it is not told of that.
+pub(super) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
+    let is_silent = |member: &MemberView| match member.state {
+        MemberState::New => now.saturating_duration_since(member.since) > ANSWERS_WITHIN,
+        state => !state.is_reachable(),
+    };
+    // Of those it is known why.
+    let has_left = |member: &MemberView| member.down_reason == Some(DownReason::Left);
+    let is_alone = members.iter().all(is_silent) && !members.iter().all(has_left);
+    is_alone.then(|| Problem {
+        code: "ALONE".to_owned(),
+        what: "no member answers this host".to_owned(),
+        why: "all are down or have other addresses than before, the network between fails, or this host was revoked or \
+              forgotten while it was away"
+            .to_owned(),
+        next: "where addresses changed, name one host that runs: `overlayctl peer set NAME endpoint=ADDRESS`; where `overlayctl \
+               cert list` on an issuer shows this host as revoked or not at all: `overlayctl leave` here and `overlayctl join` \
+               with a new token; else `overlayctl doctor`"
+            .to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_routing::gossip::{Authority, Standing};
+    use overlay_routing::identity::IdentityKey;
+    use overlay_wire::gossip::PlainStatus;
+
+    use super::*;
+
+    fn member(state: MemberState, since: Instant) -> MemberView {
+        let identity = IdentityKey::from_bytes(&[2; 32]).public();
+        MemberView {
+            host: identity.host_id(),
+            name: "h2".to_owned(),
+            identity,
+            state,
+            since,
+            down_reason: (state == MemberState::Down).then_some(DownReason::NoAnswer),
+            endpoint: None,
+            candidates: Vec::new(),
+            validated_source: None,
+            observed: None,
+            rtt: None,
+            loss_percent: 0,
+            last_heard: None,
+            plain: PlainStatus::Unknown,
+            plain_heard: PlainStatus::Unknown,
+            host_record: None,
+            authority: Authority::Static,
+            standing: Standing::Full,
+        }
+    }
+
+    #[test]
+    fn member_never_heard_with_private_addresses_elsewhere_is_to_publish_others() {
+        let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let candidates = vec![address("10.0.0.5:51821")];
+        let member = MemberView { candidates, ..member(MemberState::Down, Instant::now()) };
+        let told =
+            |member: &MemberView, is_elsewhere: bool| explain(member, OwnSide::BehindNat, 51821, |_| is_elsewhere);
+        let (elsewhere, near) = (told(&member, true), told(&member, false));
+        assert!(
+            elsewhere.cause == Cause::Elsewhere && elsewhere.next.contains("node.endpoints there"),
+            "{elsewhere:?}"
+        );
+        assert!(elsewhere.why.starts_with(&near.why), "{elsewhere:?}");
+        assert!(near.cause == Cause::Silence && near.next.contains("overlayctl doctor --peer h2"), "{near:?}");
+        let heard = MemberView { last_heard: Some(Instant::now()), ..member };
+        assert_eq!(told(&heard, true), near, "a private network may be routed");
+    }
+
+    #[test]
+    fn host_that_no_member_answers_hears_that_it_may_be_cut_off() {
+        let start = Instant::now();
+        let now = start + ANSWERS_WITHIN + Duration::from_secs(1);
+        let [up, down, unheard] =
+            [MemberState::Up, MemberState::Down, MemberState::New].map(|state| member(state, start));
+        let gone = MemberView { down_reason: Some(DownReason::Left), ..down.clone() };
+        let is_alone = |members: &[&MemberView], now| {
+            let members: Vec<MemberView> = members.iter().copied().cloned().collect();
+            alone(&members, now).is_some()
+        };
+        assert!(is_alone(&[&down, &unheard], now) && is_alone(&[&down, &gone], now));
+        assert!(!is_alone(&[&down, &unheard], start), "one may answer yet");
+        assert!(!is_alone(&[&down, &up], now) && !is_alone(&[&gone], now) && !is_alone(&[], now));
+    }
+}

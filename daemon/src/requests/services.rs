@@ -1,0 +1,341 @@
+//! Services: what `overlay_control::api::ServiceRequest` means.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_control::api::{
+    Candidate, Choice, EndpointServices, EngineKind, InstanceInfo, Response, SaidBy, ServiceInfo, ServiceRequest,
+    ServiceResponse,
+};
+use overlay_control::{ApiError, Code};
+use overlay_dataplane::service::{Frontend, ServiceTable};
+use overlay_services::catalogue::{Author, Member, Presence, Service};
+use overlay_wire::gossip::services::{MAX_SKEW, said_after};
+use overlay_wire::service::{Definition, Registration};
+use tokio::sync::oneshot;
+
+use super::{Api, done, ended, not_found};
+use crate::core::{Change, unix_ms};
+use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, UnnamedChecks};
+
+/// The most instances of one container, and reasons told about one.
+const MAX_ATTACHED: usize = 16;
+/// The most characters of a reason that a caller gives.
+const MAX_REASON: usize = 300;
+
+impl From<RegistryError> for ApiError {
+    fn from(error: RegistryError) -> Self {
+        let (code, next) = match &error {
+            RegistryError::State(error) => return error.to_api(),
+            RegistryError::Spec(_) => (Code::Invalid, "correct the value and try again"),
+            RegistryError::Unknown { .. } => (Code::NotFound, "see what there is with `overlayctl instance list`"),
+            RegistryError::OfFile { .. } => (Code::ReadOnly, "change the file and run `overlayctl config reload`"),
+            RegistryError::Full => (Code::Busy, "take instances away that are not used"),
+            RegistryError::NotOwn(_) => (Code::Permission, "use ids that no other instance on this host has"),
+            RegistryError::ShareUsed => (Code::Permission, "take one away first"),
+            RegistryError::NotTold(_) => (Code::Invalid, "register the check with a TTL to tell it how it is"),
+        };
+        Self::new(code, "nothing was changed", error.to_string(), next)
+    }
+}
+
+impl Api {
+    pub(super) async fn service(&self, request: ServiceRequest) -> Result<Response, ApiError> {
+        let services = |list| Ok(Response::Service(Box::new(ServiceResponse::Services(list))));
+        match request {
+            ServiceRequest::List => {
+                let watched = self.core.catalogue.load();
+                return services(
+                    watched.catalogue.services.values().map(|service| self.service_info(service)).collect(),
+                );
+            }
+            ServiceRequest::Show { name } => {
+                let watched = self.core.catalogue.load();
+                let service = watched.catalogue.services.get(name.as_str());
+                let service = service.ok_or_else(|| not_found("service", &name, "overlayctl service list"))?;
+                return services(vec![self.service_info(service)]);
+            }
+            ServiceRequest::Checks => {
+                return Ok(Response::Service(Box::new(ServiceResponse::Checks(self.core.registry.checks()))));
+            }
+            ServiceRequest::Explain { name, client } => {
+                return Ok(Response::Service(Box::new(ServiceResponse::Choice(self.explain(&name, client)?))));
+            }
+            ServiceRequest::Define { name, definition } => self.define(&name, Some(*definition)).await?,
+            ServiceRequest::Remove { name } => {
+                let watched = self.core.catalogue.load();
+                if watched.catalogue.services.get(name.as_str()).is_none_or(|service| service.author.is_none()) {
+                    return Err(not_found("defined service", &name, "overlayctl service list"));
+                }
+                self.define(&name, None).await?;
+            }
+            ServiceRequest::Register(registration) => {
+                self.may_register(&registration)?;
+                let whole = move |registry: &Registry| registry.register(*registration, Origin::Cli, UnnamedChecks::Go);
+                self.in_registry(whole).await?;
+            }
+            ServiceRequest::Attach(services) => return self.attach_services(*services).await,
+            ServiceRequest::DrainEndpoint { endpoint } => {
+                if !self.in_registry(move |registry| registry.drain_endpoint(&endpoint)).await? {
+                    return Ok(done(false, Vec::new()));
+                }
+            }
+            ServiceRequest::Deregister { id } => {
+                self.in_registry(move |registry| registry.deregister(Actor::Host, &id)).await?
+            }
+            ServiceRequest::Weight { id, weight } => {
+                self.in_registry(move |registry| registry.set_weight(&id, weight)).await?;
+            }
+            ServiceRequest::Drain { id, draining } => {
+                self.in_registry(move |registry| registry.set_draining(&id, draining)).await?;
+            }
+            ServiceRequest::Maintenance { id, reason } => {
+                self.in_registry(move |registry| registry.set_maintenance(Actor::Host, id.as_deref(), reason)).await?;
+            }
+            ServiceRequest::TellCheck { id, health, note } => {
+                self.core.registry.tell_check(Actor::Host, &id, health, note)?;
+            }
+        }
+        self.services_in_force().await?;
+        Ok(done(true, Vec::new()))
+    }
+
+    /// Changes what is registered on this host. That waits for the disk, and gossip does not wait with it.
+    pub(crate) async fn in_registry<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&Registry) -> Result<T, RegistryError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let registry = Arc::clone(&self.core.registry);
+        let changed = tokio::task::spawn_blocking(move || change(&registry)).await;
+        Ok(changed.map_err(|_| ended("registry of services"))??)
+    }
+
+    /// Says what a service is, above every word that is known of it.
+    pub(crate) async fn define(&self, name: &str, mut definition: Option<Definition>) -> Result<(), ApiError> {
+        let core = &self.core;
+        if !core.may_define.load(Relaxed) {
+            return Err(ApiError::new(
+                Code::Permission,
+                "the service was not changed",
+                "this host's certificate does not give it the right to write for the whole cluster",
+                "run this on a host with the right `policy`: `overlayctl cert list` shows them",
+            ));
+        }
+        check_clocks(&self.ask_clocks().await)?;
+        let watched = core.catalogue.load();
+        let known = watched.catalogue.services.get(name).filter(|service| service.author.is_some());
+        if let Some(definition) = &mut definition {
+            let ranges = &core.config.load().services.cidr;
+            let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
+            // Who changes something else repeats an address that was asked for when the ranges were others.
+            let is_old = |ip: &IpAddr| known.is_some_and(|known| known.definition.vip.contains(ip));
+            definition.vip.retain(|ip| is_inside(ip) || !is_old(ip));
+            if let Some(ip) = definition.vip.iter().find(|ip| !is_inside(ip)) {
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    "the service was not changed",
+                    format!("{ip} is outside services.cidr"),
+                    "leave the address out to be given one, or take one from `overlayctl config show`",
+                ));
+            }
+        }
+        let definition = definition.map(|definition| match known {
+            Some(known) if known.definition == definition => definition,
+            _ => watched.catalogue.keeping_vips(name, definition, &core.config.load().services.cidr),
+        });
+        let is_same = known.map(|known| &known.definition) == definition.as_ref();
+        let own = core.registry.definitions().0.remove(name);
+        if is_same && own.is_none_or(|own| own.definition == definition) {
+            return Ok(());
+        }
+        // Said again, it is as old as it was: of two that want one address, the older has it.
+        let at_ms = match known.and_then(|known| known.author.as_ref()) {
+            Some(author) if is_same => author.at_ms,
+            _ => said_after(watched.catalogue.said_at(name), unix_ms()),
+        };
+        let name = name.to_owned();
+        self.in_registry(move |registry| registry.define(&name, definition, at_ms)).await
+    }
+
+    /// Takes the instances that run in a container. What cannot be is told as an event and hinders neither the others nor
+    /// the container.
+    async fn attach_services(&self, services: EndpointServices) -> Result<Response, ApiError> {
+        let EndpointServices { endpoint, engine, instances, mut refused } = services;
+        let core = &self.core;
+        let lease = core.plumbing.residents().borrow().get(&endpoint).map(|resident| resident.lease);
+        let lease = lease.ok_or_else(|| not_found("endpoint", &endpoint, "overlayctl endpoint list"))?;
+        let mut allowed = Vec::new();
+        for instance in instances {
+            match self.may_register(&instance) {
+                _ if allowed.len() >= MAX_ATTACHED => refused.push(format!("more than {MAX_ATTACHED} services")),
+                Ok(()) => allowed.push(instance),
+                Err(error) => refused.push(error.why),
+            }
+        }
+        let origin = match engine {
+            EngineKind::Docker => Origin::Docker,
+            EngineKind::Cni => Origin::Cni,
+        };
+        let attachment = Attachment { endpoint, lease };
+        let attached = attachment.clone();
+        refused.extend(self.in_registry(move |registry| registry.attach(&attached, allowed, origin)).await?);
+        refused.truncate(MAX_ATTACHED);
+        for why in &mut refused {
+            *why = why.chars().take(MAX_REASON).collect();
+            core.events.warn("service-refused", Some(&attachment.endpoint), why.as_str());
+        }
+        // It may have ended meanwhile, and nobody would ask again.
+        let residents = core.plumbing.residents().borrow().clone();
+        core.registry.keep_attached(&residents);
+        self.services_in_force().await?;
+        Ok(done(true, refused))
+    }
+
+    /// Whether this host may speak for an instance.
+    pub(crate) fn may_register(&self, registration: &Registration) -> Result<(), ApiError> {
+        let core = &self.core;
+        let refuse =
+            |why: String, next: &str| Err(ApiError::new(Code::Invalid, "the instance was not registered", why, next));
+        let prefixes = &core.config.load().node.prefixes;
+        if !registration.external && !prefixes.iter().any(|prefix| prefix.contains(registration.address)) {
+            let why = format!("address: {} is outside this host's prefixes", registration.address);
+            return refuse(why, "register it on its own host, or as external");
+        }
+        let mut characters = registration.meta.values().flat_map(|value| value.chars());
+        if let Some(bad) = characters.find(|character| overlay_services::eureka::is_forbidden(*character)) {
+            return refuse(format!("meta: a value holds U+{:04X}, which XML forbids", u32::from(bad)), "leave it out");
+        }
+        let granted = core.service_grant.load();
+        let granted = granted.as_deref().map(String::as_str);
+        if let Some(name) = overlay_routing::gossip::ungranted_name(granted, &registration.service, &registration.meta)
+        {
+            let field =
+                if name == registration.service { "service".to_owned() } else { format!("virtual host name {name:?}") };
+            let why = format!("{field}: this host's certificate grants it only {}", granted.unwrap_or_default());
+            return refuse(
+                why,
+                "register it on a host that may, or invite this one anew with another label `services`",
+            );
+        }
+        Ok(())
+    }
+
+    /// Waits until this host goes by what is registered.
+    pub(crate) async fn services_in_force(&self) -> Result<(), ApiError> {
+        let (told, answer) = oneshot::channel();
+        self.core.changes.send(Change::Services(told)).await.map_err(|_| ended("director"))?;
+        answer.await.map_err(|_| ended("director"))
+    }
+
+    fn service_info(&self, service: &Arc<Service>) -> ServiceInfo {
+        let shared = &self.core.shared;
+        let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
+        let frontends = frontends(&table, service);
+        // Its ports share what only grows.
+        let counts = frontends.first().map(|frontend| Arc::clone(&frontend.state.counts)).unwrap_or_default();
+        let instance = |member: &Member| {
+            let id = format!("{}/{}", member.node, member.instance.id);
+            let found = frontends.iter().flat_map(|frontend| frontend.backends()).find(|backend| *backend.id == *id);
+            let state = found.map(|backend| &backend.state);
+            InstanceInfo {
+                host: member.node.to_string(),
+                instance: member.instance.clone(),
+                reachable: member.presence == Presence::Here,
+                picked: state.map_or(0, |state| state.picked.load(Relaxed)),
+                active: state.map_or(0, |state| state.active.load(Relaxed).into()),
+                ejected: state.is_some_and(|state| state.is_ejected(now_ms)),
+            }
+        };
+        let said = |author: &Author| SaidBy { host: author.node.to_string(), at_ms: author.at_ms };
+        ServiceInfo {
+            name: service.name.to_string(),
+            vips: service.vips.clone(),
+            ports: service.ports.clone(),
+            definition: service.definition.clone(),
+            defined_by: service.author.as_ref().map(said),
+            conflicts: service.rivals.iter().map(said).collect(),
+            instances: service.members.iter().map(instance).collect(),
+            opened: counts.opened.load(Relaxed),
+            active: frontends.iter().map(|frontend| u64::from(frontend.state.active.load(Relaxed))).sum(),
+            retried: counts.retried.load(Relaxed),
+            limited: counts.limited.load(Relaxed),
+            refused: counts.empty.load(Relaxed),
+        }
+    }
+
+    /// Which instance of a service a client would get.
+    pub(crate) fn explain(&self, name: &str, client: IpAddr) -> Result<Vec<Choice>, ApiError> {
+        let shared = &self.core.shared;
+        let watched = self.core.catalogue.load();
+        let service = watched.catalogue.services.get(name);
+        let service = service.ok_or_else(|| not_found("service", name, "overlayctl service list"))?;
+        let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
+        let choice = |frontend: &Arc<Frontend>| {
+            let all: u64 = frontend.backends().iter().map(|backend| u64::from(backend.weight)).sum();
+            let candidate = |backend: &overlay_dataplane::service::Backend| {
+                let note = match () {
+                    () if backend.draining && backend.drained_at > 0 => "draining",
+                    () if backend.weight == 0 => "gets no new connections",
+                    () if backend.state.is_ejected(now_ms) => "connects to it failed; it is left out for a while",
+                    () => "",
+                };
+                let share = (u64::from(backend.weight) * 1000).checked_div(all).unwrap_or(0) as u32;
+                Candidate { id: backend.id.to_string(), address: backend.address, share, note: note.to_owned() }
+            };
+            Choice {
+                vip: frontend.vip,
+                algorithm: frontend.algorithm.to_string(),
+                chosen: shared.translator.foresee(frontend, client, now_ms),
+                candidates: frontend.backends().iter().map(candidate).collect(),
+            }
+        };
+        Ok(frontends(&table, service).iter().filter(|it| it.vip.is_ipv4() == client.is_ipv4()).map(choice).collect())
+    }
+}
+
+/// Refuses to say anything new where most of the others' clocks, by how many seconds they are ahead, are too far from this one: the newest
+/// word counts, and one from the future counts later.
+fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
+    let is_far = |ahead: i64| ahead.unsigned_abs() * 1000 > u64::from(MAX_SKEW.as_millis());
+    let far: Vec<&(String, i64)> = ahead.iter().filter(|(_, ahead)| is_far(*ahead)).collect();
+    let Some((host, by)) = far.first().filter(|_| far.len() * 2 > ahead.len()) else { return Ok(()) };
+    let way = if *by > 0 { "ahead" } else { "behind" };
+    Err(ApiError::new(
+        Code::Clock,
+        "the service was not changed",
+        format!(
+            "the newest word about a service counts, and this clock is not that of {} of {} hosts asked: that of {host} is {} s {way}",
+            far.len(),
+            ahead.len(),
+            by.unsigned_abs()
+        ),
+        "set the clock that is wrong (`timedatectl set-ntp true`); `overlayctl doctor` compares them",
+    ))
+}
+
+/// The frontends of a service, by address.
+fn frontends(table: &ServiceTable, service: &Service) -> Vec<Arc<Frontend>> {
+    let mut found: Vec<Arc<Frontend>> = table.frontends().filter(|it| it.service == service.name).cloned().collect();
+    found.sort_by_key(|frontend| (frontend.vip, frontend.protocol));
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_is_not_defined_by_a_clock_that_most_others_do_not_have() {
+        let refused = |ahead: &[i64]| {
+            let ahead: Vec<(String, i64)> = (2..).zip(ahead).map(|(n, ahead)| (format!("h{n}"), *ahead)).collect();
+            check_clocks(&ahead).err().map(|error| error.why)
+        };
+        for fine in [&[][..], &[60, -60], &[0, 3600], &[0, 0, -3600]] {
+            assert_eq!(refused(fine), None, "{fine:?}");
+        }
+        let why = refused(&[0, -3600, -3601]).unwrap();
+        assert!(why.ends_with("2 of 3 hosts asked: that of h3 is 3600 s behind"), "{why}");
+        assert!(refused(&[61]).unwrap().ends_with("that of h2 is 61 s ahead"));
+    }
+}

@@ -1,0 +1,569 @@
+//! Standby: a host that is not a member of a cluster. The control socket answers and the service manager is told that the
+//! daemon is up; nothing else on the host is touched until `init`, `join` or a reload makes it a member.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use overlay_config::{Applies, Config, Layer, PublicKey, Role};
+use overlay_control::api::{
+    Event, InitRequest, Joined, MembershipRequest, MembershipResponse, Request, Response, SecretText, VersionInfo,
+};
+use overlay_control::frame::PROTOCOL_VERSION;
+use overlay_control::{ApiError, Code, Timestamp};
+use overlay_routing::identity::IdentityKey;
+use overlay_routing::membership::{Token, ca_id};
+use overlay_wire::Prefix;
+use tokio::sync::{Mutex, broadcast, mpsc, watch};
+
+use crate::control_socket::{Backend, Caller, NoBatches};
+use crate::health::events::EventLog;
+use crate::membership::{Kept, Store, found, host_name, identity_or_new, join};
+use crate::start::errors::{config_error, on_one_line};
+use crate::start::signals::{Asked, notify};
+use crate::start::{Next, Process, load_text};
+use overlay_control::api::CaptureRequest;
+use overlay_plumbing::Plumber;
+use overlay_plumbing::host_networks::HostNetworks;
+
+/// How often the watchdog is fed.
+const WATCHDOG_EVERY: Duration = Duration::from_secs(1);
+
+/// Answers requests of a host in standby.
+struct Standby {
+    config_path: std::path::PathBuf,
+    /// The text of the file in force.
+    text: Mutex<String>,
+    store: Store,
+    /// Why this host, a member, cannot be one now.
+    failure: parking_lot::Mutex<Option<ApiError>>,
+    /// Tells that there is something to become.
+    ready: mpsc::Sender<()>,
+    events: EventLog,
+    started: SystemTime,
+}
+
+/// What becomes of a pool that overlaps a network of this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Overlap {
+    Refuse,
+    Accept,
+}
+
+/// Runs in standby until there is something to become or the daemon is told to stop.
+///
+/// # Errors
+/// Never so far; what is refused is told to whoever asked.
+pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
+    // One that is a member, and only kept from running, is to find everything in place.
+    if failure.is_none() {
+        clear_host(process.store.directory().path()).await;
+    }
+    let (ready, mut becomes) = mpsc::channel(1);
+    let standby = Arc::new(Standby {
+        config_path: process.config_path.clone(),
+        text: Mutex::new(process.text.clone()),
+        store: process.store.clone(),
+        failure: parking_lot::Mutex::new(failure),
+        ready,
+        events: EventLog::default(),
+        started: SystemTime::now(),
+    });
+    let (stop, stopped) = watch::channel(false);
+    let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(&standby), stopped));
+    standby.events.info("standby", None, "this host is not a member of a cluster");
+    notify(&[sd_notify::NotifyState::Ready]);
+    let mut watchdog = tokio::time::interval(WATCHDOG_EVERY);
+    let next = loop {
+        tokio::select! {
+            asked = process.signals.next() => match asked {
+                Asked::Stop => break Next::Stop,
+                Asked::Reload => {
+                    if let Err(error) = standby.reload().await {
+                        standby.events.warn("config-refused", None, format!("{}: {}", error.what, error.why));
+                    }
+                }
+            },
+            Some(()) = becomes.recv() => break Next::Member,
+            _ = watchdog.tick() => notify(&[sd_notify::NotifyState::Watchdog]),
+        }
+    };
+    if matches!(next, Next::Stop) {
+        notify(&[sd_notify::NotifyState::Stopping]);
+    }
+    let _ = stop.send(true);
+    let _ = api.await;
+    process.text.clone_from(&*standby.text.lock().await);
+    Ok(next)
+}
+
+impl Standby {
+    fn refusal(&self) -> ApiError {
+        self.failure.lock().clone().unwrap_or_else(|| {
+            ApiError::new(
+                Code::NotMember,
+                "not a member: run overlayctl init or join",
+                "neither the configuration file nor a membership says which cluster this host is part of",
+                "`overlayctl init NAME --pool PREFIX` founds a cluster, `overlayctl join TOKEN` makes this host a member of one",
+            )
+        })
+    }
+
+    /// The refusal, together with what in the file would stop the next start.
+    fn diagnosis(&self) -> ApiError {
+        let (path, mut refusal) = (&self.config_path, self.refusal());
+        let text = Config::text_or_empty(path).map_err(|problems| config_error(path, &problems));
+        if let Err(error) = text.and_then(|text| load_text(&text, path, self.store.layer().as_ref())) {
+            refusal.why =
+                format!("{}; the file would also stop the next start: {}", refusal.why, on_one_line(&error).why);
+            refusal.next = format!("correct {} first; {}", path.display(), refusal.next);
+        }
+        refusal
+    }
+
+    /// The configuration as it is without a membership.
+    async fn config(&self) -> Result<Config, ApiError> {
+        load_text(&self.text.lock().await, &self.config_path, self.store.layer().as_ref())
+    }
+
+    /// Puts the file as it is now in the place of `text`; the configurations of before and now.
+    fn read_again(&self, text: &mut String) -> Result<(Config, Config), ApiError> {
+        let layer = self.store.layer();
+        let old = load_text(text, &self.config_path, layer.as_ref())?;
+        let now =
+            Config::text_or_empty(&self.config_path).map_err(|problems| config_error(&self.config_path, &problems))?;
+        let new = load_text(&now, &self.config_path, layer.as_ref())?;
+        if new.paths != old.paths || new.overlay.interface != old.overlay.interface {
+            return Err(ApiError::new(
+                Code::RestartNeeded,
+                "nothing was changed",
+                "paths and overlay.interface take effect at a restart only",
+                "restart overlayd, or take these values back and reload",
+            ));
+        }
+        *text = now;
+        // The log is that of the whole process: who starts as a member sets no level.
+        crate::logging::set_level(new.log.level);
+        Ok((old, new))
+    }
+
+    /// Reads the file again; a file that makes this host a member ends standby.
+    async fn reload(&self) -> Result<Vec<overlay_config::Change>, ApiError> {
+        let mut text = self.text.lock().await;
+        let before = text.clone();
+        let (old, new) = self.read_again(&mut text)?;
+        // One with a membership is a member already, and only kept from running.
+        if new.role == Role::Static {
+            let next = "choose another overlay.pool, the same on all hosts, and reload again; or restart overlayd, which takes this \
+                        one, where nobody there needs to reach this host; nothing was changed";
+            leaves_host_networks(&new, next).await.inspect_err(|_| *text = before)?;
+        }
+        if new.role != Role::Standby {
+            // One is enough: whoever comes second finds it on its way.
+            let _ = self.ready.try_send(());
+        }
+        let mut changes = overlay_config::diff(&old, &new);
+        // Nothing runs yet that would go on with what was.
+        changes.iter_mut().for_each(|change| change.applies = Applies::Live);
+        Ok(changes)
+    }
+
+    /// Reads the file again for a host that is about to become a member: the next start goes by what stands there now.
+    fn read_for_member(&self, text: &mut String) -> Result<Config, ApiError> {
+        let (_, config) = self.read_again(text)?;
+        if config.role == Role::Standby {
+            return Ok(config);
+        }
+        Err(ApiError::new(
+            Code::AlreadyMember,
+            "the configuration file makes this host a member",
+            format!("{} names the host, the pool or other members", self.config_path.display()),
+            "`overlayctl config reload` puts it in force; or take [node], overlay.pool and [[member]] out of it, and try again",
+        ))
+    }
+
+    fn version(&self) -> VersionInfo {
+        VersionInfo {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            protocol: PROTOCOL_VERSION,
+            pid: std::process::id(),
+            started: self.started.into(),
+        }
+    }
+
+    fn refuse_second(&self) -> Result<(), ApiError> {
+        let Some(kept) = self.store.kept() else {
+            self.store.reopen();
+            return Ok(());
+        };
+        let why =
+            self.failure.lock().as_ref().map_or_else(String::new, |error| format!(", and cannot run: {}", error.what));
+        Err(ApiError::new(
+            Code::AlreadyMember,
+            "this host is a member already",
+            format!("it is a member of {}{why}", kept.cluster),
+            "`overlayctl leave` gives the membership up",
+        ))
+    }
+
+    async fn init(&self, request: InitRequest) -> Result<Response, ApiError> {
+        let mut text = self.text.lock().await;
+        self.refuse_second()?;
+        if self.store.issuer().map_err(|error| error.to_api())?.is_some() {
+            return Err(authority_in_the_way());
+        }
+        let config = self.read_for_member(&mut text)?;
+        let name = host_name(request.name.as_deref())?;
+        let identity = identity_or_new(&config.node.identity_file)?;
+        let (kept, issuer) = found(&request, &identity, &name, config.overlay.listen_port)?;
+        let next = format!(
+            "choose another --pool, such as 10.42.0.0/16; or write `cidr = [\"RANGE\"]` with a free range under [services] in {} on \
+             every host; nothing was changed",
+            self.config_path.display()
+        );
+        leaves_services(&config, &kept.pool, &next)?;
+        let config = self.check(&text, &kept)?;
+        if !request.encapsulation.is_encrypted() && config.overlay.trusted_underlay.is_empty() {
+            return Err(ApiError::new(
+                Code::Invalid,
+                "the cluster cannot be founded",
+                format!("{} is neither encrypted nor authenticated, and no underlay is trusted", request.encapsulation),
+                "give --trusted-underlay PREFIX that holds the hosts' underlay addresses; nothing was changed",
+            ));
+        }
+        if !request.force {
+            let next = "choose another --pool, one that no network of your hosts uses; or add --force, where nobody there needs to \
+                        reach this host; nothing was changed";
+            leaves_host_networks(&config, next).await?;
+        }
+        // The issuer first: a membership without its authority would be one that nobody can extend.
+        self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
+        self.become_member(kept, &identity).await
+    }
+
+    async fn join(
+        &self,
+        token: &SecretText,
+        name: Option<&str>,
+        trusted_underlay: Vec<Prefix>,
+        overlap: Overlap,
+    ) -> Result<Response, ApiError> {
+        let mut text = self.text.lock().await;
+        self.refuse_second()?;
+        // An issuer that has lost its membership may come back to its own cluster. A bad token is refused below.
+        if let Some(issuer) = self.store.issuer().map_err(|error| error.to_api())?
+            && let Ok(token) = token.reveal().parse::<Token>()
+            && !issuer.trusted().iter().any(|key| ca_id(key) == token.ca)
+        {
+            return Err(authority_in_the_way());
+        }
+        let config = self.read_for_member(&mut text)?;
+        let name = host_name(name)?;
+        let identity = identity_or_new(&config.node.identity_file)?;
+        let mut kept = join(token.reveal(), &identity, &name, &config).await?;
+        kept.trusted_underlay = trusted_underlay;
+        let next = format!(
+            "write the cluster's `cidr` under [services] in {} (`overlayctl config show` on a member prints it), and join again with \
+             the same token",
+            self.config_path.display()
+        );
+        leaves_services(&config, &kept.pool, &next)?;
+        let config = self.check(&text, &kept)?;
+        if overlap == Overlap::Refuse {
+            let next = format!(
+                "give that network of this host other addresses, or take it down where nothing needs it, and join again with the \
+                 same token; or add --force, where nobody there needs to reach this host; the issuer keeps this host's subnet: if it \
+                 is not to join, `overlayctl node forget {}` there frees it",
+                config.node.name
+            );
+            leaves_host_networks(&config, &next).await?;
+        }
+        self.become_member(kept, &identity).await
+    }
+
+    /// Refuses a membership that does not fit the file.
+    fn check(&self, text: &str, kept: &Kept) -> Result<Config, ApiError> {
+        load_text(text, &self.config_path, self.store.layer_of(kept).as_ref())
+    }
+
+    async fn on_disk(
+        &self,
+        write: impl FnOnce(&Store) -> Result<(), crate::storage::StateError> + Send + 'static,
+    ) -> Result<(), ApiError> {
+        let store = self.store.clone();
+        let written = tokio::task::spawn_blocking(move || write(&store)).await;
+        written.unwrap_or(Ok(())).map_err(|error| error.to_api())
+    }
+
+    async fn become_member(&self, kept: Kept, identity: &IdentityKey) -> Result<Response, ApiError> {
+        let joined = joined(&kept, identity);
+        self.on_disk(move |store| store.save(kept)).await?;
+        let _ = self.ready.try_send(());
+        Ok(Response::Membership(MembershipResponse::Joined(joined?)))
+    }
+}
+
+fn authority_in_the_way() -> ApiError {
+    ApiError::new(
+        Code::Conflict,
+        "an authority is kept here already",
+        "the issuer's files are in the state directory, and the membership's are not",
+        "put the membership's files back, or move issuer.a and issuer.b away if that authority is not needed",
+    )
+}
+
+/// Refuses a pool that overlaps the virtual addresses of services, which have a range even if no file names one.
+fn leaves_services(config: &Config, pool: &[Prefix], next: &str) -> Result<(), ApiError> {
+    for range in &config.services.cidr {
+        if let Some(pool) = pool.iter().find(|pool| pool.overlaps(range)) {
+            let what = format!("the pool {pool} overlaps {range}, where services get their addresses");
+            return Err(ApiError::new(Code::Config, what, "containers and services cannot share addresses", next));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a pool in which this host has a network of its own: as a member it would be cut off there, and with it perhaps who asks.
+async fn leaves_host_networks(config: &Config, next: &str) -> Result<(), ApiError> {
+    let networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await.map_err(ApiError::from)?;
+    let overlap = |range: &Prefix| Some(format!("{range} overlaps {}", networks.overlap(range)?));
+    let overlaps: Vec<String> = config.overlay.pool.iter().filter_map(overlap).collect();
+    if overlaps.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::HostNetwork,
+        format!("the pool {}", overlaps.join(", and ")),
+        "the overlay would take all packets to and from the addresses that both have, and this host could no longer be reached from there",
+        next,
+    ))
+}
+
+/// What a host is told that became a member.
+fn joined(kept: &Kept, identity: &IdentityKey) -> Result<Joined, ApiError> {
+    let certificate = kept.certificate().ok_or_else(|| {
+        ApiError::new(Code::Internal, "the certificate cannot be read", "it was made here", "report this")
+    })?;
+    Ok(Joined {
+        cluster: kept.cluster.clone(),
+        name: certificate.certificate.name.clone(),
+        id: identity.host_id(),
+        identity: PublicKey(*identity.public().as_bytes()),
+        prefixes: kept.own_prefixes(),
+        expires: Timestamp::from_unix_ms(certificate.certificate.not_after.saturating_mul(1000)),
+    })
+}
+
+impl Backend for Standby {
+    type Batches = NoBatches;
+
+    async fn handle(&self, _caller: Caller, request: Request) -> Result<Response, ApiError> {
+        match request {
+            Request::Version => Ok(Response::Version(self.version())),
+            Request::ConfigShow => Ok(Response::Settings(self.config().await?.settings())),
+            Request::ConfigReload => self.reload().await.map(Response::Changes),
+            Request::ConfigCheck { text } => {
+                let outcome = match text {
+                    Some(text) => Config::parse(&text.text, &text.name),
+                    None => Config::text_or_empty(&self.config_path)
+                        .and_then(|text| Config::load_text(&text, &self.config_path, None)),
+                };
+                outcome
+                    .map(|_| Response::Done { changed: false, notes: Vec::new() })
+                    .map_err(|problems| config_error(&self.config_path, &problems))
+            }
+            // The server follows the events itself; this opens the stream.
+            Request::EventsFollow => Ok(Response::Done { changed: false, notes: Vec::new() }),
+            Request::Membership(MembershipRequest::Init(request)) => self.init(request).await,
+            Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force }) => {
+                let overlap = if force { Overlap::Accept } else { Overlap::Refuse };
+                self.join(&token, name.as_deref(), trusted_underlay, overlap).await
+            }
+            Request::Membership(MembershipRequest::Leave { keep_identity }) if self.store.kept().is_some() => {
+                let config = self.config().await?;
+                leave(&self.store, &config, keep_identity)?;
+                clear_host(&config.paths.state_dir).await;
+                *self.failure.lock() = None;
+                Ok(Response::Done { changed: true, notes: vec!["this host is a member no more".to_owned()] })
+            }
+            Request::Status | Request::Doctor { .. } => Err(self.diagnosis()),
+            _ => Err(self.refusal()),
+        }
+    }
+
+    fn events(&self) -> broadcast::Receiver<Event> {
+        self.events.subscribe()
+    }
+
+    async fn capture(&self, _request: &CaptureRequest) -> Result<NoBatches, ApiError> {
+        Err(self.refusal())
+    }
+}
+
+/// Removes what the time as a member has left on the host.
+async fn clear_host(state_dir: &Path) {
+    match Plumber::clear(state_dir, None).await {
+        Ok(false) => {}
+        Ok(true) => {
+            tracing::info!("this host is not a member any more: links, routes and tables of the overlay are removed")
+        }
+        Err(errors) => tracing::warn!(cause = %errors, "something is left on the host"),
+    }
+}
+
+/// Takes back how members are reached: the next cluster has others, and its underlay need not be trusted.
+fn forget_encapsulations(config: &Config) -> Result<(), ApiError> {
+    let path = config.paths.cli_layer();
+    let mut layer = Layer::load(&path).map_err(|problems| config_error(&path, &problems))?;
+    if layer.encapsulation.take().is_none() && layer.member_encapsulation.is_empty() {
+        return Ok(());
+    }
+    layer.member_encapsulation.clear();
+    layer.store(&path).map_err(|error| {
+        let next = "make the state directory writable; this host is still a member";
+        ApiError::new(Code::Io, "the settings of members cannot be taken back", error.to_string(), next)
+    })
+}
+
+/// Removes what is kept of a membership, and settings that only it gave a meaning.
+///
+/// # Errors
+/// When a file cannot be removed or written.
+pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Result<(), ApiError> {
+    forget_encapsulations(config)?;
+    store.erase().map_err(|error| error.to_api())?;
+    if keep_identity {
+        return Ok(());
+    }
+    match std::fs::remove_file(&config.node.identity_file) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(ApiError::new(
+            Code::Io,
+            format!("the identity {} stays", config.node.identity_file.display()),
+            error.to_string(),
+            "remove it by hand; the membership is gone",
+        )),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use overlay_wire::Encapsulation;
+    use overlay_wire::policy::DefaultPolicy;
+
+    use super::*;
+    use crate::storage::StateDir;
+    use crate::test_host::{on_host, sh};
+
+    /// For measurements (RFC 2544): the machine that runs this is in no such network.
+    const FREE: &str = "198.18.0.0/16";
+
+    /// A host in standby, and what its file has to say of paths.
+    fn standby(place: &Path) -> (Standby, String) {
+        let config_path = place.join("config.toml");
+        let paths = format!("[paths]\nstate_dir = \"{}\"\n", place.display());
+        let directory = StateDir::open(place).expect("own directory");
+        let (ready, _becomes) = mpsc::channel(1);
+        let standby = Standby {
+            config_path,
+            text: Mutex::new(paths.clone()),
+            store: Store::open(&Arc::new(directory)).expect("no files yet"),
+            failure: parking_lot::Mutex::default(),
+            ready,
+            events: EventLog::default(),
+            started: SystemTime::now(),
+        };
+        (standby, paths)
+    }
+
+    fn request(pool: &str) -> InitRequest {
+        InitRequest {
+            cluster: "prod".to_owned(),
+            name: Some("h1".to_owned()),
+            pool: vec![pool.parse().expect("a prefix")],
+            trusted_underlay: Vec::new(),
+            encapsulation: Encapsulation::Wireguard,
+            policy: DefaultPolicy::Members,
+            force: false,
+        }
+    }
+
+    #[tokio::test]
+    async fn file_written_since_the_start_counts_for_a_host_that_becomes_a_member() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        let write = |text: &str| std::fs::write(&standby.config_path, format!("{text}{paths}")).expect("writable");
+        let init = || standby.init(request(FREE));
+        write("[node]\nname = \"h1\"\nprefixes = [\"10.42.1.0/24\"]\n[overlay]\npool = [\"10.42.0.0/16\"]\n");
+        assert_eq!(init().await.expect_err("a member by its file").code, "ALREADY_MEMBER");
+        write("[overlay]\ncluster = \"other\"\n");
+        assert_eq!(init().await.expect_err("the cluster has two names").code, "CONFIG");
+        write("");
+        assert!(matches!(init().await, Ok(Response::Membership(MembershipResponse::Joined(_)))));
+    }
+
+    #[test]
+    fn pool_that_overlaps_a_network_of_the_host_is_taken_by_force_alone() {
+        on_host(|_| async {
+            sh("ip link add nic type veth peer name wan; ip link set nic up; ip addr add 10.42.9.5/24 dev nic");
+            let place = tempfile::tempdir().expect("a directory");
+            let (standby, paths) = standby(place.path());
+            std::fs::write(&standby.config_path, paths).expect("writable");
+            let refused = standby.init(request("10.42.0.0/16")).await.expect_err("10.42.9.5 is in it");
+            assert!(refused.code == "HOST_NETWORK" && refused.next.contains("--force"), "{refused:?}");
+            let forced = InitRequest { force: true, ..request("10.42.0.0/16") };
+            assert!(matches!(standby.init(forced).await, Ok(Response::Membership(MembershipResponse::Joined(_)))));
+        });
+    }
+
+    #[tokio::test]
+    async fn reload_that_makes_a_member_asks_for_no_restart() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        let text =
+            format!("[node]\nname = \"h1\"\nprefixes = [\"198.18.1.0/24\"]\n[overlay]\npool = [\"{FREE}\"]\n{paths}");
+        std::fs::write(&standby.config_path, text).expect("writable");
+        let changes = standby.reload().await.expect("a free pool");
+        assert!(changes.iter().any(|change| change.key == "overlay.pool"), "{changes:?}");
+        assert!(changes.iter().all(|change| change.applies == Applies::Live), "{changes:?}");
+    }
+
+    #[tokio::test]
+    async fn pool_without_room_for_a_second_host_is_taken_by_force_alone() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        std::fs::write(&standby.config_path, paths).expect("writable");
+        let mut both = request(FREE);
+        both.pool.push("fd42::/64".parse().expect("a prefix"));
+        for small in [request("198.18.0.0/24"), both] {
+            let refused = standby.init(small).await.expect_err("too small");
+            assert!(refused.what.ends_with("has room for this host alone"), "{refused}");
+        }
+        standby.init(InitRequest { force: true, ..request("198.18.0.0/24") }).await.expect("asked for");
+    }
+
+    #[tokio::test]
+    async fn pool_that_holds_the_addresses_of_services_is_blamed_and_not_the_file() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        std::fs::write(&standby.config_path, &paths).expect("writable");
+        for pool in ["10.0.0.0/8", "fd00::/8"] {
+            let refused = standby.init(request(pool)).await.expect_err("services are in it");
+            assert!(refused.what.starts_with(&format!("the pool {pool} overlaps")), "{refused}");
+            assert!(refused.code == "CONFIG" && refused.next.contains("--pool"), "{refused}");
+        }
+        std::fs::write(&standby.config_path, format!("{paths}[services]\ncidr = [\"{FREE}\"]\n")).expect("writable");
+        standby.init(InitRequest { force: true, ..request("10.0.0.0/8") }).await.expect("the advice works");
+    }
+
+    #[tokio::test]
+    async fn status_in_standby_names_a_file_that_would_stop_the_next_start() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        std::fs::write(&standby.config_path, format!("puddle = 1\n{paths}")).expect("writable");
+        let told = standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::Status).await.expect_err("no member");
+        assert!(told.code == "NOT_MEMBER" && told.why.contains(":1: puddle"), "{told}");
+    }
+}

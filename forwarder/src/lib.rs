@@ -1,0 +1,24 @@
+//! The threads that carry packets, and what they use: the TUN device, the underlay's sockets, WireGuard sessions and eBPF programs.
+//!
+//! The daemon hands workers an immutable [`snapshot`] and talks to them through the bounded queues of [`shared`]. This crate knows
+//! neither the daemon nor the host's plumbing.
+
+#![deny(unsafe_code)]
+
+pub mod capture;
+pub mod clock;
+pub mod counters;
+pub mod device;
+mod ebpf;
+pub mod handshake;
+pub mod kernel;
+pub mod netlink;
+pub mod peers;
+pub mod ping;
+pub mod probe;
+pub mod shared;
+pub mod sizes;
+pub mod snapshot;
+pub mod underlay;
+pub mod wireguard;
+pub mod worker;

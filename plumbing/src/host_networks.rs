@@ -1,0 +1,148 @@
+//! The host's own networks, which ranges of the overlay must leave alone.
+//!
+//! What the host sends into a range goes into the overlay, and what arrives from outside for an address in it is dropped. So a range
+//! with a network of the host in it cuts the host off there, and with it whoever administers it from there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use overlay_wire::Prefix;
+
+use super::PlumbingError;
+use super::netlink::{Kernel, KernelAddress, Link, Reached};
+
+/// A network, or one address, of the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct HostNetwork {
+    interface: String,
+    network: Prefix,
+    /// Whether its addresses are neighbours, or the host's own: then nothing may be cut out of it.
+    is_whole: bool,
+}
+
+/// All of them, but for those of the overlay.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostNetworks(Vec<HostNetwork>);
+
+impl HostNetworks {
+    /// Asks the kernel; must run inside a tokio runtime. The device `tun` and links of the group `group` are the overlay's, also
+    /// those that an earlier run has left.
+    ///
+    /// # Errors
+    /// When it cannot be asked.
+    pub async fn now(tun: &str, group: u32) -> Result<Self, PlumbingError> {
+        Self::look(&Kernel::open()?, tun, group, None).await
+    }
+
+    /// As [`Self::now`], over a connection that is open; `ours` is the protocol of the daemon's rules.
+    pub(super) async fn look(kernel: &Kernel, tun: &str, group: u32, ours: Option<u8>) -> Result<Self, PlumbingError> {
+        let mut links = kernel.links().await?;
+        links.retain(|link| link.name != tun && link.group != group);
+        Ok(Self::of(&links, &kernel.all_addresses().await?, &kernel.reached(ours).await?))
+    }
+
+    fn of(links: &[Link], addresses: &[KernelAddress], reached: &[Reached]) -> Self {
+        let of_link = |link: &Link| {
+            let (index, interface) = (link.index, link.name.clone());
+            let own = addresses.iter().filter(move |address| address.link == index);
+            let own = own.map(|address| (Prefix::host(address.ip), true));
+            let others = reached.iter().filter(move |reached| reached.link == index);
+            let gateways: BTreeSet<IpAddr> = others.clone().filter_map(|reached| reached.gateway).collect();
+            own.chain(others.map(|reached| (reached.network, reached.is_neighbourhood)))
+                .chain(gateways.into_iter().map(|gateway| (Prefix::host(gateway), true)))
+                .map(move |(network, is_whole)| HostNetwork { interface: interface.clone(), network, is_whole })
+        };
+        Self(links.iter().filter(|link| link.up).flat_map(of_link).collect())
+    }
+
+    /// The networks that no peer's prefix may take over, each with its interface. A default route is not a network.
+    pub(super) fn own(&self) -> impl Iterator<Item = (Prefix, &str)> {
+        let own = self.0.iter().filter(|one| !one.network.is_default_route() && !one.network.is_reserved());
+        own.map(|one| (one.network, one.interface.as_str()))
+    }
+
+    /// What a range overlaps, as in `10.0.1.5 on eth0`; `None`: nothing. A route that leads to more than the range takes no harm.
+    pub fn overlap(&self, range: &Prefix) -> Option<String> {
+        let is_hit = |one: &&HostNetwork| range.covers(&one.network) || one.is_whole && one.network.covers(range);
+        let mut found: BTreeMap<&str, &HostNetwork> = BTreeMap::new();
+        for one in self.0.iter().filter(is_hit) {
+            // Addresses come first, and say enough.
+            found.entry(&one.interface).or_insert(one);
+        }
+        let told = found.values().map(ToString::to_string);
+        (!found.is_empty()).then(|| told.collect::<Vec<_>>().join(", "))
+    }
+}
+
+impl fmt::Display for HostNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.network.is_host() {
+            write!(f, "{} on {}", self.network.addr(), self.interface)
+        } else {
+            write!(f, "{} on {}", self.network, self.interface)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(index: u32, name: &str) -> Link {
+        Link {
+            index,
+            name: name.into(),
+            mtu: 1500,
+            up: true,
+            carrier: true,
+            group: 0,
+            txqueuelen: 0,
+            kind: None,
+            hardware: Vec::new(),
+            controller: None,
+        }
+    }
+
+    fn prefix(text: &str) -> Prefix {
+        text.parse().expect("a prefix")
+    }
+
+    fn address(link: u32, ip: &str) -> KernelAddress {
+        KernelAddress { link, ip: ip.parse().expect("an address"), is_lasting: true }
+    }
+
+    #[test]
+    fn range_with_an_address_or_a_network_of_the_host_is_named_with_its_interface() {
+        let links = [link(1, "lo"), link(2, "eth0"), link(3, "wg0"), Link { up: false, ..link(4, "old0") }];
+        let addresses = [
+            address(1, "127.0.0.1"),
+            address(2, "10.0.1.5"),
+            address(2, "fd00:1::5"),
+            address(3, "192.168.9.2"),
+            address(4, "172.16.0.1"),
+        ];
+        let reached = |link, network, is_neighbourhood| Reached {
+            link,
+            network: prefix(network),
+            gateway: None,
+            is_neighbourhood,
+        };
+        let reached = [
+            reached(2, "0.0.0.0/0", false),
+            reached(2, "10.0.0.0/15", true),
+            reached(2, "fd00:1::/64", true),
+            reached(3, "10.64.0.0/10", false),
+            reached(3, "192.0.2.0/24", false),
+        ];
+        let networks = HostNetworks::of(&links, &addresses, &reached);
+        let told = |range: &str| networks.overlap(&prefix(range));
+        assert_eq!(told("10.0.0.0/8").as_deref(), Some("10.0.1.5 on eth0, 10.64.0.0/10 on wg0"));
+        assert_eq!(told("10.1.0.0/16").as_deref(), Some("10.0.0.0/15 on eth0"), "neighbours may be anywhere in it");
+        assert_eq!(told("fd00:1::/48").as_deref(), Some("fd00:1::5 on eth0"));
+        assert_eq!(told("192.0.0.0/16").as_deref(), Some("192.0.2.0/24 on wg0"));
+        for free in ["10.42.0.0/16", "10.96.0.0/16", "172.16.0.0/12", "fd42::/48"] {
+            assert_eq!(told(free), None, "{free}");
+        }
+    }
+}

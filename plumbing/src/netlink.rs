@@ -1,0 +1,692 @@
+//! The kernel's links, addresses, rules and routes, read and changed over rtnetlink.
+//!
+//! Only this file speaks netlink messages; the rest of the module deals in the values of [`super::desired`]. Requests that
+//! find their work already done (an address that exists, a route that is gone) succeed.
+
+mod listing;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use overlay_wire::Prefix;
+use rand_core::{OsRng, RngCore as _};
+use rtnetlink::Handle;
+use rtnetlink::packet_core::NLM_F_ACK;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
+use rtnetlink::packet_route::link::{
+    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage,
+};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
+use super::error::{PlumbingError, errno};
+
+/// Metric of our IPv6 routes: the kernel's own default, written out so that a dump compares equal.
+const IPV6_METRIC: u32 = 1024;
+
+/// The kernel's table of the host's own addresses (`RT_TABLE_LOCAL`).
+pub(super) const LOCAL_TABLE: u32 = 255;
+
+/// The hardware address of every bridge of ours, locally administered: no two of them share a wire.
+const BRIDGE_ADDRESS: [u8; 6] = [0x02, 0x42, 0x6f, 0x76, 0x6c, 0x01];
+
+/// A network interface as the kernel shows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    pub(crate) mtu: u32,
+    pub(crate) up: bool,
+    /// Whether it has carrier; a TUN has that only while somebody holds a queue of it.
+    pub(crate) carrier: bool,
+    pub(crate) group: u32,
+    pub(crate) txqueuelen: u32,
+    pub(crate) kind: Option<InfoKind>,
+    /// The bridge it is a port of.
+    pub(crate) controller: Option<u32>,
+    pub(crate) hardware: Vec<u8>,
+}
+
+/// An address of any interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KernelAddress {
+    pub(crate) link: u32,
+    pub(crate) ip: IpAddr,
+    /// Neither on its way in or out, nor one of those of IPv6 that change every day.
+    pub(crate) is_lasting: bool,
+}
+
+/// A network to which the host's own routes lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Reached {
+    pub(crate) link: u32,
+    pub(crate) network: Prefix,
+    /// The next hop. It need not lie in any network of the host (`onlink`).
+    pub(crate) gateway: Option<IpAddr>,
+    /// Whether the kernel made the route for an address of the interface.
+    pub(crate) is_neighbourhood: bool,
+}
+
+/// A rule in the kernel, with the message that deletes it.
+#[derive(Debug)]
+pub(crate) struct KernelRule {
+    pub(crate) spec: Option<RuleSpec>,
+    pub(crate) table: u32,
+    pub(crate) protocol: u8,
+    pub(crate) message: RuleMessage,
+}
+
+/// A route in the kernel, with the message that deletes it.
+#[derive(Debug)]
+pub(crate) struct KernelRoute {
+    pub(crate) key: RouteKey,
+    pub(crate) spec: Option<RouteSpec>,
+    pub(crate) protocol: u8,
+    pub(crate) message: RouteMessage,
+}
+
+/// A netlink connection in the network namespace of the thread that opened it.
+#[derive(Debug, Clone)]
+pub(crate) struct Kernel {
+    handle: Handle,
+}
+
+impl Kernel {
+    /// Opens a connection; must run inside a tokio runtime.
+    pub(crate) fn open() -> Result<Self, PlumbingError> {
+        let (mut connection, handle, _) =
+            rtnetlink::new_connection_with_strict_check().map_err(PlumbingError::NetlinkSocket)?;
+        // The closing message of a list says whether it is whole.
+        connection.set_forward_done(true);
+        tokio::spawn(connection);
+        Ok(Self { handle })
+    }
+
+    /// Asks for one link. It is absent only if the kernel says so: an answer that cannot be read is an error.
+    pub(crate) async fn link(&self, name: &str) -> Result<Option<Link>, PlumbingError> {
+        let mut question = LinkMessage::default();
+        question.attributes.push(LinkAttribute::IfName(name.into()));
+        let answers = listing::ask(&self.handle, RouteNetlinkMessage::GetLink(question), NLM_F_ACK).await;
+        match answers.and_then(|answers| links_of(&answers).pop().ok_or(rtnetlink::Error::RequestFailed)) {
+            Ok(link) => Ok(Some(link)),
+            Err(error) if matches!(errno(&error), Some(libc::ENODEV | libc::ENXIO)) => Ok(None),
+            Err(error) => Err(PlumbingError::netlink(format!("show interface {name}"))(error)),
+        }
+    }
+
+    /// Lists the links. While links come and go without a pause, one may be left out: see [`Self::complete`].
+    pub(crate) async fn links(&self) -> Result<Vec<Link>, PlumbingError> {
+        let listed = listing::all(&self.handle, RouteNetlinkMessage::GetLink(LinkMessage::default())).await;
+        Ok(links_of(&listed.map_err(PlumbingError::netlink("list interfaces"))?))
+    }
+
+    /// Adds to a list those of the expected links that exist and are not in it.
+    pub(crate) async fn complete(
+        &self,
+        mut links: Vec<Link>,
+        mut expected: BTreeSet<&str>,
+    ) -> Result<Vec<Link>, PlumbingError> {
+        for link in &links {
+            expected.remove(link.name.as_str());
+        }
+        for name in expected {
+            links.extend(self.link(name).await?);
+        }
+        Ok(links)
+    }
+
+    pub(crate) async fn change_link(&self, index: u32, changes: Vec<LinkAttribute>) -> Result<(), PlumbingError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.header.flags = LinkFlags::Up;
+        message.header.change_mask = LinkFlags::Up;
+        message.attributes = changes;
+        let what = format!("change interface {index}");
+        self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
+    }
+
+    pub(crate) async fn set_down(&self, index: u32) -> Result<(), PlumbingError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.header.change_mask = LinkFlags::Up;
+        let result = self.handle.link().change(message).execute().await;
+        tolerate(result, &[libc::ENODEV], || format!("set interface {index} down"))
+    }
+
+    /// Sets `rp_filter` of one interface to loose, over netlink because `/proc/sys` is read-only for a confined service.
+    pub(crate) async fn loosen_rp_filter(&self, index: u32) -> Result<(), PlumbingError> {
+        let mut conf = InetDevConf::default();
+        conf.rp_filter = 2;
+        self.configure_inet(index, conf, format!("set rp_filter of interface {index}")).await
+    }
+
+    /// Lets one interface take packets whose source is an address of this host, for the same reason over netlink.
+    pub(crate) async fn accept_local(&self, index: u32) -> Result<(), PlumbingError> {
+        let mut conf = InetDevConf::default();
+        conf.accept_local = 1;
+        self.configure_inet(index, conf, format!("set accept_local of interface {index}")).await
+    }
+
+    /// Lets packets from and to 127.0.0.0/8 cross one interface, for the same reason over netlink.
+    pub(crate) async fn route_localnet(&self, index: u32) -> Result<(), PlumbingError> {
+        let mut conf = InetDevConf::default();
+        conf.route_localnet = 1;
+        self.configure_inet(index, conf, format!("set route_localnet of interface {index}")).await
+    }
+
+    async fn configure_inet(&self, index: u32, conf: InetDevConf, what: String) -> Result<(), PlumbingError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.attributes =
+            vec![LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(conf)])])];
+        self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
+    }
+
+    /// Both ends are given a hardware address. udev replaces one that the kernel chose, a moment later, when a container may have learned it.
+    pub(crate) async fn add_veth(
+        &self,
+        host: &str,
+        peer: &str,
+        mtu: u32,
+        group: u32,
+        alias: &str,
+    ) -> Result<(), PlumbingError> {
+        let mut other = LinkMessage::default();
+        other.attributes = vec![LinkAttribute::IfName(peer.into()), LinkAttribute::Mtu(mtu), random_address()];
+        let mut message = LinkMessage::default();
+        message.attributes = vec![
+            LinkAttribute::IfName(host.into()),
+            random_address(),
+            LinkAttribute::Mtu(mtu),
+            LinkAttribute::Group(group),
+            LinkAttribute::LinkInfo(vec![
+                LinkInfo::Kind(InfoKind::Veth),
+                LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(other))),
+            ]),
+        ];
+        let what = format!("create veth {host}");
+        self.handle.link().add(message).execute().await.map_err(PlumbingError::netlink(what))?;
+        // The kernel takes no alias while it makes a link.
+        let mut message = LinkMessage::default();
+        message.attributes = vec![LinkAttribute::IfName(host.into()), LinkAttribute::IfAlias(alias.into())];
+        let what = format!("name the owner of {host}");
+        self.handle.link().change(message).execute().await.map_err(PlumbingError::netlink(what))
+    }
+
+    /// Its hardware address is given: else it would be that of one of its ports, change as they come and go, and containers would
+    /// send to the one of before until they ask again.
+    pub(crate) async fn add_bridge(&self, name: &str, mtu: u32, group: u32) -> Result<(), PlumbingError> {
+        let mut message = LinkMessage::default();
+        message.header.flags = LinkFlags::Up;
+        message.header.change_mask = LinkFlags::Up;
+        message.attributes = vec![
+            LinkAttribute::IfName(name.into()),
+            LinkAttribute::Mtu(mtu),
+            LinkAttribute::Group(group),
+            LinkAttribute::Address(BRIDGE_ADDRESS.to_vec()),
+            LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]),
+        ];
+        let result = self.handle.link().add(message).execute().await;
+        tolerate(result, &[libc::EEXIST], || format!("create bridge {name}"))
+    }
+
+    pub(crate) async fn delete_link(&self, name: &str) -> Result<(), PlumbingError> {
+        let Some(link) = self.link(name).await? else { return Ok(()) };
+        let result = self.handle.link().del(link.index).execute().await;
+        tolerate(result, &[libc::ENODEV], || format!("delete interface {name}"))
+    }
+
+    pub(crate) async fn addresses(&self, index: u32) -> Result<Vec<(IpAddr, u8)>, PlumbingError> {
+        let messages = self.address_messages(index).await?;
+        let own = messages.iter().filter(|message| message.header.index == index);
+        Ok(own.filter_map(|m| Some((message_address(m)?, m.header.prefix_len))).collect())
+    }
+
+    pub(crate) async fn all_addresses(&self) -> Result<Vec<KernelAddress>, PlumbingError> {
+        Ok(self.address_messages(0).await?.iter().filter_map(parse_address).collect())
+    }
+
+    /// The addresses of one link, or of all for the index 0.
+    async fn address_messages(&self, index: u32) -> Result<Vec<AddressMessage>, PlumbingError> {
+        let mut question = AddressMessage::default();
+        question.header.index = index;
+        let address = |entry| if let RouteNetlinkMessage::NewAddress(message) = entry { Some(message) } else { None };
+        match listing::all(&self.handle, RouteNetlinkMessage::GetAddress(question)).await {
+            Ok(entries) => Ok(entries.into_iter().filter_map(address).collect()),
+            Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(Vec::new()),
+            Err(error) => Err(PlumbingError::netlink("list addresses")(error)),
+        }
+    }
+
+    /// The interfaces to which a route leads through a gateway, in the tables that rules name, without those of rules of the
+    /// protocol `ours`: these may have a hundred thousand routes.
+    pub(crate) async fn gateway_links(&self, ours: u8) -> Result<BTreeSet<u32>, PlumbingError> {
+        let mut links = BTreeSet::new();
+        for family in Family::ALL {
+            let rules = self.rules(family).await?;
+            let tables: BTreeSet<u32> =
+                rules.iter().filter(|rule| rule.protocol != ours).map(|rule| rule.table).collect();
+            for table in tables.into_iter().filter(|table| *table != 0) {
+                links.extend(self.routes(family, table).await?.iter().flat_map(|route| gateways(&route.message)));
+            }
+        }
+        Ok(links)
+    }
+
+    /// The interfaces by which a default route of the main table leaves through a gateway.
+    pub(crate) async fn default_links(&self) -> Result<BTreeSet<u32>, PlumbingError> {
+        let mut links = BTreeSet::new();
+        for family in Family::ALL {
+            let routes = self.routes(family, u32::from(RouteHeader::RT_TABLE_MAIN)).await?;
+            let default = routes.iter().filter(|route| route.key.destination.len() == 0);
+            links.extend(default.flat_map(|route| gateways(&route.message)));
+        }
+        Ok(links)
+    }
+
+    /// The networks to which the host's own routes lead: those of the main table, and of tables that a rule has asked for every
+    /// packet, as other VPNs do. Rules of the protocol `ours` do not count.
+    pub(crate) async fn reached(&self, ours: Option<u8>) -> Result<Vec<Reached>, PlumbingError> {
+        let mut all = Vec::new();
+        for family in Family::ALL {
+            let rules = self.rules(family).await?;
+            let general = rules.iter().filter(|rule| Some(rule.protocol) != ours && is_for_all(&rule.message));
+            let mut tables: BTreeSet<u32> = general.map(|rule| rule.table).collect();
+            tables.remove(&LOCAL_TABLE);
+            tables.insert(u32::from(RouteHeader::RT_TABLE_MAIN));
+            for table in tables {
+                all.extend(self.routes(family, table).await?.iter().flat_map(reached));
+            }
+        }
+        Ok(all)
+    }
+
+    pub(crate) async fn add_address(&self, index: u32, addr: IpAddr, len: u8) -> Result<(), PlumbingError> {
+        let mut request = self.handle.address().add(index, addr, len);
+        if addr.is_ipv6() {
+            request.message_mut().header.flags = AddressHeaderFlags::Nodad;
+            if len == 128 {
+                // Routes are in tables of ours, never in main.
+                let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+                request.message_mut().attributes.push(AddressAttribute::Flags(flags));
+            }
+        }
+        tolerate(request.execute().await, &[libc::EEXIST], || format!("add address {addr}/{len}"))
+    }
+
+    pub(crate) async fn delete_address(&self, index: u32, addr: IpAddr, len: u8) -> Result<(), PlumbingError> {
+        let mut message = AddressMessage::default();
+        message.header.family = address_family(Family::of(addr));
+        message.header.prefix_len = len;
+        message.header.index = index;
+        message.attributes = vec![AddressAttribute::Address(addr), AddressAttribute::Local(addr)];
+        let result = self.handle.address().del(message).execute().await;
+        tolerate(result, &[libc::EADDRNOTAVAIL, libc::ENODEV], || format!("delete address {addr}/{len}"))
+    }
+
+    pub(crate) async fn rules(&self, family: Family) -> Result<Vec<KernelRule>, PlumbingError> {
+        let mut question = RuleMessage::default();
+        question.header.family = address_family(family);
+        let rule = |entry| if let RouteNetlinkMessage::NewRule(message) = entry { Some(message) } else { None };
+        match listing::all(&self.handle, RouteNetlinkMessage::GetRule(question)).await {
+            Ok(entries) => Ok(entries.into_iter().filter_map(rule).map(|m| parse_rule(family, m)).collect()),
+            Err(error) if errno(&error) == Some(libc::EAFNOSUPPORT) => Ok(Vec::new()),
+            Err(error) => Err(PlumbingError::netlink("list rules")(error)),
+        }
+    }
+
+    pub(crate) async fn add_rule(&self, rule: &RuleSpec, protocol: u8) -> Result<(), PlumbingError> {
+        let mut request = self.handle.rule().add().table_id(rule.table).priority(rule.priority);
+        let message = request.message_mut();
+        message.header.family = address_family(rule.family);
+        message.header.action = RuleAction::ToTable;
+        if rule.table > 255 {
+            message.header.table = RouteHeader::RT_TABLE_UNSPEC;
+        }
+        message.attributes.push(RuleAttribute::Protocol(RouteProtocol::from(protocol)));
+        match &rule.selector {
+            Selector::Arrived(name) => message.attributes.push(RuleAttribute::Iifname(name.clone())),
+            Selector::Marked(Mark { value, mask }) | Selector::NotMarked(Mark { value, mask }) => {
+                message.attributes.extend([RuleAttribute::FwMark(*value), RuleAttribute::FwMask(*mask)]);
+            }
+        }
+        if matches!(rule.selector, Selector::NotMarked(_)) {
+            message.header.flags |= RuleFlags::Invert;
+        }
+        tolerate(request.execute().await, &[libc::EEXIST], || format!("add rule {}", rule.priority))
+    }
+
+    pub(crate) async fn delete_rule(&self, rule: &KernelRule) -> Result<(), PlumbingError> {
+        let result = self.handle.rule().del(rule.message.clone()).execute().await;
+        tolerate(result, &[libc::ENOENT], || format!("delete a rule to table {}", rule.table))
+    }
+
+    pub(crate) async fn routes(&self, family: Family, table: u32) -> Result<Vec<KernelRoute>, PlumbingError> {
+        let mut filter = RouteMessage::default();
+        filter.header.address_family = address_family(family);
+        set_table(&mut filter, table);
+        let route = |entry| if let RouteNetlinkMessage::NewRoute(message) = entry { Some(message) } else { None };
+        match listing::all(&self.handle, RouteNetlinkMessage::GetRoute(filter)).await {
+            Ok(entries) => Ok(routes_of(entries.into_iter().filter_map(route).collect(), family, table)),
+            // The table does not exist yet, or the kernel has no IPv6.
+            Err(error) if matches!(errno(&error), Some(libc::ENOENT | libc::EAFNOSUPPORT)) => Ok(Vec::new()),
+            Err(error) => Err(PlumbingError::netlink(format!("list routes of table {table}"))(error)),
+        }
+    }
+
+    pub(crate) async fn put_route(&self, key: RouteKey, spec: &RouteSpec, protocol: u8) -> Result<(), PlumbingError> {
+        let family = Family::of(key.destination.addr());
+        let mut message = RouteMessage::default();
+        message.header.address_family = address_family(family);
+        message.header.destination_prefix_length = key.destination.len();
+        message.header.protocol = RouteProtocol::from(protocol);
+        set_table(&mut message, key.table);
+        if key.destination.len() > 0 {
+            message.attributes.push(RouteAttribute::Destination(key.destination.addr().into()));
+        }
+        match spec.target {
+            Target::Interface(index) => {
+                message.header.kind = RouteType::Unicast;
+                message.header.scope = if family == Family::V4 { RouteScope::Link } else { RouteScope::Universe };
+                message.attributes.push(RouteAttribute::Oif(index));
+            }
+            Target::Unreachable => message.header.kind = RouteType::Unreachable,
+            Target::Elsewhere => message.header.kind = RouteType::Throw,
+        }
+        if let Some(source) = spec.source {
+            message.attributes.push(RouteAttribute::PrefSource(source.into()));
+        }
+        if family == Family::V6 {
+            message.attributes.push(RouteAttribute::Priority(IPV6_METRIC));
+        }
+        let what = format!("add route {} to table {}", key.destination, key.table);
+        self.handle.route().add(message).replace().execute().await.map_err(PlumbingError::netlink(what))
+    }
+
+    pub(crate) async fn delete_route(&self, route: &KernelRoute) -> Result<(), PlumbingError> {
+        let result = self.handle.route().del(route.message.clone()).execute().await;
+        tolerate(result, &[libc::ESRCH, libc::ENOENT], || {
+            format!("delete route {} of table {}", route.key.destination, route.key.table)
+        })
+    }
+}
+
+fn tolerate(
+    result: Result<(), rtnetlink::Error>,
+    done_already: &[i32],
+    what: impl FnOnce() -> String,
+) -> Result<(), PlumbingError> {
+    match result {
+        Err(error) if errno(&error).is_some_and(|code| done_already.contains(&code)) => Ok(()),
+        other => other.map_err(|error| PlumbingError::netlink(what())(error)),
+    }
+}
+
+fn address_family(family: Family) -> AddressFamily {
+    match family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    }
+}
+
+fn set_table(message: &mut RouteMessage, table: u32) {
+    match u8::try_from(table) {
+        Ok(small) => message.header.table = small,
+        Err(_) => message.attributes.push(RouteAttribute::Table(table)),
+    }
+}
+
+/// A hardware address that is locally administered and not a group's (IEEE 802).
+fn random_address() -> LinkAttribute {
+    let mut bytes = vec![0; 6];
+    OsRng.fill_bytes(&mut bytes);
+    bytes[0] = (bytes[0] & !0x01) | 0x02;
+    LinkAttribute::Address(bytes)
+}
+
+fn links_of(entries: &[RouteNetlinkMessage]) -> Vec<Link> {
+    let link =
+        |entry: &_| if let RouteNetlinkMessage::NewLink(message) = entry { Some(parse_link(message)) } else { None };
+    entries.iter().filter_map(link).collect()
+}
+
+fn parse_link(message: &LinkMessage) -> Link {
+    let mut link = Link {
+        index: message.header.index,
+        name: String::new(),
+        mtu: 0,
+        up: message.header.flags.contains(LinkFlags::Up),
+        carrier: message.header.flags.contains(LinkFlags::LowerUp),
+        group: 0,
+        txqueuelen: 0,
+        kind: None,
+        controller: None,
+        hardware: Vec::new(),
+    };
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
+            LinkAttribute::Group(group) => link.group = *group,
+            LinkAttribute::TxQueueLen(length) => link.txqueuelen = *length,
+            LinkAttribute::Controller(index) => link.controller = Some(*index).filter(|index| *index != 0),
+            LinkAttribute::Address(bytes) => link.hardware.clone_from(bytes),
+            LinkAttribute::LinkInfo(infos) => {
+                link.kind = infos.iter().find_map(|info| match info {
+                    LinkInfo::Kind(kind) => Some(kind.clone()),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
+    link
+}
+
+fn message_address(message: &AddressMessage) -> Option<IpAddr> {
+    let local = message.attributes.iter().find_map(|a| match a {
+        AddressAttribute::Local(addr) => Some(*addr),
+        _ => None,
+    });
+    local.or_else(|| {
+        message.attributes.iter().find_map(|a| match a {
+            AddressAttribute::Address(addr) => Some(*addr),
+            _ => None,
+        })
+    })
+}
+
+fn parse_address(message: &AddressMessage) -> Option<KernelAddress> {
+    let ip = message_address(message)?;
+    let wide = message.attributes.iter().find_map(|a| match a {
+        AddressAttribute::Flags(flags) => Some(*flags),
+        _ => None,
+    });
+    let flags = wide.unwrap_or_else(|| AddressFlags::from_bits_retain(u32::from(message.header.flags.bits())));
+    let mut passing = AddressFlags::Dadfailed | AddressFlags::Tentative | AddressFlags::Deprecated;
+    if ip.is_ipv6() {
+        // In IPv6 this bit means temporary (linux/if_addr.h).
+        passing |= AddressFlags::Secondary;
+    }
+    Some(KernelAddress { link: message.header.index, ip, is_lasting: !flags.intersects(passing) })
+}
+
+/// The interfaces that a route leads to through gateways.
+fn gateways(route: &RouteMessage) -> Vec<u32> {
+    let is_gateway = |a: &RouteAttribute| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_));
+    let mut links = Vec::new();
+    let (mut through, mut oif) = (false, None);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Oif(link) => oif = Some(*link),
+            RouteAttribute::MultiPath(hops) => {
+                let led = hops.iter().filter(|hop| hop.attributes.iter().any(is_gateway));
+                links.extend(led.map(|hop| hop.interface_index));
+            }
+            other => through |= is_gateway(other),
+        }
+    }
+    links.extend(oif.filter(|_| through));
+    links
+}
+
+/// The networks that a route leads to, once for each of its interfaces.
+fn reached(route: &KernelRoute) -> Vec<Reached> {
+    let header = &route.message.header;
+    if header.kind != RouteType::Unicast {
+        return Vec::new();
+    }
+    let gateway = |attributes: &[RouteAttribute]| {
+        attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(address) => route_address(address),
+            _ => None,
+        })
+    };
+    let mut links = Vec::new();
+    for attribute in &route.message.attributes {
+        match attribute {
+            RouteAttribute::Oif(link) => links.push((*link, gateway(&route.message.attributes))),
+            RouteAttribute::MultiPath(hops) => {
+                links.extend(hops.iter().map(|hop| (hop.interface_index, gateway(&hop.attributes))))
+            }
+            _ => {}
+        }
+    }
+    let (network, is_neighbourhood) = (route.key.destination, header.protocol == RouteProtocol::Kernel);
+    links.into_iter().map(|(link, gateway)| Reached { link, network, gateway, is_neighbourhood }).collect()
+}
+
+/// Whether a rule has its table asked for every packet, but for those with a certain mark: that is how a VPN leaves out its own.
+fn is_for_all(rule: &RuleMessage) -> bool {
+    use RuleAttribute as A;
+    let is_inverted = rule.header.flags.contains(RuleFlags::Invert);
+    let has_mark = rule.attributes.iter().any(|attribute| matches!(attribute, A::FwMark(_)));
+    let is_general = |attribute: &A| match attribute {
+        A::Table(_) | A::Priority(_) | A::Protocol(_) | A::SuppressPrefixLen(_) | A::SuppressIfGroup(_) => true,
+        A::FwMark(_) | A::FwMask(_) => is_inverted,
+        _ => false,
+    };
+    rule.header.action == RuleAction::ToTable && is_inverted == has_mark && rule.attributes.iter().all(is_general)
+}
+
+fn parse_rule(family: Family, message: RuleMessage) -> KernelRule {
+    let (mut priority, mut mark, mut mask, mut arrived, mut protocol, mut other) = (0, None, None, None, 0, false);
+    let mut table = u32::from(message.header.table);
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::Priority(value) => priority = *value,
+            RuleAttribute::FwMark(value) => mark = Some(*value),
+            RuleAttribute::FwMask(value) => mask = Some(*value),
+            RuleAttribute::Iifname(name) => arrived = Some(name.clone()),
+            RuleAttribute::Table(value) => table = *value,
+            RuleAttribute::Protocol(value) => protocol = u8::from(*value),
+            RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
+            _ => other = true,
+        }
+    }
+    let invert = message.header.flags.contains(RuleFlags::Invert);
+    let selector = match (arrived, mark) {
+        (Some(name), None) if !invert => Some(Selector::Arrived(name)),
+        (None, Some(value)) if !invert => mask.map(|mask| Selector::Marked(Mark { value, mask })),
+        (None, Some(value)) => mask.map(|mask| Selector::NotMarked(Mark { value, mask })),
+        _ => None,
+    };
+    let plain = !other && message.header.action == RuleAction::ToTable;
+    let spec = selector.filter(|_| plain).map(|selector| RuleSpec { family, priority, selector, table });
+    KernelRule { spec, table, protocol, message }
+}
+
+/// The routes of a family and table. A kernel without IPv6 answers a question about its routes with all it has.
+fn routes_of(messages: Vec<RouteMessage>, family: Family, table: u32) -> Vec<KernelRoute> {
+    let is_asked = |one: &KernelRoute| one.key.table == table && Family::of(one.key.destination.addr()) == family;
+    messages.into_iter().filter_map(parse_route).filter(is_asked).collect()
+}
+
+fn parse_route(message: RouteMessage) -> Option<KernelRoute> {
+    let mut table = u32::from(message.header.table);
+    let (mut destination, mut source, mut oif, mut metric, mut plain) = (None, None, None, None, true);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Table(value) => table = *value,
+            RouteAttribute::Destination(value) => destination = route_address(value),
+            RouteAttribute::PrefSource(value) => source = route_address(value),
+            RouteAttribute::Oif(value) => oif = Some(*value),
+            RouteAttribute::Priority(value) => metric = Some(*value),
+            RouteAttribute::Gateway(_) | RouteAttribute::MultiPath(_) | RouteAttribute::Via(_) => plain = false,
+            _ => {}
+        }
+    }
+    let any = match message.header.address_family {
+        AddressFamily::Inet => IpAddr::from([0; 4]),
+        AddressFamily::Inet6 => IpAddr::from([0u8; 16]),
+        _ => return None,
+    };
+    let destination = Prefix::truncating(destination.unwrap_or(any), message.header.destination_prefix_length).ok()?;
+    let expected_metric = if any.is_ipv4() { None } else { Some(IPV6_METRIC) };
+    let target = match message.header.kind {
+        RouteType::Unicast => oif.map(Target::Interface),
+        RouteType::Unreachable => Some(Target::Unreachable),
+        RouteType::Throw => Some(Target::Elsewhere),
+        _ => None,
+    };
+    let spec = target.filter(|_| plain && metric == expected_metric).map(|target| RouteSpec { target, source });
+    Some(KernelRoute {
+        key: RouteKey { table, destination },
+        spec,
+        protocol: u8::from(message.header.protocol),
+        message,
+    })
+}
+
+fn route_address(value: &RouteAddress) -> Option<IpAddr> {
+    match value {
+        RouteAddress::Inet(addr) => Some((*addr).into()),
+        RouteAddress::Inet6(addr) => Some((*addr).into()),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_of_another_family_or_table_are_left_out() {
+        let everything = |family: Family| {
+            let mut message = RouteMessage::default();
+            message.header.address_family = address_family(family);
+            set_table(&mut message, 1002);
+            message
+        };
+        let answer = || Family::ALL.map(everything).to_vec();
+        for family in Family::ALL {
+            let found = routes_of(answer(), family, 1002);
+            let families: Vec<Family> = found.iter().map(|route| Family::of(route.key.destination.addr())).collect();
+            assert_eq!(families, [family]);
+        }
+        assert!(routes_of(answer(), Family::V4, 1003).is_empty());
+    }
+
+    #[test]
+    fn rule_for_every_packet_is_told_from_one_for_some() {
+        let rule = |flags, attributes: &[RuleAttribute]| {
+            let mut message = RuleMessage::default();
+            message.header.action = RuleAction::ToTable;
+            message.header.flags = flags;
+            message.attributes = [&[RuleAttribute::Table(52), RuleAttribute::Priority(5270)], attributes].concat();
+            message
+        };
+        let marked = [RuleAttribute::FwMark(0x80000), RuleAttribute::FwMask(0xff_0000)];
+        assert!(is_for_all(&rule(RuleFlags::empty(), &[])));
+        assert!(is_for_all(&rule(RuleFlags::Invert, &marked)));
+        assert!(!is_for_all(&rule(RuleFlags::empty(), &marked)));
+        let from = RuleAttribute::Source("192.0.2.7".parse().expect("an address"));
+        assert!(!is_for_all(&rule(RuleFlags::empty(), std::slice::from_ref(&from))));
+        assert!(!is_for_all(&rule(RuleFlags::Invert, &[from])));
+    }
+}

@@ -1,0 +1,112 @@
+//! Asking the kernel for a whole list, and noticing when the list changed meanwhile (netlink(7), `NLM_F_DUMP_INTR`).
+//!
+//! A long list takes several reads. If an entry goes between two of them, older kernels skip another that is still there.
+
+use futures_util::{Stream, StreamExt as _};
+use rtnetlink::packet_core::{
+    ErrorMessage, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::{Error, Handle};
+
+/// How often a list is asked for while it keeps changing. The last answer is then taken as it is: the notification of the change
+/// leads to another look.
+const ATTEMPTS: usize = 4;
+
+type Message = NetlinkMessage<RouteNetlinkMessage>;
+
+/// Returns the entries of a list. The connection must pass on the kernel's closing message.
+pub(super) async fn all(handle: &Handle, question: RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, Error> {
+    until_whole(|| send(handle, question.clone(), NLM_F_DUMP)).await
+}
+
+/// Returns the answers to one question.
+pub(super) async fn ask(
+    handle: &Handle,
+    question: RouteNetlinkMessage,
+    flags: u16,
+) -> Result<Vec<RouteNetlinkMessage>, Error> {
+    Ok(read(send(handle, question, flags)?).await?.entries)
+}
+
+fn send(
+    handle: &Handle,
+    question: RouteNetlinkMessage,
+    flags: u16,
+) -> Result<impl Stream<Item = Message> + Unpin + use<>, Error> {
+    let mut request = NetlinkMessage::from(question);
+    request.header.flags = NLM_F_REQUEST | flags;
+    handle.clone().request(request)
+}
+
+async fn until_whole<S: Stream<Item = Message> + Unpin>(
+    mut ask: impl FnMut() -> Result<S, Error>,
+) -> Result<Vec<RouteNetlinkMessage>, Error> {
+    for _ in 1..ATTEMPTS {
+        let answer = read(ask()?).await?;
+        if !answer.was_interrupted {
+            return Ok(answer.entries);
+        }
+    }
+    Ok(read(ask()?).await?.entries)
+}
+
+#[derive(Default)]
+struct Answer {
+    entries: Vec<RouteNetlinkMessage>,
+    was_interrupted: bool,
+}
+
+async fn read(mut messages: impl Stream<Item = Message> + Unpin) -> Result<Answer, Error> {
+    let mut answer = Answer::default();
+    while let Some(message) = messages.next().await {
+        answer.was_interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
+        match message.payload {
+            NetlinkPayload::InnerMessage(entry) => answer.entries.push(entry),
+            NetlinkPayload::Error(error) => return Err(Error::NetlinkError(error)),
+            // A list that fails half way ends with the error's number.
+            NetlinkPayload::Done(done) if done.code < 0 => {
+                let mut error = ErrorMessage::default();
+                error.code = std::num::NonZeroI32::new(done.code);
+                return Err(Error::NetlinkError(error));
+            }
+            NetlinkPayload::Overrun(_) => answer.was_interrupted = true,
+            _ => {}
+        }
+    }
+    Ok(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+    use rtnetlink::packet_core::DoneMessage;
+    use rtnetlink::packet_route::link::LinkMessage;
+
+    use super::*;
+    use crate::error::errno;
+
+    /// So many links and the closing message; the message at `flagged` says that the list has changed.
+    fn answer(links: usize, flagged: Option<usize>, code: i32) -> Vec<Message> {
+        let mut done = DoneMessage::default();
+        done.code = code;
+        let mut messages = vec![Message::from(RouteNetlinkMessage::NewLink(LinkMessage::default())); links];
+        messages.push(Message::new(Default::default(), NetlinkPayload::Done(done)));
+        if let Some(at) = flagged {
+            messages[at].header.flags = NLM_F_DUMP_INTR;
+        }
+        messages
+    }
+
+    async fn listed(answers: Vec<Vec<Message>>) -> Result<usize, Error> {
+        let mut answers = answers.into_iter();
+        Ok(until_whole(|| Ok(stream::iter(answers.next().unwrap()))).await?.len())
+    }
+
+    #[tokio::test]
+    async fn interrupted_list_is_asked_for_again_and_one_that_fails_half_way_is_an_error() {
+        assert_eq!(listed(vec![answer(2, Some(1), 0), answer(1, Some(1), 0), answer(3, None, 0)]).await.unwrap(), 3);
+        assert_eq!(listed(vec![answer(2, Some(0), 0); ATTEMPTS]).await.unwrap(), 2);
+        assert_eq!(errno(&listed(vec![answer(2, None, -libc::EMSGSIZE)]).await.unwrap_err()), Some(libc::EMSGSIZE));
+    }
+}

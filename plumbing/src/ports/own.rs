@@ -1,0 +1,90 @@
+//! Packets that are led to this host's own servers reach sockets of the daemon alone.
+//!
+//! The tables that lead there outlive the daemon, its sockets do not, and any local user may listen at a high port that became free.
+//! So the daemon's sockets have an option that the kernel gives only to programs with `CAP_NET_ADMIN` or `CAP_NET_RAW`
+//! (`IP_TRANSPARENT`, ip(7)), and packets for a socket without it are dropped. While no daemon runs questions wait, as for a server
+//! that is slow, and are not refused.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+
+use socket2::SockRef;
+
+use super::super::PlumbingConfig;
+use super::super::nft::line;
+use super::table::{OwnServer, table};
+
+/// Marks a socket as one of this daemon, before packets are led to it.
+///
+/// # Errors
+/// When the kernel refuses.
+pub fn mark(socket: &impl AsFd, address: IpAddr) -> io::Result<()> {
+    let socket = SockRef::from(socket);
+    if address.is_ipv4() { socket.set_ip_transparent_v4(true) } else { socket.set_ip_transparent_v6(true) }
+}
+
+/// One more chain for the table that leads packets to these servers.
+pub(crate) fn script(config: &PlumbingConfig, servers: &[OwnServer]) -> String {
+    let mut text = String::new();
+    line(&mut text, 0, format_args!("table inet {} {{", table(config)));
+    line(&mut text, 1, format_args!("chain own_sockets {{"));
+    line(&mut text, 2, format_args!("type filter hook input priority filter - 5; policy accept;"));
+    for OwnServer { protocol, address, .. } in servers {
+        let family = if address.is_ipv4() { "ip" } else { "ip6" };
+        let there = format!("{family} daddr {} {protocol} dport {}", address.ip(), address.port());
+        line(&mut text, 2, format_args!("{there} socket transparent 1 accept"));
+        line(&mut text, 2, format_args!("{there} counter drop comment \"no server of overlayd listens\""));
+    }
+    line(&mut text, 1, format_args!("}}"));
+    line(&mut text, 0, format_args!("}}"));
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+    use std::time::Duration;
+
+    use overlay_control::api::PortProtocol;
+
+    use super::super::super::nft;
+    use super::super::super::tests::host::on_host;
+    use super::super::table::NAMES_PORT;
+    use super::*;
+
+    /// Whether a datagram and a connection reach whoever listens there.
+    fn reach(udp: &UdpSocket, tcp: &TcpListener) -> (bool, bool) {
+        udp.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        let any = if udp.local_addr().unwrap().is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let client = UdpSocket::bind(any).unwrap();
+        client.send_to(b"question", udp.local_addr().unwrap()).unwrap();
+        let connected = TcpStream::connect_timeout(&tcp.local_addr().unwrap(), Duration::from_millis(200));
+        (udp.recv(&mut [0; 16]).is_ok(), connected.is_ok())
+    }
+
+    #[test]
+    fn port_that_the_daemon_has_left_is_no_place_for_others_to_answer() {
+        on_host(|config| async move {
+            for ip in ["127.0.0.1", "::1"] {
+                let ip: IpAddr = ip.parse().unwrap();
+                let listen =
+                    |address: SocketAddr| (UdpSocket::bind(address).unwrap(), TcpListener::bind(address).unwrap());
+                let (udp, tcp) = listen(SocketAddr::new(ip, 40_001));
+                let servers = [PortProtocol::Udp, PortProtocol::Tcp].map(|protocol| OwnServer {
+                    asked: NAMES_PORT,
+                    protocol,
+                    address: udp.local_addr().unwrap(),
+                });
+                assert_eq!(reach(&udp, &tcp), (true, true), "the control");
+                let output = nft::run(&["-f", "-"], &script(&config, &servers)).unwrap();
+                assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+                assert_eq!(reach(&udp, &tcp), (false, false), "a socket of somebody else at {ip}");
+                mark(&udp, ip).unwrap();
+                mark(&tcp, ip).unwrap();
+                assert_eq!(reach(&udp, &tcp), (true, true), "a socket of the daemon at {ip}");
+                nft::run(&["flush", "ruleset"], "").unwrap();
+            }
+        });
+    }
+}

@@ -1,0 +1,185 @@
+//! The nft table `netdev NAME-shortcut`: packets between containers and the TUN that need nothing of the host's IP stack.
+//!
+//! On its way from a veth into the TUN, or back, a packet would pass all hooks, routing rules and routes of the host, which
+//! costs more than our own work on a small one, and whose outcome is known: what a container may send and what is for the
+//! overlay goes into the TUN, and what comes out of the TUN for a container goes to its link. So the first hook behind the
+//! device forwards it there at once (`fwd`, nft(8)). Everything else goes on into the stack, where the other tables
+//! say what becomes of it: other sources, other destinations, fragments, options, and what has to be answered with an error.
+//!
+//! The rules stand in the order in which they are cheapest.
+//!
+//! A saved ruleset must load while our devices are absent. `nft` lists an interface index as a name and refuses a name that it cannot
+//! find, so the maps hold indexes as plain numbers, for which `meta length` lends its type.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::desired::Attachment;
+use super::nft::{bindings, line, list_of, prefix_set};
+use super::{LearnedRoutes, PlumbingConfig};
+
+/// More devices than these a chain does not take (`NFT_NETDEVICE_MAX`).
+const DEVICES: usize = 255;
+
+/// What is the same in both directions and families: no options or extension headers, no fragments, and hops left.
+const PLAIN: [(&str, &str); 2] = [
+    ("ip", "ip hdrlength 5 ip frag-off & 0x3fff == 0 ip ttl > 1"),
+    // The next header is what a packet without extension headers carries.
+    ("ip6", "ip6 hoplimit > 1"),
+];
+
+/// What the script needs to know of the host.
+#[derive(Debug)]
+pub struct Host {
+    /// Its own addresses.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The least MTU of any container's link, in bytes.
+    pub mtu: u32,
+    /// The index of the TUN device.
+    pub tun_index: u32,
+}
+
+/// The name of the table. A hyphen is in no configured name, so it is nobody else's.
+#[must_use]
+pub fn table(config: &PlumbingConfig) -> String {
+    format!("{}-shortcut", config.nft_table)
+}
+
+/// The script that installs the table; `None` without any container's link.
+#[must_use]
+pub fn script(
+    config: &PlumbingConfig,
+    learned: &LearnedRoutes,
+    attachments: &[Attachment],
+    host: &Host,
+) -> Option<String> {
+    let Host { addresses: ref here, mtu, tun_index } = *host;
+    let (name, tun, port) = (table(config), &config.interface, config.listen_port);
+    let attachments: Vec<Attachment> = attachments.iter().filter(|link| link.index.is_some()).cloned().collect();
+    let links: BTreeSet<&str> = attachments.iter().map(Attachment::interface).collect();
+    if links.is_empty() {
+        return None;
+    }
+    let mut text = String::with_capacity(4096);
+    line(&mut text, 0, format_args!("table netdev {name}"));
+    line(&mut text, 0, format_args!("delete table netdev {name}"));
+    line(&mut text, 0, format_args!("table netdev {name} {{"));
+    let overlay = || config.pool.iter().chain(&config.own_prefixes).chain(&learned.virtuals);
+    prefix_set(&mut text, "overlay", overlay().copied());
+    // Others are no destinations here, and some of them change often.
+    let here: Vec<&IpAddr> = here.iter().filter(|ip| overlay().any(|prefix| prefix.contains(**ip))).collect();
+    let families = [("4", "ip", "ipv4_addr", true), ("6", "ip6", "ipv6_addr", false)];
+    for (suffix, family, kind, v4) in families {
+        let wanted = |ip: &IpAddr| ip.is_ipv4() == v4;
+        let own: Vec<String> = here.iter().filter(|ip| wanted(ip)).map(ToString::to_string).collect();
+        line(&mut text, 1, format_args!("set here{suffix} {{ type {kind};{} }}", list_of(&own)));
+        let bound: Vec<String> =
+            bindings(&attachments, wanted).iter().map(|source| format!("{source} : {tun_index}")).collect();
+        let bound = list_of(&bound);
+        line(
+            &mut text,
+            1,
+            format_args!("map bound{suffix} {{ typeof iifname . {family} saddr : meta length;{bound} }}"),
+        );
+        let ways =
+            attachments.iter().flat_map(|link| link.addresses.iter().filter_map(move |ip| Some((ip, link.index?))));
+        let ways: Vec<String> = ways.filter(|(ip, _)| wanted(ip)).map(|(ip, link)| format!("{ip} : {link}")).collect();
+        line(
+            &mut text,
+            1,
+            format_args!("map way{suffix} {{ typeof {family} daddr : meta length;{} }}", list_of(&ways)),
+        );
+    }
+    let [(_, plain4), (_, plain6)] = PLAIN;
+    let links: Vec<String> = links.into_iter().map(|link| format!("\"{link}\"")).collect();
+    for (number, links) in links.chunks(DEVICES).enumerate() {
+        let known = |suffix: &str, family: &str| {
+            format!("th dport != {port} {family} daddr @overlay{suffix} {family} daddr != @here{suffix}")
+        };
+        let lines = [
+            format!("chain from_containers{number} {{"),
+            format!("  type filter hook ingress devices = {{ {} }} priority 0; policy accept;", links.join(", ")),
+            // Where somebody listens on a bridge, it also shows what neighbours send each other.
+            "  meta pkttype != host accept".to_owned(),
+            // No frame with a VLAN tag: the TUN would write the tag over the packet's source address. The kernel's own word for the
+            // protocol, `meta protocol`, is that behind the tag.
+            format!(
+                "  ether type ip {plain4} ip protocol {{ 1, 6, 17 }} {} fwd ip to 0.0.0.0 device iifname . ip saddr map @bound4",
+                known("4", "ip")
+            ),
+            format!(
+                "  ether type ip6 {plain6} ip6 nexthdr {{ 6, 17 }} {} fwd ip6 to :: device iifname . ip6 saddr map @bound6",
+                known("6", "ip6")
+            ),
+            "}".to_owned(),
+        ];
+        for content in lines {
+            line(&mut text, 1, format_args!("{content}"));
+        }
+    }
+    // What is too long for a link is answered by the stack. TCP that is longer than any packet on the overlay was joined from segments,
+    // and those are as long as the container itself asked for.
+    let [payload, longest] = [mtu, config.mtu].map(|mtu| mtu.saturating_sub(40));
+    let lines = [
+        "chain to_containers {".to_owned(),
+        format!("  type filter hook ingress device \"{tun}\" priority 0; policy accept;"),
+        format!("  {plain4} ip length <= {mtu} fwd ip to ip daddr device ip daddr map @way4"),
+        format!("  {plain4} ip protocol 6 ip length > {} fwd ip to ip daddr device ip daddr map @way4", config.mtu),
+        format!(
+            "  {plain6} ip6 nexthdr {{ 6, 17 }} ip6 length <= {payload} fwd ip6 to ip6 daddr device ip6 daddr map @way6"
+        ),
+        format!("  {plain6} ip6 nexthdr 6 ip6 length > {longest} fwd ip6 to ip6 daddr device ip6 daddr map @way6"),
+        "}".to_owned(),
+    ];
+    for content in lines {
+        line(&mut text, 1, format_args!("{content}"));
+    }
+    line(&mut text, 0, format_args!("}}"));
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::config;
+
+    fn attachment(number: u16) -> Attachment {
+        Attachment {
+            host_ifname: format!("ov{number}"),
+            bridge: None,
+            index: (number < 500).then_some(u32::from(number) + 10),
+            addresses: vec![IpAddr::from([10, 42, (number >> 8) as u8, number as u8])],
+            siblings: Vec::new(),
+            internal: false,
+        }
+    }
+
+    fn text(attachments: &[Attachment]) -> Option<String> {
+        let config = config(std::path::Path::new("/nowhere"));
+        script(
+            &config,
+            &LearnedRoutes::default(),
+            attachments,
+            &Host { addresses: BTreeSet::new(), mtu: 1420, tun_index: 7 },
+        )
+    }
+
+    #[test]
+    fn frames_of_containers_with_a_vlan_tag_go_the_long_way() {
+        let whole = text(&[attachment(1)]).unwrap();
+        let into_tun = |line: &&str| line.contains(" fwd ") && line.contains("map @bound");
+        let forwards: Vec<&str> = whole.lines().map(str::trim).filter(into_tun).collect();
+        assert_eq!(forwards.len(), 2, "{whole}");
+        assert!(forwards[0].starts_with("ether type ip ") && forwards[1].starts_with("ether type ip6 "), "{whole}");
+    }
+
+    #[test]
+    fn chain_has_no_more_devices_than_the_kernel_takes() {
+        let attachments: Vec<Attachment> = (0..600).map(attachment).collect();
+        let whole = text(&attachments).unwrap();
+        let devices = whole.lines().filter(|line| line.contains("devices = ")).map(|line| line.matches("\"ov").count());
+        assert_eq!(devices.collect::<Vec<_>>(), [255, 245]);
+        assert!(!whole.contains("\"ov500\""), "a link that is gone");
+        assert_eq!(text(&attachments[500..]), None);
+    }
+}
