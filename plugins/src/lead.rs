@@ -4,10 +4,6 @@
 //! the links themselves, never at the order in which an engine attached them. It follows the order in which dockerd chooses a
 //! container's gateway, because that choice cannot be overruled by a driver.
 
-pub(crate) mod claims;
-pub(crate) mod handover;
-mod recover;
-
 use std::cmp::Reverse;
 
 use overlay_control::api::{EndpointInfo, NetworkInfo};

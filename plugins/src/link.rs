@@ -3,9 +3,12 @@
 //! The daemon owns addresses, the pair of interfaces and the routes of the host. The container's end is configured here, where the
 //! rights for that are. Whatever fails on the way, everything done before it is undone.
 
+pub(crate) mod claims;
 mod error;
+pub(crate) mod handover;
 pub(crate) mod inspect;
 pub(crate) mod naming;
+mod recover;
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,8 +23,8 @@ pub(crate) use error::{Cause, LinkError};
 
 use crate::attach::{self, Company, Looking, Namespace, Sharing, Turn};
 use crate::daemon::Daemon;
-use crate::lead::claims::{ClaimFiles, Claims};
-use crate::lead::handover::{self, ArrivalError};
+use claims::{ClaimFiles, Claims};
+use handover::ArrivalError;
 use inspect::Interface;
 
 /// How long a removal waits for other calls about the same container before it goes ahead.

@@ -13,8 +13,8 @@ use super::error::{self, CniError};
 use super::{labels, names, result, services};
 use crate::attach::{Namespace, Turn};
 use crate::daemon::Daemon;
-use crate::lead::claims::{Claims, Mapping};
-use crate::lead::handover::others;
+use crate::link::claims::{Claims, Mapping};
+use crate::link::handover::others;
 use crate::link::inspect::{self, Interface};
 use crate::link::{self, Control, Made, Wanted, naming};
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use super::environment::Environment;
 use super::error::{self, CniError};
 use super::ports;
-use crate::lead::claims::Mapping;
+use crate::link::claims::Mapping;
 use crate::link::naming::{check_id, mac};
 
 /// What belongs there.

@@ -4,7 +4,7 @@ use overlay_control::api::PortProtocol;
 use serde_json::{Map, Value};
 
 use super::error::{self, CniError};
-use crate::lead::claims::Mapping;
+use crate::link::claims::Mapping;
 
 /// Reads the value of the capability; keys differ in case between engines. Ports of the container alone are nothing to do.
 pub(super) fn parse(value: Option<&Value>) -> Result<Vec<Mapping>, CniError> {

@@ -7,7 +7,7 @@ use overlay_control::api::PortProtocol;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 
-use crate::lead::claims::Mapping;
+use crate::link::claims::Mapping;
 use crate::link::{Cause, LinkError};
 
 /// The most ports of one container; a host publishes no more.

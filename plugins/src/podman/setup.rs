@@ -19,7 +19,7 @@ use crate::attach::Namespace;
 use crate::container_labels::for_rules;
 use crate::daemon::Daemon;
 use crate::docker_dns::Names;
-use crate::lead::claims::Claims;
+use crate::link::claims::Claims;
 use crate::link::{self, Cause, Control, LinkError, Made, Wanted, inspect, naming};
 use crate::service_words;
 

@@ -160,7 +160,7 @@ impl Claimants {
         files: &ClaimFiles,
     ) -> Result<Self, ControlError> {
         if links.len() > 1 {
-            super::sort(&mut links, &daemon.networks()?);
+            crate::lead::sort(&mut links, &daemon.networks()?);
         }
         let with_claims = |link: EndpointInfo| {
             let claims = files.read(&link.name);
