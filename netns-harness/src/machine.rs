@@ -51,7 +51,8 @@ printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024:1024", "np
 /// Boots in a cgroup of its own, and removes that afterwards. Arguments: DIRECTORY GROUP, then a command.
 const IN_CGROUP: &str = r#"
 group=$1/cgroup/$2
-mount -t cgroup2 cgroup2 "$1/cgroup" && mkdir "$group" || exit 1
+# In the first cgroup namespace, a mount would reset the options of the real host's hierarchy.
+unshare --cgroup mount -t cgroup2 cgroup2 "$1/cgroup" && mkdir "$group" || exit 1
 shift 2
 sh -c 'echo $$ >"$0/cgroup.procs" && exec "$@"' "$group" "$@"
 find "$group" -depth -type d -exec rmdir {} +

@@ -18,7 +18,7 @@ use crate::attach::{Looking, Namespace, Sharing};
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
 /// All calls to the daemon together: an engine hears of a daemon that hangs within 3 s.
-const BUDGET: Duration = Duration::from_millis(2500);
+pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
 /// So few ports are published one by one: a daemon that still runs from before an upgrade knows no lists.
 const FEW: usize = 4;
 

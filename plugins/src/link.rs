@@ -11,7 +11,7 @@ pub(crate) mod naming;
 mod recover;
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use overlay_control::api::{
     DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointServices, EndpointState, EngineKind, LimitRate,
@@ -22,7 +22,7 @@ use overlay_control::{Code, ControlError};
 pub(crate) use error::{Cause, LinkError};
 
 use crate::attach::{self, Company, Looking, Namespace, Sharing, Turn};
-use crate::daemon::Daemon;
+use crate::daemon::{BUDGET, Daemon};
 use claims::{ClaimFiles, Claims};
 use handover::ArrivalError;
 use inspect::Interface;
@@ -63,11 +63,18 @@ pub(crate) struct Control<'a> {
     pub(crate) socket: &'a Path,
     /// The inodes of the sockets by which the engine keeps the container's ports from others.
     pub(crate) engine_sockets: &'a [u64],
+    /// How long all calls to the daemon may take together.
+    pub(crate) budget: Duration,
 }
 
-impl Control<'_> {
+impl<'a> Control<'a> {
+    /// With the usual time, for an engine that opens no sockets beforehand.
+    pub(crate) fn at(socket: &'a Path) -> Self {
+        Self { socket, engine_sockets: &[], budget: BUDGET }
+    }
+
     fn connect(self) -> Result<Daemon, ControlError> {
-        Ok(Daemon::connect(self.socket)?.beside(self.engine_sockets))
+        Ok(Daemon::connect_until(self.socket, Instant::now() + self.budget)?.beside(self.engine_sockets))
     }
 }
 

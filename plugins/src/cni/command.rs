@@ -80,8 +80,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         recovered: Vec::new(),
     };
     let wanted = Wanted { request, claims, mac, names: names::of(config, environment), limits };
-    let Made { lease, host, inside, dns } =
-        link::make(Control { socket: &config.socket(), engine_sockets: &[] }, &wanted)?;
+    let Made { lease, host, inside, dns } = link::make(Control::at(&config.socket()), &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 
@@ -89,7 +88,7 @@ fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniEr
     let (container, interface) = environment.attachment()?;
     let name = naming::endpoint(&config.name, container, interface);
     let namespace = environment.namespace().ok().map(Namespace::named);
-    Ok(link::remove(Control { socket: &config.socket(), engine_sockets: &[] }, &name, interface, namespace.as_ref())?)
+    Ok(link::remove(Control::at(&config.socket()), &name, interface, namespace.as_ref())?)
 }
 
 /// The owner of all endpoints of a network: GC looks at these only.

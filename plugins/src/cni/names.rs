@@ -1,5 +1,7 @@
 //! Names: those that a container gets, and what it is told of the server that knows names.
 
+use std::collections::BTreeSet;
+
 use overlay_control::api::DnsStatus;
 use serde_json::{Map, Value, json};
 
@@ -27,7 +29,8 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<Strin
     let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
     let container = environment.container.as_str();
     let id = random_id(container).map_or(container, |digits| digits.get(..SHORT_ID).unwrap_or(digits));
-    naming::dns_names(own.chain(aliases).chain([id]))
+    let sorted: BTreeSet<String> = own.chain(aliases).chain([id]).map(str::to_lowercase).collect();
+    naming::dns_names(sorted.iter().map(String::as_str))
 }
 
 /// What the container is told: what the configuration says, else the server of this host. The engine's own choice for one

@@ -53,11 +53,11 @@ pub(crate) fn has_default_route(namespace: &Namespace, interface: &str, v6: bool
 
 /// A link as `ip -json link show` prints it.
 #[derive(Debug, Deserialize)]
-struct Aliased {
+pub(crate) struct Aliased {
     #[serde(default)]
-    ifname: String,
+    pub(crate) ifname: String,
     #[serde(default)]
-    ifalias: String,
+    pub(crate) ifalias: String,
 }
 
 /// Removes the link of an endpoint by the host's end, which carries the endpoint's name; none is fine. What others made inside
@@ -74,8 +74,8 @@ pub(crate) fn remove_link(alias: &str) -> Result<(), LinkError> {
 }
 
 /// The host's ends of the links of the endpoints whose names begin so.
-pub(crate) fn links_of(start: &str) -> Result<Vec<String>, LinkError> {
-    Ok(links()?.into_iter().filter(|link| link.ifalias.starts_with(start)).map(|link| link.ifname).collect())
+pub(crate) fn links_of(start: &str) -> Result<Vec<Aliased>, LinkError> {
+    Ok(links()?.into_iter().filter(|link| link.ifalias.starts_with(start)).collect())
 }
 
 fn links() -> Result<Vec<Aliased>, LinkError> {

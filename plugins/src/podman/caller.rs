@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How long podman may take to answer. It needs some 40 ms, and much longer on a host that is booting.
-const PATIENCE: Duration = Duration::from_secs(20);
 /// The longest answer read, in bytes.
 const LONGEST_ANSWER: u64 = 16 << 20;
 /// The most sockets named to the daemon: two for each port that a host can publish.
@@ -64,31 +62,31 @@ impl Caller {
         }
     }
 
+    /// Its command line.
+    pub(super) fn arguments(&self) -> Vec<String> {
+        self.process.map(arguments).unwrap_or_default()
+    }
+
     /// The value of one of its global options.
     pub(super) fn option(&self, name: &str) -> Option<&str> {
         self.options.iter().rev().find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// Runs a command of the same podman; what it printed. The caller holds the locks of the container and of all networks, so
-    /// only a command that takes neither will answer.
-    pub(super) fn ask(&self, words: &[&str]) -> io::Result<Vec<u8>> {
-        self.ask_within(words, PATIENCE)
-    }
-
-    /// The same with a given patience.
-    pub(super) fn ask_within(&self, words: &[&str], patience: Duration) -> io::Result<Vec<u8>> {
+    /// Runs a command of the same podman; what it printed. During a start the caller holds the locks of the container and
+    /// of all networks, so only a command that takes neither answers at once.
+    pub(super) fn ask(&self, words: &[&str], timeout: Duration) -> io::Result<Vec<u8>> {
         let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new("podman")));
         command.arg("--remote=false").args(&self.options).args(words);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let (answer, complaint) = (child.stdout.take().map(read_aside), child.stderr.take().map(read_aside));
-        let Some(answer) = answer.and_then(|answer| answer.recv_timeout(patience).ok()) else {
+        let Some(answer) = answer.and_then(|answer| answer.recv_timeout(timeout).ok()) else {
             let _ = child.kill().and_then(|()| child.wait());
-            return Err(io::Error::other(format!("no answer within {} s", patience.as_secs())));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", timeout.as_secs())));
         };
         if child.wait()?.success() {
             return Ok(answer);
         }
-        let complaint = complaint.and_then(|complaint| complaint.recv_timeout(PATIENCE).ok()).unwrap_or_default();
+        let complaint = complaint.and_then(|complaint| complaint.recv_timeout(timeout).ok()).unwrap_or_default();
         Err(io::Error::other(String::from_utf8_lossy(&complaint).lines().last().unwrap_or("it failed").to_owned()))
     }
 

@@ -3,9 +3,11 @@
 //! `podman inspect` would wait for the lock that the caller holds. `podman generate spec` reads the same configuration without it.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
 
-use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 
 use super::caller::Caller;
 use super::message::or_default;
@@ -18,6 +20,15 @@ const RESERVED: &str = "io.podman.";
 const UNIT: &str = "PODMAN_SYSTEMD_UNIT";
 /// The digits of an id of podman's.
 const ID_DIGITS: usize = 64;
+/// How long podman may take for a question that needs no lock: some 40 ms, and much longer on a host that is booting.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a start may take: the init containers of a pod run to their end meanwhile.
+const START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Has `podman container inspect` print the fields of [`Container`] that labels depend on.
+const INSPECTED: &str = concat!(
+    r#"--format={"labels":{{json .Config.Labels}},"image":{{json .Image}},"#,
+    r#""containerCreateCommand":{{json .Config.CreateCommand}},"command":{{json .Config.Cmd}}}"#
+);
 
 /// A container, or the one that holds the namespaces of a pod.
 #[derive(Debug, Default, Deserialize)]
@@ -26,6 +37,9 @@ pub(super) struct Container {
     /// The labels it was run with.
     #[serde(deserialize_with = "or_default")]
     pub(super) labels: BTreeMap<String, String>,
+    /// Who tells the labels later, where these may not be all.
+    #[serde(skip)]
+    pub(super) late: Option<LateSource>,
     #[serde(rename = "Networks", alias = "networks", deserialize_with = "or_default")]
     networks: BTreeMap<String, IgnoredAny>,
     /// The id of its pod; empty where it has none.
@@ -39,63 +53,109 @@ pub(super) struct Container {
     command: Vec<String>,
 }
 
+/// What to inspect for labels once the start is over, by its id.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LateSource {
+    Container(String),
+    Pod(String),
+}
+
 impl Container {
-    /// Asks podman. Without an answer the container must not start: a rule that denies by label would miss it.
+    /// Asks podman during the start. If podman does not know the container, it must not start: a rule that denies by label would
+    /// miss it.
     pub(super) fn of(caller: &Caller, id: &str) -> Result<Self, LinkError> {
         // The steps of `podman build` run in containers that podman keeps no record of.
         if !is_id(id) {
             return Ok(Self::default());
         }
-        let mut container: Self = ask(caller, &["generate", "spec", "--compact", "--name=false", id])?;
-        container.labels = Self::with_labels(container.labels).labels;
-        if !container.labels.is_empty() && !container.image.is_empty() {
-            let words = ["image", "inspect", "--format={{json .Labels}}", "--", &container.image];
-            let brought: Option<BTreeMap<String, String>> = ask(caller, &words)?;
-            leave_out_image(&mut container.labels, &brought.unwrap_or_default());
+        let mut container: Self =
+            match ask(caller, &["generate", "spec", "--compact", "--name=false", id], ANSWER_TIMEOUT) {
+                Ok(container) => container,
+                // podman 5.4 fails so for every container with a secret in its environment.
+                Err(error)
+                    if error.kind() != io::ErrorKind::TimedOut
+                        && caller.ask(&["container", "exists", id], ANSWER_TIMEOUT).is_ok() =>
+                {
+                    let late = Some(LateSource::Container(id.to_owned()));
+                    return Ok(Self { late, made_by: caller.arguments(), ..Self::default() });
+                }
+                Err(error) => return Err(unanswered(&error)),
+            };
+        container.keep_own_labels(caller)?;
+        // `podman pod create` passes all of a pod's labels on to this container; others who make pods pass on none.
+        if !container.pod.is_empty() && container.labels.keys().all(|key| key == UNIT) {
+            container.late = Some(LateSource::Pod(container.pod.clone()));
         }
         Ok(container)
     }
 
-    /// One of which only the labels are known.
-    pub(super) fn with_labels(mut labels: BTreeMap<String, String>) -> Self {
-        labels.retain(|key, _| !key.starts_with(RESERVED));
-        Self { labels, ..Self::default() }
+    /// Waits until the start is over, and asks for the labels alone.
+    pub(super) fn after_start(caller: &Caller, source: &LateSource) -> Result<Self, LinkError> {
+        let words = match source {
+            LateSource::Container(id) => ["container", "inspect", INSPECTED, "--", id],
+            LateSource::Pod(id) => ["pod", "inspect", r#"--format={"labels":{{json .Labels}}}"#, "--", id],
+        };
+        let mut container: Self = ask(caller, &words, START_TIMEOUT).map_err(|error| unanswered(&error))?;
+        container.keep_own_labels(caller)?;
+        Ok(container)
     }
 
-    /// Its pod, where that may have labels which it has not passed on. `podman pod create` passes on all of them.
-    pub(super) fn pod_with_unknown_labels(&self) -> Option<&str> {
-        Some(self.pod.as_str()).filter(|pod| !pod.is_empty() && self.labels.keys().all(|key| key == UNIT))
-    }
-
-    pub(super) fn has_several_networks(&self) -> bool {
-        self.networks.len() > 1
+    pub(super) fn may_have_several_networks(&self) -> bool {
+        self.networks.len() > 1 || matches!(self.late, Some(LateSource::Container(_)))
     }
 
     /// Whether `podman run` or `podman create` was given this option. The rest of the configuration does not show those for DNS.
     pub(super) fn was_made_with(&self, option: &str) -> bool {
-        let own = self.made_by.strip_suffix(self.command.as_slice()).unwrap_or(&self.made_by);
-        own.iter().any(|word| word.split('=').next() == Some(option))
+        self.options().iter().any(|word| word.split('=').next() == Some(option))
+    }
+
+    /// Leaves out podman's labels and the image's. One that the command line names counts even if the image has it too, or an image
+    /// could cancel a label that is meant to restrict it.
+    fn keep_own_labels(&mut self, caller: &Caller) -> Result<(), LinkError> {
+        self.labels.retain(|key, _| !key.starts_with(RESERVED));
+        if self.labels.is_empty() || self.image.is_empty() {
+            return Ok(());
+        }
+        let words = ["image", "inspect", "--format={{json .Labels}}", "--", &self.image];
+        let brought: Option<BTreeMap<String, String>> =
+            ask(caller, &words, ANSWER_TIMEOUT).map_err(|error| unanswered(&error))?;
+        let mut brought = brought.unwrap_or_default();
+        brought.retain(|key, value| !self.was_given_label(&format!("{key}={value}")));
+        leave_out_image(&mut self.labels, &brought);
+        Ok(())
+    }
+
+    fn was_given_label(&self, label: &str) -> bool {
+        let words = self.options();
+        words.windows(2).any(|pair| matches!(pair[0].as_str(), "--label" | "-l") && pair[1] == label)
+            || words
+                .iter()
+                .any(|word| ["--label=", "-l=", "-l"].iter().any(|flag| word.strip_prefix(flag) == Some(label)))
+    }
+
+    /// The command line without the arguments of the container's own program.
+    fn options(&self) -> &[String] {
+        self.made_by.strip_suffix(self.command.as_slice()).unwrap_or(&self.made_by)
     }
 }
 
 /// Reads bytes as podman's answer.
 pub(super) fn look(bytes: &[u8]) {
-    let _ = serde_json::from_slice(bytes).map(|container: Container| container.was_made_with("--dns"));
+    let _ =
+        serde_json::from_slice(bytes).map(|one: Container| one.was_made_with("--dns") || one.was_given_label("a=b"));
 }
 
 fn is_id(id: &str) -> bool {
     id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-fn ask<T: DeserializeOwned>(caller: &Caller, words: &[&str]) -> Result<T, LinkError> {
-    caller.ask(words).and_then(|answer| Ok(serde_json::from_slice(&answer)?)).map_err(|error| {
-        let why = format!(
-            "`podman {}`: {error}; the policy needs them before the container starts. Options such as --root must stand before \
-             podman's command",
-            words[..2].join(" ")
-        );
-        LinkError::new(Cause::Io, "podman does not tell the container's labels", why)
-    })
+fn ask<T: DeserializeOwned>(caller: &Caller, words: &[&str], timeout: Duration) -> io::Result<T> {
+    Ok(serde_json::from_slice(&caller.ask(words, timeout)?)?)
+}
+
+fn unanswered(error: &io::Error) -> LinkError {
+    let why = format!("{error}; the policy needs them. Options such as --root must stand before podman's command");
+    LinkError::new(Cause::Io, "podman does not tell the container's labels", why)
 }
 
 #[cfg(test)]
@@ -106,7 +166,8 @@ mod tests {
     fn specification_gives_labels_networks_and_options() {
         let container: Container = serde_json::from_str(include_str!("../../../fuzz/corpus/podman/spec")).unwrap();
         assert_eq!(container.labels["a"], "b");
-        assert!(container.has_several_networks() && is_id(&container.image));
+        assert!(container.may_have_several_networks() && is_id(&container.image));
+        assert!(container.was_given_label("a=b") && !container.was_given_label("from=image"));
         assert!(container.was_made_with("--dns") && !container.was_made_with("--dns-search"));
     }
 

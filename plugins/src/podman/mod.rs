@@ -7,10 +7,10 @@
 mod caller;
 mod container;
 mod install;
+mod late_labels;
 mod membership;
 mod message;
 mod network;
-mod pod;
 mod resolv_conf;
 mod settings;
 mod setup;
@@ -67,7 +67,7 @@ fn run(words: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
             // Nothing can have been set up without root.
             check_root().map_or(Ok(()), |()| setup::teardown(netns, &call)).map(nothing)
         }
-        [pod::VERB, task] => pod::await_labels(task, &message::parse(&read(input)?)?).map(nothing),
+        [late_labels::VERB, task] => late_labels::supply(task, &message::parse(&read(input)?)?).map(nothing),
         [resolv_conf::VERB, task] => resolv_conf::watch(task).map(nothing),
         _ => {
             let why = "podman calls it with create, setup NETNS, teardown NETNS or info; see `overlayctl plugin podman install`";

@@ -3,21 +3,21 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_control::api::{EndpointRequest, EngineNetwork, PODMAN_OWNER};
+use overlay_control::api::{EndpointRequest, EngineNetwork, PODMAN_OWNER, link_alias};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::{Value, json};
 
 use super::caller::Caller;
 use super::container::Container;
+use super::late_labels;
 use super::membership::Memberships;
 use super::message::{self, Call};
 use super::network::{self, Options, Words};
-use super::pod;
 use super::resolv_conf::{self, ResolvConf};
 use crate::attach::Namespace;
 use crate::container_labels::for_rules;
-use crate::daemon::Daemon;
+use crate::daemon::{self, Daemon};
 use crate::docker_dns::Names;
 use crate::link::claims::Claims;
 use crate::link::{self, Cause, Control, LinkError, Made, Wanted, inspect, naming};
@@ -25,6 +25,8 @@ use crate::service_words;
 
 /// How much of a container's id makes the ids of its instances unique.
 const SHORT_ID: usize = 12;
+/// How long the daemon is waited for about a link that is not there.
+const WITHOUT_LINK: Duration = Duration::from_millis(150);
 /// How often a daemon that is away is offered late labels, and with what pause.
 const ATTEMPTS: u32 = 300;
 const AGAIN: Duration = Duration::from_secs(1);
@@ -51,12 +53,13 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     if call.network.internal || known.is_some_and(|known| known.internal) {
         wanted.claims.ports.clear();
     }
-    let made = link::make(Control { socket: &options.socket, engine_sockets: &sockets(&caller, call) }, &wanted)?;
-    if let Some(pod) = container.pod_with_unknown_labels() {
-        let task = pod::Task { pod: pod.to_owned(), netns: netns.to_owned(), caller: caller.clone() };
+    let made =
+        link::make(Control { engine_sockets: &sockets(&caller, call), ..Control::at(&options.socket) }, &wanted)?;
+    if let Some(source) = container.late.clone() {
+        let task = late_labels::Task { source, netns: netns.to_owned(), caller: caller.clone() };
         if let Err(error) = task.start(input) {
             teardown(netns, call)?;
-            return Err(LinkError::new(Cause::Io, "nobody can wait for the pod's labels", error.to_string()));
+            return Err(LinkError::new(Cause::Io, "nobody can wait for the labels", error.to_string()));
         }
     }
     if !left_out.is_empty() {
@@ -65,7 +68,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     let names = names(call, &container, &made);
     if let (Some(server), [domain, ..]) = (names.servers.first(), names.search.as_slice())
         && let Some(file) = ResolvConf::of(&caller, &call.container_id)
-        && (container.has_several_networks() || file.is_written())
+        && (container.may_have_several_networks() || file.is_written())
     {
         let domain = (!container.was_made_with("--dns-search")).then(|| domain.clone());
         let links = vec![made.lease.host_interface.clone()];
@@ -78,7 +81,8 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
 pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, caller: &Caller) -> Result<(), LinkError> {
     let options = Options::of(&call.network)?;
     let (wanted, _) = wanted(netns, call, &options, container)?;
-    let supply = || link::supply(Control { socket: &options.socket, engine_sockets: &sockets(caller, call) }, &wanted);
+    let supply =
+        || link::supply(Control { engine_sockets: &sockets(caller, call), ..Control::at(&options.socket) }, &wanted);
     // The daemon may be restarting just now.
     for _ in 0..ATTEMPTS {
         match supply() {
@@ -92,14 +96,19 @@ pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, cal
 /// Detaches the container, whatever has become of it, of its network's options and of the daemon.
 pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
     let (endpoint, caller) = (endpoint(call)?, Caller::find());
-    let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call) };
+    let (own, others): (Vec<_>, Vec<_>) = inspect::links_of(&naming::start(&call.container_id))?
+        .into_iter()
+        .partition(|link| link.ifalias == link_alias(&endpoint, &call.link.interface_name));
+    // podman also tears down after a setup that failed, and must not wait for a hung daemon a second time. A daemon that is merely
+    // slow notices by itself that a link is gone.
+    let budget = if own.is_empty() { WITHOUT_LINK } else { daemon::BUDGET };
+    let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call), budget };
     link::remove(control, &endpoint, &call.link.interface_name, Some(&Namespace::named(netns)))?;
     let is_ours_told = call.network.dns_enabled && call.network.network_dns_servers.is_empty();
-    if !is_ours_told || Namespace::named(netns).is_bare() {
-        return Ok(());
-    }
-    let links = inspect::links_of(&naming::start(&call.container_id))?;
-    if let Some(file) = ResolvConf::of(&caller, &call.container_id).filter(|_| !links.is_empty())
+    let links: Vec<String> = others.into_iter().map(|link| link.ifname).collect();
+    if is_ours_told
+        && !links.is_empty()
+        && let Some(file) = ResolvConf::of(&caller, &call.container_id)
         && let Some(server) = file.first_server()
     {
         file.keep(resolv_conf::Wanted { server, domain: None, links }, &caller);
@@ -145,7 +154,7 @@ fn wanted(
         engine: Some(EngineNetwork { gateways: Vec::new(), mtu: options.mtu, internal: call.network.internal }),
         network: Some(options.cluster.clone()).filter(|name| name != DEFAULT_NETWORK),
         labels,
-        labels_awaited: container.pod_with_unknown_labels().is_some(),
+        labels_awaited: container.late.is_some(),
     };
     let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
     // podman has the short id and the host name among the aliases.

@@ -30,6 +30,8 @@ fn daemon_that_is_down_or_hung_fails_a_start_in_time_and_holds_up_no_end() {
         h1.run("stays", "--network front");
         h1.sh(away);
         refused_in_time(h1, RUN, words);
+        // Here podman tears down what was never set up.
+        refused_in_time(h1, &RUN.replace("--rm", "--rm --uidmap 0:200000:65536"), words);
         refused_in_time(h1, "podman network create --driver overlayd back", words);
         assert_eq!(h1.sh("podman rm -f ends 2>&1"), "ends");
         h1.sh(back);

@@ -24,7 +24,7 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
     h2.run("db", "--network front --label role=db");
     let db = &h2.addresses("db", "front")[0];
     h1.sh("podman network create --driver overlayd --opt network=front --opt overlay.label.role=app apps
-           podman pod create --network front --label role=app pod1");
+           podman pod create --network front --label role=app pod1; echo open | podman secret create word -");
     h1.until(&format!("podman run --rm --network front --label role=app box fetch {db}"));
     for (options, passes) in [
         ("--network front --label role=app", true),
@@ -32,7 +32,11 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
         ("--network apps", true),
         ("--pod pod1", true),
         ("--network apps --label role=other", false),
+        // podman tells the labels of such a container only after its start.
+        ("--network front --secret word,type=env --label role=app", true),
+        ("--network front --secret word,type=env", false),
         // The image says role=web.
+        ("--network front --label role=web", true),
         ("--network front", false),
     ] {
         assert_eq!(h1.succeeds(&format!("podman run --rm {options} box fetch {db}")), passes, "{options}");
@@ -42,6 +46,11 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
         play(h1, role, &format!("role: {role}"), &format!("fetch, {db}"));
         assert_eq!(h1.sh(&format!("podman wait {role}-box")), end);
     }
+    let elsewhere = "--root /var/lib/containers/other --runroot /run/other --tmpdir /run/other/tmp";
+    h1.refused(
+        &format!("podman run {elsewhere} --rm --network front --rootfs /tmp/box true"),
+        "before podman's command",
+    );
     let said = h1.sh("podman run --rm --network front --label 'note=a b' box true 2>&1");
     assert!(said.contains("cannot name these labels: note"), "{said}");
 }

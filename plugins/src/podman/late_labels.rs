@@ -1,0 +1,40 @@
+//! Labels that podman tells only after the start: those of a pod from `podman kube play` or the API, and those of a container for which
+//! `podman generate spec` fails.
+//!
+//! The link is made with labels that are unknown, which no rule takes for none, and a process stays behind to supply them.
+
+use std::io::{self, Write as _};
+use std::process::Stdio;
+
+use serde::{Deserialize, Serialize};
+
+use super::caller::Caller;
+use super::container::{Container, LateSource};
+use super::message::{self, Call};
+use super::{setup, staying};
+use crate::link::LinkError;
+
+/// The verb by which the plugin calls itself.
+pub(super) const VERB: &str = "await-labels";
+
+/// What the process is told, beside the input of `setup`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Task {
+    pub(super) source: LateSource,
+    pub(super) netns: String,
+    pub(super) caller: Caller,
+}
+
+impl Task {
+    /// Starts the process.
+    pub(super) fn start(&self, input: &[u8]) -> io::Result<()> {
+        let mut child = staying(VERB, self)?.stdin(Stdio::piped()).spawn()?;
+        child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(input))
+    }
+}
+
+/// The process: waits for the start, and gives the link its labels and services.
+pub(super) fn supply(task: &str, call: &Call) -> Result<(), LinkError> {
+    let Task { source, netns, caller } = message::parse(task.as_bytes())?;
+    setup::supply_labels(&netns, call, &Container::after_start(&caller, &source)?, &caller)
+}
