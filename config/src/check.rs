@@ -10,9 +10,9 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 
 use crate::defaults;
-use crate::effective::{OriginLayer, Origins};
 use crate::endpoint::{Endpoint, HostName, Whose};
 use crate::membership::MembershipLayer;
+use crate::origin::{OriginLayer, Origins};
 use crate::problem::{Place, Problem, Problems};
 use crate::raw::{self, Raw, RawKind, RawMember, RawPeer};
 use crate::reader::{Located, Name, Source, UnicastPrefix};

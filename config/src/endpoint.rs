@@ -1,17 +1,15 @@
 //! Endpoints as they are written: an address with its port, or a name that stands for addresses.
 //!
 //! The checked configuration holds addresses alone. Names are kept beside it, and whoever looks them up puts the address in
-//! by [`Config::settle_names`]; until then an entry is as one without an endpoint.
+//! by [`Config::settle_names`](crate::Config::settle_names); until then an entry is as one without an endpoint.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
 use crate::reader::{quote, unicast};
-use crate::types::{Config, ForeignKind};
 
 /// The longest name in the DNS (RFC 1035, section 2.3.4), in characters.
 const MAX_NAME: usize = 253;
@@ -122,55 +120,10 @@ impl From<Endpoint> for String {
     }
 }
 
-impl Config {
-    /// Every endpoint that is written as a name.
-    pub fn names(&self) -> impl Iterator<Item = (Whose, &HostName)> {
-        let given = self.given.iter().filter_map(|(member, endpoint)| match endpoint {
-            Endpoint::Name(name) => Some((Whose::Member(member.clone()), name)),
-            Endpoint::Address(_) => None,
-        });
-        self.named.iter().map(|(whose, name)| (whose.clone(), name)).chain(given)
-    }
-
-    /// Gives entries whose endpoint is a name the address that `find` has for it; whether anything is another then.
-    pub fn settle_names(&mut self, find: impl Fn(&HostName) -> Option<SocketAddr>) -> bool {
-        let mut is_other = false;
-        for (whose, name) in &self.named {
-            let endpoint = match whose {
-                Whose::Member(name) => {
-                    self.members.iter_mut().find(|member| member.name == *name).map(|member| &mut member.endpoint)
-                }
-                Whose::Peer(name) => {
-                    self.peers.iter_mut().find(|peer| peer.name == *name).and_then(|peer| match &mut peer.kind {
-                        ForeignKind::Wireguard { endpoint, .. } => Some(endpoint),
-                        ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,
-                    })
-                }
-            };
-            if let Some(endpoint) = endpoint {
-                let found = find(name);
-                is_other |= *endpoint != found;
-                *endpoint = found;
-            }
-        }
-        is_other
-    }
-
-    /// Whether a host may be reached at an address that its name has: one host's, and outside the overlay, else packets to it
-    /// would be carried to it for ever.
-    #[must_use]
-    pub fn is_underlay(&self, ip: IpAddr) -> bool {
-        let granted = self.members.iter().flat_map(|member| member.allow.iter().map(|grant| grant.prefix()));
-        let foreign = self.peers.iter().flat_map(|peer| peer.allowed_ips.iter().copied());
-        let own = self.overlay.pool.iter().chain(&self.node.announce).copied();
-        let mut overlay = own.chain(granted).chain(foreign);
-        unicast(ip).is_ok() && !overlay.any(|prefix: Prefix| prefix.len() > 0 && prefix.contains(ip))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{Config, ForeignKind};
 
     #[test]
     fn endpoint_is_an_address_or_a_name_and_never_a_mistyped_address() {

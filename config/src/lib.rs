@@ -17,6 +17,7 @@ pub mod endpoint;
 pub mod key;
 pub mod layer;
 pub mod membership;
+pub mod origin;
 pub mod problem;
 mod raw;
 mod reader;
@@ -25,11 +26,12 @@ pub mod services;
 pub mod types;
 
 pub use diff::{Applies, Change, diff};
-pub use effective::{Origin, OriginLayer, Setting};
+pub use effective::Setting;
 pub use endpoint::{Endpoint, HostName, Whose};
 pub use key::PublicKey;
 pub use layer::Layer;
 pub use membership::MembershipLayer;
+pub use origin::{Origin, OriginLayer};
 pub use problem::{Place, Problem, Problems};
 pub use services::{ContainerAccess, Services};
 pub use types::{

@@ -13,9 +13,10 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 use serde::{Deserialize, Serialize};
 
-use crate::effective::Origins;
 use crate::endpoint::{Endpoint, HostName, Whose};
 use crate::key::PublicKey;
+use crate::origin::Origins;
+use crate::reader::unicast;
 use crate::services::Services;
 
 /// What makes this host a member of a cluster.
@@ -82,6 +83,50 @@ impl Config {
     pub fn encapsulation_with(&self, name: &str) -> Encapsulation {
         let in_file = self.members.iter().find(|member| member.name == name).map(|member| member.encapsulation);
         in_file.unwrap_or_else(|| self.certified.get(name).copied()).unwrap_or(self.overlay.encapsulation)
+    }
+
+    /// Every endpoint that is written as a name.
+    pub fn names(&self) -> impl Iterator<Item = (Whose, &HostName)> {
+        let given = self.given.iter().filter_map(|(member, endpoint)| match endpoint {
+            Endpoint::Name(name) => Some((Whose::Member(member.clone()), name)),
+            Endpoint::Address(_) => None,
+        });
+        self.named.iter().map(|(whose, name)| (whose.clone(), name)).chain(given)
+    }
+
+    /// Gives entries whose endpoint is a name the address that `find` has for it; whether anything is another then.
+    pub fn settle_names(&mut self, find: impl Fn(&HostName) -> Option<SocketAddr>) -> bool {
+        let mut is_other = false;
+        for (whose, name) in &self.named {
+            let endpoint = match whose {
+                Whose::Member(name) => {
+                    self.members.iter_mut().find(|member| member.name == *name).map(|member| &mut member.endpoint)
+                }
+                Whose::Peer(name) => {
+                    self.peers.iter_mut().find(|peer| peer.name == *name).and_then(|peer| match &mut peer.kind {
+                        ForeignKind::Wireguard { endpoint, .. } => Some(endpoint),
+                        ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,
+                    })
+                }
+            };
+            if let Some(endpoint) = endpoint {
+                let found = find(name);
+                is_other |= *endpoint != found;
+                *endpoint = found;
+            }
+        }
+        is_other
+    }
+
+    /// Whether a host may be reached at an address that its name has: one host's, and outside the overlay, else packets to it
+    /// would be carried to it for ever.
+    #[must_use]
+    pub fn is_underlay(&self, ip: IpAddr) -> bool {
+        let granted = self.members.iter().flat_map(|member| member.allow.iter().map(|grant| grant.prefix()));
+        let foreign = self.peers.iter().flat_map(|peer| peer.allowed_ips.iter().copied());
+        let own = self.overlay.pool.iter().chain(&self.node.announce).copied();
+        let mut overlay = own.chain(granted).chain(foreign);
+        unicast(ip).is_ok() && !overlay.any(|prefix: Prefix| prefix.len() > 0 && prefix.contains(ip))
     }
 }
 

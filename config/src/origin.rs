@@ -1,0 +1,63 @@
+//! Where each value of a configuration came from: a default, the membership, the file or the command line.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::problem::Place;
+
+/// Which layer a value came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OriginLayer {
+    /// The table of defaults.
+    Default,
+    /// The membership that `init` or `join` made.
+    Membership,
+    /// The configuration file.
+    File,
+    /// A change made by the command line.
+    Cli,
+}
+
+/// Where a value came from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The layer.
+    pub layer: OriginLayer,
+    /// The file, absent for a default.
+    pub file: Option<String>,
+    /// The line in the file, from 1.
+    pub line: Option<usize>,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.file, self.line) {
+            _ if self.layer == OriginLayer::Membership => f.write_str("membership"),
+            (Some(file), Some(line)) => write!(f, "{file}:{line}"),
+            (Some(file), None) => f.write_str(file),
+            (None, _) => f.write_str("default"),
+        }
+    }
+}
+
+/// The place of every value that is not a default.
+#[derive(Debug, Clone, Default)]
+pub struct Origins(pub(crate) BTreeMap<String, (OriginLayer, Place)>);
+
+impl Origins {
+    /// Where the value of `key` came from. A key below a written one (a list element) has the written one's place.
+    #[must_use]
+    pub fn of(&self, key: &str) -> Origin {
+        match self.0.get(key) {
+            Some((layer, place)) => Origin {
+                layer: *layer,
+                file: Some(place.file.to_string()),
+                line: (place.line > 0).then_some(place.line),
+            },
+            None => Origin { layer: OriginLayer::Default, file: None, line: None },
+        }
+    }
+}
