@@ -1,4 +1,4 @@
-//! Raw → checked: fills in defaults, merges the CLI layer over the file, verifies values against each other.
+//! Raw → checked: lays the membership below the file and the CLI layer over it, and verifies values against each other.
 
 mod cross;
 
@@ -6,20 +6,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use overlay_wire::Encapsulation;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::{Encapsulation, Prefix};
 
-use crate::defaults;
 use crate::endpoint::{Endpoint, HostName, Whose};
 use crate::membership::MembershipLayer;
 use crate::origin::{OriginLayer, Origins};
 use crate::problem::{Place, Problem, Problems};
-use crate::raw::{self, Raw, RawKind, RawMember, RawPeer};
-use crate::reader::{Located, Name, Source, UnicastPrefix};
-use crate::services::{self, Services};
-use crate::types::{
-    Config, Dns, ForeignKind, ForeignPeer, Limits, Log, Member, Metrics, Node, Overlay, Paths, Plumbing, Role,
-};
+use crate::raw::{self, RawFile, RawKind, RawLayer, RawMember, RawPeer};
+use crate::reader::{Located, Source};
+use crate::schema::Keys;
+use crate::services;
+use crate::types::{Config, ForeignKind, ForeignPeer, Member, Node, Overlay, Role};
 
 /// The largest configuration text read, in bytes: thousands of members fit.
 const MAX_TEXT_BYTES: u64 = 4 << 20;
@@ -52,8 +50,9 @@ impl Config {
         layer: Option<(&str, &str)>,
     ) -> Result<Self, Problems> {
         let mut source = Source::new(name, text);
-        let file = raw::read_file(&mut source);
-        let mut checker = Checker { problems: source.problems, origins: Origins::default(), named: BTreeMap::new() };
+        let mut file = raw::read_file(&mut source);
+        let origins = std::mem::take(&mut file.origins);
+        let mut checker = Checker { problems: source.problems, origins, named: BTreeMap::new() };
         let cli = layer.map(|(text, name)| {
             let mut source = Source::new(name, text);
             let raw = raw::read_layer(&mut source);
@@ -115,9 +114,7 @@ impl Config {
     /// The control socket that a configuration text names, whatever else is wrong with it.
     #[must_use]
     pub fn socket_of(text: &str) -> PathBuf {
-        let raw = raw::read_file(&mut Source::new("", text));
-        let in_runtime_dir = raw.runtime_dir.map(|directory| directory.value.join(defaults::SOCKET_NAME));
-        raw.socket.map(|socket| socket.value).or(in_runtime_dir).unwrap_or_else(|| defaults::SOCKET.into())
+        raw::read_file(&mut Source::new("", text)).paths.socket
     }
 
     /// Reads and checks a configuration file alone.
@@ -146,8 +143,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, Problems> {
 }
 
 fn state_dir(text: &str, name: &str) -> PathBuf {
-    let raw = raw::read_file(&mut Source::new(name, text));
-    raw.state_dir.map_or_else(|| PathBuf::from(defaults::STATE_DIR), |located| located.value)
+    raw::read_file(&mut Source::new(name, text)).paths.state_dir
 }
 
 /// Gathers problems and origins while values are taken.
@@ -159,14 +155,6 @@ struct Checker {
 }
 
 impl Checker {
-    /// Takes a value from the file, or its default.
-    fn take<T>(&mut self, key: &str, value: Option<Located<T>>, default: impl FnOnce() -> T) -> T {
-        match self.optional(key, value) {
-            Some(value) => value,
-            None => default(),
-        }
-    }
-
     /// Takes a value that may be absent.
     fn optional<T>(&mut self, key: &str, value: Option<Located<T>>) -> Option<T> {
         let located = value?;
@@ -221,7 +209,12 @@ impl Checker {
         }
     }
 
-    fn finish(mut self, mut file: Raw, membership: Option<&MembershipLayer>, cli: Raw) -> Result<Config, Problems> {
+    fn finish(
+        mut self,
+        mut file: RawFile,
+        membership: Option<&MembershipLayer>,
+        cli: RawLayer,
+    ) -> Result<Config, Problems> {
         let role = match membership {
             Some(membership) => {
                 self.lay_below(&mut file, membership);
@@ -233,61 +226,11 @@ impl Checker {
             }
             None => Role::Standby,
         };
-        let file_place = file.node.place.clone();
-        if let Some(place) = file_place {
-            let place = Place { line: 0, ..place };
-            self.origins.0.insert(String::new(), (OriginLayer::File, place));
-        }
-        let paths = self.paths(file.state_dir, file.runtime_dir, file.socket);
-        let node = self.node(file.node, &paths);
-        let overlay = self.overlay(file.overlay);
-        let plumbing = self.plumbing(file.plumbing);
-        let members = file.members.into_iter().map(|raw| self.member(raw)).collect::<Vec<_>>();
-        let peers = file.peers.into_iter().map(|raw| self.peer(raw, OriginLayer::File)).collect::<Vec<_>>();
-        let policy = PolicySet {
-            default: self.take("policy.default", file.policy.default, || defaults::POLICY),
-            rules: self.list("policy.rules", file.policy.rules, |rule| rule),
-        };
-        let limits = Limits {
-            conntrack_entries: self
-                .take("limits.conntrack_entries", file.conntrack_entries, || defaults::CONNTRACK_ENTRIES),
-            capture_back_seconds: self
-                .take("limits.capture_back_seconds", file.capture_back_seconds, || defaults::CAPTURE_BACK_SECONDS),
-        };
-        let log = Log { level: self.take("log.level", file.log_level, || defaults::LOG_LEVEL) };
-        let metrics =
-            Metrics { listen: self.take("metrics.listen", file.metrics_listen, || Some(defaults::METRICS_LISTEN)) };
-        let is_forward_written = file.dns_forward.is_some();
-        let forward = self.list("dns.forward", file.dns_forward, |address| address);
-        let dns = Dns {
-            enabled: self.take("dns.enabled", file.dns_enabled, || defaults::DNS_ENABLED),
-            domain: self.take("dns.domain", file.dns_domain, || defaults::DNS_DOMAIN.to_owned()),
-            forward: is_forward_written.then_some(forward),
-        };
-        let raw = file.services;
-        let usual = Services::default();
-        let services = Services {
-            cidr: self.take("services.cidr", raw.cidr, || usual.cidr),
-            datacenter: self.take("services.datacenter", raw.datacenter, || usual.datacenter),
-            http: self.take("services.http", raw.http, || usual.http),
-            containers: self.take("services.containers", raw.containers, || usual.containers),
-            consul_dns: self.take("services.consul_dns", raw.consul_dns, || usual.consul_dns),
-            flow_log: self.optional("services.flow_log", raw.flow_log),
-            zone: self.take("services.zone", raw.zone, String::new),
-            region: self.take("services.region", raw.region, String::new),
-            definitions: raw
-                .definitions
-                .into_iter()
-                .filter_map(|(name, value)| {
-                    Some((name.clone(), self.optional(&format!("service.{name}"), Some(value))?))
-                })
-                .collect(),
-            instances: raw
-                .instances
-                .into_iter()
-                .filter_map(|value| self.optional(&format!("instance[{}]", value.value.id), Some(value)))
-                .collect(),
-        };
+        let RawFile {
+            node, overlay, plumbing, members, peers, policy, limits, paths, log, metrics, dns, services, ..
+        } = file;
+        let members = members.into_iter().map(|raw| self.member(raw)).collect::<Vec<_>>();
+        let peers = peers.into_iter().map(|raw| self.peer(raw, OriginLayer::File)).collect::<Vec<_>>();
         if !self.problems.is_empty() {
             // Values that were refused are missing now: cross checks would report the same thing again, differently.
             return Err(self.sorted());
@@ -340,16 +283,10 @@ impl Checker {
     }
 
     /// Fills what the file leaves open from a membership, and refuses what both settle.
-    fn lay_below(&mut self, file: &mut Raw, membership: &MembershipLayer) {
+    fn lay_below(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
         let place = Place { file: membership.place.as_str().into(), line: 0 };
-        let written = [
-            ("node.name", file.node.name.as_ref().map(|value| &value.place)),
-            ("node.prefixes", file.node.prefixes.as_ref().map(|value| &value.place)),
-            ("overlay.cluster", file.overlay.cluster.as_ref().map(|value| &value.place)),
-            ("overlay.pool", file.overlay.pool.as_ref().map(|value| &value.place)),
-        ];
-        for (key, written) in written {
-            if let Some(written) = written {
+        for key in ["node.name", "node.prefixes", "overlay.cluster", "overlay.pool"] {
+            if let Some(written) = self.origins.place(key) {
                 self.problems.push(Problem {
                     place: written.clone(),
                     key: key.to_owned(),
@@ -359,31 +296,48 @@ impl Checker {
                 });
             }
         }
-        let list = |prefixes: &[Prefix]| Located {
-            value: prefixes
-                .iter()
-                .map(|prefix| Located { value: UnicastPrefix(*prefix), place: place.clone() })
-                .collect::<Vec<_>>(),
-            place: place.clone(),
-        };
-        file.node.name = Some(Located { value: Name(membership.name.clone()), place: place.clone() });
-        file.node.prefixes = Some(list(&membership.prefixes));
-        file.overlay.cluster = Some(Located { value: Name(membership.cluster.clone()), place: place.clone() });
-        file.overlay.pool = Some(list(&membership.pool));
         // Unencrypted packets need a trusted underlay written for this very host; the cluster's wish is none.
-        let is_trusting = file.overlay.trusted_underlay.is_some() || !membership.trusted_underlay.is_empty();
-        let wanted = membership.encapsulation.filter(|wanted| wanted.is_encrypted() || is_trusting);
-        if let (None, Some(value)) = (&file.overlay.encapsulation, wanted) {
-            file.overlay.encapsulation = Some(Located { value, place: place.clone() });
+        let is_trusting =
+            self.origins.place("overlay.trusted_underlay").is_some() || !membership.trusted_underlay.is_empty();
+        // Says whether the file leaves a key open, and if so records the membership as the origin of it and its elements.
+        let mut claim = |key: &str, elements: usize| {
+            let is_open = self.origins.place(key).is_none();
+            if is_open {
+                self.origins.insert_written(key, place.clone(), vec![place.clone(); elements]);
+            }
+            is_open
+        };
+        if claim("node.name", 0) {
+            file.node.name.clone_from(&membership.name);
         }
-        if file.overlay.trusted_underlay.is_none() && !membership.trusted_underlay.is_empty() {
-            file.overlay.trusted_underlay = Some(list(&membership.trusted_underlay));
+        if claim("node.prefixes", membership.prefixes.len()) {
+            file.node.prefixes.clone_from(&membership.prefixes);
         }
-        if let (None, Some(value)) = (&file.overlay.listen_port, membership.listen_port) {
-            file.overlay.listen_port = Some(Located { value, place: place.clone() });
+        if claim("overlay.cluster", 0) {
+            file.overlay.cluster.clone_from(&membership.cluster);
         }
-        if let (None, Some(value)) = (&file.policy.default, membership.policy) {
-            file.policy.default = Some(Located { value, place: place.clone() });
+        if claim("overlay.pool", membership.pool.len()) {
+            file.overlay.pool.clone_from(&membership.pool);
+        }
+        if let Some(wanted) = membership.encapsulation
+            && (wanted.is_encrypted() || is_trusting)
+            && claim("overlay.encapsulation", 0)
+        {
+            file.overlay.encapsulation = wanted;
+        }
+        let trusted = &membership.trusted_underlay;
+        if !trusted.is_empty() && claim("overlay.trusted_underlay", trusted.len()) {
+            file.overlay.trusted_underlay.clone_from(trusted);
+        }
+        if let Some(port) = membership.listen_port
+            && claim("overlay.listen_port", 0)
+        {
+            file.overlay.listen_port = port;
+        }
+        if let Some(default) = membership.policy
+            && claim("policy.default", 0)
+        {
+            file.policy.default = default;
         }
     }
 
@@ -396,64 +350,6 @@ impl Checker {
         self.problems.sort();
         self.problems.dedup();
         Problems(self.problems)
-    }
-
-    fn paths(
-        &mut self,
-        state_dir: Option<Located<PathBuf>>,
-        runtime_dir: Option<Located<PathBuf>>,
-        socket: Option<Located<PathBuf>>,
-    ) -> Paths {
-        let state_dir = self.take("paths.state_dir", state_dir, || defaults::STATE_DIR.into());
-        let runtime_dir = self.take("paths.runtime_dir", runtime_dir, || defaults::RUNTIME_DIR.into());
-        let socket = self.take("paths.socket", socket, || runtime_dir.join(defaults::SOCKET_NAME));
-        Paths { state_dir, runtime_dir, socket }
-    }
-
-    fn node(&mut self, raw: raw::RawNode, paths: &Paths) -> Node {
-        Node {
-            name: self.take("node.name", raw.name.map(|name| name.map(|name| name.0)), String::new),
-            identity_file: self
-                .take("node.identity_file", raw.identity_file, || paths.state_dir.join(defaults::IDENTITY_NAME)),
-            prefixes: self.list("node.prefixes", raw.prefixes, |prefix| prefix.0),
-            announce: self.list("node.announce", raw.announce, |prefix| prefix.0),
-            endpoints: self.list("node.endpoints", raw.endpoints, |endpoint| endpoint.0),
-        }
-    }
-
-    fn overlay(&mut self, raw: raw::RawOverlay) -> Overlay {
-        let cluster = raw.cluster.map(|name| name.map(|name| name.0));
-        Overlay {
-            cluster: self.take("overlay.cluster", cluster, || defaults::CLUSTER.to_owned()),
-            pool: self.list("overlay.pool", raw.pool, |prefix| prefix.0),
-            interface: self.take("overlay.interface", raw.interface, || defaults::INTERFACE.to_owned()),
-            listen_port: self.take("overlay.listen_port", raw.listen_port, || defaults::LISTEN_PORT),
-            mtu: self.take("overlay.mtu", raw.mtu, || None),
-            encapsulation: self.take("overlay.encapsulation", raw.encapsulation, || defaults::ENCAPSULATION),
-            trusted_underlay: self.list("overlay.trusted_underlay", raw.trusted_underlay, |prefix| prefix.0),
-            offload: self.take("overlay.offload", raw.offload, || defaults::OFFLOAD),
-            udp_segmentation: self
-                .take("overlay.udp_segmentation", raw.udp_segmentation, || defaults::UDP_SEGMENTATION),
-            workers: self.take("overlay.workers", raw.workers, || None),
-            private_key_file: self.optional("overlay.private_key_file", raw.private_key_file),
-        }
-    }
-
-    fn plumbing(&mut self, raw: raw::RawPlumbing) -> Plumbing {
-        Plumbing {
-            table_local: self.take("plumbing.tables.local", raw.table_local, || defaults::TABLE_LOCAL),
-            table_overlay: self.take("plumbing.tables.overlay", raw.table_overlay, || defaults::TABLE_OVERLAY),
-            table_egress: self.take("plumbing.tables.egress", raw.table_egress, || defaults::TABLE_EGRESS),
-            rule_priority: self.take("plumbing.rule_priority", raw.rule_priority, || defaults::RULE_PRIORITY),
-            route_protocol: self.take("plumbing.route_protocol", raw.route_protocol, || defaults::ROUTE_PROTOCOL),
-            mark_container: self.take("plumbing.mark_container", raw.mark_container, || defaults::MARK_CONTAINER),
-            mark_socket: self.take("plumbing.mark_socket", raw.mark_socket, || defaults::MARK_SOCKET),
-            group: self.take("plumbing.group", raw.group, || defaults::GROUP),
-            nft_table: self.take("plumbing.nft_table", raw.nft_table, || defaults::NFT_TABLE.to_owned()),
-            masquerade: self.take("plumbing.masquerade", raw.masquerade, || defaults::MASQUERADE),
-            masquerade_remote: self.take("plumbing.masquerade_remote", raw.masquerade_remote, || defaults::MASQUERADE),
-            shortcut: self.take("plumbing.shortcut", raw.shortcut, || defaults::SHORTCUT),
-        }
     }
 
     /// Checks one member; `None` when a problem that makes it unusable was reported while reading.
@@ -492,8 +388,8 @@ impl Checker {
             RawKind::Gre { endpoint, key: gre_key, checksum, sequence } => ForeignKind::Gre {
                 endpoint: self.optional(&key("endpoint"), endpoint)?.0,
                 key: self.optional(&key("gre_key"), gre_key),
-                checksum: self.take(&key("gre_checksum"), checksum, || false),
-                sequence: self.take(&key("gre_sequence"), sequence, || false),
+                checksum: self.optional(&key("gre_checksum"), checksum).unwrap_or(false),
+                sequence: self.optional(&key("gre_sequence"), sequence).unwrap_or(false),
             },
             RawKind::Ipip { endpoint } => ForeignKind::Ipip { endpoint: self.optional(&key("endpoint"), endpoint)?.0 },
         };
@@ -509,8 +405,8 @@ impl Checker {
     }
 
     /// Merges what the command line set over the file; what both set is refused with both places.
-    fn merge(&mut self, parts: &mut Parts, cli: Raw) {
-        for prefix in cli.node.announce.map(|list| list.value).unwrap_or_default() {
+    fn merge(&mut self, parts: &mut Parts, cli: RawLayer) {
+        for prefix in cli.announce.map(|list| list.value).unwrap_or_default() {
             let (value, place) = (prefix.value.0, prefix.place);
             if let Some(index) = parts.node.announce.iter().position(|have| *have == value) {
                 self.clash(
@@ -526,13 +422,13 @@ impl Checker {
             self.origins.0.insert("node.announce".to_owned(), (OriginLayer::Cli, place));
             parts.node.announce.push(value);
         }
-        if let Some(encapsulation) = cli.overlay.encapsulation {
+        if let Some(encapsulation) = cli.encapsulation {
             let undo = "overlayctl peer set --default encapsulation=config";
             self.set("overlay.encapsulation", encapsulation, &mut parts.overlay.encapsulation, undo);
         }
         if let Some(place) = cli.policy.place {
             // A file that spells out the defaults has no opinion of its own.
-            let default = parts.policy.default != defaults::POLICY && self.is_written("policy.default");
+            let default = parts.policy.default != PolicySet::defaults().default && self.is_written("policy.default");
             let written = [("policy.default", default), ("policy.rules", !parts.policy.rules.is_empty())];
             if let Some((key, _)) = written.into_iter().find(|(_, opinion)| *opinion) {
                 self.clash(place, "policy", key, "overlayctl policy apply --local --reset");
@@ -615,12 +511,6 @@ impl Checker {
             expected: format!("one of the two; `{undo}` drops the change made by the command line"),
             in_file: Some(file),
         });
-    }
-}
-
-impl<T> Located<T> {
-    fn map<U>(self, convert: impl FnOnce(T) -> U) -> Located<U> {
-        Located { value: convert(self.value), place: self.place }
     }
 }
 

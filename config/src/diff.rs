@@ -4,17 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::schema::{self, Applies};
 use crate::types::Config;
-
-/// When a change takes effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Applies {
-    /// At the reload.
-    Live,
-    /// At the next start; a reload refuses it.
-    Restart,
-}
 
 /// One value that differs between two configurations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,30 +20,16 @@ pub struct Change {
     pub applies: Applies,
 }
 
-/// Keys whose change takes effect at a reload: the key itself, or everything below one that ends in `.` or `[`.
-const LIVE: &[&str] = &[
-    "node.announce",
-    "node.endpoints",
-    "overlay.encapsulation",
-    "overlay.udp_segmentation",
-    "member[",
-    "peer[",
-    "policy.",
-    "log.level",
-    "service.",
-    "instance[",
-    "services.cidr",
-    "services.datacenter",
-    "services.flow_log",
-    "services.zone",
-    "services.region",
-];
+/// How the keys of the sections that repeat begin. A reload applies all of them.
+const REPEATED_SECTIONS: [&str; 4] = ["member[", "peer[", "service.", "instance["];
 
 /// When a change of `key` takes effect.
 #[must_use]
 pub fn applies(key: &str) -> Applies {
-    let live = LIVE.iter().any(|live| if live.ends_with(['.', '[']) { key.starts_with(live) } else { key == *live });
-    if live { Applies::Live } else { Applies::Restart }
+    if REPEATED_SECTIONS.iter().any(|section| key.starts_with(section)) {
+        return Applies::Live;
+    }
+    schema::keys().find(|known| known.path() == key).map_or(Applies::Restart, |known| known.applies)
 }
 
 /// Every value that differs, in key order; empty when the two are the same.

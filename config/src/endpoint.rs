@@ -123,7 +123,7 @@ impl From<Endpoint> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Config, ForeignKind};
+    use crate::types::Config;
 
     #[test]
     fn endpoint_is_an_address_or_a_name_and_never_a_mistyped_address() {

@@ -19,6 +19,7 @@ use crate::endpoint::Endpoint;
 use crate::problem::Problems;
 use crate::raw::{self, RawKind};
 use crate::reader::Source;
+use crate::schema::Keys;
 use crate::types::{ForeignKind, ForeignPeer};
 
 /// Changes made by the command line.
@@ -49,9 +50,9 @@ impl Layer {
         if !source.problems.is_empty() {
             return Err(Problems(source.problems));
         }
-        let announce = raw.node.announce.map(|list| list.value).unwrap_or_default();
+        let announce = raw.announce.map(|list| list.value).unwrap_or_default();
         let policy = raw.policy.place.map(|_| PolicySet {
-            default: raw.policy.default.map_or(crate::defaults::POLICY, |default| default.value),
+            default: raw.policy.default.map_or(PolicySet::defaults().default, |default| default.value),
             rules: raw.policy.rules.map(|list| list.value).unwrap_or_default().into_iter().map(|r| r.value).collect(),
         });
         let (mut member_encapsulation, mut member_endpoint) = (BTreeMap::new(), BTreeMap::new());
@@ -62,7 +63,7 @@ impl Layer {
         }
         Ok(Self {
             announce: announce.into_iter().map(|prefix| prefix.value.0).collect(),
-            encapsulation: raw.overlay.encapsulation.map(|located| located.value),
+            encapsulation: raw.encapsulation.map(|located| located.value),
             member_encapsulation,
             member_endpoint,
             peers: raw.peers.into_iter().filter_map(peer).collect(),

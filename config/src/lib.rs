@@ -1,9 +1,9 @@
 //! Configuration: TOML in, checked values out.
 //!
-//! A file goes through three steps. `reader` and `raw` parse it and keep the place of every value; `check` fills in
-//! defaults and verifies values against each other; only [`Config`] leaves the crate. Every problem is reported in one
-//! run, each with file, line, key and what was expected. Secrets are never part of a configuration, only the paths of
-//! the files that hold them ([`secret`]).
+//! Every key is declared once, in the table of [`schema`]. `reader` and `raw` parse a file by that table and keep the
+//! place of every value; `check` merges the layers and verifies values against each other; only [`Config`] leaves the
+//! crate. Every problem is reported in one run, each with file, line, key and what was expected. Secrets are never part
+//! of a configuration, only the paths of the files that hold them ([`secret`]).
 //!
 //! The crate reads files when asked to and is pure otherwise.
 
@@ -21,11 +21,12 @@ pub mod origin;
 pub mod problem;
 mod raw;
 mod reader;
+pub mod schema;
 pub mod secret;
-pub mod services;
+mod services;
 pub mod types;
 
-pub use diff::{Applies, Change, diff};
+pub use diff::{Change, diff};
 pub use effective::Setting;
 pub use endpoint::{Endpoint, HostName, Whose};
 pub use key::PublicKey;
@@ -33,7 +34,7 @@ pub use layer::Layer;
 pub use membership::MembershipLayer;
 pub use origin::{Origin, OriginLayer};
 pub use problem::{Place, Problem, Problems};
-pub use services::{ContainerAccess, Services};
+pub use schema::{Applies, ContainerAccess, Services};
 pub use types::{
     Config, ForeignKind, ForeignPeer, Grant, Limits, Log, LogLevel, Member, Node, Overlay, Paths, Plumbing, Role,
 };

@@ -48,6 +48,19 @@ impl fmt::Display for Origin {
 pub struct Origins(pub(crate) BTreeMap<String, (OriginLayer, Place)>);
 
 impl Origins {
+    /// Records where a key was written. The places of a list's elements go under `KEY[INDEX]`, for the cross checks.
+    pub(crate) fn insert_written(&mut self, key: &str, place: Place, elements: impl IntoIterator<Item = Place>) {
+        self.0.insert(key.to_owned(), (OriginLayer::File, place));
+        for (index, place) in elements.into_iter().enumerate() {
+            self.0.insert(format!("{key}[{index}]"), (OriginLayer::File, place));
+        }
+    }
+
+    /// Where a key was written; `None` if it has its default.
+    pub(crate) fn place(&self, key: &str) -> Option<&Place> {
+        self.0.get(key).map(|(_, place)| place)
+    }
+
     /// Where the value of `key` came from. A key below a written one (a list element) has the written one's place.
     #[must_use]
     pub fn of(&self, key: &str) -> Origin {

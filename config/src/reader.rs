@@ -320,6 +320,8 @@ pub(crate) mod expect {
     pub(crate) const ENCAPSULATION: &str = "\"wireguard\", \"gre\" or \"ipip\"";
     pub(crate) const KEY: &str = "a public key: 44 characters of base64";
     pub(crate) const IP: &str = "an IP address, as in \"192.0.2.2\"";
+    pub(crate) const DEFAULT_POLICY: &str = "\"open\", \"members\" or \"deny\"";
+    pub(crate) const RULE: &str = "a rule, as in \"allow tcp/443 from any to 10.42.1.0/24\"";
     pub(crate) const GRANT: &str = "\"PREFIX\" or \"PREFIX max LENGTH\", as in \"10.42.0.0/16 max 24\"";
 }
 
@@ -435,6 +437,12 @@ pub(crate) fn kind(value: &DeValue<'_>) -> String {
         DeValue::Boolean(value) => format!("got {value}"),
         other => format!("got a value of type {}", other.type_str()),
     }
+}
+
+/// A list as `overlayctl config show` prints it.
+pub(crate) fn show_list(list: &[impl Display]) -> String {
+    let texts: Vec<String> = list.iter().map(ToString::to_string).collect();
+    format!("[{}]", texts.join(", "))
 }
 
 pub(crate) fn quote(text: &str) -> String {

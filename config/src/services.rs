@@ -1,139 +1,17 @@
-//! The sections `[services]`, `[service.NAME]` and `[[instance]]`.
+//! Reads the sections `[service.NAME]` and `[[instance]]`, and checks services against the rest of the configuration.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 use overlay_wire::service::{Definition, Registration, is_service_name};
 
-use crate::defaults;
-use crate::reader::{Located, Section, Source, UnicastPrefix, expect, kind, quote, string};
+use crate::origin::Origins;
+use crate::reader::{Section, Source, expect};
+use crate::schema::{Keys, Services};
 
-/// Services: where they are found, and those that the file names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Services {
-    /// Virtual addresses come from these, at most one of each family; none: services have no addresses of their own.
-    pub cidr: Vec<Prefix>,
-    /// The datacenter that Consul's clients are told.
-    pub datacenter: String,
-    /// Where HTTP is served; `None`: nowhere.
-    pub http: Option<SocketAddr>,
-    /// What containers may do by HTTP.
-    pub containers: ContainerAccess,
-    /// Where names below `.consul` are answered; `None`: nowhere.
-    pub consul_dns: Option<SocketAddr>,
-    /// The file that gets a line for each connection through a service's address that ended; `None`: none.
-    pub flow_log: Option<PathBuf>,
-    /// The zone this host is in; empty: none.
-    pub zone: String,
-    /// The region of that zone; empty: none.
-    pub region: String,
-    /// What services are, by name.
-    pub definitions: BTreeMap<String, Definition>,
-    /// Instances on this host.
-    pub instances: Vec<Registration>,
-}
-
-impl Default for Services {
-    fn default() -> Self {
-        Self {
-            cidr: defaults::services_cidr(),
-            datacenter: defaults::DATACENTER.to_owned(),
-            http: Some(defaults::SERVICES_HTTP),
-            containers: ContainerAccess::default(),
-            consul_dns: Some(defaults::CONSUL_DNS),
-            flow_log: None,
-            zone: String::new(),
-            region: String::new(),
-            definitions: BTreeMap::new(),
-            instances: Vec::new(),
-        }
-    }
-}
-
-/// What containers may do by HTTP, on their own host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum ContainerAccess {
-    /// They are not answered.
-    Off,
-    /// Find services.
-    #[default]
-    Read,
-    /// Also register instances at their own address.
-    Register,
-}
-
-impl ContainerAccess {
-    const ALL: [Self; 3] = [Self::Off, Self::Read, Self::Register];
-
-    /// The name used in configuration.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Off => "off",
-            Self::Read => "read",
-            Self::Register => "register",
-        }
-    }
-}
-
-/// What the file says.
-#[derive(Default)]
-pub(crate) struct RawServices {
-    pub(crate) cidr: Option<Located<Vec<Prefix>>>,
-    pub(crate) datacenter: Option<Located<String>>,
-    pub(crate) http: Option<Located<Option<SocketAddr>>>,
-    pub(crate) containers: Option<Located<ContainerAccess>>,
-    pub(crate) consul_dns: Option<Located<Option<SocketAddr>>>,
-    pub(crate) flow_log: Option<Located<PathBuf>>,
-    pub(crate) zone: Option<Located<String>>,
-    pub(crate) region: Option<Located<String>>,
-    pub(crate) definitions: Vec<(String, Located<Definition>)>,
-    pub(crate) instances: Vec<Located<Registration>>,
-}
-
-/// Reads the three sections.
-pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>) -> RawServices {
-    let mut section = root.table(source, "services");
-    let mut raw = RawServices {
-        cidr: section.value(
-            source,
-            "cidr",
-            "a prefix, or one of each family in a list, as in \"10.96.0.0/16\"",
-            |value| {
-                let parse = |text: &str| text.parse::<UnicastPrefix>().map(|prefix| prefix.0);
-                let list = match value.as_array() {
-                    Some(array) => {
-                        array.iter().map(|item| parse(string(item.get_ref())?)).collect::<Result<Vec<_>, _>>()?
-                    }
-                    None => vec![parse(string(value)?)?],
-                };
-                let is_short = |prefix: &Prefix| prefix.len() <= if prefix.is_ipv4() { 29 } else { 125 };
-                let one_each = list.len() < 2 || list.len() == 2 && list[0].is_ipv4() != list[1].is_ipv4();
-                if !one_each {
-                    return Err("two of one family".to_owned());
-                }
-                list.iter()
-                    .find(|prefix| !is_short(prefix))
-                    .map_or(Ok(()), |prefix| Err(format!("{prefix} has no room")))?;
-                Ok(list)
-            },
-        ),
-        datacenter: name(source, &mut section, "datacenter"),
-        http: listen(source, &mut section, "http"),
-        containers: section.value(source, "containers", "\"off\", \"read\" or \"register\"", |value| {
-            let text = string(value)?;
-            let found = ContainerAccess::ALL.into_iter().find(|access| access.name() == text);
-            found.ok_or_else(|| format!("got {}", quote(text)))
-        }),
-        consul_dns: listen(source, &mut section, "consul_dns"),
-        flow_log: section.path(source, "flow_log"),
-        zone: name(source, &mut section, "zone"),
-        region: name(source, &mut section, "region"),
-        ..RawServices::default()
-    };
-    section.finish(source);
+/// Reads `[services]` and the two sections that belong to it.
+pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mut Origins) -> Services {
+    let mut services = Services::read(source, root, origins);
     for (name, section) in root.table(source, "service").children(source) {
         if !is_service_name(&name) {
             source.problem(section.place.clone(), &section.path, "no name of a service".to_owned(), expect::NAME);
@@ -141,7 +19,10 @@ pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>) -> RawServic
         }
         let Some(definition) = section.spec::<Definition>(source, toml::Table::new()) else { continue };
         match definition.value.check() {
-            Ok(()) => raw.definitions.push((name, definition)),
+            Ok(()) => {
+                origins.insert_written(&format!("service.{name}"), definition.place, []);
+                services.definitions.insert(name, definition.value);
+            }
             Err(error) => source.problem(definition.place, &section.path_of(error.field), error.why, "another value"),
         }
     }
@@ -155,35 +36,14 @@ pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>) -> RawServic
         }
         let Some(registration) = section.spec::<Registration>(source, base) else { continue };
         match registration.value.complete() {
-            Ok(value) => raw.instances.push(Located { value, place: registration.place }),
+            Ok(instance) => {
+                origins.insert_written(&format!("instance[{}]", instance.id), registration.place, []);
+                services.instances.push(instance);
+            }
             Err(error) => source.problem(registration.place, &section.path_of(error.field), error.why, "another value"),
         }
     }
-    raw
-}
-
-fn name(source: &mut Source<'_>, section: &mut Section<'_>, key: &'static str) -> Option<Located<String>> {
-    section.value(source, key, expect::NAME, |value| {
-        let text = string(value)?;
-        if is_service_name(text) { Ok(text.to_owned()) } else { Err(format!("got {}", quote(text))) }
-    })
-}
-
-/// Only this host itself is answered everything, so only its loopback is taken.
-fn listen(
-    source: &mut Source<'_>,
-    section: &mut Section<'_>,
-    key: &'static str,
-) -> Option<Located<Option<SocketAddr>>> {
-    section.value(source, key, "a loopback address and port, as in \"127.0.0.1:8500\", or \"off\"", |value| {
-        let text = value.as_str().ok_or_else(|| kind(value))?;
-        if text == "off" {
-            return Ok(None);
-        }
-        let address =
-            text.parse().ok().filter(|address: &SocketAddr| address.port() != 0 && address.ip().is_loopback());
-        address.map(Some).ok_or_else(|| format!("got {}", quote(text)))
-    })
+    services
 }
 
 /// Problems of services with the rest of the configuration: the key, and what is wrong.
@@ -192,7 +52,7 @@ pub(crate) fn cross_check(services: &Services, pool: &[Prefix], own: &[Prefix]) 
     for range in &services.cidr {
         if let Some(clash) = pool.iter().chain(own).find(|prefix| prefix.overlaps(range)) {
             let usual =
-                if defaults::services_cidr().contains(range) { " (the default for addresses of services)" } else { "" };
+                if Services::defaults().cidr.contains(range) { " (the default for addresses of services)" } else { "" };
             problems
                 .push(("services.cidr".to_owned(), format!("{range}{usual} overlaps {clash}, which containers have")));
         }

@@ -1,23 +1,22 @@
 //! The checked configuration: what the rest of the product works with.
 //!
 //! Values of these types satisfy the cross checks of this crate when they come from [`Config::parse`] or
-//! [`Config::load`].
+//! [`Config::load`]. The types of single sections are declared by the table of keys, in [`crate::schema`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::str::FromStr;
 
 pub use overlay_wire::gossip::Grant;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::{Encapsulation, Mtu, Prefix};
+use overlay_wire::{Encapsulation, Prefix};
 use serde::{Deserialize, Serialize};
 
 use crate::endpoint::{Endpoint, HostName, Whose};
 use crate::key::PublicKey;
 use crate::origin::Origins;
 use crate::reader::unicast;
-use crate::services::Services;
+pub use crate::schema::{Dns, Limits, Log, LogLevel, LogLevelError, Metrics, Node, Overlay, Paths, Plumbing, Services};
 
 /// What makes this host a member of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,78 +129,6 @@ impl Config {
     }
 }
 
-/// This host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
-    /// The host's name: 1 to 63 lower-case letters, digits and hyphens.
-    pub name: String,
-    /// File that holds the Ed25519 identity key.
-    pub identity_file: PathBuf,
-    /// The host's own container prefixes, inside the pool. The first address of the first prefix of each family is the
-    /// host address.
-    pub prefixes: Vec<Prefix>,
-    /// Further prefixes behind this host that it announces.
-    pub announce: Vec<Prefix>,
-    /// Underlay addresses told to the others; empty: found from the routes to them.
-    pub endpoints: Vec<SocketAddr>,
-}
-
-/// The overlay network.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Overlay {
-    /// The cluster's name; hosts of different clusters never talk.
-    pub cluster: String,
-    /// Prefixes that all host prefixes are part of.
-    pub pool: Vec<Prefix>,
-    /// The name of the TUN device.
-    pub interface: String,
-    /// The UDP port for WireGuard and gossip.
-    pub listen_port: u16,
-    /// MTU of the TUN and of containers; `None`: underlay MTU − 80.
-    pub mtu: Option<Mtu>,
-    /// The encapsulation asked for where a peer names none.
-    pub encapsulation: Encapsulation,
-    /// Underlay prefixes inside which unencrypted encapsulations are acceptable.
-    pub trusted_underlay: Vec<Prefix>,
-    /// Whether to use super-packets (virtio-net headers, segmentation offloads) on the TUN.
-    pub offload: bool,
-    /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are lost.
-    pub udp_segmentation: bool,
-    /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
-    pub workers: Option<u16>,
-    /// File that holds the X25519 key for foreign WireGuard peers; `None`: a fresh key at every start.
-    pub private_key_file: Option<PathBuf>,
-}
-
-/// Numbers and names used in the host's kernel; configurable so that they never collide with another program's.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plumbing {
-    /// Route table of local containers.
-    pub table_local: u32,
-    /// Route table of the overlay prefixes.
-    pub table_overlay: u32,
-    /// Route table for what containers send.
-    pub table_egress: u32,
-    /// Priority of the first of our rules; up to 20 behind it are used.
-    pub rule_priority: u32,
-    /// Route protocol number that marks our routes.
-    pub route_protocol: u8,
-    /// Packet mark bit set on what containers send.
-    pub mark_container: u32,
-    /// Packet mark bit of our own underlay sockets.
-    pub mark_socket: u32,
-    /// Device group of container links.
-    pub group: u32,
-    /// Name of our nft table.
-    pub nft_table: String,
-    /// Whether containers reach the outside through the host's address.
-    pub masquerade: bool,
-    /// Whether that includes what other hosts send into a network that this host announces.
-    pub masquerade_remote: bool,
-    /// Whether containers' packets to and from the overlay skip the host's IP stack.
-    pub shortcut: bool,
-}
-
 /// A member of the cluster, named by the file (static mode).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -283,104 +210,11 @@ impl ForeignKind {
     }
 }
 
-/// Bounds of tables.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Limits {
-    /// Flows tracked at most.
-    pub conntrack_entries: u32,
-    /// Seconds of packets kept for `overlayctl capture --back`; 0: none.
-    pub capture_back_seconds: u32,
-}
-
-/// Where files are; all absolute.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Paths {
-    /// State that outlives a restart.
-    pub state_dir: PathBuf,
-    /// State that does not outlive a boot.
-    pub runtime_dir: PathBuf,
-    /// The control socket.
-    pub socket: PathBuf,
-}
-
 impl Paths {
     /// The file that holds changes made by the command line.
     #[must_use]
     pub fn cli_layer(&self) -> PathBuf {
         self.state_dir.join("cli-layer.toml")
-    }
-}
-
-/// Logging.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Log {
-    /// The least severe level that is written.
-    pub level: LogLevel,
-}
-
-/// The page of figures for a collector.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Metrics {
-    /// Where it is served; `None`: nowhere.
-    pub listen: Option<SocketAddr>,
-}
-
-/// The server of names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dns {
-    /// Whether it runs.
-    pub enabled: bool,
-    /// The domain of hosts and containers, in lower case.
-    pub domain: String,
-    /// Servers that are asked about everything else; `None`: those of the host's `/etc/resolv.conf`.
-    pub forward: Option<Vec<IpAddr>>,
-}
-
-/// How much is logged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogLevel {
-    /// Someone must act.
-    Error,
-    /// Something is not as it should be.
-    Warn,
-    /// One line per change of state.
-    Info,
-    /// What leads to a change of state.
-    Debug,
-    /// Single packets.
-    Trace,
-}
-
-impl LogLevel {
-    const ALL: [Self; 5] = [Self::Error, Self::Warn, Self::Info, Self::Debug, Self::Trace];
-
-    /// The name used in configuration.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Warn => "warn",
-            Self::Info => "info",
-            Self::Debug => "debug",
-            Self::Trace => "trace",
-        }
-    }
-}
-
-/// The text names no log level.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a log level")]
-pub struct LogLevelError(String);
-
-impl FromStr for LogLevel {
-    type Err = LogLevelError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::ALL
-            .into_iter()
-            .find(|level| level.name() == text)
-            .ok_or_else(|| LogLevelError(text.chars().take(32).collect()))
     }
 }
 

@@ -93,19 +93,8 @@ fn full_configuration_is_read_as_written() {
 }
 
 #[test]
-fn defaults_table_says_what_an_empty_file_gets() {
-    let config = Config::parse(MINIMAL, "f.toml").expect("it is valid");
-    let shown: Vec<(String, String)> = config
-        .settings()
-        .into_iter()
-        .filter(|setting| setting.origin.layer == OriginLayer::Default)
-        .map(|setting| (setting.key, setting.value))
-        .collect();
-    let table: Vec<(String, String)> = overlay_config::defaults::TABLE
-        .iter()
-        .map(|default| (default.key.to_owned(), default.value.to_owned()))
-        .collect();
-    assert_eq!(shown, table);
+fn default_socket_is_where_the_command_line_looks() {
+    assert_eq!(Config::socket_of("").to_str(), Some(overlay_config::defaults::SOCKET));
 }
 
 #[test]

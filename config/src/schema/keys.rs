@@ -1,0 +1,539 @@
+//! The table of keys. Each row declares a field of a checked type and the key that sets it.
+//!
+//! The entries of a row, in this order:
+//!
+//! - `name`: the key's name, only where it differs from the field's.
+//! - `format`: how the value is read and shown; see `format.rs`.
+//! - `default`: the value of a key that is not written, with the reason for it in a comment.
+//! - `default_text`, optional: what the manual says instead of that value.
+//! - `range`, optional: unit and range, for the manual.
+//! - `applies`: `Live` if the daemon puts a new value in force at a reload, else `Restart`.
+//! - `manual`: the key's description in `docs/configuration.md`.
+//!
+//! Fields behind `and` are not keys of the section, and start out empty.
+
+use std::collections::BTreeMap;
+use std::convert::identity;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use overlay_wire::gossip::names::is_label;
+use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
+use overlay_wire::service::{Definition, Registration, is_service_name};
+use overlay_wire::{Encapsulation, Mtu, Prefix};
+
+use super::choices::{ContainerAccess, LogLevel};
+use super::format::{
+    AbsolutePath, AutoOr, Boolean, EmptyOr, Format, Integer, List, ListenAddress, Mark, Optional, PREFIXES, Parsed,
+    PrefixPerFamily, Text,
+};
+use super::section::{KeyReader, Keys, section};
+use super::{Applies, Key};
+use crate::reader::{OwnEndpoint, expect, is_name};
+
+const REQUIRED: &str = "must be written, or come from a membership";
+const NAME: Text = Text(expect::NAME, is_name);
+const SERVICE_NAME: Text = Text(expect::NAME, is_service_name);
+/// Clients on this host may ask for anything, so no other host may reach the address.
+const LOOPBACK: ListenAddress =
+    ListenAddress("a loopback address and port, as in \"127.0.0.1:8500\", or \"off\"", |address| {
+        address.ip().is_loopback()
+    });
+
+section! {
+    /// This host.
+    pub struct Node in "node" {
+        /// The host's name: 1 to 63 lower-case letters, digits and hyphens.
+        name: String {
+            format: NAME,
+            default: String::new(),
+            default_text: REQUIRED,
+            applies: Restart,
+            manual: "The host's name. Gossip tells it to the others; rules name it as `host:NAME`.",
+        }
+        /// File that holds the Ed25519 identity key.
+        identity_file: PathBuf {
+            format: AbsolutePath,
+            default: PathBuf::new(), // beside the other state that outlives a restart; filled in when the file is read
+            default_text: "`<state_dir>/identity.key`",
+            applies: Restart,
+            manual: "File with the Ed25519 identity, as `overlayctl key generate` writes it.",
+        }
+        /// The host's own container prefixes, inside the pool. The first address of the first prefix of each family is the
+        /// host address.
+        prefixes: Vec<Prefix> {
+            format: PREFIXES,
+            default: Vec::new(),
+            default_text: REQUIRED,
+            applies: Restart,
+            manual: "The host's own container prefixes: inside the pool, apart from each other, /29 (/125) or shorter. \
+                The first address of the first prefix of each family is the host address and the containers' gateway. \
+                The first four addresses of a prefix are never given to containers.",
+        }
+        /// Further prefixes behind this host that it announces.
+        announce: Vec<Prefix> {
+            format: PREFIXES,
+            default: Vec::new(), // nothing is announced unasked
+            applies: Live,
+            manual: "Further prefixes behind this host that it announces, at most 46 with those of `overlayctl route \
+                add`. Members need `allow` for them, or this host needs a \
+                [grant](operations.md#a-network-behind-a-host).",
+        }
+        /// Underlay addresses told to the others; empty: found from the routes to them.
+        endpoints: Vec<SocketAddr> {
+            format: List(expect::ENDPOINT, |endpoint: OwnEndpoint| endpoint.0),
+            default: Vec::new(), // found from the routes to the members
+            default_text: "`[]`: found",
+            applies: Live,
+            manual: "Where the others reach this host, at most 8. Empty: with `overlay.listen_port`, the addresses of \
+                network cards, of interfaces with a gateway, of those by which members are or were reached, and of \
+                VLANs, bonds and bridges of network cards inside `overlay.trusted_underlay`, at most 6; and where \
+                members see this host at another address, that one too. Members return to the first: one inside \
+                `overlay.trusted_underlay`, then that of the default route (without certificates: that towards the \
+                members in the file), then IPv4. Looked at again at every change the kernel reports, and every 10 s. \
+                Written: these alone, the first leads. Write them behind a port forwarding.",
+        }
+    }
+}
+
+section! {
+    /// The overlay network.
+    pub struct Overlay in "overlay" {
+        /// The cluster's name; hosts of different clusters never talk.
+        cluster: String {
+            format: NAME,
+            default: "default".to_owned(), // one cluster needs no name
+            applies: Restart,
+            manual: "The cluster's name, the same on all hosts. Hosts of different clusters never talk.",
+        }
+        /// Prefixes that all host prefixes are part of.
+        pool: Vec<Prefix> {
+            format: PREFIXES,
+            default: Vec::new(),
+            default_text: REQUIRED,
+            applies: Restart,
+            manual: "Prefixes that hold the prefixes of all hosts; the same on all hosts. Never the whole address \
+                space, and no host may have a network of its own in them.",
+        }
+        /// The name of the TUN device.
+        interface: String {
+            format: Text("an interface name: 1 to 15 characters without `/` and spaces", is_interface),
+            default: "overlay0".to_owned(), // says what it is, and no other program uses it
+            applies: Restart,
+            manual: "Name of the TUN device, 1 to 15 characters.",
+        }
+        /// The UDP port for WireGuard and gossip.
+        listen_port: u16 {
+            format: Integer(1..=65_535),
+            default: 51_821, // one above WireGuard's usual port, so that both run side by side
+            applies: Restart,
+            manual: "UDP port of WireGuard and gossip.",
+        }
+        /// MTU of the TUN and of containers; `None`: underlay MTU − 80.
+        mtu: Option<Mtu> {
+            format: AutoOr("an integer from 576 to 65535, or \"auto\"", |bytes| Mtu::new(bytes).ok()),
+            default: None, // the underlay MTU less 80, the cost of WireGuard over IPv6
+            range: "bytes, 576–65,535",
+            applies: Restart,
+            manual: "MTU of the TUN and of containers. `\"auto\"`: the smallest underlay MTU on the way to a member \
+                (at most 9,000), less 80, and with an IPv6 prefix never below 1,280. See [mtu.md](mtu.md).",
+        }
+        /// The encapsulation asked for where a peer names none.
+        encapsulation: Encapsulation {
+            format: Parsed(expect::ENCAPSULATION),
+            default: Encapsulation::Wireguard, // encrypted unless the user says otherwise
+            applies: Live,
+            manual: "`\"wireguard\"`, `\"gre\"` or `\"ipip\"`: what this host asks for where a member names none. \
+                `gre` and `ipip` need `trusted_underlay`, and are used only where both ends ask for a plain kind.",
+        }
+        /// Underlay prefixes inside which unencrypted encapsulations are acceptable.
+        trusted_underlay: Vec<Prefix> {
+            format: PREFIXES,
+            default: Vec::new(), // no network is trusted unasked
+            applies: Restart,
+            manual: "Underlay prefixes inside which unencrypted packets are acceptable. Both ends' addresses must lie \
+                inside. A host with several publishes one inside first, that of the default route if it is one; \
+                members use it as long as it answers, unless their own file gives the host another `endpoint`.",
+        }
+        /// Whether to use super-packets (virtio-net headers, segmentation offloads) on the TUN.
+        offload: bool {
+            format: Boolean,
+            default: true, // super-packets are several times faster; the daemon falls back by itself
+            applies: Restart,
+            manual: "Super-packets on the TUN. Where the kernel refuses, the daemon [falls back](offloads.md) by \
+                itself. Off also sends GRE and IPIP through the host's own output, packet by packet.",
+        }
+        /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are lost.
+        udp_segmentation: bool {
+            format: Boolean,
+            default: true, // runs of datagrams are faster, and probes find where they are lost
+            applies: Live,
+            manual: "Hand WireGuard datagrams to the kernel in runs. Where runs to a member are lost, the daemon stops \
+                by itself; turn it off if they are lost to a foreign peer. See [offloads.md](offloads.md).",
+        }
+        /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
+        workers: Option<u16> {
+            format: AutoOr("an integer from 1 to 32, or \"auto\"", |count| (1..=32).contains(&count).then_some(count)),
+            default: None, // one for each core, at most four; one thread handles all of a peer's packets
+            range: "1–32",
+            applies: Restart,
+            manual: "Threads that carry packets. `\"auto\"`: one for each core, at most four. Each peer's packets come \
+                to one of them; unencrypted ones all come to the first. Without `offload` there is one.",
+        }
+        /// File that holds the X25519 key for foreign WireGuard peers; `None`: a fresh key at every start.
+        private_key_file: Option<PathBuf> {
+            format: Optional(AbsolutePath),
+            default: None,
+            applies: Restart,
+            manual: "File with an X25519 key (`overlayctl key generate --kind wireguard --out FILE`, or `wg genkey`). \
+                Needed for foreign WireGuard peers, which must know this host by a key that lasts. Without it the key \
+                is fresh at each start.",
+        }
+    }
+}
+
+section! {
+    /// Numbers and names used in the host's kernel; configurable so that they never collide with another program's.
+    pub struct Plumbing in "plumbing" {
+        /// Route table of local containers.
+        table_local: u32 {
+            name: "tables.local",
+            format: Integer(1..=4_294_967_295),
+            default: 1001, // outside the tables of the kernel and of common tools
+            range: "1–4,294,967,295, not 253–255",
+            applies: Restart,
+            manual: "Route table of this host's containers.",
+        }
+        /// Route table of the overlay prefixes.
+        table_overlay: u32 {
+            name: "tables.overlay",
+            format: Integer(1..=4_294_967_295),
+            default: 1002, // next to plumbing.tables.local
+            range: "the same; three different ones",
+            applies: Restart,
+            manual: "Route table of overlay prefixes.",
+        }
+        /// Route table for what containers send.
+        table_egress: u32 {
+            name: "tables.egress",
+            format: Integer(1..=4_294_967_295),
+            default: 1003, // next to plumbing.tables.local
+            range: "the same",
+            applies: Restart,
+            manual: "Route table for what containers send.",
+        }
+        /// Priority of the first of our rules; up to 20 behind it are used.
+        rule_priority: u32 {
+            format: Integer(1..=32_000),
+            default: 100, // before the main table (32766), room for the user in front
+            range: "1–32,000",
+            applies: Restart,
+            manual: "Priority of the first rule; 20 behind it are ours as well.",
+        }
+        /// Route protocol number that marks our routes.
+        route_protocol: u8 {
+            format: Integer(5..=255),
+            default: 99, // not assigned in rt_protos
+            range: "5–255",
+            applies: Restart,
+            manual: "Marks our routes and rules.",
+        }
+        /// Packet mark bit set on what containers send.
+        mark_container: u32 {
+            format: Mark,
+            default: 0x100, // with 0x4b in the top byte, a mark that no other program uses
+            range: "one bit",
+            applies: Restart,
+            manual: "One bit of the mark of what containers send; the top byte of that mark is `0x4b`.",
+        }
+        /// Packet mark bit of our own underlay sockets.
+        mark_socket: u32 {
+            format: Mark,
+            default: 0x200, // next to plumbing.mark_container
+            range: "another bit",
+            applies: Restart,
+            manual: "Packet mark of the daemon's own sockets.",
+        }
+        /// Device group of container links.
+        group: u32 {
+            format: Integer(1..=4_294_967_295),
+            default: 42, // a device group number of our own
+            range: "1–4,294,967,295",
+            applies: Restart,
+            manual: "Device group of container links.",
+        }
+        /// Name of our nft table.
+        nft_table: String {
+            format: Text("a name of letters, digits and `_`, at most 31", is_nft_name),
+            default: "overlay".to_owned(), // says what it is
+            range: "letters, digits, `_`; at most 31",
+            applies: Restart,
+            manual: "Name of the tables `inet` and `arp`; others are named after it.",
+        }
+        /// Whether containers reach the outside through the host's address.
+        masquerade: bool {
+            format: Boolean,
+            default: true, // containers reach the outside
+            applies: Restart,
+            manual: "Whether containers reach the outside, and the networks that this host announces, through the \
+                host's address.",
+        }
+        /// Whether that includes what other hosts send into a network that this host announces.
+        masquerade_remote: bool {
+            format: Boolean,
+            default: true, // announced networks need no route back
+            applies: Restart,
+            manual: "Whether `masquerade` also applies to what other hosts send into a network that this host \
+                announces.",
+        }
+        /// Whether containers' packets to and from the overlay skip the host's IP stack.
+        shortcut: bool {
+            format: Boolean,
+            default: true, // small packets cost a third less
+            applies: Restart,
+            manual: "Whether packets between containers and the overlay skip the host's IP stack. Off: they pass the \
+                forward chains of others too ([host-plumbing.md](host-plumbing.md#other-firewalls)).",
+        }
+    }
+}
+
+section! {
+    impl PolicySet in "policy" {
+        default: DefaultPolicy {
+            format: Parsed(expect::DEFAULT_POLICY),
+            default: DefaultPolicy::Members, // containers of members talk, everything else is rejected
+            applies: Live,
+            manual: "What happens where no rule matches: `\"open\"`, `\"members\"` or `\"deny\"`.",
+        }
+        rules: Vec<Rule> {
+            format: List(expect::RULE, identity::<Rule>),
+            default: Vec::new(), // the default action decides
+            applies: Live,
+            manual: "Rules, first match decides.",
+        }
+    }
+}
+
+section! {
+    /// Bounds of tables.
+    pub struct Limits in "limits" {
+        /// Flows tracked at most.
+        conntrack_entries: u32 {
+            format: Integer(1024..=16_777_216),
+            default: 262_144, // about 64 MiB when full
+            range: "flows, 1,024–16,777,216",
+            applies: Restart,
+            manual: "Flows tracked at most, 256 bytes of memory each, touched as flows come.",
+        }
+        /// Seconds of packets kept for `overlayctl capture --back`; 0: none.
+        capture_back_seconds: u32 {
+            format: Integer(0..=300),
+            default: 0, // keeping packets costs a copy of each
+            range: "seconds, 0–300",
+            applies: Restart,
+            manual: "Packets kept for `overlayctl capture --back`, at most 16 MiB and 256 bytes of each; 0 keeps none \
+                ([trace.md](trace.md)).",
+        }
+    }
+}
+
+section! {
+    /// Where files are; all absolute.
+    pub struct Paths in "paths" {
+        /// State that outlives a restart.
+        state_dir: PathBuf {
+            format: AbsolutePath,
+            default: "/var/lib/overlay".into(), // Filesystem Hierarchy Standard, 5.8
+            applies: Restart,
+            manual: "State that outlives a restart: identity, membership, boot epoch, leases, tracked flows, changes \
+                made by the command line ([operations.md](operations.md) lists the files). Only the daemon's user may \
+                write to it.",
+        }
+        /// State that does not outlive a boot.
+        runtime_dir: PathBuf {
+            format: AbsolutePath,
+            default: "/run/overlay".into(), // Filesystem Hierarchy Standard, 3.15
+            applies: Restart,
+            manual: "What does not outlive a boot: lock, socket.",
+        }
+        /// The control socket.
+        socket: PathBuf {
+            format: AbsolutePath,
+            default: PathBuf::new(), // inside paths.runtime_dir; filled in when the file is read
+            default_text: "`<runtime_dir>/overlayd.sock`",
+            applies: Restart,
+            manual: "The control socket. `overlayctl` finds another one with `--socket PATH` or `OVERLAY_SOCKET`.",
+        }
+    }
+}
+
+section! {
+    /// Logging.
+    pub struct Log in "log" {
+        /// The least severe level that is written.
+        level: LogLevel {
+            format: Parsed("\"error\", \"warn\", \"info\", \"debug\" or \"trace\""),
+            default: LogLevel::Info, // one line per change of state
+            applies: Live,
+            manual: "`\"error\"`, `\"warn\"`, `\"info\"`, `\"debug\"` or `\"trace\"`.",
+        }
+    }
+}
+
+section! {
+    /// The page of figures for a collector.
+    pub struct Metrics in "metrics" {
+        /// Where it is served; `None`: nowhere.
+        listen: Option<SocketAddr> {
+            format: ListenAddress("an address and port, as in \"127.0.0.1:9821\", or \"off\"", |_| true),
+            // for a collector on this host; nothing is open to others
+            default: Some((Ipv4Addr::LOCALHOST, 9821).into()),
+            applies: Restart,
+            manual: "Where the page of figures is served, `ADDRESS:PORT`; `\"off\"`: nowhere. See \
+                [metrics.md](metrics.md).",
+        }
+    }
+}
+
+section! {
+    /// The server of names.
+    pub struct Dns in "dns" {
+        /// Whether it runs.
+        enabled: bool {
+            format: Boolean,
+            default: true, // containers find each other by name; nothing else uses it unasked
+            applies: Restart,
+            manual: "Whether this host answers questions about names.",
+        }
+        /// The domain of hosts and containers, in lower case.
+        domain: String {
+            format: Text("a domain of lower-case labels, as in \"overlay.internal\"", is_domain),
+            default: "overlay.internal".to_owned(), // `internal` is reserved for private use
+            applies: Restart,
+            manual: "The domain of hosts and containers; the same on all hosts.",
+        }
+        /// Servers that are asked about everything else; `None`: those of the host's `/etc/resolv.conf`.
+        forward: Option<Vec<IpAddr>> {
+            format: Optional(List("an address of a server, as in \"192.0.2.53\"", identity::<IpAddr>)),
+            default: None,
+            default_text: "absent",
+            applies: Restart,
+            manual: "Servers asked about all other names, at most three are used. Absent: those of the host's \
+                `/etc/resolv.conf`. Empty: none, other names are not found.",
+        }
+    }
+}
+
+section! {
+    /// Services: where they are found, and those that the file names.
+    pub struct Services in "services" {
+        /// Virtual addresses come from these, at most one of each family; none: services have no addresses of their own.
+        cidr: Vec<Prefix> {
+            format: PrefixPerFamily,
+            // private, and not what containers usually have
+            default: ["10.96.0.0/16", "fd96:6f76:6c00::/112"].iter().filter_map(|text| text.parse().ok()).collect(),
+            applies: Live,
+            manual: "Virtual addresses come from here, at most one prefix of each family, the same on all hosts; \
+                outside the pool, and with Kubernetes outside its own range of services (often 10.96.0.0/12). `[]`: \
+                services have no addresses of their own.",
+        }
+        /// The datacenter that Consul's clients are told.
+        datacenter: String {
+            format: SERVICE_NAME,
+            default: "overlay".to_owned(), // clients of Consul ask for one
+            applies: Live,
+            manual: "What Consul's clients are told.",
+        }
+        /// Where HTTP is served; `None`: nowhere.
+        http: Option<SocketAddr> {
+            format: LOOPBACK,
+            // where clients of Consul look; only this host is answered
+            default: Some((Ipv4Addr::LOCALHOST, 8500).into()),
+            applies: Restart,
+            manual: "Where HTTP is served, on loopback; `\"off\"`: nowhere ([discovery.md](discovery.md)).",
+        }
+        /// What containers may do by HTTP.
+        containers: ContainerAccess {
+            format: Parsed("\"off\", \"read\" or \"register\""),
+            // they can find services; an instance that they registered would get that service's clients
+            default: ContainerAccess::Read,
+            applies: Restart,
+            manual: "What this host's containers may do by HTTP: `\"off\"`, `\"read\"`, or `\"register\"` themselves \
+                ([discovery.md](discovery.md#who-may-do-what)).",
+        }
+        /// Where names below `.consul` are answered; `None`: nowhere.
+        consul_dns: Option<SocketAddr> {
+            format: LOOPBACK,
+            default: Some((Ipv4Addr::LOCALHOST, 8600).into()), // where Consul answers questions about names
+            applies: Restart,
+            manual: "Where names below `.consul` are answered, on loopback; `\"off\"`: nowhere.",
+        }
+        /// The file that gets a line for each connection through a service's address that ended; `None`: none.
+        flow_log: Option<PathBuf> {
+            format: Optional(AbsolutePath),
+            default: None,
+            applies: Live,
+            manual: "File that gets a line of JSON for each connection that ended; under the shipped unit below \
+                `/var/log/overlay`.",
+        }
+        /// The zone this host is in; empty: none.
+        zone: String {
+            format: EmptyOr(SERVICE_NAME),
+            default: String::new(),
+            applies: Live,
+            manual: "Where this host is, for services that prefer near instances.",
+        }
+        /// The region of that zone; empty: none.
+        region: String {
+            format: EmptyOr(SERVICE_NAME),
+            default: String::new(),
+            applies: Live,
+            manual: "The region of that zone.",
+        }
+    }
+    and {
+        /// What services are, by name.
+        definitions: BTreeMap<String, Definition>,
+        /// Instances on this host.
+        instances: Vec<Registration>,
+    }
+}
+
+/// The keys of every section above.
+pub(super) fn by_section() -> Vec<Vec<Key>> {
+    vec![
+        Node::keys(),
+        Overlay::keys(),
+        Plumbing::keys(),
+        PolicySet::keys(),
+        Limits::keys(),
+        Paths::keys(),
+        Log::keys(),
+        Metrics::keys(),
+        Dns::keys(),
+        Services::keys(),
+    ]
+}
+
+impl Default for Services {
+    fn default() -> Self {
+        Self::defaults()
+    }
+}
+
+fn is_interface(name: &str) -> bool {
+    (1..=15).contains(&name.len())
+        && name != "."
+        && name != ".."
+        && name.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'%'))
+}
+
+fn is_nft_name(name: &str) -> bool {
+    name.len() <= 31
+        && name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+fn is_domain(text: &str) -> bool {
+    text.len() <= 64 && text.split('.').all(is_label)
+}

@@ -1,0 +1,63 @@
+//! The keys of a configuration file: one table that says everything about each of them.
+//!
+//! The table is in `keys.rs`. A row gives a key's field, type, format and default, whether a reload applies it, and its
+//! text in the manual. Reading, defaults, `overlayctl config show`, the difference of a reload and the tables of
+//! `docs/configuration.md` all follow from it.
+//!
+//! To add a key, add a row and run `UPDATE_GOLDEN=1 cargo test -p overlay-config`, which rewrites the manual. A check
+//! that compares it with other keys belongs in `check/cross.rs`.
+//!
+//! `[[member]]`, `[[peer]]`, `[service.NAME]` and `[[instance]]` may be written many times, and are not in the table.
+
+mod choices;
+mod format;
+mod keys;
+mod section;
+
+use serde::{Deserialize, Serialize};
+
+pub use choices::{ContainerAccess, LogLevel, LogLevelError};
+pub use keys::{Dns, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Services};
+pub(crate) use section::Keys;
+
+/// When a change takes effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Applies {
+    /// At the reload.
+    Live,
+    /// At the next start; a reload refuses it.
+    Restart,
+}
+
+/// What the table says about one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Key {
+    /// Its section, as in `plumbing`.
+    pub section: &'static str,
+    /// Its name inside the section, as in `tables.local`.
+    pub name: &'static str,
+    /// Its default, as `overlayctl config show` prints it; `None`: the key is absent unless it is written.
+    pub default: Option<String>,
+    /// What the manual says instead of the default, where that is not a fixed value.
+    pub default_text: Option<&'static str>,
+    /// Its unit and range, for the manual.
+    pub range: Option<&'static str>,
+    /// When a change takes effect.
+    pub applies: Applies,
+    /// Its description in the manual, in Markdown.
+    pub manual: &'static str,
+}
+
+impl Key {
+    /// The key path, as in `plumbing.tables.local`.
+    #[must_use]
+    pub fn path(&self) -> String {
+        format!("{}.{}", self.section, self.name)
+    }
+}
+
+/// Every key of the table, section by section.
+pub fn keys() -> impl Iterator<Item = Key> {
+    keys::by_section().into_iter().flatten()
+}

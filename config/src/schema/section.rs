@@ -1,0 +1,146 @@
+//! Turns the rows of one section into its checked type, and into the code that reads and shows it.
+
+use std::collections::BTreeMap;
+
+use super::Key;
+use super::format::Format;
+use crate::origin::Origins;
+use crate::reader::{Section, Source};
+
+/// The checked type of a section. Only the `section!` macro implements it.
+pub(crate) trait Keys: Sized {
+    /// The section's name in the file.
+    const SECTION: &'static str;
+
+    /// What the table says about each key.
+    fn keys() -> Vec<Key>;
+
+    /// The values of an empty section.
+    fn defaults() -> Self;
+
+    /// Replaces each value that the file writes.
+    fn read_keys(&mut self, reader: &mut KeyReader<'_, '_, '_>);
+
+    /// Every value as (key path, text), in the order of the table. Absent values are left out.
+    fn values(&self) -> Vec<(String, String)>;
+
+    /// Reads the section. A key that is not written, or is refused, has its default.
+    fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mut Origins) -> Self {
+        Self::read_with(source, root, origins, |_, _| {})
+    }
+
+    /// Reads the section, and lets `inspect` see it before its unknown keys are reported.
+    fn read_with(
+        source: &mut Source<'_>,
+        root: &mut Section<'_>,
+        origins: &mut Origins,
+        inspect: impl FnOnce(&mut Source<'_>, &mut Section<'_>),
+    ) -> Self {
+        let section = root.table(source, Self::SECTION);
+        let mut reader = KeyReader { source, origins, section, nested: BTreeMap::new() };
+        let mut values = Self::defaults();
+        values.read_keys(&mut reader);
+        let KeyReader { source, mut section, nested, .. } = reader;
+        inspect(source, &mut section);
+        nested.into_values().chain([section]).for_each(|table| table.finish(source));
+        values
+    }
+}
+
+/// Reads the keys of one section and records where each was written.
+pub(crate) struct KeyReader<'r, 's, 't> {
+    source: &'r mut Source<'s>,
+    origins: &'r mut Origins,
+    section: Section<'t>,
+    /// The tables that dotted names such as `tables.local` have opened.
+    nested: BTreeMap<&'static str, Section<'t>>,
+}
+
+impl KeyReader<'_, '_, '_> {
+    /// Replaces `field` if the key is written and valid.
+    pub(super) fn read<T>(&mut self, name: &'static str, format: &impl Format<T>, field: &mut T) {
+        let path = self.section.path_of(name);
+        let (section, name) = match name.split_once('.') {
+            Some((table, name)) => {
+                (self.nested.entry(table).or_insert_with(|| self.section.table(self.source, table)), name)
+            }
+            None => (&mut self.section, name),
+        };
+        if let Some(written) = format.read(self.source, section, name) {
+            self.origins.insert_written(&path, written.place, written.elements);
+            *field = written.value;
+        }
+    }
+}
+
+/// Declares a section: `pub struct` makes its type too, `impl` uses a type of another crate. `keys.rs` describes the rows.
+macro_rules! section {
+    (
+        $(#[$doc:meta])*
+        pub struct $section_type:ident in $section:literal {
+            $($(#[$field_doc:meta])* $field:ident: $type:ty { $($row:tt)* })*
+        }
+        $(and { $($(#[$extra_doc:meta])* $extra:ident: $extra_type:ty,)* })?
+    ) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        pub struct $section_type {
+            $($(#[$field_doc])* pub $field: $type,)*
+            $($($(#[$extra_doc])* pub $extra: $extra_type,)*)?
+        }
+
+        section! { impl $section_type in $section { $($field: $type { $($row)* })* } $(and { $($extra,)* })? }
+    };
+    (
+        impl $section_type:ident in $section:literal {
+            $($field:ident: $type:ty {
+                $(name: $name:literal,)?
+                format: $format:expr,
+                default: $default:expr,
+                $(default_text: $default_text:expr,)?
+                $(range: $range:literal,)?
+                applies: $applies:ident,
+                manual: $manual:literal,
+            })*
+        }
+        $(and { $($extra:ident,)* })?
+    ) => {
+        impl Keys for $section_type {
+            const SECTION: &'static str = $section;
+
+            fn keys() -> Vec<Key> {
+                let defaults = Self::defaults();
+                vec![$(Key {
+                    section: $section,
+                    name: section!(@name $field $($name)?),
+                    default: Format::<$type>::show(&$format, &defaults.$field),
+                    default_text: section!(@option $($default_text)?),
+                    range: section!(@option $($range)?),
+                    applies: Applies::$applies,
+                    manual: $manual,
+                }),*]
+            }
+
+            fn defaults() -> Self {
+                Self { $($field: $default,)* $($($extra: Default::default(),)*)? }
+            }
+
+            fn read_keys(&mut self, reader: &mut KeyReader<'_, '_, '_>) {
+                $(reader.read(section!(@name $field $($name)?), &$format, &mut self.$field);)*
+            }
+
+            fn values(&self) -> Vec<(String, String)> {
+                [$((section!(@name $field $($name)?), $format.show(&self.$field))),*]
+                    .into_iter()
+                    .filter_map(|(name, text)| Some((format!("{}.{name}", $section), text?)))
+                    .collect()
+            }
+        }
+    };
+    (@name $field:ident) => { stringify!($field) };
+    (@name $field:ident $name:literal) => { $name };
+    (@option) => { None };
+    (@option $value:expr) => { Some($value) };
+}
+
+pub(super) use section;
