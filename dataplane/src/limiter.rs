@@ -1,32 +1,22 @@
 //! A token bucket for the answers the packet path sends by itself.
 
-/// Answers per second in the long run; a host that is refused more often learns nothing new.
-const RATE_PER_SECOND: u64 = 1000;
-/// Answers in one burst.
-const BURST: u64 = 200;
+use overlay_wire::bucket::{Millis, Rate, TokenBucket};
 
-/// A token bucket over milliseconds, in thousandths of an answer.
+/// Answers per second and in one burst. A host that is refused more often learns nothing new.
+const RATE: Rate = Rate { per_second: 1000, burst: 200 };
+
+/// Limits the answers that the packet path sends.
 #[derive(Debug)]
-pub(crate) struct ReplyLimiter {
-    tokens: u64,
-    last_ms: u64,
-}
+pub(crate) struct ReplyLimiter(TokenBucket<Millis>);
 
 impl ReplyLimiter {
     pub(crate) fn new() -> Self {
-        Self { tokens: BURST * 1000, last_ms: 0 }
+        Self(TokenBucket::full(RATE, Millis(0)))
     }
 
     /// Takes one token at `now_ms`; false when none is left.
     pub(crate) fn take(&mut self, now_ms: u64) -> bool {
-        let elapsed = now_ms.saturating_sub(self.last_ms);
-        self.last_ms = self.last_ms.max(now_ms);
-        self.tokens = self.tokens.saturating_add(elapsed.saturating_mul(RATE_PER_SECOND)).min(BURST * 1000);
-        if self.tokens < 1000 {
-            return false;
-        }
-        self.tokens -= 1000;
-        true
+        self.0.take(RATE, 1, Millis(now_ms))
     }
 }
 

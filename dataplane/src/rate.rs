@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use overlay_routing::fib::Fib;
+use overlay_wire::bucket::{self, SharedBucket};
 use overlay_wire::packet::Headers;
 use overlay_wire::{PeerIndex, Prefix};
 
@@ -64,46 +65,27 @@ impl Rate {
     }
 }
 
-/// A bucket of tokens that fill at a rate.
+/// A token bucket, and how long a packet may wait for it.
 #[derive(Debug)]
 struct Bucket {
-    per_second: u64,
-    /// Units in a burst, as the time they take to fill.
-    burst_ns: u64,
-    /// How long a packet may wait for a token.
+    tokens: SharedBucket,
     patience_ns: u64,
-    /// When it is full again, in nanoseconds since the table's zero.
-    full_at: AtomicU64,
 }
 
 impl Bucket {
     /// `least` and `most` are the units that may wait.
     fn new(per_second: u64, burst: u64, (least, most): (u64, u64)) -> Self {
-        let per_second = per_second.max(1);
-        let time = |units: u64| {
-            let nanos = u128::from(units) * u128::from(NANOS) / u128::from(per_second);
-            u64::try_from(nanos).unwrap_or(u64::MAX)
-        };
+        let rate = bucket::Rate { per_second, burst };
         let nanos = |time: Duration| time.as_nanos() as u64;
-        let patience_ns = nanos(PATIENCE).min(time(most)).max(time(least).min(nanos(LONGEST_WAIT)));
-        Self { per_second, burst_ns: time(burst).clamp(1, u64::MAX / 4), patience_ns, full_at: AtomicU64::new(0) }
+        let patience_ns = nanos(PATIENCE).min(rate.nanos_for(most)).max(rate.nanos_for(least).min(nanos(LONGEST_WAIT)));
+        Self { tokens: SharedBucket::full(rate), patience_ns }
     }
 
     /// How long until any token is left, in nanoseconds; `None` when that is too long.
     #[inline]
     fn wait(&self, now_ns: u64) -> Option<u64> {
-        let ahead = self.full_at.load(Ordering::Relaxed).saturating_sub(now_ns);
-        let wait = (ahead + 1).saturating_sub(self.burst_ns);
+        let wait = self.tokens.delay_ns(now_ns);
         (wait <= self.patience_ns).then_some(wait)
-    }
-
-    /// Takes tokens, into debt if need be.
-    #[inline]
-    fn take(&self, units: u64, now_ns: u64) {
-        let cost = (u128::from(units) * u128::from(NANOS) / u128::from(self.per_second)) as u64;
-        let next = |full_at: u64| Some(full_at.max(now_ns).saturating_add(cost));
-        // Never fails: the function always gives a value.
-        let _ = self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
     }
 }
 
@@ -140,10 +122,10 @@ impl Buckets {
     #[inline]
     fn charge(&self, load: Load, now_ns: u64) {
         if let Some(bucket) = &self.bits {
-            bucket.take(load.bytes * 8, now_ns);
+            bucket.tokens.charge(load.bytes * 8, now_ns);
         }
         if let Some(bucket) = &self.packets {
-            bucket.take(u64::from(load.packets), now_ns);
+            bucket.tokens.charge(u64::from(load.packets), now_ns);
         }
     }
 }

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod bucket;
 pub mod checksum;
 pub mod ecn;
 pub mod encapsulation;

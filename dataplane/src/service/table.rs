@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use overlay_wire::Prefix;
+use overlay_wire::bucket::{Millis, Rate, TokenBucket};
 use overlay_wire::service::{Algorithm, ServiceLimits};
 
 use super::balance;
@@ -163,9 +164,9 @@ impl FrontendState {
     }
 }
 
-/// A bucket of tokens that fills with time, for a rate per second; a second's worth fits.
+/// A token bucket that workers share, with a burst of one second's worth. It is made at its first use, when the rate is known.
 #[derive(Debug, Default)]
-pub(crate) struct Bucket(parking_lot::Mutex<Option<(u64, u64)>>);
+pub(crate) struct Bucket(parking_lot::Mutex<Option<TokenBucket<Millis>>>);
 
 impl Bucket {
     /// Takes tokens if there are enough. `rate` is per second; 0: always.
@@ -173,15 +174,8 @@ impl Bucket {
         if rate == 0 {
             return true;
         }
-        let mut held = self.0.lock();
-        // In thousandths of a token.
-        let full = rate.saturating_mul(1000);
-        let (level, at) = held.unwrap_or((full, now_ms));
-        let level = level.saturating_add(now_ms.saturating_sub(at).saturating_mul(rate)).min(full);
-        let left = level.checked_sub(tokens.saturating_mul(1000));
-        // Another worker's time may be behind: going back to it would fill the same time in again.
-        *held = Some((left.unwrap_or(level), at.max(now_ms)));
-        left.is_some()
+        let (rate, now) = (Rate { per_second: rate, burst: rate }, Millis(now_ms));
+        self.0.lock().get_or_insert_with(|| TokenBucket::full(rate, now)).take(rate, tokens, now)
     }
 }
 

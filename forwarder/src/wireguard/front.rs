@@ -9,14 +9,14 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use overlay_wire::bucket::{Rate, TokenBucket};
+
 use super::{HANDSHAKE_MAX, Keys, Macs, PublicKeyBytes, initiator, message_kind, receiver_index};
 
 /// Messages per second and source, and the burst (wireguard-go `ratelimiter.go` has 20 and 5).
-const PER_SECOND: f64 = 20.0;
-const BURST: f64 = 10.0;
+const PER_SOURCE: Rate = Rate { per_second: 20, burst: 10 };
 /// The same for all hosts of an IPv6 /64 together: a rack has hundreds that start at once, and a single host may have all its addresses.
-const SUBNET_PER_SECOND: f64 = 1000.0;
-const SUBNET_BURST: f64 = 1000.0;
+const PER_SUBNET: Rate = Rate { per_second: 1000, burst: 1000 };
 /// Sources remembered. Beyond it the oldest half is forgotten: a flood from many sources meets the cookie instead.
 const SOURCES: usize = 4096;
 /// Handshake messages per second from all sources together before cookies are asked for.
@@ -35,12 +35,6 @@ pub enum Admission {
     Drop(&'static str),
 }
 
-#[derive(Clone, Copy)]
-struct Bucket {
-    tokens: f64,
-    at: Instant,
-}
-
 /// The front of the handshake path.
 pub struct Front {
     keys: Keys,
@@ -48,7 +42,7 @@ pub struct Front {
     /// Messages whose MACs were right since `reset_at`. Those beyond [`COOKIE_ABOVE`] came with a cookie.
     verified: u64,
     reset_at: Instant,
-    sources: HashMap<u128, Bucket>,
+    sources: HashMap<u128, TokenBucket>,
     port_hash: RandomState,
 }
 
@@ -112,32 +106,24 @@ impl Front {
     /// Takes from the budget of a source that a cookie has proved.
     pub(super) fn take_token(&mut self, source: IpAddr, now: Instant) -> bool {
         match source {
-            IpAddr::V4(v4) => self.take(u128::from(u32::from(v4)), (PER_SECOND, BURST), now),
+            IpAddr::V4(v4) => self.take(u128::from(u32::from(v4)), PER_SOURCE, now),
             // The subnet's number has the bits of a host's address that no host has: multicast.
             IpAddr::V6(v6) => {
                 let (host, subnet) = (u128::from(v6), u128::from(v6) >> 64 | 0xff << 120);
-                self.take(host, (PER_SECOND, BURST), now) && self.take(subnet, (SUBNET_PER_SECOND, SUBNET_BURST), now)
+                self.take(host, PER_SOURCE, now) && self.take(subnet, PER_SUBNET, now)
             }
         }
     }
 
-    fn take(&mut self, key: u128, (per_second, burst): (f64, f64), now: Instant) -> bool {
+    fn take(&mut self, key: u128, rate: Rate, now: Instant) -> bool {
         if self.sources.len() >= SOURCES && !self.sources.contains_key(&key) {
-            let mut ages: Vec<Instant> = self.sources.values().map(|bucket| bucket.at).collect();
+            let mut ages: Vec<Instant> = self.sources.values().map(TokenBucket::last_used).collect();
             let middle = ages.len() / 2;
             let (_, median, _) = ages.select_nth_unstable(middle);
             let median = *median;
-            self.sources.retain(|_, bucket| bucket.at > median);
+            self.sources.retain(|_, bucket| bucket.last_used() > median);
         }
-        let bucket = self.sources.entry(key).or_insert(Bucket { tokens: burst, at: now });
-        let elapsed = now.saturating_duration_since(bucket.at).as_secs_f64();
-        bucket.tokens = (bucket.tokens + elapsed * per_second).min(burst);
-        bucket.at = now;
-        if bucket.tokens < 1.0 {
-            return false;
-        }
-        bucket.tokens -= 1.0;
-        true
+        self.sources.entry(key).or_insert_with(|| TokenBucket::full(rate, now)).take(rate, 1, now)
     }
 }
 

@@ -5,62 +5,13 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
+pub(super) use overlay_wire::bucket::{Rate, TokenBucket as Bucket};
 use overlay_wire::prefix::{mask, to_bits};
 
 use super::MAX_MEMBERS;
 
 /// The most sources remembered at once.
 const MAX_SOURCES: usize = 1024;
-
-/// A bucket that fills with time.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Bucket {
-    tokens: u64,
-    updated: Instant,
-}
-
-/// How fast a bucket fills, and how much it holds.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Rate {
-    pub(super) per_second: u64,
-    pub(super) burst: u64,
-}
-
-impl Bucket {
-    pub(super) fn full(rate: Rate, now: Instant) -> Self {
-        Self { tokens: rate.burst, updated: now }
-    }
-
-    /// Takes `cost` tokens if they are there.
-    pub(super) fn take(&mut self, rate: Rate, cost: u64, now: Instant) -> bool {
-        self.fill(rate, now);
-        match self.tokens.checked_sub(cost) {
-            Some(left) => {
-                self.tokens = left;
-                true
-            }
-            None => false,
-        }
-    }
-
-    /// Whether `cost` tokens are there.
-    pub(super) fn has(&mut self, rate: Rate, cost: u64, now: Instant) -> bool {
-        self.fill(rate, now);
-        self.tokens >= cost
-    }
-
-    fn fill(&mut self, rate: Rate, now: Instant) {
-        let passed = now.saturating_duration_since(self.updated).min(Duration::from_secs(3600));
-        let gained = passed.as_micros() as u64 * rate.per_second / 1_000_000;
-        if self.tokens + gained >= rate.burst {
-            (self.tokens, self.updated) = (rate.burst, now);
-        } else if gained > 0 {
-            self.tokens += gained;
-            // The part of a token that is there already stays.
-            self.updated += Duration::from_micros(gained * 1_000_000 / rate.per_second);
-        }
-    }
-}
 
 /// Budgets for first contacts, whose checking costs a key agreement and two signature verifications.
 ///

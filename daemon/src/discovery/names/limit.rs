@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_wire::bucket::{Rate, TokenBucket};
+
 /// Questions of one client per second, and at once. The strictest of the usual servers, Amazon's, take 1,024 packets a second from a whole
 /// host: a client may have half of that.
-const RATE: f64 = 500.0;
-const BURST: f64 = 1000.0;
+const RATE: Rate = Rate { per_second: 500, burst: 1000 };
 /// Clients remembered; when there are more, those that have been quiet are forgotten.
 const CLIENTS: usize = 4096;
 /// After this long a bucket is full again.
@@ -15,25 +16,18 @@ const REFILLED: Duration = Duration::from_secs(2);
 
 /// A bucket for each client.
 #[derive(Debug, Default)]
-pub(super) struct Limiter(HashMap<IpAddr, (f64, Instant)>);
+pub(super) struct Limiter(HashMap<IpAddr, TokenBucket>);
 
 impl Limiter {
     /// Whether a client may ask once more.
     pub(super) fn take(&mut self, client: IpAddr, now: Instant) -> bool {
         if self.0.len() >= CLIENTS && !self.0.contains_key(&client) {
-            self.0.retain(|_, (_, last)| now.saturating_duration_since(*last) < REFILLED);
+            self.0.retain(|_, bucket| now.saturating_duration_since(bucket.last_used()) < REFILLED);
             if self.0.len() >= CLIENTS {
                 return false;
             }
         }
-        let (left, last) = self.0.entry(client).or_insert((BURST, now));
-        *left = (*left + now.saturating_duration_since(*last).as_secs_f64() * RATE).min(BURST);
-        *last = now;
-        if *left < 1.0 {
-            return false;
-        }
-        *left -= 1.0;
-        true
+        self.0.entry(client).or_insert_with(|| TokenBucket::full(RATE, now)).take(RATE, 1, now)
     }
 }
 
