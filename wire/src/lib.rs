@@ -7,11 +7,13 @@
 
 pub mod bucket;
 pub mod checksum;
+pub mod codec;
 pub mod ecn;
 pub mod encapsulation;
 pub mod envelope;
 pub mod fragment;
 pub mod gossip;
+pub mod grant;
 pub mod gre;
 pub mod icmp;
 pub mod id;

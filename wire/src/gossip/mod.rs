@@ -3,9 +3,7 @@
 //! Everything is fixed-order big-endian binary with one encoding per value: decoding accepts exactly what encoding emits.
 
 pub mod body;
-pub mod codec;
 pub mod envelope;
-pub mod grant;
 pub mod identities;
 pub mod message;
 pub mod names;
@@ -18,6 +16,7 @@ pub mod trace;
 #[cfg(test)]
 mod tests;
 
+pub use crate::{codec, grant};
 pub use body::{BodyError, HostBody, RouteAnnouncement, RoutesBody};
 pub use codec::DecodeError;
 pub use grant::{Grant, GrantError, GrantKind};
