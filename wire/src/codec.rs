@@ -1,9 +1,14 @@
-//! The one reader and writer behind every gossip format: big-endian, fixed order, bounded, total.
+//! The one reader and writer behind every gossip and membership format: big-endian, fixed order, bounded, total.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::HostId;
 use crate::prefix::Prefix;
+
+/// The format of record bodies written today.
+pub const BODY_VERSION: u8 = 1;
+/// The longest host name.
+pub const MAX_NAME_BYTES: usize = 63;
 
 /// Why bytes are not a gossip value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +51,22 @@ pub enum DecodeError {
     /// The message kind is not known to this version.
     #[error("message kind {0} is not known")]
     UnknownMessage(u8),
+}
+
+/// Why a body cannot be emitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BodyError {
+    /// The body exceeds its size limit.
+    #[error("the record body takes {bytes} bytes; at most {max} fit")]
+    TooLarge {
+        /// Bytes needed.
+        bytes: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// A field would not decode again.
+    #[error("the record body is not valid: {0}")]
+    Invalid(#[from] DecodeError),
 }
 
 /// Reads fields in order from untrusted bytes.

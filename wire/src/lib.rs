@@ -8,6 +8,8 @@
 pub mod bucket;
 pub mod checksum;
 pub mod codec;
+mod datagram;
+mod dns_label;
 pub mod ecn;
 pub mod encapsulation;
 pub mod envelope;

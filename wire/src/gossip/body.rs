@@ -5,12 +5,11 @@
 
 use std::net::SocketAddr;
 
-use crate::gossip::codec::{DecodeError, Reader, put_name, put_prefix, put_socket_addr};
+pub use crate::codec::{BODY_VERSION, BodyError, MAX_NAME_BYTES};
+use crate::codec::{DecodeError, Reader, put_name, put_prefix, put_socket_addr};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::{Encapsulation, Mtu, Prefix};
 
-/// The body format written today.
-pub const BODY_VERSION: u8 = 1;
 /// The largest HOST body, so that it also fits the INTRODUCE datagram.
 pub const MAX_HOST_BODY_BYTES: usize = 896;
 /// The largest HOST body of a host with a certificate: both travel in one INTRODUCE.
@@ -18,8 +17,6 @@ pub const MAX_HOST_BODY_BYTES: usize = 896;
 /// 1,232 bytes less header and seal (74), identity, boot epoch, counter, nonce, presence and signature (121), the frames of
 /// two records (190), and the certificate with its body format (401).
 pub const MAX_CERTIFIED_HOST_BODY_BYTES: usize = 446;
-/// The longest host name.
-pub const MAX_NAME_BYTES: usize = 63;
 /// The longest software version text.
 pub const MAX_SOFTWARE_BYTES: usize = 32;
 /// The most endpoints of one host.
@@ -69,22 +66,6 @@ pub struct HostBody {
     /// What stands behind them, kept as it is: two bytes say which hold the host's own addresses (see [`Self::own_first`]),
     /// and newer versions may add more.
     pub extension: Vec<u8>,
-}
-
-/// Why a body cannot be emitted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum BodyError {
-    /// The body exceeds its size limit.
-    #[error("the record body takes {bytes} bytes; at most {max} fit")]
-    TooLarge {
-        /// Bytes needed.
-        bytes: usize,
-        /// The limit.
-        max: usize,
-    },
-    /// A field would not decode again.
-    #[error("the record body is not valid: {0}")]
-    Invalid(#[from] DecodeError),
 }
 
 impl HostBody {

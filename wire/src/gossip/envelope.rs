@@ -5,7 +5,8 @@
 
 use std::net::SocketAddr;
 
-use crate::gossip::codec::{DecodeError, Reader, put_optional_socket_addr};
+use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
+pub use crate::datagram::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
 use crate::gossip::record::Record;
 
 /// The envelope format written today.
@@ -22,10 +23,6 @@ pub const JOIN: u8 = 0x23;
 pub const JOIN_ACK: u8 = 0x24;
 /// The largest datagram accepted.
 pub const MAX_DATAGRAM_BYTES: usize = 1400;
-/// The largest datagram sent: 1,280 (the smallest IPv6 MTU) less IPv6 and UDP headers.
-pub const MAX_SENT_BYTES: usize = 1232;
-/// Bytes of the Poly1305 tag.
-pub const AEAD_TAG_BYTES: usize = 16;
 /// Sealed content is padded with zeros to a multiple of this.
 pub const PADDING_BYTES: usize = 16;
 /// The largest message that fits a sealed datagram of [`MAX_SENT_BYTES`].
@@ -33,8 +30,6 @@ pub const MAX_MESSAGE_BYTES: usize =
     (MAX_SENT_BYTES - SEALED_HEADER_BYTES - AEAD_TAG_BYTES) / PADDING_BYTES * PADDING_BYTES - CONTENT_HEADER_BYTES;
 /// Bytes in clear before a sealed datagram's ciphertext.
 pub const SEALED_HEADER_BYTES: usize = 2 + 8 + 24;
-/// Bytes in clear before a JOIN's ciphertext: kind, version, ephemeral key, token id, nonce.
-pub const JOIN_HEADER_BYTES: usize = 2 + 32 + 8 + 24;
 /// Bytes before the message inside a sealed datagram: boot epoch, sequence, length.
 pub const CONTENT_HEADER_BYTES: usize = 8 + 8 + 2;
 

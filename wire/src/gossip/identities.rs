@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crate::codec::{DecodeError, Reader, put_ip, put_name};
 use crate::gossip::body::BodyError;
-use crate::gossip::codec::{DecodeError, Reader, put_ip, put_name};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::policy::{MAX_NAME_BYTES, is_label};
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::gossip::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
+use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
 use crate::gossip::record::{Record, RecordKey};
 use crate::gossip::trace::{TraceAnswer, TracedPacket};
 use crate::membership::join::{certificate, put_certificate};

@@ -6,15 +6,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::codec::{DecodeError, Reader, put_ip, put_name};
+pub use crate::dns_label::{MAX_LABEL_BYTES, is_label};
 use crate::gossip::body::BodyError;
-use crate::gossip::codec::{DecodeError, Reader, put_ip, put_name};
 use crate::gossip::pieces::{self, Room};
 use crate::gossip::record::MAX_BODY_BYTES;
 
 /// The body format written today.
 const VERSION: u8 = 1;
-/// The longest label (RFC 1035).
-pub const MAX_LABEL_BYTES: usize = 63;
 /// The most addresses of one name in one record. A name with more stands in several.
 pub const MAX_NAME_ADDRESSES: usize = 8;
 /// The most NAMES records of one host: about 450 names with an address of each family.
@@ -30,15 +29,6 @@ pub type ContainerNames = BTreeMap<String, Vec<IpAddr>>;
 pub struct NamesBody {
     /// The names in this piece.
     pub names: ContainerNames,
-}
-
-/// Whether a text is a label that can be published: letters in lower case, digits, `-` and `_`, not at its ends.
-#[must_use]
-pub fn is_label(text: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_');
-    let bytes = text.as_bytes();
-    let ends = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
-    bytes.len() <= MAX_LABEL_BYTES && bytes.iter().copied().all(inner) && ends(bytes.first()) && ends(bytes.last())
 }
 
 impl NamesBody {

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
+use crate::codec::{DecodeError, Reader, put_name, put_prefix};
 use crate::gossip::body::{BODY_VERSION, BodyError, MAX_NAME_BYTES};
-use crate::gossip::codec::{DecodeError, Reader, put_name, put_prefix};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::policy::is_name;
 

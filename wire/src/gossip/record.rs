@@ -3,7 +3,7 @@
 //! Bodies of kinds this version does not know stay opaque and are relayed unchanged.
 
 use crate::HostId;
-use crate::gossip::codec::{DecodeError, Reader};
+use crate::codec::{DecodeError, Reader};
 
 /// The record format written today.
 pub const RECORD_VERSION: u8 = 1;

@@ -12,8 +12,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::DecodeError;
 use crate::gossip::body::BodyError;
-use crate::gossip::codec::DecodeError;
 use crate::gossip::pieces::{self, Room};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::service::{Definition, Instance, OnFail, Span, is_service_name};

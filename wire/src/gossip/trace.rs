@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::gossip::codec::{DecodeError, Reader, put_ip, put_name};
+use crate::codec::{DecodeError, Reader, put_ip, put_name};
 
 /// The most steps of an answer.
 pub const MAX_STEPS: usize = 8;

@@ -4,8 +4,7 @@
 //! hosts it revoked, so that two issuers that sign at the same time never replace each other's word.
 
 use crate::HostId;
-use crate::gossip::body::{BODY_VERSION, BodyError};
-use crate::gossip::codec::{DecodeError, Reader};
+use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};
 use crate::membership::certificate::CaId;
 
 /// The most revoked hosts in one record.

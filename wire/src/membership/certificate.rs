@@ -11,9 +11,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::HostId;
-use crate::gossip::body::{BODY_VERSION, BodyError, MAX_NAME_BYTES};
-use crate::gossip::codec::{DecodeError, Reader, put_name, put_prefix};
-use crate::gossip::{Grant, GrantKind};
+use crate::codec::{BODY_VERSION, BodyError, DecodeError, MAX_NAME_BYTES, Reader, put_name, put_prefix};
+use crate::grant::{Grant, GrantKind};
 use crate::id::HostIdError;
 
 /// The largest signed certificate, so that it fits an INTRODUCE beside a HOST record.

@@ -4,8 +4,7 @@
 //! them than its own.
 
 use crate::Prefix;
-use crate::gossip::body::{BODY_VERSION, BodyError};
-use crate::gossip::codec::{DecodeError, Reader, put_prefix};
+use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader, put_prefix};
 use crate::membership::certificate::CaId;
 
 /// The most free blocks in one record; those beyond are not told.

@@ -8,9 +8,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::gossip::body::{BodyError, MAX_NAME_BYTES};
-use crate::gossip::codec::{DecodeError, Reader, put_name, put_prefix, put_socket_addr};
-use crate::gossip::envelope::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
+use crate::codec::{BodyError, DecodeError, MAX_NAME_BYTES, Reader, put_name, put_prefix, put_socket_addr};
+use crate::datagram::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
 use crate::membership::certificate::SignedCertificate;
 use crate::policy::DefaultPolicy;
 use crate::{Encapsulation, Prefix};

@@ -1,7 +1,6 @@
 //! The bodies of POLICY and POLICY-STATUS records: pieces of one policy text, and what a host made of it.
 
-use crate::gossip::body::{BODY_VERSION, BodyError};
-use crate::gossip::codec::{DecodeError, Reader};
+use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};
 
 /// Text bytes in every piece but the last.
 pub const POLICY_PIECE_BYTES: usize = 960;

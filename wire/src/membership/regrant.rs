@@ -1,6 +1,6 @@
 //! A request to grant a member a network behind it, or to end that grant.
 
-use crate::gossip::codec::{DecodeError, Reader, put_prefix};
+use crate::codec::{DecodeError, Reader, put_prefix};
 use crate::membership::Serial;
 use crate::{HostId, Prefix};
 

@@ -44,5 +44,5 @@ impl SpecError {
 /// Whether a text may name a service: one label of the domain name system, in lower case (RFC 1123 section 2.1).
 #[must_use]
 pub fn is_service_name(text: &str) -> bool {
-    crate::gossip::names::is_label(text) && !text.contains('_')
+    crate::dns_label::is_label(text) && !text.contains('_')
 }

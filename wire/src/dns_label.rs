@@ -1,0 +1,13 @@
+//! What may stand between the dots of a DNS name: the rule for names of containers and of services.
+
+/// The longest label (RFC 1035).
+pub const MAX_LABEL_BYTES: usize = 63;
+
+/// Whether a text is a label that can be published: letters in lower case, digits, `-` and `_`, not at its ends.
+#[must_use]
+pub fn is_label(text: &str) -> bool {
+    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_');
+    let bytes = text.as_bytes();
+    let ends = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
+    bytes.len() <= MAX_LABEL_BYTES && bytes.iter().copied().all(inner) && ends(bytes.first()) && ends(bytes.last())
+}
