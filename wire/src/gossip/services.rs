@@ -2,9 +2,11 @@
 //!
 //! Behind the version stands the list as `postcard` writes it (numbers of variable length, texts with their length before
 //! them), in ascending order; decoding accepts exactly what encoding emits. An instance's address counts only where its
-//! owner is who signed the record, unless it is marked as external; that is for the reader of the record to check. A DEFINITIONS
-//! body in which words are copies of what other hosts said names them behind the rest, and has the next version for it; one with
-//! services that keep the connections of failed instances names these behind that, and has the version after.
+//! owner is who signed the record, unless it is marked as external; that is for the reader of the record to check.
+//!
+//! A DEFINITIONS body has three formats, all in use: a host writes the lowest that can express the body. Format 2 appends the
+//! names of the definitions that are copies of other hosts'. Format 3 also appends the names of the services that keep the
+//! connections of failed instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,22 +33,22 @@ pub const MAX_DEFINITION_SHARDS: usize = 64;
 /// Bytes that entries may take: behind the version and their count.
 const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
-/// What a host says of a service; the newest word counts.
+/// One host's definition of a service, with its time. The newest one is in force.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Said {
-    /// When it said so, Unix time in milliseconds.
+    /// When it was written, Unix time in milliseconds.
     pub at_ms: u64,
-    /// What the service is; `None`: it is no more.
+    /// What the service is; `None`: it was removed.
     pub definition: Option<Definition>,
 }
 
 impl Said {
-    /// Whether hosts without [`FEATURE_ON_FAIL`](crate::gossip::body::FEATURE_ON_FAIL) cannot read it.
+    /// Whether the service keeps the connections of failed instances, which only format 3 can express.
     fn keeps(&self) -> bool {
         self.definition.as_ref().is_some_and(|definition| definition.on_fail == OnFail::Keep)
     }
 
-    /// The same as hosts without that feature read it.
+    /// The same without `on_fail`, for hosts that lack [`FEATURE_ON_FAIL`](crate::gossip::body::FEATURE_ON_FAIL).
     #[must_use]
     pub fn for_all(&self) -> Self {
         let definition = self.definition.clone();
@@ -160,7 +162,7 @@ impl DefinitionsBody {
         }
     }
 
-    /// The lowest format that can tell all of it.
+    /// The lowest format that can express the body.
     fn version(&self) -> u8 {
         match () {
             () if self.services.values().any(Said::keeps) => WITH_ON_FAIL,
@@ -237,17 +239,17 @@ impl DefinitionsBody {
     }
 }
 
-/// How far ahead of this host's clock a word about a service may be.
+/// How far ahead of this host's clock the time of a definition may be.
 pub const MAX_SKEW: Span = Span::from_secs(60);
 
-/// How long it takes until a word counts that came from a clock further ahead; zero: it does now.
+/// How long until a definition from a clock further ahead takes effect; zero: at once.
 #[must_use]
 pub fn counts_in(at_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(at_ms.saturating_sub(now_ms.saturating_add(MAX_SKEW.as_millis().into())))
 }
 
-/// The time of a new word that is to count above one of `newest_ms`, which a clock ahead of this one may have given: not so late
-/// that others would not believe it.
+/// The time for a new definition that replaces one of `newest_ms`, which may come from a clock that is ahead. It is never so
+/// late that other hosts would ignore it.
 #[must_use]
 pub fn said_after(newest_ms: u64, now_ms: u64) -> u64 {
     newest_ms.saturating_add(1).clamp(now_ms, now_ms.saturating_add(MAX_SKEW.as_millis().into()))
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn service_that_keeps_connections_is_told_behind_what_earlier_releases_read() {
+    fn service_that_keeps_connections_is_named_behind_the_definitions() {
         let keeping = |said: &Said| {
             let definition = said.definition.clone().map(|it| Definition { on_fail: OnFail::Keep, ..it });
             Said { definition, ..said.clone() }
@@ -318,7 +320,7 @@ mod tests {
             assert_eq!((bytes[0], DefinitionsBody::decode(&bytes).unwrap()), (WITH_ON_FAIL, body), "{copies:?}");
         }
         assert_eq!(kept.for_all(), plain);
-        // The definition itself has the bytes that it had before there was a choice.
+        // The definition itself has the same bytes either way.
         assert_eq!(postcard::to_extend(&kept, Vec::new()).unwrap(), postcard::to_extend(&plain, Vec::new()).unwrap());
         let named = |names: &[&str]| {
             let names: BTreeSet<&str> = names.iter().copied().collect();

@@ -312,12 +312,12 @@ pub enum OnFail {
 }
 
 impl OnFail {
-    /// Where it is not said, earlier releases read the definition too.
+    /// The default is left out of text forms.
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// In a record it stands behind the definitions: earlier releases cannot read one that has more fields.
+    /// Writes no bytes in a record: the DEFINITIONS body lists the services with `Keep` behind all definitions instead.
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() { self.serialize(serializer) } else { serializer.serialize_unit() }
     }
