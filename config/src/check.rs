@@ -217,7 +217,7 @@ impl Checker {
     ) -> Result<Config, Problems> {
         let role = match membership {
             Some(membership) => {
-                self.lay_below(&mut file, membership);
+                self.merge_membership(&mut file, membership);
                 Role::Certified
             }
             None if file.is_static => {
@@ -283,7 +283,7 @@ impl Checker {
     }
 
     /// Fills what the file leaves open from a membership, and refuses what both settle.
-    fn lay_below(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
+    fn merge_membership(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
         let place = Place { file: membership.place.as_str().into(), line: 0 };
         for key in ["node.name", "node.prefixes", "overlay.cluster", "overlay.pool"] {
             if let Some(written) = self.origins.place(key) {
@@ -409,7 +409,7 @@ impl Checker {
         for prefix in cli.announce.map(|list| list.value).unwrap_or_default() {
             let (value, place) = (prefix.value.0, prefix.place);
             if let Some(index) = parts.node.announce.iter().position(|have| *have == value) {
-                self.clash(
+                self.conflict(
                     place,
                     "node.announce",
                     &format!("node.announce[{index}]"),
@@ -431,7 +431,7 @@ impl Checker {
             let default = parts.policy.default != PolicySet::defaults().default && self.is_written("policy.default");
             let written = [("policy.default", default), ("policy.rules", !parts.policy.rules.is_empty())];
             if let Some((key, _)) = written.into_iter().find(|(_, opinion)| *opinion) {
-                self.clash(place, "policy", key, "overlayctl policy apply --local --reset");
+                self.conflict(place, "policy", key, "overlayctl policy apply --local --reset");
             } else {
                 if let Some(default) = cli.policy.default {
                     self.origins.0.insert("policy.default".to_owned(), (OriginLayer::Cli, default.place));
@@ -446,7 +446,7 @@ impl Checker {
         for set in cli.sets {
             let Some(name) = set.name else { continue };
             if let Some(endpoint) = set.endpoint {
-                self.give_endpoint(parts, &name.value.0, endpoint);
+                self.set_member_endpoint(parts, &name.value.0, endpoint);
             }
             let Some(encapsulation) = set.encapsulation else { continue };
             let undo = format!("overlayctl peer set {} encapsulation=config", name.value.0);
@@ -465,10 +465,11 @@ impl Checker {
             }
         }
         for raw in cli.peers {
-            let clash = parts.peers.iter().find(|peer| Some(&peer.name) == raw.name.as_ref().map(|name| &name.value.0));
-            if let Some(peer) = clash {
+            let conflict =
+                parts.peers.iter().find(|peer| Some(&peer.name) == raw.name.as_ref().map(|name| &name.value.0));
+            if let Some(peer) = conflict {
                 let (path, undo) = (raw.path.clone(), format!("overlayctl peer rm {}", peer.name));
-                self.clash(raw.place, &path, &path, &undo);
+                self.conflict(raw.place, &path, &path, &undo);
                 continue;
             }
             let peer = self.peer(raw, OriginLayer::Cli);
@@ -477,7 +478,7 @@ impl Checker {
     }
 
     /// Takes where the command line says that a member is reached.
-    fn give_endpoint(&mut self, parts: &mut Parts, name: &str, endpoint: Located<Endpoint>) {
+    fn set_member_endpoint(&mut self, parts: &mut Parts, name: &str, endpoint: Located<Endpoint>) {
         let key = format!("member[{name}].endpoint");
         let Some(member) = parts.members.iter_mut().find(|member| member.name == name) else {
             self.origins.0.insert(key, (OriginLayer::Cli, endpoint.place));
@@ -485,7 +486,7 @@ impl Checker {
             return;
         };
         if self.is_written(&key) {
-            self.clash(endpoint.place, &key, &key, &format!("overlayctl peer set {name} endpoint=config"));
+            self.conflict(endpoint.place, &key, &key, &format!("overlayctl peer set {name} endpoint=config"));
             return;
         }
         let place = endpoint.place.clone();
@@ -495,14 +496,14 @@ impl Checker {
 
     fn set<T>(&mut self, key: &str, new: Located<T>, value: &mut T, undo: &str) {
         if self.is_written(key) {
-            self.clash(new.place, key, key, undo);
+            self.conflict(new.place, key, key, undo);
         } else {
             self.origins.0.insert(key.to_owned(), (OriginLayer::Cli, new.place));
             *value = new.value;
         }
     }
 
-    fn clash(&mut self, cli: Place, key: &str, file_key: &str, undo: &str) {
+    fn conflict(&mut self, cli: Place, key: &str, file_key: &str, undo: &str) {
         let file = self.place(file_key);
         self.problems.push(Problem {
             place: cli,

@@ -65,8 +65,8 @@ pub(crate) fn cross_check(services: &Services, pool: &[Prefix], own: &[Prefix]) 
         }
         let is_own = |ip: IpAddr| own.iter().any(|prefix| prefix.contains(ip));
         if !own.is_empty() && !instance.external && !is_own(instance.address) {
-            let told = format!("{} is outside this host's prefixes; `external = true` allows that", instance.address);
-            problems.push((key, told));
+            let what = format!("{} is outside this host's prefixes; `external = true` allows that", instance.address);
+            problems.push((key, what));
         }
     }
     for (name, definition) in &services.definitions {

@@ -93,9 +93,9 @@ impl Config {
         self.named.iter().map(|(whose, name)| (whose.clone(), name)).chain(given)
     }
 
-    /// Gives entries whose endpoint is a name the address that `find` has for it; whether anything is another then.
+    /// Gives entries whose endpoint is a name the address that `find` has for it; says whether any address changed.
     pub fn settle_names(&mut self, find: impl Fn(&HostName) -> Option<SocketAddr>) -> bool {
-        let mut is_other = false;
+        let mut has_changed = false;
         for (whose, name) in &self.named {
             let endpoint = match whose {
                 Whose::Member(name) => {
@@ -110,11 +110,11 @@ impl Config {
             };
             if let Some(endpoint) = endpoint {
                 let found = find(name);
-                is_other |= *endpoint != found;
+                has_changed |= *endpoint != found;
                 *endpoint = found;
             }
         }
-        is_other
+        has_changed
     }
 
     /// Whether a host may be reached at an address that its name has: one host's, and outside the overlay, else packets to it

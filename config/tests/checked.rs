@@ -611,8 +611,8 @@ fn layer_is_not_written_through_a_leftover_link() {
 
 #[test]
 fn invisible_character_that_breaks_a_line_is_named() {
-    let told = |text| Config::parse(text, "t").expect_err("no TOML").to_string();
-    let pasted = told("[log]\nlevel =\u{a0}\"info\"\n");
+    let problem_text = |text| Config::parse(text, "t").expect_err("no TOML").to_string();
+    let pasted = problem_text("[log]\nlevel =\u{a0}\"info\"\n");
     assert!(pasted.contains("t:2: the line holds the invisible character U+00A0"), "{pasted}");
-    assert!(!told("[log]\nlevel \"a\u{a0}b\" #\u{a0}\n").contains("invisible"));
+    assert!(!problem_text("[log]\nlevel \"a\u{a0}b\" #\u{a0}\n").contains("invisible"));
 }

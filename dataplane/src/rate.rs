@@ -29,14 +29,14 @@ const DEFAULT_BURST: Duration = Duration::from_millis(50);
 /// Two super-packets, in bytes: with less a TCP stream would not get up to its rate.
 pub const MIN_BURST: u64 = 128 * 1024;
 
-/// How long a packet may wait, unless that is less than [`LEAST_WAITING`] or more than [`MOST_WAITING`].
-const PATIENCE: Duration = Duration::from_millis(50);
-/// So many bytes and packets may wait at a slow rate, for no longer than [`LONGEST_WAIT`]: enough for a TCP stream to lose one
+/// How long a packet may wait, unless that is less than [`MIN_DEFERRED`] or more than [`MAX_DEFERRED`].
+const USUAL_DELAY_LIMIT: Duration = Duration::from_millis(50);
+/// So many bytes and packets may wait at a slow rate, for no longer than [`MAX_DELAY`]: enough for a TCP stream to lose one
 /// and to notice by the others.
-const LEAST_WAITING: (u64, u64) = (32 * 1024, 16);
-const LONGEST_WAIT: Duration = Duration::from_millis(500);
+const MIN_DEFERRED: (u64, u64) = (32 * 1024, 16);
+const MAX_DELAY: Duration = Duration::from_millis(500);
 /// And no more at a fast one.
-const MOST_WAITING: (u64, u64) = (4 << 20, 4096);
+const MAX_DEFERRED: (u64, u64) = (4 << 20, 4096);
 
 /// What one direction is limited to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -69,7 +69,7 @@ impl Rate {
 #[derive(Debug)]
 struct Bucket {
     tokens: SharedBucket,
-    patience_ns: u64,
+    delay_limit_ns: u64,
 }
 
 impl Bucket {
@@ -77,15 +77,16 @@ impl Bucket {
     fn new(per_second: u64, burst: u64, (least, most): (u64, u64)) -> Self {
         let rate = bucket::Rate { per_second, burst };
         let nanos = |time: Duration| time.as_nanos() as u64;
-        let patience_ns = nanos(PATIENCE).min(rate.nanos_for(most)).max(rate.nanos_for(least).min(nanos(LONGEST_WAIT)));
-        Self { tokens: SharedBucket::full(rate), patience_ns }
+        let delay_limit_ns =
+            nanos(USUAL_DELAY_LIMIT).min(rate.nanos_for(most)).max(rate.nanos_for(least).min(nanos(MAX_DELAY)));
+        Self { tokens: SharedBucket::full(rate), delay_limit_ns }
     }
 
     /// How long until any token is left, in nanoseconds; `None` when that is too long.
     #[inline]
     fn wait(&self, now_ns: u64) -> Option<u64> {
         let wait = self.tokens.delay_ns(now_ns);
-        (wait <= self.patience_ns).then_some(wait)
+        (wait <= self.delay_limit_ns).then_some(wait)
     }
 }
 
@@ -100,10 +101,10 @@ struct Buckets {
 impl Buckets {
     fn new(rate: Rate) -> Self {
         let in_bits = |bytes: u64| bytes.saturating_mul(8);
-        let waiting = (in_bits(LEAST_WAITING.0), in_bits(MOST_WAITING.0));
+        let waiting = (in_bits(MIN_DEFERRED.0), in_bits(MAX_DEFERRED.0));
         let bits = rate.bits.zip(rate.burst_bytes()).map(|(bits, burst)| Bucket::new(bits, in_bits(burst), waiting));
         // A tenth of a second at once, or the segments of a super-packet.
-        let waiting = (LEAST_WAITING.1, MOST_WAITING.1);
+        let waiting = (MIN_DEFERRED.1, MAX_DEFERRED.1);
         let packets = rate.packets.map(|packets| Bucket::new(packets, (packets / 10).max(64), waiting));
         Self { rate, bits, packets }
     }
@@ -396,14 +397,14 @@ mod tests {
 
     #[test]
     fn what_waits_is_bounded_in_time_and_in_bytes() {
-        let patience = |bits: u64| {
+        let delay_limit = |bits: u64| {
             let rate = Rate { bits: Some(bits), burst: Some(1), packets: None };
-            Duration::from_nanos(Buckets::new(rate).bits.expect("a bucket").patience_ns)
+            Duration::from_nanos(Buckets::new(rate).bits.expect("a bucket").delay_limit_ns)
         };
-        assert_eq!(patience(MIN_RATE), LONGEST_WAIT);
-        assert_eq!(patience(1_000_000), Duration::from_micros(262_144), "32 KiB");
-        assert_eq!(patience(100_000_000), PATIENCE);
-        assert_eq!(patience(10_000_000_000), Duration::from_nanos(3_355_443), "4 MiB");
+        assert_eq!(delay_limit(MIN_RATE), MAX_DELAY);
+        assert_eq!(delay_limit(1_000_000), Duration::from_micros(262_144), "32 KiB");
+        assert_eq!(delay_limit(100_000_000), USUAL_DELAY_LIMIT);
+        assert_eq!(delay_limit(10_000_000_000), Duration::from_nanos(3_355_443), "4 MiB");
     }
 
     #[test]

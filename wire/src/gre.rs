@@ -89,7 +89,7 @@ impl GreHeader {
     /// When the header is cut off, has a refused bit or version, or its checksum is wrong.
     #[inline]
     pub fn parse(packet: &[u8]) -> Result<(Self, &[u8]), GreError> {
-        Self::parse_unless(packet, |payload| checksum::sum(packet) != 0xffff && !holds_joined(payload))
+        Self::parse_unless(packet, |payload| checksum::sum(packet) != 0xffff && !is_coalesced(payload))
     }
 
     /// As [`Self::parse`], for a packet that the kernel is known to have joined. Its checksum is that of the first, and is not verified.
@@ -184,7 +184,7 @@ impl GreHeader {
 /// Whether the kernel joined the payload from several packets: it verified each, and left the GRE checksum of the first
 /// (`gre_gro_complete`).
 #[cold]
-fn holds_joined(payload: &[u8]) -> bool {
+fn is_coalesced(payload: &[u8]) -> bool {
     Headers::parse(payload).is_ok_and(|headers| joined_by_kernel(payload, &headers))
 }
 

@@ -7,7 +7,7 @@ mod fates;
 
 use std::collections::BTreeMap;
 
-pub use fates::{Destination, Fates, Link, Packet, Tracking, network};
+pub use fates::{Destination, Link, Outcomes, Packet, Tracking, network};
 
 /// The words of a rule, without quotes.
 pub type Rule<'a> = Vec<&'a str>;

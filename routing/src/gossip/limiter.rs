@@ -27,8 +27,8 @@ pub(super) struct ContactLimiter {
 struct Sources {
     common: Bucket,
     each: BTreeMap<u128, Bucket>,
-    /// When those that need not be remembered are looked for again.
-    next_look: Instant,
+    /// The earliest time at which full buckets are removed again.
+    next_sweep: Instant,
 }
 
 /// First contacts from one source: twenty a second.
@@ -36,8 +36,8 @@ const PER_SOURCE: Rate = Rate { per_second: 20, burst: 20 };
 /// First contacts from all sources that are not known endpoints: about a tenth of a core. As many more from endpoints of members
 /// beyond what each may have, because others can forge a member's address to use its budget up.
 const COMMON: Rate = Rate { per_second: 400, burst: 400 };
-/// The least pause between two looks through all sources: so long one first contact is remembered.
-const LOOK_GAP: Duration = Duration::from_millis(1000 / PER_SOURCE.per_second);
+/// The shortest time between two sweeps of all sources. A source's bucket takes this long to recover from one contact.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(1000 / PER_SOURCE.per_second);
 
 /// Whether a source is the endpoint of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +51,7 @@ impl ContactLimiter {
         Self { strangers: Sources::new(now), members: Sources::new(now) }
     }
 
-    /// Whether a first contact from `ip` may be looked at.
+    /// Whether a first contact from `ip` may be checked.
     pub(super) fn allow(&mut self, ip: IpAddr, kind: SourceKind, now: Instant) -> bool {
         // A stranger may have a whole /64; members are many in one.
         let known = match (ip.is_ipv4(), kind) {
@@ -76,16 +76,16 @@ impl ContactLimiter {
 
 impl Sources {
     fn new(now: Instant) -> Self {
-        Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_look: now }
+        Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_sweep: now }
     }
 
     /// Whether the budget of one source has room; `None` where too many others are busy to remember it.
     fn take(&mut self, source: u128, now: Instant) -> Option<bool> {
         if self.each.len() >= MAX_SOURCES && !self.each.contains_key(&source) {
-            if now < self.next_look {
+            if now < self.next_sweep {
                 return None;
             }
-            self.next_look = now + LOOK_GAP;
+            self.next_sweep = now + SWEEP_INTERVAL;
             self.each.retain(|_, bucket| !bucket.has(PER_SOURCE, PER_SOURCE.burst, now));
             if self.each.len() >= MAX_SOURCES {
                 return None;
@@ -105,11 +105,11 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// Each member may do something `at_once` times, and then once in `every`.
+    /// Each member may do something `burst` times, and then once in `every`.
     #[must_use]
-    pub fn new(at_once: u32, every: Duration) -> Self {
+    pub fn new(burst: u32, every: Duration) -> Self {
         let cost = every.as_millis() as u64;
-        Self { rate: Rate { per_second: 1000, burst: cost * u64::from(at_once) }, cost, each: BTreeMap::new() }
+        Self { rate: Rate { per_second: 1000, burst: cost * u64::from(burst) }, cost, each: BTreeMap::new() }
     }
 
     /// Takes one from a member's budget if there is one left.
@@ -162,19 +162,19 @@ mod tests {
     }
 
     #[test]
-    fn sources_are_looked_through_once_in_a_while_however_many_there_are() {
+    fn sources_are_swept_once_in_a_while_however_many_there_are() {
         let now = Instant::now();
         let mut limiter = ContactLimiter::new(now);
         let member = |n: u32| IpAddr::V4((0x0a00_0000 + n).into());
         (0..5000).for_each(|n| {
             limiter.allow(member(n), SourceKind::Member, now);
         });
-        let looked = limiter.members.next_look;
-        assert_eq!((limiter.members.each.len(), looked), (MAX_SOURCES, now + LOOK_GAP));
+        let deadline = limiter.members.next_sweep;
+        assert_eq!((limiter.members.each.len(), deadline), (MAX_SOURCES, now + SWEEP_INTERVAL));
         (0..5000).for_each(|n| {
-            limiter.allow(member(n), SourceKind::Member, now + LOOK_GAP / 2);
+            limiter.allow(member(n), SourceKind::Member, now + SWEEP_INTERVAL / 2);
         });
-        assert_eq!(limiter.members.next_look, looked, "it is too early for another look");
+        assert_eq!(limiter.members.next_sweep, deadline, "it is too early for another sweep");
         // Once they are quiet there is room for others.
         let later = now + Duration::from_secs(2);
         assert!(limiter.allow(member(9999), SourceKind::Member, later));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn one_source_is_held_to_its_rate_and_recovers() {
+    fn one_source_is_limited_to_its_rate_and_recovers() {
         let now = Instant::now();
         let mut limiter = ContactLimiter::new(now);
         let ip = "2001:db8::1".parse().expect("address");

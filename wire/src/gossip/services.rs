@@ -44,7 +44,7 @@ pub struct Said {
 
 impl Said {
     /// Whether the service keeps the connections of failed instances, which only format 3 can express.
-    fn keeps(&self) -> bool {
+    fn keeps_connections(&self) -> bool {
         self.definition.as_ref().is_some_and(|definition| definition.on_fail == OnFail::Keep)
     }
 
@@ -156,7 +156,7 @@ impl DefinitionsBody {
             VERSION => encode(VERSION, self),
             WITH_COPIES => encode(WITH_COPIES, &(self, &self.copies)),
             version => {
-                let keeping = self.services.iter().filter(|(_, said)| said.keeps()).map(|(name, _)| name);
+                let keeping = self.services.iter().filter(|(_, said)| said.keeps_connections()).map(|(name, _)| name);
                 encode(version, &(self, &self.copies, keeping.collect::<BTreeSet<_>>()))
             }
         }
@@ -165,7 +165,7 @@ impl DefinitionsBody {
     /// The lowest format that can express the body.
     fn version(&self) -> u8 {
         match () {
-            () if self.services.values().any(Said::keeps) => WITH_ON_FAIL,
+            () if self.services.values().any(Said::keeps_connections) => WITH_ON_FAIL,
             () if !self.copies.is_empty() => WITH_COPIES,
             () => VERSION,
         }
@@ -214,7 +214,8 @@ impl DefinitionsBody {
         let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: MAX_DEFINITION_SHARDS };
         let previous = previous.into_iter().map(|piece| piece.services);
         // The name of a copy stands there once more, and that of a service that keeps connections.
-        let times = |name: &str, said: &Said| 1 + usize::from(copies.contains(name)) + usize::from(said.keeps());
+        let times =
+            |name: &str, said: &Said| 1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections());
         let len = |name: &String, said: &Said| times(name, said) * len_of(name) + len_of(said);
         let (pieces, left_out) = pieces::place(previous, wanted, room, len);
         let whole = |services: BTreeMap<String, Said>| Self {

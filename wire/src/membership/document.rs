@@ -138,7 +138,7 @@ impl PolicyDocument {
         if first != VERSION {
             return Err(DocumentError::Version(first.chars().take(16).flat_map(char::escape_debug).collect()));
         }
-        let made = lines.next().and_then(made).ok_or(DocumentError::Head("made"))?;
+        let made = lines.next().and_then(parse_made).ok_or(DocumentError::Head("made"))?;
         let rules_bytes =
             lines.next().and_then(|line| length(line.strip_prefix("rules ")?)).ok_or(DocumentError::Head("rules"))?;
         let trial = lines.next();
@@ -166,7 +166,7 @@ fn length(text: &str) -> Option<Option<usize>> {
     if text == "none" { Some(None) } else { number(text).map(Some) }
 }
 
-fn made(line: &str) -> Option<PolicyMade> {
+fn parse_made(line: &str) -> Option<PolicyMade> {
     match line.strip_prefix("made ")?.split_once(' ') {
         None => (line == "made apply").then_some(PolicyMade::Applied),
         Some(("confirm", revision)) => number(revision).map(PolicyMade::Confirmed),

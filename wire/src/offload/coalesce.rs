@@ -137,7 +137,7 @@ impl Coalescer {
     /// Adds the packet that lies at `start` in `arena` and whose headers were parsed there.
     #[inline]
     pub fn push(&mut self, arena: &[u8], start: usize, headers: &Headers, tag: u32, joining: Joining, trust: Trust) {
-        let candidate = joinable(headers, joining);
+        let candidate = can_coalesce(headers, joining);
         if candidate {
             if let Some(at) = self.find(headers, tag) {
                 let fits = fits(&self.entries[at], arena, start, headers)
@@ -237,10 +237,10 @@ pub fn is_damaged(packet: &[u8], headers: &Headers) -> bool {
         let field = checksum::transport_field(headers).and_then(|at| checksum::read_word(packet, at));
         headers.tcp().is_none() && field == Some(0)
     };
-    joinable(headers, Joining::TcpAndUdp) && !checksum::verify_transport(packet, headers) && !has_none()
+    can_coalesce(headers, Joining::TcpAndUdp) && !checksum::verify_transport(packet, headers) && !has_none()
 }
 
-fn joinable(headers: &Headers, joining: Joining) -> bool {
+fn can_coalesce(headers: &Headers, joining: Joining) -> bool {
     if headers.fragment.is_some() || headers.has_options || headers.payload_len() == 0 {
         return false;
     }

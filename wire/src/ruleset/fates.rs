@@ -10,7 +10,7 @@ use crate::Prefix;
 /// The ports that clients send from.
 const CLIENT_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
 /// The kernel refuses chains that are nested deeper (`NFT_JUMP_STACK_SIZE`).
-const DEEPEST: usize = 16;
+const MAX_JUMP_DEPTH: usize = 16;
 
 /// What is known of an interface that a packet passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Packet<'a> {
 
 /// What may become of a packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Fates {
+pub struct Outcomes {
     /// It may be accepted.
     pub accepted: bool,
     /// It may be dropped. A rule that drops on a condition that is not understood is taken for an exception, and does not count.
@@ -74,13 +74,13 @@ pub struct Fates {
 impl Table<'_> {
     /// Follows a packet through a base chain and the chains it leads to. A table of another family accepts it.
     #[must_use]
-    pub fn fates(&self, chain: &str, packet: &Packet<'_>) -> Fates {
+    pub fn fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
         if !self.sees(packet.is_ipv4()) {
-            return Fates { accepted: true, ..Fates::default() };
+            return Outcomes { accepted: true, ..Outcomes::default() };
         }
-        let Fates { accepted, dropped, passed } = self.follow(chain, packet, 0, &mut BTreeMap::new());
+        let Outcomes { accepted, dropped, passed } = self.follow(chain, packet, 0, &mut BTreeMap::new());
         let drops = self.chains.get(chain).is_some_and(|chain| chain.policy_drops);
-        Fates { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
+        Outcomes { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
     }
 
     fn follow<'s>(
@@ -88,26 +88,26 @@ impl Table<'_> {
         chain: &str,
         packet: &Packet<'_>,
         depth: usize,
-        known: &mut BTreeMap<&'s str, Fates>,
-    ) -> Fates {
-        const ANY: Fates = Fates { accepted: true, dropped: true, passed: true };
-        let mut fates = Fates::default();
+        known: &mut BTreeMap<&'s str, Outcomes>,
+    ) -> Outcomes {
+        const ANY: Outcomes = Outcomes { accepted: true, dropped: true, passed: true };
+        let mut fates = Outcomes::default();
         for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
             let Some((is_sure, verdict)) = packet.decide(rule) else { continue };
             let next = match verdict {
                 ["vmap", ..] | ["jump" | "goto", "{", ..] => ANY,
                 ["jump" | "goto", to, ..] => match known.get(to) {
                     Some(next) => *next,
-                    None if depth >= DEEPEST => ANY,
+                    None if depth >= MAX_JUMP_DEPTH => ANY,
                     None => {
                         let next = self.follow(to, packet, depth + 1, known);
                         known.insert(to, next);
                         next
                     }
                 },
-                ["accept", ..] => Fates { accepted: true, ..Fates::default() },
-                ["return", ..] => Fates { passed: true, ..Fates::default() },
-                _ => Fates { dropped: true, ..Fates::default() },
+                ["accept", ..] => Outcomes { accepted: true, ..Outcomes::default() },
+                ["return", ..] => Outcomes { passed: true, ..Outcomes::default() },
+                _ => Outcomes { dropped: true, ..Outcomes::default() },
             };
             let comes_back = next.passed && matches!(verdict, ["jump", ..]);
             fates.accepted |= next.accepted;
@@ -117,7 +117,7 @@ impl Table<'_> {
                 return fates;
             }
         }
-        Fates { passed: true, ..fates }
+        Outcomes { passed: true, ..fates }
     }
 }
 

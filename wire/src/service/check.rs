@@ -9,7 +9,7 @@ use super::instance::{Health, Instance, is_id};
 use super::{Span, SpecError, is_service_name};
 
 /// The shortest time between two runs of a check.
-pub const LEAST_INTERVAL: Span = Span::from_millis(100);
+pub const MIN_CHECK_INTERVAL: Span = Span::from_millis(100);
 /// The longest URL.
 const MAX_URL_BYTES: usize = 1024;
 
@@ -136,14 +136,14 @@ impl CheckSpec {
                     );
                 }
             }
-            Probe::Ttl(ttl) if *ttl < LEAST_INTERVAL => {
-                return refuse("ttl", format!("{ttl} is below {LEAST_INTERVAL}"));
+            Probe::Ttl(ttl) if *ttl < MIN_CHECK_INTERVAL => {
+                return refuse("ttl", format!("{ttl} is below {MIN_CHECK_INTERVAL}"));
             }
             Probe::Tcp(_) | Probe::Ttl(_) => {}
         }
         if !matches!(self.probe, Probe::Ttl(_)) {
-            if self.interval < LEAST_INTERVAL {
-                return refuse("interval", format!("{} is below {LEAST_INTERVAL}", self.interval));
+            if self.interval < MIN_CHECK_INTERVAL {
+                return refuse("interval", format!("{} is below {MIN_CHECK_INTERVAL}", self.interval));
             }
             if self.timeout.is_zero() || self.timeout > self.interval {
                 return refuse(

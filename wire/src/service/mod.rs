@@ -5,7 +5,7 @@ mod definition;
 mod instance;
 mod span;
 
-pub use check::{CheckSpec, LEAST_INTERVAL, Probe, Registration};
+pub use check::{CheckSpec, MIN_CHECK_INTERVAL, Probe, Registration};
 pub use definition::{
     Affinity, Algorithm, ClientKey, Definition, Factor, Locality, LocalityMode, MAX_PORTS, MAX_WEIGHT, Nearness,
     OnFail, Outlier, Over, PortProtocol, ServiceLimits, ServiceMode, ServicePort,

@@ -1,4 +1,4 @@
-//! How often one client may have something new asked of other servers.
+//! Limits how many of one client's DNS queries are forwarded to other servers.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_client_is_held_and_others_are_not() {
+    fn one_client_is_limited_and_others_are_not() {
         let (mut limiter, now) = (Limiter::default(), Instant::now());
         let [one, two] = ["10.42.1.4", "10.42.1.5"].map(|ip| ip.parse().unwrap());
         assert_eq!((0..5000).filter(|_| limiter.take(one, now)).count(), 1000);
