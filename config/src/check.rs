@@ -299,7 +299,7 @@ impl Checker {
         // Unencrypted packets need a trusted underlay written for this very host; the cluster's wish is none.
         let is_trusting =
             self.origins.place("overlay.trusted_underlay").is_some() || !membership.trusted_underlay.is_empty();
-        // Says whether the file leaves a key open, and if so records the membership as the origin of it and its elements.
+        // Says whether the file leaves a key open. If so, the membership becomes its origin and its elements'.
         let mut claim = |key: &str, elements: usize| {
             let is_open = self.origins.place(key).is_none();
             if is_open {

@@ -1,7 +1,8 @@
 //! Token buckets: the arithmetic behind every rate limit. It uses integers only and never allocates.
 //!
-//! [`TokenBucket`] has one owner and refuses what it cannot pay for. [`SharedBucket`] is for limits on traffic: threads share
-//! it without a lock, and it says how long a packet must be deferred. Both start full, and time that goes back adds nothing.
+//! [`TokenBucket`] has one owner and refuses what it cannot pay for. [`SharedBucket`] is for limits on traffic: threads
+//! share it without a lock, and it says how long a packet must be deferred. Both start full, and time that goes back
+//! adds nothing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -192,7 +193,8 @@ mod tests {
         ) {
             let rate = Rate { per_second, burst };
             let mut bucket = TokenBucket::full(rate, Millis(0));
-            let taken: u64 = uses.iter().filter(|(tokens, ms)| bucket.take(rate, *tokens, Millis(*ms))).map(|(tokens, _)| tokens).sum();
+            let granted = uses.iter().filter(|(tokens, ms)| bucket.take(rate, *tokens, Millis(*ms)));
+            let taken: u64 = granted.map(|(tokens, _)| tokens).sum();
             prop_assert!(taken <= burst + per_second * bucket.last_used().0 / 1000);
         }
     }

@@ -59,8 +59,8 @@ section! {
             applies: Restart,
             manual: "File with the Ed25519 identity, as `overlayctl key generate` writes it.",
         }
-        /// The host's own container prefixes, inside the pool. The first address of the first prefix of each family is the
-        /// host address.
+        /// The host's own container prefixes, inside the pool. The first address of the first prefix of each family is
+        /// the host address.
         prefixes: Vec<Prefix> {
             format: PREFIXES,
             default: Vec::new(),
@@ -163,7 +163,8 @@ section! {
             manual: "Super-packets on the TUN. Where the kernel refuses, the daemon [falls back](offloads.md) by \
                 itself. Off also sends GRE and IPIP through the host's own output, packet by packet.",
         }
-        /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are lost.
+        /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are
+        /// lost.
         udp_segmentation: bool {
             format: Boolean,
             default: true, // runs of datagrams are faster, and probes find where they are lost
@@ -427,7 +428,8 @@ section! {
 section! {
     /// Services: where they are found, and those that the file names.
     pub struct Services in "services" {
-        /// Virtual addresses come from these, at most one of each family; none: services have no addresses of their own.
+        /// Virtual addresses come from these, at most one of each family; none: services have no addresses of their
+        /// own.
         cidr: Vec<Prefix> {
             format: PrefixPerFamily,
             // private, and not what containers usually have

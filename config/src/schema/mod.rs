@@ -5,7 +5,8 @@
 //! `docs/configuration.md` all follow from it.
 //!
 //! To add a key, add a row and run `UPDATE_GOLDEN=1 cargo test -p overlay-config`, which rewrites the manual. A check
-//! that compares it with other keys belongs in `check/cross.rs`.
+//! that compares it with other keys belongs in `check/cross.rs`. A whole new section also needs a field in `Config`,
+//! and a line each in `keys::by_section`, `raw::read_file` and `Config::values`.
 //!
 //! `[[member]]`, `[[peer]]`, `[service.NAME]` and `[[instance]]` may be written many times, and are not in the table.
 

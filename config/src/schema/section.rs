@@ -73,7 +73,8 @@ impl KeyReader<'_, '_, '_> {
     }
 }
 
-/// Declares a section: `pub struct` makes its type too, `impl` uses a type of another crate. `keys.rs` describes the rows.
+/// Declares a section: `pub struct` makes its type too, `impl` uses a type of another crate.
+/// `keys.rs` describes the rows.
 macro_rules! section {
     (
         $(#[$doc:meta])*

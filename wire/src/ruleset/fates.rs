@@ -91,7 +91,7 @@ impl Table<'_> {
         known: &mut BTreeMap<&'s str, Outcomes>,
     ) -> Outcomes {
         const ANY: Outcomes = Outcomes { accepted: true, dropped: true, passed: true };
-        let mut fates = Outcomes::default();
+        let mut outcomes = Outcomes::default();
         for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
             let Some((is_sure, verdict)) = packet.decide(rule) else { continue };
             let next = match verdict {
@@ -110,14 +110,14 @@ impl Table<'_> {
                 _ => Outcomes { dropped: true, ..Outcomes::default() },
             };
             let comes_back = next.passed && matches!(verdict, ["jump", ..]);
-            fates.accepted |= next.accepted;
-            fates.dropped |= next.dropped && is_sure;
-            fates.passed |= next.passed && !comes_back;
+            outcomes.accepted |= next.accepted;
+            outcomes.dropped |= next.dropped && is_sure;
+            outcomes.passed |= next.passed && !comes_back;
             if is_sure && !comes_back {
-                return fates;
+                return outcomes;
             }
         }
-        Outcomes { passed: true, ..fates }
+        Outcomes { passed: true, ..outcomes }
     }
 }
 
