@@ -203,16 +203,13 @@ impl Journal {
         fs::create_dir_all(&directory).map_err(PlumbingError::file("create", &directory))?;
         let mut journal = Self { directory, live: BTreeMap::new(), cooling: BTreeMap::new() };
         let directory = &journal.directory;
-        let mut misplaced = Vec::new();
         let entries = fs::read_dir(directory).map_err(PlumbingError::file("list", directory))?;
         for entry in entries {
             let path = entry.map_err(PlumbingError::file("list", directory))?.path();
             match path.extension().and_then(|e| e.to_str()) {
                 Some("json") => {
                     let lease = read_lease(&path)?;
-                    if path != journal.path(&lease) {
-                        misplaced.push((path, lease));
-                    } else if lease.state == LeaseState::Cooling {
+                    if lease.state == LeaseState::Cooling {
                         journal.cooling.insert(lease.id, lease);
                     } else {
                         journal.live.insert(lease.name.clone(), lease);
@@ -235,11 +232,6 @@ impl Journal {
                 // Where it stays the next start finds the same.
                 let _ = journal.delete(&journal.path(&lease));
             }
-        }
-        // Earlier releases kept cooling leases where live ones stand.
-        for (path, lease) in misplaced {
-            journal.put(lease)?;
-            journal.delete(&path)?;
         }
         Ok(journal)
     }
@@ -495,17 +487,6 @@ mod tests {
         assert!(again.live("a").is_none());
         assert_eq!(again.iter().count(), 1);
         assert!(!dir.path().join("leases/ova.json").exists());
-    }
-
-    #[test]
-    fn cooling_lease_of_an_earlier_release_is_moved() {
-        let dir = tempfile::tempdir().unwrap();
-        Journal::open(dir.path()).unwrap();
-        let old = dir.path().join("leases/ova.json");
-        fs::write(&old, serde_json::to_vec(&lease("a", LeaseState::Cooling)).unwrap()).unwrap();
-        let journal = Journal::open(dir.path()).unwrap();
-        assert!(journal.live("a").is_none() && !old.exists());
-        assert_eq!(Journal::open(dir.path()).unwrap().iter().count(), 1);
     }
 
     #[test]
