@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 
 use super::kept::KeptNetworks;
-use super::{LearnedRoutes, PlumbingConfig, ports};
+use super::{LearnedRoutes, PlumbingConfig};
 
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,7 +179,7 @@ pub fn routes(
         put(config.tables.local, *own, Target::Unreachable, None);
     }
     // They stand for clients of a service on the host itself: its answers to them go back the way that the questions came.
-    for address in ports::service_addresses(config) {
+    for address in service_addresses(config) {
         let source = source_for(config, Family::of(address));
         put(config.tables.local, Prefix::host(address), Target::Interface(interface), source);
     }
@@ -238,6 +238,14 @@ pub fn learned_destinations(config: &PlumbingConfig, learned: &LearnedRoutes) ->
         !prefix.is_default_route() && !others.any(|wide| wide.covers(prefix))
     };
     learned.remote.iter().filter(is_led).copied().collect()
+}
+
+/// The service addresses of this host: the second of its first prefix of each family. No interface has them; they stand
+/// for containers of this host that come back to another one through the host's address.
+#[must_use]
+pub fn service_addresses(config: &PlumbingConfig) -> Vec<IpAddr> {
+    let first = |ipv4: bool| config.own_prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4);
+    [first(true), first(false)].into_iter().flatten().filter_map(|prefix: &Prefix| prefix.nth(2)).collect()
 }
 
 /// The host address of a family.

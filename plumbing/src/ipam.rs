@@ -6,7 +6,6 @@
 //! given again before its cooldown has passed, so that packets for the old holder do not reach the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::IpAddr;
 
 use overlay_control::api::IpamUsage;
@@ -14,38 +13,10 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 
 use super::PlumbingError;
+pub use super::holder::{Counts, Holder};
 
 /// Addresses at the start of every prefix that containers never get: network, host, service, spare.
 pub const RESERVED: u128 = 4;
-
-/// Why an address is not free.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Holder {
-    /// An endpoint has it.
-    Endpoint(String),
-    /// An endpoint had it, and it rests for so many more seconds.
-    Resting(String, u64),
-    /// It was reserved by hand.
-    Reserved,
-    /// It is held for a plugin.
-    Held(String),
-}
-
-impl fmt::Display for Holder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Endpoint(name) => write!(f, "endpoint {name} has it"),
-            Self::Resting(name, seconds) => {
-                write!(
-                    f,
-                    "endpoint {name} had it until a moment ago; it rests {seconds} s (`overlayctl ipam release` frees it at once)"
-                )
-            }
-            Self::Held(owner) => write!(f, "{owner} has it"),
-            Self::Reserved => f.write_str("it is reserved (`overlayctl ipam release` frees it)"),
-        }
-    }
-}
 
 /// Everything an answer follows from.
 #[derive(Debug, Clone, Default)]
@@ -389,34 +360,6 @@ impl Space {
         let mut counts = Counts::default();
         self.taken.iter().filter(|(address, _)| is_ours(address)).for_each(|(_, holder)| counts.add(holder));
         PlumbingError::PrefixExhausted { network: network.to_owned(), prefix, counts }
-    }
-}
-
-/// How many addresses are held, and how.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// By endpoints.
-    pub used: u64,
-    /// By their cooldown.
-    pub resting: u64,
-    /// By hand.
-    pub reserved: u64,
-}
-
-impl Counts {
-    /// Counts one.
-    pub fn add(&mut self, holder: &Holder) {
-        match holder {
-            Holder::Endpoint(_) | Holder::Held(_) => self.used += 1,
-            Holder::Resting(..) => self.resting += 1,
-            Holder::Reserved => self.reserved += 1,
-        }
-    }
-}
-
-impl fmt::Display for Counts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} in use, {} resting after use, {} reserved", self.used, self.resting, self.reserved)
     }
 }
 

@@ -47,8 +47,8 @@ use super::ports::table::OwnServer;
 use super::ports::{self, Ports};
 use super::sysctl::Sysctl;
 use super::{
-    LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, UnderlayTracking, firewall, foreign_rules,
-    host_policy, nft,
+    LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, UnderlayTracking, firewall, foreign_rules, guard,
+    host_policy,
 };
 
 /// The least MTU of IPv6, in bytes.
@@ -400,7 +400,7 @@ impl Plumber {
         }
         self.reconcile_ports(look, outcome);
         let config = PlumbingConfig { underlay_tracking: self.tracking, ..self.config.clone() };
-        let script = nft::script(&config, &self.learned, &self.virtuals, attachments, &self.unheard);
+        let script = guard::script(&config, &self.learned, &self.virtuals, attachments, &self.unheard);
         match self.guard.ensure(&script, look) {
             Ok(false) => {}
             Ok(true) => outcome.changes.push(format!("installed the nft tables {}", self.config.nft_table)),

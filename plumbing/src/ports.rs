@@ -18,10 +18,9 @@ use std::path::{Path, PathBuf};
 
 use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, PublishedPort};
 use overlay_dataplane::{Opening, Published};
-use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
-use super::desired::Attachment;
+use super::desired::{Attachment, service_addresses};
 use super::lease::write_durably;
 use super::{PlumbingConfig, PlumbingError};
 
@@ -236,14 +235,6 @@ fn published<'a>(ports: impl Iterator<Item = &'a PublishedPort>, config: &Plumbi
         host.extend(reached.map(|own| (port.protocol.number(), *own, port.host_port)));
     }
     Published::new(targets, host, service_addresses(config))
-}
-
-/// The service addresses of this host: the second of its first prefix of each family. No interface has them; they stand
-/// for containers of this host that come back to another one through the host's address.
-#[must_use]
-pub fn service_addresses(config: &PlumbingConfig) -> Vec<IpAddr> {
-    let first = |ipv4: bool| config.own_prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4);
-    [first(true), first(false)].into_iter().flatten().filter_map(|prefix: &Prefix| prefix.nth(2)).collect()
 }
 
 /// The host address of a request, checked: `None` for every address of the family.

@@ -21,8 +21,8 @@ use overlay_control::api::{PortProtocol, PublishedPort};
 use overlay_wire::Prefix;
 
 use super::super::PlumbingConfig;
+use super::super::desired::service_addresses;
 use super::super::nft::{FROM_OTHERS, line, prefix_set, unheard_set};
-use super::service_addresses;
 
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]

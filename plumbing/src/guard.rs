@@ -1,0 +1,218 @@
+//! The guard: the nft tables `inet NAME` and `arp NAME`, as text.
+//!
+//! Both are replaced in one transaction, so the host is never without them. They bind containers to their addresses and accept
+//! packets for overlay addresses only from the TUN, from containers and from this host. They also mark containers' packets, so that
+//! routing sends them through the TUN, and masquerade traffic that leaves the overlay. Traffic between containers and this host is
+//! filtered by [`super::host_policy`].
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use overlay_wire::Prefix;
+
+use super::desired::{Attachment, Mark, service_addresses};
+use super::nft::{FROM_OTHERS, bindings, line, list_of, prefix_set, unheard_set};
+use super::ports::table::NAMES_PORT;
+use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking};
+
+/// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, also those that gave way to a network of
+/// the host. From the bridges in `unheard` nobody is told names.
+#[must_use]
+pub fn script(
+    config: &PlumbingConfig,
+    learned: &LearnedRoutes,
+    virtuals: &[Prefix],
+    attachments: &[Attachment],
+    unheard: &BTreeSet<String>,
+) -> String {
+    let name = &config.nft_table;
+    let mut text = String::with_capacity(4096);
+    for family in ["inet", "arp"] {
+        // Adding first makes the deletion succeed on a host that has no such table.
+        line(&mut text, 0, format_args!("table {family} {name}"));
+        line(&mut text, 0, format_args!("delete table {family} {name}"));
+    }
+    line(&mut text, 0, format_args!("table inet {name} {{"));
+    sets(&mut text, config, learned, attachments);
+    unheard_set(&mut text, unheard);
+    let gave_way: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
+    raw_chains(&mut text, config, &gave_way);
+    forward_chain(&mut text, config, attachments);
+    nat_chain(&mut text, config);
+    line(&mut text, 0, format_args!("}}"));
+    arp_table(&mut text, config, attachments);
+    text
+}
+
+fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[Attachment]) {
+    prefix_set(text, "overlay", config.pool.iter().chain(&config.own_prefixes).chain(&learned.virtuals).copied());
+    prefix_set(text, "own", config.own_prefixes.iter().copied());
+    prefix_set(text, "behind", learned.announced.iter().copied());
+    let v4 = list_of(&bindings(attachments, IpAddr::is_ipv4));
+    let v6 = list_of(&bindings(attachments, IpAddr::is_ipv6));
+    line(text, 1, format_args!("set bound4 {{ typeof iifname . ip saddr;{v4} }}"));
+    line(text, 1, format_args!("set bound6 {{ typeof iifname . ip6 saddr;{v6} }}"));
+    let internal =
+        attachments.iter().filter(|a| a.internal).map(|a| format!("\"{}\"", a.host_ifname)).collect::<Vec<_>>();
+    line(text, 1, format_args!("set internal {{ type ifname;{} }}", list_of(&internal)));
+}
+
+/// Answers to the host itself are tracked, because some of them were translated on their way out.
+fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
+    let own: Vec<IpAddr> = config.host_addresses.iter().copied().chain(service_addresses(config)).collect();
+    let rule = |(ipv4, family)| {
+        let own: Vec<String> = own.iter().filter(|ip| ip.is_ipv4() == ipv4).map(ToString::to_string).collect();
+        let tun = &config.interface;
+        (!own.is_empty()).then(|| format!("  iifname \"{tun}\" {family} daddr {{ {} }} accept", own.join(", ")))
+    };
+    [(true, "ip"), (false, "ip6")].into_iter().filter_map(rule).collect()
+}
+
+/// Questions about names that containers of other engines ask this host: dockerd has one server for all of its containers.
+fn questions_of_others(config: &PlumbingConfig) -> Vec<String> {
+    let question = |own: &IpAddr| {
+        let family = if own.is_ipv4() { "ip" } else { "ip6" };
+        format!(
+            "  {FROM_OTHERS} {family} daddr {own} meta l4proto {{ 6, 17 }} th dport {NAMES_PORT} fib saddr . iif oif != 0 accept"
+        )
+    };
+    config.host_addresses.iter().map(question).collect()
+}
+
+/// Keeps containers of internal networks inside the overlay. Services have their addresses also in ranges that gave way to a network of
+/// the host; what the host itself has there is outside.
+fn internal_only(gave_way: &[Prefix]) -> Vec<String> {
+    let drop = "counter drop comment \"outside of an internal network\"";
+    let mut rules = Vec::new();
+    for (ipv4, family, overlay) in [(true, "ip", "@overlay4"), (false, "ip6", "@overlay6")] {
+        let mut outside = format!("  iifname @internal {family} daddr != {overlay}");
+        for range in gave_way.iter().filter(|range| range.is_ipv4() == ipv4) {
+            rules.push(format!("{outside} fib daddr type local {drop}"));
+            outside = format!("{outside} {family} daddr != {range}");
+        }
+        rules.push(format!("{outside} {drop}"));
+    }
+    rules
+}
+
+fn raw_chains(text: &mut String, config: &PlumbingConfig, gave_way: &[Prefix]) {
+    let (tun, group, port) = (&config.interface, config.group, config.listen_port);
+    let mut first = vec![
+        "chain raw {".to_owned(),
+        "  type filter hook prerouting priority raw; policy accept;".to_owned(),
+        format!("  iifgroup {group} jump from_container"),
+    ];
+    // Most packets that get here are ours from other hosts, so they are looked at first.
+    let from_outside = format!("iifname != {{ \"{tun}\", \"lo\" }}");
+    first.extend(untracked(config, "dport").flat_map(|ours| {
+        ["ip daddr != @overlay4", "ip6 daddr != @overlay6"]
+            .map(|to| format!("  {ours} {from_outside} {to} fib daddr type local notrack accept"))
+    }));
+    for content in first.into_iter().chain(tracked_answers(config)) {
+        line(text, 1, format_args!("{content}"));
+    }
+    let lines = [
+        format!("  iifname \"{tun}\" ip daddr @own4 notrack accept"),
+        format!("  iifname \"{tun}\" ip6 daddr @own6 notrack accept"),
+        format!("  iifname {{ \"{tun}\", \"lo\" }} accept"),
+        "  ip saddr @behind4 ip daddr @overlay4 fib saddr . iif oif != 0 accept".to_owned(),
+        "  ip6 saddr @behind6 ip6 daddr @overlay6 fib saddr . iif oif != 0 accept".to_owned(),
+        // Rules of this host, and whoever counts by source, would take them for a container's.
+        "  ip saddr @own4 counter drop comment \"own address from outside\"".to_owned(),
+        "  ip6 saddr @own6 counter drop comment \"own address from outside\"".to_owned(),
+    ];
+    let last = [
+        "  ip daddr @overlay4 counter drop comment \"overlay address from outside\"".to_owned(),
+        "  ip6 daddr @overlay6 counter drop comment \"overlay address from outside\"".to_owned(),
+    ];
+    for content in lines.into_iter().chain(questions_of_others(config)).chain(last) {
+        line(text, 1, format_args!("{content}"));
+    }
+    let Mark { value, mask } = Mark::of_containers(config);
+    let first = [
+        "}".to_owned(),
+        "chain from_container {".to_owned(),
+        "  ip6 saddr fe80::/10 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } notrack accept".to_owned(),
+        "  icmpv6 type { nd-router-solicit, nd-router-advert, nd-redirect } counter drop comment \"router messages of a container\"".to_owned(),
+        "  meta nfproto ipv4 iifname . ip saddr != @bound4 counter drop comment \"source not bound to this interface\"".to_owned(),
+        "  meta nfproto ipv6 iifname . ip6 saddr != @bound6 counter drop comment \"source not bound to this interface\""
+            .to_owned(),
+        "  icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } notrack accept".to_owned(),
+    ];
+    let last = [
+        "  meta l4proto { 4, 41, 47 } counter drop comment \"encapsulation by a container\"".to_owned(),
+        format!("  udp dport {port} counter drop comment \"encapsulation by a container\""),
+        "  fib daddr type local accept".to_owned(),
+        "  fib daddr type { broadcast, multicast, anycast } drop".to_owned(),
+        format!("  meta mark set meta mark & 0x{:x} | 0x{value:x} notrack accept", !mask),
+        "}".to_owned(),
+    ];
+    for content in first.into_iter().chain(internal_only(gave_way)).chain(last) {
+        line(text, 1, format_args!("{content}"));
+    }
+    line(text, 1, format_args!("chain rawout {{"));
+    line(text, 2, format_args!("type filter hook output priority raw; policy accept;"));
+    // Other programs may use the same mark, and their firewall and NAT need the tracking.
+    for ours in untracked(config, "sport") {
+        line(text, 2, format_args!("meta mark 0x{:x} {ours} notrack", config.mark_socket));
+    }
+    line(text, 1, format_args!("}}"));
+}
+
+/// Matches for the underlay packets that the kernel does not track; `end` is the port that is ours, `sport` or `dport`.
+fn untracked(config: &PlumbingConfig, end: &str) -> impl Iterator<Item = String> {
+    let udp = (config.underlay_tracking == UnderlayTracking::Skip).then(|| format!("udp {end} {}", config.listen_port));
+    udp.into_iter().chain(["meta l4proto { 4, 41, 47 }".to_owned()])
+}
+
+fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment]) {
+    let (tun, group) = (&config.interface, config.group);
+    let bridges: BTreeSet<&String> = attachments.iter().filter_map(|attachment| attachment.bridge.as_ref()).collect();
+    line(text, 1, format_args!("chain forward {{"));
+    line(text, 2, format_args!("type filter hook forward priority filter; policy accept;"));
+    for bridge in bridges {
+        // Neighbours on it, where the kernel shows bridged packets to this table (br_netfilter).
+        line(text, 2, format_args!("iifname \"{bridge}\" oifname \"{bridge}\" accept"));
+    }
+    let lines = [
+        format!("  iifname \"{tun}\" oifname \"{tun}\" counter drop comment \"overlay packet with no way out\""),
+        format!("  iifgroup {group} oifname != \"{tun}\" counter drop comment \"container packet around the filter\""),
+        format!("  oifgroup {group} iifname != \"{tun}\" counter drop comment \"container packet around the filter\""),
+        "}".to_owned(),
+    ];
+    for content in lines {
+        line(text, 1, format_args!("{content}"));
+    }
+}
+
+fn nat_chain(text: &mut String, config: &PlumbingConfig) {
+    let sources = match config.masquerade {
+        // Machines in a network that this host announces know no way back to other hosts' containers either.
+        Masquerade::On => "overlay",
+        Masquerade::OwnOnly => "own",
+        Masquerade::Off => return,
+    };
+    let lines = [
+        "chain nat {".to_owned(),
+        "  type nat hook postrouting priority srcnat; policy accept;".to_owned(),
+        format!("  oifname {{ \"{}\", \"lo\" }} accept", config.interface),
+        format!("  oifgroup {} accept", config.group),
+        format!("  ip saddr @{sources}4 masquerade"),
+        format!("  ip6 saddr @{sources}6 masquerade"),
+        "}".to_owned(),
+    ];
+    for content in lines {
+        line(text, 1, format_args!("{content}"));
+    }
+}
+
+fn arp_table(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment]) {
+    let bound = list_of(&bindings(attachments, IpAddr::is_ipv4));
+    line(text, 0, format_args!("table arp {} {{", config.nft_table));
+    line(text, 1, format_args!("set bound {{ typeof iifname . arp saddr ip;{bound} }}"));
+    line(text, 1, format_args!("chain input {{"));
+    line(text, 2, format_args!("type filter hook input priority filter; policy accept;"));
+    line(text, 2, format_args!("iifgroup {} iifname . arp saddr ip != @bound counter drop", config.group));
+    line(text, 1, format_args!("}}"));
+    line(text, 0, format_args!("}}"));
+}
