@@ -3,7 +3,7 @@
 //! Order of a reconcile: the guard (nft) first, so that nothing is reachable before it is filtered; then settings, links,
 //! addresses, routes, and the rules that make them effective last. How all of it is removed is in [`footprint`].
 
-mod naming;
+mod foreign_bridges;
 mod publish;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 mod addresses;
-mod bridges;
+mod audit;
+mod endpoints;
 mod firewalls;
 pub(super) mod footprint;
 mod held;
-mod ipv6;
-mod labels;
-mod networks;
-mod overlap;
+mod links;
+mod routing;
+mod settings;
 mod shortcut;
 
 use arc_swap::ArcSwap;
