@@ -1,41 +1,88 @@
-//! Networks on this host: taking part, leaving, and giving addresses out of their blocks.
+//! The addresses of this host: the networks it takes part in, their blocks, reservations, and allocation to endpoints and plugins.
+//!
+//! A block is saved before any address in it is given out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use overlay_control::api::{AddressHold, EndpointRequest};
+use arc_swap::ArcSwap;
+use overlay_control::api::{
+    AddressBook, AddressHold, AddressState, EndpointRequest, HeldAddress, IpamAddress, IpamUsage,
+};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 
-use super::{OwnNetworks, Plumber, PlumbingError};
+use super::endpoints::{Endpoints, Placement};
+use super::outcome::Reconciled;
+use super::settings::Settings;
+use crate::held::HeldAddresses;
 use crate::ipam::{Grant, Holder, Space};
+use crate::lease::Journal;
+use crate::ledger::{Keep, Ledger};
+use crate::{PlumbingConfig, PlumbingError, endpoint};
 
-impl Plumber {
-    /// The networks this host takes part in; the same place for as long as the plumber lives.
-    #[must_use]
-    pub fn own_networks(&self) -> OwnNetworks {
+/// The networks this host takes part in, with its blocks of them, as last saved.
+pub(crate) type OwnNetworks = Arc<ArcSwap<BTreeMap<String, NetworkEntry>>>;
+
+/// The networks, blocks and reservations of this host.
+#[derive(Debug)]
+pub(super) struct Addresses {
+    config: Arc<PlumbingConfig>,
+    ledger: Ledger,
+    held: HeldAddresses,
+    /// The networks in the ledger, for other threads to read.
+    own_networks: OwnNetworks,
+    /// The networks that the cluster has agreed on.
+    cluster_networks: BTreeMap<String, NetworkOptions>,
+}
+
+impl Addresses {
+    /// Loads the ledger and the reservations of plugins.
+    pub(super) fn open(config: Arc<PlumbingConfig>) -> Result<Self, PlumbingError> {
+        let mut ledger = Ledger::open(&config.state_dir)?;
+        ledger.drop_foreign_blocks(&config.own_prefixes);
+        Ok(Self {
+            held: HeldAddresses::open(&config.state_dir)?,
+            own_networks: Arc::new(ArcSwap::from_pointee(ledger.networks())),
+            cluster_networks: BTreeMap::new(),
+            ledger,
+            config,
+        })
+    }
+
+    /// Returns the addresses that plugins have reserved.
+    pub(super) fn plugin_reservations(&self) -> &HeldAddresses {
+        &self.held
+    }
+
+    /// Returns the addresses that were reserved by hand.
+    pub(super) fn reserved(&self) -> &BTreeSet<IpAddr> {
+        self.ledger.reserved()
+    }
+
+    /// Sets the networks that the cluster has agreed on.
+    pub(super) fn set_cluster_networks(&mut self, networks: BTreeMap<String, NetworkOptions>) {
+        self.cluster_networks = networks;
+    }
+
+    /// Returns a view of the networks this host takes part in. It follows later changes.
+    pub(super) fn own_networks(&self) -> OwnNetworks {
         Arc::clone(&self.own_networks)
     }
 
-    /// Takes part in a network; whether that is new.
-    ///
-    /// # Errors
-    /// When it cannot be written down, or there are too many.
-    pub fn join_network(&mut self, name: &str, options: NetworkOptions) -> Result<bool, PlumbingError> {
+    /// Takes part in a network. Returns whether that is new.
+    pub(super) fn join_network(&mut self, name: &str, options: NetworkOptions) -> Result<bool, PlumbingError> {
         let joined = self.ledger.join(name, options);
         self.publish_ledger();
         joined
     }
 
-    /// Leaves a network; whether this host was in it.
-    ///
-    /// # Errors
-    /// When endpoints on this host use it, or it cannot be written down.
-    pub fn leave_network(&mut self, name: &str) -> Result<bool, PlumbingError> {
-        let users = self.journal.lives().filter(|lease| lease.network_name() == name);
+    /// Leaves a network that no endpoint uses. Returns whether this host was in it.
+    pub(super) fn leave_network(&mut self, name: &str, journal: &Journal) -> Result<bool, PlumbingError> {
+        let users = journal.lives().filter(|lease| lease.network_name() == name);
         let endpoints: Vec<String> = users.map(|lease| lease.name.clone()).collect();
         if !endpoints.is_empty() {
             return Err(PlumbingError::NetworkUsed { name: name.to_owned(), endpoints });
@@ -45,38 +92,180 @@ impl Plumber {
         left
     }
 
-    /// Addresses for an endpoint. Blocks that its network needs for them are set apart, durably, before this returns.
-    pub(super) fn give_addresses(&mut self, request: &EndpointRequest) -> Result<Vec<IpAddr>, PlumbingError> {
+    /// Chooses the addresses of a new endpoint and, in a network of mode `bridge`, its bridge.
+    pub(super) fn place(
+        &mut self,
+        request: &EndpointRequest,
+        endpoints: &mut Endpoints,
+        settings: &Settings,
+    ) -> Result<Placement, PlumbingError> {
         let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let options = self.network_options(network)?;
         self.check_gateways(request)?;
-        let mut space = self.space();
-        self.lend_held(request, &mut space);
-        let owner = request.owner.as_deref();
-        for address in &request.addresses {
-            if self.journal.may_return(*address, &request.name, owner) {
-                space.taken.remove(address);
-            }
-        }
+        let mut space = self.space_for(request, endpoints.journal());
         let mut grant = space.claim(network, &options.pool, &request.addresses)?;
         if request.addresses.is_empty() || request.every_family {
-            if !self.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
+            if !settings.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
                 space.own.retain(Prefix::is_ipv4);
             }
             grant = space.fill(grant, network, &options.pool, &self.held.told_networks())?;
         }
-        self.set_apart(network, options, &grant)?;
-        self.end_rest(&grant.addresses)?;
-        Ok(grant.addresses)
+        let is_bridged = options.mode == NetworkMode::Bridge;
+        self.save_blocks(network, options, &grant)?;
+        let addresses = grant.addresses;
+        self.end_cooldown(&addresses, endpoints)?;
+        if !is_bridged {
+            return Ok(Placement { addresses, bridge: None, on_link: Vec::new() });
+        }
+        // Neighbours in another block of the network are reached through the gateway, in both directions.
+        let around = |block: &Prefix| addresses.iter().any(|address| block.contains(*address));
+        let on_link = self.ledger.blocks().filter(|(name, block)| *name == network && around(block));
+        let on_link = on_link.map(|(_, block)| block).collect();
+        Ok(Placement { addresses, bridge: Some(endpoint::bridge_name(&self.config.interface, network)), on_link })
     }
 
-    /// An address for a plugin that has no endpoint yet; durable as for [`Self::give_addresses`].
-    pub(super) fn give_held(&mut self, wanted: &AddressHold, mut space: Space) -> Result<IpAddr, PlumbingError> {
+    /// Reserves an address for a plugin that has no endpoint yet.
+    pub(super) fn reserve_for_plugin(
+        &mut self,
+        wanted: &AddressHold,
+        endpoints: &mut Endpoints,
+    ) -> Result<HeldAddress, PlumbingError> {
+        endpoint::check_owner(&wanted.owner)?;
+        let mut space = self.space(endpoints.journal());
+        if let Some(address) = wanted.address {
+            if !wanted.within.contains(address) {
+                let why = format!("it is outside the range {}", wanted.within);
+                return Err(PlumbingError::AddressRefused { address, why });
+            }
+            let has_no_network = wanted.network.is_none();
+            if self.held.may_return(address, &wanted.owner)
+                || (has_no_network && self.held.rests_for(address, &wanted.owner))
+            {
+                space.taken.remove(&address);
+            }
+        }
+        if let (Some(network), Some(_)) = (&wanted.network, wanted.part) {
+            self.held.tell(&wanted.owner, network)?;
+        }
+        let address = self.allocate_for_plugin(wanted, space, endpoints)?;
+        self.held.hold(address, &wanted.owner, SystemTime::now())
+    }
+
+    /// Releases a plugin's address. Returns whether that owner had it.
+    pub(super) fn release_for_plugin(&mut self, address: IpAddr, owner: &str) -> Result<bool, PlumbingError> {
+        self.held.release(address, owner, SystemTime::now())
+    }
+
+    /// Reserves an address by hand. Returns whether that is new.
+    pub(super) fn reserve(&mut self, address: IpAddr, journal: &Journal) -> Result<bool, PlumbingError> {
+        let space = self.space(journal);
+        match space.taken.get(&address) {
+            Some(Holder::Reserved) => return Ok(false),
+            Some(holder) => return Err(PlumbingError::AddressRefused { address, why: holder.to_string() }),
+            None => {}
+        }
+        let network = space.network_of(address).to_owned();
+        space.claim(&network, &[], &[address])?;
+        self.ledger.reserve(address, Keep::Reserved)
+    }
+
+    /// Releases an address that is cooling down or was reserved by hand. Returns why it was taken.
+    pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<Holder, PlumbingError> {
+        let holder =
+            self.space(endpoints.journal()).taken.remove(&address).ok_or(PlumbingError::AddressFree(address))?;
+        match &holder {
+            Holder::Endpoint(name) => {
+                let why = format!("endpoint {name} has it, and gives it back with `overlayctl endpoint rm {name}`");
+                return Err(PlumbingError::AddressRefused { address, why });
+            }
+            Holder::Held(owner) => {
+                let why = format!("{owner} has it, and the engine gives it back with its container or network");
+                return Err(PlumbingError::AddressRefused { address, why });
+            }
+            Holder::Reserved => {
+                self.ledger.reserve(address, Keep::Free)?;
+            }
+            Holder::Resting(..) => self.end_cooldown(&[address], endpoints)?,
+        }
+        Ok(holder)
+    }
+
+    /// Removes the reservations of plugins whose cooldown is over.
+    pub(super) fn expire(&mut self, outcome: &mut Reconciled) {
+        match self.held.settle(SystemTime::now()) {
+            Ok(freed) if freed.is_empty() => {}
+            Ok(freed) => outcome.changes.push(format!("freed {} held addresses", freed.len())),
+            Err(error) => outcome.report(&error),
+        }
+    }
+
+    /// Returns where addresses come from, and which ones plugins have reserved.
+    pub(super) fn address_book(&self) -> AddressBook {
+        AddressBook {
+            own: self.config.own_prefixes.clone(),
+            pool: self.config.pool.clone(),
+            services: Vec::new(),
+            held: self.held.list(SystemTime::now()),
+            interface: self.config.interface.clone(),
+        }
+    }
+
+    /// Returns how full each prefix and block is.
+    pub(super) fn usage(&self, journal: &Journal) -> Vec<IpamUsage> {
+        self.space(journal).usage()
+    }
+
+    /// Lists every address that is not free.
+    pub(super) fn list(&self, journal: &Journal) -> Vec<IpamAddress> {
+        let space = self.space(journal);
+        let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
+        for lease in journal.lives() {
+            owners.extend(lease.addresses.iter().map(|address| (*address, lease.owner.clone())));
+        }
+        let shown = space.taken.iter().map(|(address, holder)| {
+            let (state, endpoint, seconds) = match holder {
+                Holder::Endpoint(name) => (AddressState::Used, Some(name.clone()), None),
+                Holder::Resting(name, seconds) => (AddressState::Resting, Some(name.clone()), Some(*seconds)),
+                Holder::Reserved => (AddressState::Reserved, None, None),
+                Holder::Held(_) => (AddressState::Used, None, None),
+            };
+            IpamAddress {
+                address: *address,
+                network: space.network_of(*address).to_owned(),
+                state,
+                endpoint,
+                owner: match holder {
+                    Holder::Held(owner) => Some(owner.clone()),
+                    _ => owners.get(address).cloned().flatten(),
+                },
+                seconds,
+            }
+        });
+        shown.collect()
+    }
+
+    /// Returns the prefixes of local containers that are confined to the overlay, by their network or by their engine.
+    pub(super) fn internal_prefixes(&self, endpoints: &Endpoints) -> Vec<Prefix> {
+        let is_internal = |name: &str| self.network_options(name).is_ok_and(|options| options.internal);
+        let blocks = self.ledger.blocks().filter(|(name, _)| is_internal(name)).map(|(_, block)| block);
+        let mut internal: Vec<Prefix> = blocks.collect();
+        let mut others = endpoints.internal_addresses();
+        others.retain(|address| !internal.iter().any(|block| block.contains(*address)));
+        internal.extend(others.into_iter().map(Prefix::host));
+        internal
+    }
+
+    fn allocate_for_plugin(
+        &mut self,
+        wanted: &AddressHold,
+        mut space: Space,
+        endpoints: &mut Endpoints,
+    ) -> Result<IpAddr, PlumbingError> {
         let network = wanted.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let mut options = self.network_options(network)?;
         if network != DEFAULT_NETWORK {
             options.pool = confined(&options.pool, wanted.part.as_ref());
-            // Nobody has what rests, and whoever gets the block does not get that.
+            // An address in its cooldown does not prevent a new block around it, and stays taken inside the block.
             let is_aside = |holder: &Holder| match holder {
                 Holder::Held(owner) => *owner == wanted.owner,
                 Holder::Resting(..) => true,
@@ -92,13 +281,26 @@ impl Plumber {
             })?,
         };
         let options = self.network_options(network)?;
-        self.set_apart(network, options, &grant)?;
-        self.end_rest(&grant.addresses)?;
+        self.save_blocks(network, options, &grant)?;
+        self.end_cooldown(&grant.addresses, endpoints)?;
         grant.addresses.first().copied().ok_or(PlumbingError::NotOwnPrefix(wanted.within))
     }
 
-    /// Writes down what a grant changes of the blocks. Whoever asked for it then has the cluster told.
-    fn set_apart(&mut self, network: &str, options: NetworkOptions, grant: &Grant) -> Result<(), PlumbingError> {
+    /// Refuses gateways that are not reserved for the owner of the request.
+    fn check_gateways(&self, request: &EndpointRequest) -> Result<(), PlumbingError> {
+        let owner = request.owner.as_deref();
+        let gateways = request.engine.iter().flat_map(|engine| &engine.gateways);
+        match gateways.into_iter().find(|address| !self.held.is_held_by(**address, owner)) {
+            None => Ok(()),
+            Some(address) => {
+                let why = "a gateway must be an address held for the same owner".to_owned();
+                Err(PlumbingError::AddressRefused { address: *address, why })
+            }
+        }
+    }
+
+    /// Saves the blocks that a grant adds or frees. The daemon announces them to the cluster afterwards.
+    fn save_blocks(&mut self, network: &str, options: NetworkOptions, grant: &Grant) -> Result<(), PlumbingError> {
         if !grant.freed.is_empty() {
             self.ledger.take_back(&grant.freed)?;
             self.publish_ledger();
@@ -111,38 +313,48 @@ impl Plumber {
         Ok(())
     }
 
-    /// What a network is: as all hosts together say, or as this one was told.
-    pub(super) fn network_options(&self, network: &str) -> Result<NetworkOptions, PlumbingError> {
+    fn end_cooldown(&mut self, addresses: &[IpAddr], endpoints: &mut Endpoints) -> Result<(), PlumbingError> {
+        addresses.iter().try_for_each(|address| self.held.forget_resting(*address))?;
+        endpoints.end_cooldown(addresses)
+    }
+
+    /// Returns the options of a network: the cluster's if it knows the network, otherwise this host's.
+    fn network_options(&self, network: &str) -> Result<NetworkOptions, PlumbingError> {
         if network == DEFAULT_NETWORK {
             return Ok(NetworkOptions::default());
         }
         let own = self.ledger.network(network).map(|own| &own.options);
-        let known = self.learned.networks.get(network).or(own).cloned();
+        let known = self.cluster_networks.get(network).or(own).cloned();
         known.ok_or_else(|| PlumbingError::NetworkUnknown(network.to_owned()))
     }
 
-    /// Where containers of this host are that have no way to the outside: in internal networks, or by the wish of their engine.
-    pub(super) fn closed(&self) -> Vec<Prefix> {
-        let is_internal = |name: &str| self.network_options(name).is_ok_and(|options| options.internal);
-        let blocks = self.ledger.blocks().filter(|(name, _)| is_internal(name)).map(|(_, block)| block);
-        let mut closed: Vec<Prefix> = blocks.collect();
-        let mut others = self.enclosed();
-        others.retain(|address| !closed.iter().any(|block| block.contains(*address)));
-        closed.extend(others.into_iter().map(Prefix::host));
-        closed
-    }
-
-    /// Everything that addresses follow from.
-    pub(super) fn space(&self) -> Space {
+    /// Collects everything that allocation depends on.
+    fn space(&self, journal: &Journal) -> Space {
         let now = SystemTime::now();
         let reserved = self.ledger.reserved().iter().map(|address| (*address, Holder::Reserved));
-        let taken = taken(self.journal.taken(now).into_iter().chain(reserved).chain(self.held.taken(now)));
+        let taken = taken(journal.taken(now).into_iter().chain(reserved).chain(self.held.taken(now)));
         Space {
             own: self.config.own_prefixes.clone(),
             taken,
             blocks: self.ledger.blocks().map(|(name, block)| (name.to_owned(), block)).collect(),
             aside: BTreeSet::new(),
         }
+    }
+
+    /// Like [`Self::space`], but a requested address counts as free if the caller reserved it and no endpoint uses it, or if the
+    /// caller had it last.
+    fn space_for(&self, request: &EndpointRequest, journal: &Journal) -> Space {
+        let mut space = self.space(journal);
+        let owner = request.owner.as_deref();
+        for address in &request.addresses {
+            let is_unused = || !journal.lives().any(|lease| lease.addresses.contains(address));
+            if (self.held.is_held_by(*address, owner) && is_unused())
+                || journal.may_return(*address, &request.name, owner)
+            {
+                space.taken.remove(address);
+            }
+        }
+        space
     }
 
     fn publish_ledger(&self) {
@@ -153,7 +365,7 @@ impl Plumber {
     }
 }
 
-/// The first holder of each address. A rest that is over holds nothing, though its file stays until the next full look.
+/// Returns the first holder of each address. A cooldown that is over does not count, even if its file still exists.
 fn taken(holders: impl Iterator<Item = (IpAddr, Holder)>) -> BTreeMap<IpAddr, Holder> {
     let mut taken = BTreeMap::new();
     for (address, holder) in holders.filter(|(_, holder)| !matches!(holder, Holder::Resting(_, 0))) {
@@ -162,7 +374,7 @@ fn taken(holders: impl Iterator<Item = (IpAddr, Holder)>) -> BTreeMap<IpAddr, Ho
     taken
 }
 
-/// A pool confined to a part of the host's prefix; without a pool it is that part.
+/// Confines a pool to a part of the host's prefix. An empty pool becomes that part.
 fn confined(pool: &[Prefix], part: Option<&Prefix>) -> Vec<Prefix> {
     let Some(part) = part else { return pool.to_vec() };
     if pool.is_empty() {
@@ -170,7 +382,7 @@ fn confined(pool: &[Prefix], part: Option<&Prefix>) -> Vec<Prefix> {
     }
     let both = pool.iter().filter(|one| one.overlaps(part)).map(|one| if one.covers(part) { *part } else { *one });
     let both: Vec<Prefix> = both.collect();
-    // Where nothing is left the pool stands, so that the error names it.
+    // If nothing is left, return the whole pool so that the error names it.
     if both.is_empty() { pool.to_vec() } else { both }
 }
 
@@ -179,10 +391,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_is_free_the_moment_its_rest_is_over() {
+    fn address_is_free_the_moment_its_cooldown_is_over() {
         let ip = |last: u8| IpAddr::from([10, 42, 1, last]);
-        let resting = |seconds| Holder::Resting("a".into(), seconds);
-        let holders = [(ip(4), resting(1)), (ip(5), resting(0)), (ip(6), resting(0)), (ip(6), Holder::Reserved)];
-        assert_eq!(taken(holders.into_iter()), BTreeMap::from([(ip(4), resting(1)), (ip(6), Holder::Reserved)]));
+        let cooling = |seconds| Holder::Resting("a".into(), seconds);
+        let holders = [(ip(4), cooling(1)), (ip(5), cooling(0)), (ip(6), cooling(0)), (ip(6), Holder::Reserved)];
+        assert_eq!(taken(holders.into_iter()), BTreeMap::from([(ip(4), cooling(1)), (ip(6), Holder::Reserved)]));
     }
 }

@@ -1,20 +1,207 @@
-//! Labels of this host's containers.
+//! The endpoints of this host: their leases, labels and names, and the making and removal of their veths.
+//!
+//! A lease is saved before its veth is made and ends only after the veth is gone, so the journal names everything that may exist.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
 
-use overlay_control::api::LabelChange;
+use overlay_control::api::{EndpointRequest, LabelChange, link_alias};
+use overlay_wire::Prefix;
 use overlay_wire::gossip::identities::check_labels;
+use overlay_wire::gossip::names::{ContainerNames, is_label};
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use super::{Lease, Plumber, PlumbingError};
-use crate::lease::OwnLabels;
+use super::outcome::Reconciled;
+use super::settings::Settings;
+use crate::desired::Attachment;
+use crate::held::HeldAddresses;
+use crate::lease::{COOLDOWN, Journal, Lease, LeaseState, PREPARE_TIMEOUT, VERSION, unix};
+use crate::names::GivenNames;
+use crate::netlink::{Kernel, Link};
 use crate::resident::Resident;
+use crate::{PlumbingConfig, PlumbingError, endpoint};
 
-impl Plumber {
-    /// Changes the labels of an endpoint, durably; whether that changes anything.
-    ///
-    /// # Errors
-    /// When there is no such endpoint, the labels are not acceptable, or the journal cannot be written.
-    pub fn change_labels(&mut self, change: &LabelChange) -> Result<bool, PlumbingError> {
+/// The minimum MTU of IPv6, in bytes.
+const MIN_MTU: u32 = 1280;
+
+/// The endpoints of this host.
+#[derive(Debug)]
+pub(super) struct Endpoints {
+    config: Arc<PlumbingConfig>,
+    kernel: Kernel,
+    journal: Journal,
+    names: GivenNames,
+    boot_id: String,
+}
+
+/// Where a new endpoint goes in its network.
+#[derive(Debug)]
+pub(super) struct Placement {
+    pub(super) addresses: Vec<IpAddr>,
+    /// Its bridge, in a network of that mode.
+    pub(super) bridge: Option<String>,
+    /// What it reaches on that bridge without the gateway.
+    pub(super) on_link: Vec<Prefix>,
+}
+
+impl Endpoints {
+    /// Loads the leases and the names.
+    pub(super) fn open(config: Arc<PlumbingConfig>, kernel: Kernel) -> Result<Self, PlumbingError> {
+        Ok(Self {
+            names: GivenNames::open(&config.state_dir)?,
+            journal: Journal::open(&config.state_dir)?,
+            boot_id: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned(),
+            config,
+            kernel,
+        })
+    }
+
+    /// Gives read access to the leases.
+    pub(super) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Returns the prepared lease that a repeated request refers to, with its labels updated; `None` if the name is free.
+    pub(super) fn resume(&mut self, request: &EndpointRequest) -> Result<Option<Lease>, PlumbingError> {
+        let Some(known) = self.journal.live(&request.name) else { return Ok(None) };
+        let is_same = known.interface == request.interface
+            && known.netns == request.netns
+            && known.network_name() == request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
+        if known.state != LeaseState::Prepared || !is_same {
+            return Err(PlumbingError::EndpointExists(request.name.clone()));
+        }
+        let lease = Lease { labels: request.labels.clone(), labels_awaited: request.labels_awaited, ..known.clone() };
+        if *known != lease {
+            self.journal.put(lease.clone())?;
+        }
+        Ok(Some(lease))
+    }
+
+    /// Saves a prepared lease and makes its veth. The next reconcile binds the veth and sets it up.
+    pub(super) async fn create(
+        &mut self,
+        request: &EndpointRequest,
+        placement: Placement,
+    ) -> Result<Lease, PlumbingError> {
+        let Placement { addresses, bridge, on_link } = placement;
+        let engine = request.engine.clone().unwrap_or_default();
+        let gateways = if engine.gateways.is_empty() {
+            endpoint::gateways(&addresses, &self.config.host_addresses)
+        } else {
+            engine.gateways.clone()
+        };
+        let (host_ifname, peer_ifname) = endpoint::interface_names(&self.config.interface, &request.name);
+        let lease = Lease {
+            version: VERSION,
+            id: self.journal.next_id(SystemTime::now()),
+            name: request.name.clone(),
+            interface: request.interface.clone(),
+            netns: request.netns.clone(),
+            owner: request.owner.clone(),
+            host_ifname,
+            peer_ifname,
+            gateways,
+            link_gateways: engine.gateways,
+            internal: engine.internal,
+            network: request.network.clone().filter(|network| network != DEFAULT_NETWORK),
+            labels: request.labels.clone(),
+            labels_awaited: request.labels_awaited,
+            bridge,
+            on_link,
+            addresses,
+            mtu: engine.mtu.map_or(self.config.mtu, |mtu| u32::from(mtu).max(MIN_MTU).min(self.config.mtu)),
+            state: LeaseState::Prepared,
+            boot_id: self.boot_id.clone(),
+            changed_unix: unix(SystemTime::now()),
+        };
+        self.journal.put(lease.clone())?;
+        if let Err(error) = self.make_veth(&lease).await {
+            let _ = self.undo_prepared(&lease).await;
+            return Err(error);
+        }
+        Ok(lease)
+    }
+
+    /// Marks an endpoint as in use.
+    pub(super) fn commit(&mut self, id: u64) -> Result<Lease, PlumbingError> {
+        let lease = self.by_id(id)?;
+        let lease = Lease { state: LeaseState::Committed, changed_unix: unix(SystemTime::now()), ..lease };
+        self.journal.put(lease.clone())?;
+        Ok(lease)
+    }
+
+    /// Undoes an endpoint, unless it is committed.
+    pub(super) async fn abort(&mut self, id: u64) -> Result<(), PlumbingError> {
+        let lease = self.by_id(id)?;
+        if lease.state == LeaseState::Committed {
+            return Err(PlumbingError::LeaseCommitted(id));
+        }
+        self.undo_prepared(&lease).await
+    }
+
+    /// Removes a veth and its lease. The addresses were never used, so they get no cooldown.
+    pub(super) async fn undo_prepared(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
+        self.kernel.delete_link(&lease.host_ifname).await?;
+        self.journal.forget(lease)
+    }
+
+    /// Removes a veth and starts the cooldown of its addresses.
+    pub(super) async fn end(&mut self, lease: &Lease, held: &HeldAddresses) -> Result<(), PlumbingError> {
+        self.kernel.delete_link(&lease.host_ifname).await?;
+        // The cooldown of a plugin's addresses starts when the plugin releases them.
+        if lease.addresses.iter().all(|address| held.knows(*address)) {
+            return self.journal.forget(lease);
+        }
+        let ended = Lease { state: LeaseState::Cooling, changed_unix: unix(SystemTime::now()), ..lease.clone() };
+        self.journal.put(ended)
+    }
+
+    /// Ends leases whose veth is gone or whose caller never came back, and removes those whose cooldown is over.
+    pub(super) async fn expire(&mut self, links: &[Link], held: &HeldAddresses, outcome: &mut Reconciled) {
+        let now = SystemTime::now();
+        if let Err(error) = self.journal.date_back(now) {
+            outcome.report(&error);
+        }
+        let leases: Vec<Lease> = self.journal.iter().cloned().collect();
+        for lease in leases {
+            let exists = links.iter().any(|link| link.name == lease.host_ifname);
+            let over = match lease.state {
+                LeaseState::Cooling if lease.older_than(COOLDOWN, now) => {
+                    outcome.note(self.journal.forget(&lease), || format!("freed the addresses of {}", lease.name));
+                    continue;
+                }
+                // If the name was attached again, the link belongs to the new lease.
+                LeaseState::Cooling => exists && self.journal.live(&lease.name).is_none(),
+                LeaseState::Committed => !exists,
+                LeaseState::Prepared => !exists || lease.older_than(PREPARE_TIMEOUT, now),
+            };
+            if over {
+                let result = self.end(&lease, held).await;
+                outcome.note(result, || format!("ended the endpoint of {} ({})", lease.name, lease.host_ifname));
+            }
+        }
+    }
+
+    /// Takes addresses out of the leases in which they are cooling down.
+    pub(super) fn end_cooldown(&mut self, addresses: &[IpAddr]) -> Result<(), PlumbingError> {
+        let is_one = |address: &IpAddr| addresses.contains(address);
+        let is_cooling = |lease: &&Lease| lease.state == LeaseState::Cooling && lease.addresses.iter().any(is_one);
+        let leases: Vec<Lease> = self.journal.iter().filter(is_cooling).cloned().collect();
+        for lease in leases {
+            let rest: Vec<IpAddr> = lease.addresses.iter().copied().filter(|address| !is_one(address)).collect();
+            if rest.is_empty() {
+                self.journal.forget(&lease)?;
+            } else {
+                self.journal.put(Lease { addresses: rest, ..lease })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes and saves the labels of an endpoint. Returns whether anything changed.
+    pub(super) fn change_labels(&mut self, change: &LabelChange) -> Result<bool, PlumbingError> {
         let unknown = || PlumbingError::EndpointUnknown(change.endpoint.clone());
         let lease = self.journal.live(&change.endpoint).ok_or_else(unknown)?;
         let mut labels = lease.labels.clone();
@@ -29,15 +216,38 @@ impl Plumber {
         Ok(true)
     }
 
-    /// The labels of this host's containers.
-    #[must_use]
-    pub fn identities(&self) -> OwnLabels {
-        self.journal.identities()
+    /// Sets and saves the names of an endpoint. Returns whether anything changed.
+    pub(super) fn set_names(&mut self, endpoint: &str, names: &[String]) -> Result<bool, PlumbingError> {
+        let unknown = || PlumbingError::EndpointUnknown(endpoint.to_owned());
+        let lease = self.journal.live(endpoint).ok_or_else(unknown)?.id;
+        self.names.set(lease, names)
     }
 
-    /// The containers that there are.
-    #[must_use]
-    pub fn residents(&self) -> BTreeMap<String, Resident> {
+    /// Removes the names of endpoints that have ended.
+    pub(super) fn prune_names(&mut self, outcome: &mut Reconciled) {
+        let live: BTreeSet<u64> = self.journal.lives().map(|lease| lease.id).collect();
+        if let Err(error) = self.names.keep(|lease| live.contains(&lease)) {
+            outcome.report(&error);
+        }
+    }
+
+    /// Returns the names of this host's containers, each with its working addresses.
+    pub(super) fn names(&self, settings: &Settings) -> ContainerNames {
+        let mut found = ContainerNames::new();
+        for lease in self.journal.iter().filter(|lease| lease.state == LeaseState::Committed) {
+            for name in self.names.of(lease.id).iter().cloned().chain(own_name(lease)) {
+                let addresses = found.entry(name).or_default();
+                addresses.extend(settings.working_addresses(lease));
+                addresses.sort_unstable();
+                addresses.dedup();
+            }
+        }
+        found.retain(|_, addresses| !addresses.is_empty());
+        found
+    }
+
+    /// Describes every endpoint, by name.
+    pub(super) fn residents(&self) -> BTreeMap<String, Resident> {
         let resident = |lease: &Lease| Resident {
             lease: lease.id,
             addresses: lease.addresses.clone(),
@@ -47,4 +257,44 @@ impl Plumber {
         };
         self.journal.lives().map(|lease| (lease.name.clone(), resident(lease))).collect()
     }
+
+    /// Returns the addresses of containers that their engine confines to the overlay.
+    pub(super) fn internal_addresses(&self) -> BTreeSet<IpAddr> {
+        self.journal.lives().filter(|lease| lease.internal).flat_map(|lease| lease.addresses.iter().copied()).collect()
+    }
+
+    /// Describes every endpoint as routes and nft tables need it.
+    pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Vec<Attachment> {
+        // A container with several links may answer on any of them, whichever one the packet arrived on.
+        let siblings = |lease: &Lease| -> Vec<IpAddr> {
+            let same = self.journal.lives().filter(|other| !lease.netns.is_empty() && other.netns == lease.netns);
+            same.filter(|other| other.name != lease.name).flat_map(|other| other.addresses.iter().copied()).collect()
+        };
+        let attachment = |lease: &Lease| Attachment {
+            host_ifname: lease.host_ifname.clone(),
+            bridge: lease.bridge.clone(),
+            index: links.iter().find(|link| link.name == *lease.interface_on_host()).map(|link| link.index),
+            addresses: settings.working_addresses(lease),
+            siblings: siblings(lease),
+            internal: lease.internal,
+        };
+        self.journal.lives().map(attachment).collect()
+    }
+
+    fn by_id(&self, id: u64) -> Result<Lease, PlumbingError> {
+        self.journal.lives().find(|lease| lease.id == id).cloned().ok_or(PlumbingError::LeaseUnknown(id))
+    }
+
+    async fn make_veth(&self, lease: &Lease) -> Result<(), PlumbingError> {
+        // A veth of that name can only be a leftover of ours: names are derived from the endpoint.
+        self.kernel.delete_link(&lease.host_ifname).await?;
+        let alias = link_alias(&lease.name, &lease.interface);
+        self.kernel.add_veth(&lease.host_ifname, &lease.peer_ifname, lease.mtu, self.config.group, &alias).await
+    }
+}
+
+/// Returns the endpoint's name as a DNS name if a person chose it. Engines generate theirs.
+fn own_name(lease: &Lease) -> Option<String> {
+    let name = lease.name.to_ascii_lowercase();
+    (lease.owner.is_none() && is_label(&name)).then_some(name)
 }

@@ -1,98 +1,121 @@
-//! What the plumbing does differently because of other firewalls on the host, and what it reports of them.
+//! Other firewalls on the host: how the plumbing adapts to them, and what it reports about them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use overlay_control::api::PortProtocol;
+use overlay_control::api::{PortProtocol, Problem};
 use overlay_wire::ruleset;
 
-use super::{Plumber, Problem, firewall};
-use crate::UnderlayTracking;
+use super::publish::Publisher;
+use super::shortcut::Shortcut;
 use crate::desired::{Family, uses};
+use crate::lease::Journal;
+use crate::sysctl::Sysctl;
+use crate::{PlumbingConfig, UnderlayTracking, firewall};
 
-/// The other firewalls as the last full look found them.
-#[derive(Debug, Default)]
+/// The other firewalls, as of the last full reconcile.
+#[derive(Debug)]
 pub(super) struct Firewalls {
-    /// Their tables that may drop something.
-    suspects: String,
-    /// What the host had in use when they were last judged, and what they drop of it.
-    judged: Option<(InUse, Vec<Problem>)>,
-    /// Whether they drop something that every host needs.
-    are_in_the_way: bool,
+    config: Arc<PlumbingConfig>,
+    /// The listing of their tables that may drop packets.
+    listing: String,
+    /// The features that were in use at the last evaluation, and the problems that it found.
+    evaluated: Option<(InUse, Vec<Problem>)>,
+    /// Whether they drop traffic that every host needs.
+    block_overlay: bool,
+    tracking: UnderlayTracking,
 }
 
-/// What a firewall may drop once the host has containers.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct InUse {
+/// The features in use on this host whose traffic a firewall may drop.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct InUse {
     has_containers: bool,
     has_ports: bool,
-    /// The servers of names.
+    /// The DNS servers.
     servers: Vec<SocketAddr>,
     /// The bridges whose packets IP firewalls see.
     bridges: BTreeSet<String>,
 }
 
-impl Plumber {
-    /// Says whether a change to another firewall's rules may end a problem.
-    #[must_use]
-    pub fn minds_foreign_rules(&self) -> bool {
-        self.firewalls.are_in_the_way || self.firewalls.judged.as_ref().is_some_and(|(_, found)| !found.is_empty())
+impl InUse {
+    pub(super) fn of(journal: &Journal, publisher: &Publisher, sysctl: &Sysctl) -> Self {
+        let is_on = |name: &&str| sysctl.get(&format!("net/bridge/bridge-nf-call-{name}")).as_deref() == Some("1");
+        let mut bridges: BTreeSet<String> = journal.lives().filter_map(|lease| lease.bridge.clone()).collect();
+        bridges.retain(|_| ["iptables", "ip6tables"].iter().any(is_on));
+        let names = publisher.servers().iter().filter(|server| server.protocol == PortProtocol::Udp);
+        Self {
+            has_containers: journal.lives().next().is_some(),
+            has_ports: publisher.ports().next().is_some(),
+            servers: names.map(|server| server.address).collect(),
+            bridges,
+        }
+    }
+}
+
+impl Firewalls {
+    pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
+        Self {
+            listing: String::new(),
+            evaluated: None,
+            block_overlay: false,
+            tracking: config.underlay_tracking,
+            config,
+        }
     }
 
-    /// Looks at the other firewalls and adapts to them; returns what still stands in the way.
-    pub(super) fn mind_firewalls(&mut self) -> Vec<Problem> {
+    /// Says whether the kernel must track our underlay datagrams, which another firewall may depend on.
+    pub(super) fn tracking(&self) -> UnderlayTracking {
+        self.tracking
+    }
+
+    /// Says whether there is a problem that a change to another firewall's rules could end.
+    pub(super) fn cause_problems(&self) -> bool {
+        self.block_overlay || self.evaluated.as_ref().is_some_and(|(_, found)| !found.is_empty())
+    }
+
+    /// Reads the other firewalls and adapts to them. Returns the problems that remain.
+    pub(super) fn scan(&mut self, shortcut: &mut Shortcut) -> Vec<Problem> {
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
         let hooks = ["forward", "input", "prerouting"];
         let found = firewall::chains().and_then(|chains| Ok((firewall::suspects(&chains, ours, &hooks)?, chains)));
-        let (suspects, chains) = match found {
+        let (listing, chains) = match found {
             Ok(found) => found,
             Err(error) => {
-                self.shortcut.bar(true);
+                shortcut.set_blocked(true);
                 return vec![Problem::from(&error)];
             }
         };
-        let tables = ruleset::tables(&suspects);
+        let tables = ruleset::tables(&listing);
         let mut problems = firewall::forward::problems(&tables, ours, tun);
-        self.shortcut.remove_stale(&chains, &self.config);
-        self.shortcut.bar(firewall::forward::must_see(&tables, ours, tun));
+        shortcut.remove_stale(&chains);
+        shortcut.set_blocked(firewall::forward::must_see(&tables, ours, tun));
         let closed = firewall::input::port_problems(&tables, ours, self.config.listen_port);
-        // The old iptables tells nobody when its rules change.
+        // Legacy iptables sends no notification when its rules change.
         let may_drop = !closed.is_empty() || firewall::legacy::may_have_filter();
         self.tracking = if may_drop { UnderlayTracking::Track } else { self.config.underlay_tracking };
-        // A closed port may stay for good, and is no reason to look again at every change of a busy firewall.
-        self.firewalls = Firewalls { suspects, judged: None, are_in_the_way: !problems.is_empty() };
+        // A port may stay closed for good, so it is no reason to scan again whenever a busy firewall changes.
+        self.block_overlay = !problems.is_empty();
+        self.listing = listing;
+        self.evaluated = None;
         problems.extend(closed);
         problems.extend(firewall::saved::find_problems(ours));
         problems
     }
 
-    /// What those firewalls drop of that which this host has in use now.
-    pub(super) fn dropped_by_firewalls(&mut self) -> Vec<Problem> {
-        let now = self.in_use();
-        let problems = match self.firewalls.judged.take() {
+    /// Reports which of the features in use the firewalls break.
+    pub(super) fn problems(&mut self, now: InUse) -> Vec<Problem> {
+        let problems = match self.evaluated.take() {
             Some((before, problems)) if before == now => problems,
-            _ => self.judge(&now),
+            _ => self.evaluate(&now),
         };
-        self.firewalls.judged = Some((now, problems.clone()));
+        self.evaluated = Some((now, problems.clone()));
         problems
     }
 
-    fn in_use(&self) -> InUse {
-        let is_on = |name: &&str| self.sysctl.get(&format!("net/bridge/bridge-nf-call-{name}")).as_deref() == Some("1");
-        let mut bridges: BTreeSet<String> = self.journal.lives().filter_map(|lease| lease.bridge.clone()).collect();
-        bridges.retain(|_| ["iptables", "ip6tables"].iter().any(is_on));
-        let names = self.own_servers.iter().filter(|server| server.protocol == PortProtocol::Udp);
-        InUse {
-            has_containers: self.journal.lives().next().is_some(),
-            has_ports: self.ports.iter().next().is_some(),
-            servers: names.map(|server| server.address).collect(),
-            bridges,
-        }
-    }
-
-    fn judge(&self, in_use: &InUse) -> Vec<Problem> {
+    fn evaluate(&self, in_use: &InUse) -> Vec<Problem> {
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
-        let tables = ruleset::tables(&self.firewalls.suspects);
+        let tables = ruleset::tables(&self.listing);
         let mut problems = Vec::new();
         if in_use.has_ports {
             problems.extend(firewall::forward::port_problem(&tables, ours, tun));

@@ -1,7 +1,7 @@
-//! What is ours on the host, by its names and numbers, kept on disk from before it is made until it is removed.
+//! The names and numbers that identify our plumbing. They are saved before anything is made and stay until it is removed.
 //!
-//! Everything stays on the host while no daemon runs. So a later start finds here what an earlier configuration has left under other
-//! names, and a removal needs no configuration at all.
+//! The plumbing stays on the host while no daemon runs. The saved footprints let a later start find what an earlier configuration
+//! left under other names, and let a removal work without any configuration.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rtnetlink::packet_route::link::InfoKind;
 use serde::{Deserialize, Serialize};
 
-use super::{Plumber, host_length};
+use super::links::host_length;
 use crate::desired::Family;
 use crate::lease::write_durably;
 use crate::netlink::{Kernel, Link};
@@ -19,10 +19,10 @@ use crate::{PlumbingConfig, PlumbingError, TeardownErrors, host_policy, nft, por
 
 /// Version of the file.
 const VERSION: u32 = 1;
-/// Configurations whose leftovers are remembered at most, newest last.
-const MOST: usize = 16;
+/// The most footprints that are saved; the oldest go first.
+const MAX_FOOTPRINTS: usize = 16;
 
-/// By what one configuration's plumbing is recognised.
+/// What identifies the plumbing of one configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Footprint {
     interface: String,
@@ -57,11 +57,11 @@ impl Footprint {
         }
     }
 
-    /// Removes all of it, past failures. Links of containers are set down, and the tables that filter stay
-    /// unless every link is. `leased` are links of containers whatever their group is.
+    /// Removes all of it and continues after failures. Containers' links are set down, and the guards stay unless that worked for
+    /// every link. The links in `leased` count as containers' links whatever their group is.
     pub(crate) async fn remove(&self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
-        let mut errors = self.silence(kernel, leased).await;
-        let is_silent = errors.is_empty();
+        let mut errors = self.set_links_down(kernel, leased).await;
+        let are_links_down = errors.is_empty();
         errors.extend(self.remove_routing(kernel, |_, _| true).await);
         match kernel.link(&self.interface).await {
             Ok(Some(device)) => errors.extend(remove_addresses(kernel, &device, &self.addresses).await),
@@ -70,14 +70,14 @@ impl Footprint {
         }
         errors.extend(self.remove_device(kernel).await.err());
         errors.extend(remove_tables(self.others.iter()).err());
-        if is_silent {
+        if are_links_down {
             errors.extend(remove_tables(self.guards.iter()).err());
         }
         errors
     }
 
-    /// Removes what `now` does not use: the plumbing of `now` is in force.
-    async fn give_way(&self, kernel: &Kernel, now: &Footprint) -> Vec<PlumbingError> {
+    /// Removes what `now` does not use. The plumbing of `now` must be in force.
+    async fn remove_unused(&self, kernel: &Kernel, now: &Footprint) -> Vec<PlumbingError> {
         let is_stale = |protocol: u8, table: u32| protocol != now.route_protocol || !now.tables.contains(&table);
         let mut errors = self.remove_routing(kernel, is_stale).await;
         if self.interface != now.interface {
@@ -93,8 +93,8 @@ impl Footprint {
         errors
     }
 
-    /// Sets the links of containers down: nothing is reachable unfiltered.
-    async fn silence(&self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
+    /// Sets the links of containers down, so that nothing is reachable unfiltered.
+    async fn set_links_down(&self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
         let links = match kernel.links().await {
             Ok(links) => links,
             Err(error) => return vec![error],
@@ -111,11 +111,11 @@ impl Footprint {
         is_named && link.group == self.group && link.kind == Some(InfoKind::Veth)
     }
 
-    /// Removes our rules, then our routes, of the protocols and tables that are meant.
-    async fn remove_routing(&self, kernel: &Kernel, is_meant: impl Fn(u8, u32) -> bool) -> Vec<PlumbingError> {
+    /// Removes our rules, then our routes, for the protocols and tables that match.
+    async fn remove_routing(&self, kernel: &Kernel, matches: impl Fn(u8, u32) -> bool) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
         let is_ours = |protocol: u8, table: u32| {
-            protocol == self.route_protocol && self.tables.contains(&table) && is_meant(protocol, table)
+            protocol == self.route_protocol && self.tables.contains(&table) && matches(protocol, table)
         };
         for family in Family::ALL {
             match kernel.rules(family).await {
@@ -142,7 +142,7 @@ impl Footprint {
         errors
     }
 
-    /// Removes the TUN device, unless somebody holds it.
+    /// Removes the TUN device, unless a process has it open.
     async fn remove_device(&self, kernel: &Kernel) -> Result<(), PlumbingError> {
         let is_left = |link: &Link| link.kind == Some(InfoKind::Tun) && !link.carrier;
         match kernel.link(&self.interface).await? {
@@ -160,7 +160,7 @@ async fn remove_addresses(kernel: &Kernel, device: &Link, addresses: &[IpAddr]) 
     errors
 }
 
-/// Removes those that are there, in one step.
+/// Removes those of the tables that exist, in one transaction.
 fn remove_tables<'a>(tables: impl Iterator<Item = &'a (String, String)>) -> Result<(), PlumbingError> {
     let refused = |what, output: &std::process::Output| PlumbingError::Nft {
         what,
@@ -184,31 +184,25 @@ fn remove_tables<'a>(tables: impl Iterator<Item = &'a (String, String)>) -> Resu
     if output.status.success() { Ok(()) } else { Err(refused("remove its tables", &output)) }
 }
 
-impl Plumber {
-    /// Removes what earlier runs have left, whatever names it had; whether there was anything. Where nothing is written down, as by older
-    /// releases, it is what `otherwise` would have made.
-    ///
-    /// # Errors
-    /// All steps that failed.
-    pub async fn clear(state_dir: &Path, otherwise: Option<&PlumbingConfig>) -> Result<bool, TeardownErrors> {
-        let mut footprints = Footprints::open(state_dir);
-        let kernel = Kernel::open().map_err(|error| TeardownErrors(vec![error]))?;
-        if footprints.all.is_empty()
-            && let Some(config) = otherwise
-            && kernel.link(&config.interface).await.is_ok_and(|link| link.is_some())
-        {
-            footprints.all.push(Footprint::of(config));
-        }
-        if footprints.all.is_empty() {
-            return Ok(false);
-        }
-        let mut errors = footprints.remove_all(&kernel, &BTreeSet::new()).await;
-        match Sysctl::open(state_dir) {
-            Ok(mut sysctl) => errors.extend(sysctl.restore()),
-            Err(error) => errors.push(error),
-        }
-        if errors.is_empty() { Ok(true) } else { Err(TeardownErrors(errors)) }
+/// Removes what earlier runs have left. Returns whether there was anything. If no footprint is saved, that of `otherwise` is used.
+pub(super) async fn clear(state_dir: &Path, otherwise: Option<&PlumbingConfig>) -> Result<bool, TeardownErrors> {
+    let mut footprints = Footprints::open(state_dir);
+    let kernel = Kernel::open().map_err(|error| TeardownErrors(vec![error]))?;
+    if footprints.all.is_empty()
+        && let Some(config) = otherwise
+        && kernel.link(&config.interface).await.is_ok_and(|link| link.is_some())
+    {
+        footprints.all.push(Footprint::of(config));
     }
+    if footprints.all.is_empty() {
+        return Ok(false);
+    }
+    let mut errors = footprints.remove_all(&kernel, &BTreeSet::new()).await;
+    match Sysctl::open(state_dir) {
+        Ok(mut sysctl) => errors.extend(sysctl.restore()),
+        Err(error) => errors.push(error),
+    }
+    if errors.is_empty() { Ok(true) } else { Err(TeardownErrors(errors)) }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -217,7 +211,7 @@ struct File {
     footprints: Vec<Footprint>,
 }
 
-/// All that may be on the host, as written down.
+/// The footprints of all configurations that may have plumbing on the host.
 #[derive(Debug)]
 pub(super) struct Footprints {
     path: PathBuf,
@@ -226,7 +220,7 @@ pub(super) struct Footprints {
 }
 
 impl Footprints {
-    /// What earlier runs wrote. A file that says nothing costs only that leftovers under other names stay.
+    /// Loads the footprints of earlier runs. If the file is unreadable, leftovers under other names stay on the host.
     pub(super) fn open(state_dir: &Path) -> Self {
         let path = state_dir.join("plumbing.json");
         let all = match std::fs::read(&path) {
@@ -243,15 +237,15 @@ impl Footprints {
         Self { path, now: None, all }
     }
 
-    /// Writes down what is about to be made, once.
-    pub(super) fn enter(&mut self, config: &PlumbingConfig) {
+    /// Saves the footprint of the running configuration, once.
+    pub(super) fn register(&mut self, config: &PlumbingConfig) {
         if self.now.is_some() {
             return;
         }
         let now = Footprint::of(config);
         if !self.all.contains(&now) {
             self.all.push(now.clone());
-            let surplus = self.all.len().saturating_sub(MOST);
+            let surplus = self.all.len().saturating_sub(MAX_FOOTPRINTS);
             self.all.drain(..surplus);
             self.save();
         }
@@ -268,7 +262,7 @@ impl Footprints {
         let Some(now) = &self.now else { return Vec::new() };
         let (mut errors, mut left) = (Vec::new(), vec![now.clone()]);
         for former in self.all.iter().filter(|former| *former != now) {
-            let failed = former.give_way(kernel, now).await;
+            let failed = former.remove_unused(kernel, now).await;
             if !failed.is_empty() {
                 left.insert(0, former.clone());
             }
@@ -279,7 +273,7 @@ impl Footprints {
         errors
     }
 
-    /// Removes everything; what fails is known to the next start.
+    /// Removes everything. A footprint whose removal fails stays saved for the next start.
     pub(super) async fn remove_all(&mut self, kernel: &Kernel, leased: &BTreeSet<String>) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
         let mut left = Vec::new();
@@ -296,7 +290,7 @@ impl Footprints {
         errors
     }
 
-    /// Packets do not wait for a full disk.
+    /// Saves the footprints. A failure is only logged, because a full disk must not stop traffic.
     fn save(&self) {
         let result = if self.all.is_empty() {
             match std::fs::remove_file(&self.path) {

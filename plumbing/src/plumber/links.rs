@@ -1,45 +1,80 @@
-//! Networks of mode `bridge`: one bridge for each on this host, made with its first container and removed with the last.
+//! The state of our links: the TUN device, the host ends of containers' veths, and bridges.
 //!
-//! To everything above, the bridge is what the host end of a link is in routed networks: packets that leave the bridge arrive
-//! from it, are bound, marked and filtered as from a link, and the host reaches all its containers through it.
+//! A network of mode `bridge` has one bridge on this host, made with its first container and removed with its last. The bridge
+//! plays the part that the host end of a veth plays in a routed network: packets from it are bound, marked and filtered in the same
+//! way, and the host reaches the network's containers through it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use overlay_control::api::{EndpointRequest, Problem};
-use overlay_wire::Prefix;
-use overlay_wire::gossip::NetworkMode;
-use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute};
 
-use super::{Lease, Plumber, PlumbingError, Reconciled, Scope, host_length};
-use crate::bridge_guard;
-use crate::desired::Attachment;
-use crate::endpoint::{self, GATEWAY_V6};
-use crate::netlink::Link;
-use crate::nft::Look;
+use super::guards::Guards;
+use super::outcome::Reconciled;
+use super::settings::Settings;
+use crate::endpoint::GATEWAY_V6;
+use crate::lease::{Journal, Lease};
+use crate::netlink::{Kernel, Link};
+use crate::{PlumbingConfig, PlumbingError};
 
-impl Plumber {
-    /// The bridge that a new endpoint is to be on, and what it reaches there without the gateway: the blocks around its own
-    /// addresses. Neighbours in another block of the network are reached through the gateway, in both directions.
-    pub(super) fn bridging(
-        &self,
-        request: &EndpointRequest,
-        addresses: &[IpAddr],
-    ) -> Result<(Option<String>, Vec<Prefix>), PlumbingError> {
-        let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
-        if self.network_options(network)?.mode != NetworkMode::Bridge {
-            return Ok((None, Vec::new()));
+/// Configures our links.
+#[derive(Debug)]
+pub(super) struct Links {
+    config: Arc<PlumbingConfig>,
+    kernel: Kernel,
+    /// How many veths stay down because their tables are not in force.
+    unguarded: usize,
+}
+
+/// The desired state of the host end of one veth.
+#[derive(Debug)]
+pub(super) struct Veth<'a> {
+    lease: &'a Lease,
+    is_guarded: bool,
+    /// The gateway addresses, with prefix lengths, that belong on the veth or on its bridge.
+    gateways: Vec<(IpAddr, u8)>,
+}
+
+impl<'a> Veth<'a> {
+    pub(super) fn of(lease: &'a Lease, settings: &Settings, guards: &Guards) -> Self {
+        let mut gateways: Vec<_> =
+            lease.link_gateways.iter().map(|address| (*address, host_length(*address))).collect();
+        if settings.working_addresses(lease).iter().any(IpAddr::is_ipv6) {
+            gateways.push((GATEWAY_V6, 64));
         }
-        let around = |block: &Prefix| addresses.iter().any(|address| block.contains(*address));
-        let on_link = self.ledger.blocks().filter(|(name, block)| *name == network && around(block));
-        let on_link = on_link.map(|(_, block)| block).collect();
-        Ok((Some(endpoint::bridge_name(&self.config.interface, network)), on_link))
+        Self { lease, is_guarded: guards.cover(lease), gateways }
+    }
+}
+
+impl Links {
+    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
+        Self { config, kernel, unguarded: 0 }
     }
 
-    /// Makes the bridges that endpoints need and removes those that none does; the links as they are then.
-    pub(super) async fn reconcile_bridges(&self, links: Vec<Link>, outcome: &mut Reconciled) -> Vec<Link> {
-        let wanted: BTreeSet<&String> = self.journal.lives().filter_map(|lease| lease.bridge.as_ref()).collect();
+    /// Says whether any veth stays down because its tables are not in force.
+    pub(super) fn has_unguarded(&self) -> bool {
+        self.unguarded > 0
+    }
+
+    /// Asks by name for each of our links that a listing lacks, because a link that seems gone loses its lease and its routes.
+    pub(super) async fn complete(
+        &self,
+        listed: Result<Vec<Link>, PlumbingError>,
+        journal: &Journal,
+    ) -> Result<Vec<Link>, PlumbingError> {
+        let leased = journal.lives().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
+        self.kernel.complete(listed?, leased.chain([&self.config.interface]).map(String::as_str).collect()).await
+    }
+
+    /// Makes the bridges that endpoints need and removes the others. Returns the links as they are afterwards.
+    pub(super) async fn reconcile_bridges(
+        &self,
+        links: Vec<Link>,
+        journal: &Journal,
+        outcome: &mut Reconciled,
+    ) -> Vec<Link> {
+        let wanted: BTreeSet<&String> = journal.lives().filter_map(|lease| lease.bridge.as_ref()).collect();
         let present = |name: &str| links.iter().find(|link| link.name == name);
         let mut changed = false;
         for link in links.iter().filter(|link| self.is_our_bridge(link) && !wanted.contains(&link.name)) {
@@ -63,87 +98,130 @@ impl Plumber {
         if !changed {
             return links;
         }
-        match self.with_own_links(self.kernel.links().await).await {
+        match self.complete(self.kernel.links().await, journal).await {
             Ok(links) => links,
             Err(error) => {
-                outcome.problems.push(Problem::from(&error));
+                outcome.report(&error);
                 links
             }
         }
     }
 
-    /// Binds containers on bridges to their addresses; without any there is no table.
-    pub(super) fn reconcile_bridge_guard(
-        &mut self,
-        scope: Scope,
-        attachments: &[Attachment],
-        outcome: &mut Reconciled,
-    ) {
-        let look = if scope == Scope::Everything { Look::Compare } else { Look::Known };
-        if attachments.iter().any(|attachment| attachment.bridge.is_some()) {
-            let script = bridge_guard::script(&self.config, attachments);
-            match self.bridge_guard.ensure(&script, look) {
-                Ok(false) => {}
-                Ok(true) => {
-                    outcome.changes.push(format!("installed the nft table bridge {}", self.config.nft_table));
-                }
-                Err(error) => outcome.problems.push(Problem::from(&error)),
-            }
-            return;
+    /// Sets the TUN device up and gives it the host's addresses.
+    pub(super) async fn reconcile_tun(&self, tun: &Link, settings: &Settings, outcome: &mut Reconciled) {
+        let name = &self.config.interface;
+        if !tun.up || tun.mtu != self.config.mtu || tun.txqueuelen != self.config.txqueuelen {
+            let changes = vec![LinkAttribute::Mtu(self.config.mtu), LinkAttribute::TxQueueLen(self.config.txqueuelen)];
+            outcome.note(self.kernel.change_link(tun.index, changes).await, || format!("set {name} up"));
         }
-        // One of an earlier run is found by a full look.
-        let is_there = self.bridge_guard.is_installed()
-            || (scope == Scope::Everything && self.bridge_guard.list().is_ok_and(|listing| listing.is_some()));
-        if is_there {
-            outcome
-                .note(self.bridge_guard.remove(), || format!("removed the nft table bridge {}", self.config.nft_table));
+        if settings.sysctl().rp_filter_is_strict(name) {
+            outcome.note(self.kernel.loosen_rp_filter(tun.index).await, || format!("set rp_filter of {name} to loose"));
         }
-    }
-
-    /// Makes a link a port of its bridge, and gives the bridge the gateway's address.
-    pub(super) async fn reconcile_port(&self, lease: &Lease, link: &Link, links: &[Link], outcome: &mut Reconciled) {
-        let Some(bridge) = links.iter().find(|bridge| lease.bridge.as_ref() == Some(&bridge.name)) else {
-            return;
-        };
-        if link.controller != Some(bridge.index) {
-            let result = self.kernel.change_link(link.index, vec![LinkAttribute::Controller(bridge.index)]).await;
-            outcome.note(result, || format!("made {} a port of {}", link.name, bridge.name));
+        // Errors that the daemon writes to the TUN ("fragmentation needed") come from the host's own address.
+        if settings.sysctl().get(&format!("net/ipv4/conf/{name}/accept_local")).is_some_and(|value| value == "0") {
+            outcome.note(self.kernel.accept_local(tun.index).await, || format!("set accept_local of {name} to 1"));
         }
-        let mut wanted: Vec<(IpAddr, u8)> =
-            lease.link_gateways.iter().map(|address| (*address, host_length(*address))).collect();
-        if self.working_addresses(lease).iter().any(IpAddr::is_ipv6) {
-            wanted.push((GATEWAY_V6, 64));
-        }
-        if wanted.is_empty() {
-            return;
-        }
-        let present = match self.kernel.addresses(bridge.index).await {
+        let present = match self.kernel.addresses(tun.index).await {
             Ok(present) => present,
-            Err(error) => return outcome.problems.push(Problem::from(&error)),
+            Err(error) => return outcome.report(&error),
         };
-        for (address, length) in wanted {
-            if !present.iter().any(|(there, _)| *there == address) {
-                let result = self.kernel.add_address(bridge.index, address, length).await;
-                outcome.note(result, || format!("added {address} to {}", bridge.name));
+        for addr in self.config.host_addresses.iter().filter(|addr| settings.can_carry(**addr)) {
+            let len = host_length(*addr);
+            if !present.contains(&(*addr, len)) {
+                outcome.note(self.kernel.add_address(tun.index, *addr, len).await, || {
+                    format!("added {addr}/{len} to {name}")
+                });
+            }
+        }
+        // Remove only what an earlier configuration can have left: overlay addresses that are no longer ours.
+        let overlay = || self.config.pool.iter().chain(&self.config.own_prefixes);
+        for (addr, len) in present {
+            let wanted = self.config.host_addresses.contains(&addr) && len == host_length(addr);
+            if !wanted && overlay().any(|prefix| prefix.contains(addr)) {
+                let result = self.kernel.delete_address(tun.index, addr, len).await;
+                outcome.note(result, || format!("removed {addr}/{len} from {name}"));
             }
         }
     }
 
-    /// Whether everything that binds and filters an endpoint is in force.
-    pub(super) fn is_bound(&self, lease: &Lease, link: &Link) -> bool {
-        (lease.bridge.is_none() || link.controller.is_some()) && self.is_guarded(lease)
+    /// Configures the host end of every veth. One that is down stays down until its tables are in force.
+    pub(super) async fn reconcile_veths(&mut self, veths: &[Veth<'_>], links: &[Link], outcome: &mut Reconciled) {
+        let mut unguarded = 0;
+        for veth in veths {
+            let Some(link) = links.iter().find(|link| link.name == veth.lease.host_ifname) else { continue };
+            // A link that is up was guarded when it came up, and the tables outlive a daemon that was killed.
+            if link.up || veth.is_guarded {
+                self.reconcile_veth(veth, link, links, outcome).await;
+            } else {
+                unguarded += 1;
+            }
+        }
+        self.unguarded = unguarded;
+        if unguarded > 0 {
+            outcome.report(&PlumbingError::Unguarded(unguarded));
+        }
     }
 
-    /// Whether the tables for an endpoint are. The policy with the host names no links, and where the kernel refuses a new one the
-    /// old one stays.
-    pub(super) fn is_guarded(&self, lease: &Lease) -> bool {
-        let on_bridge = lease.bridge.is_none() || self.bridge_guard.is_up_to_date();
-        on_bridge && self.guard.is_up_to_date() && self.host_policy.is_installed()
+    async fn reconcile_veth(&self, veth: &Veth<'_>, link: &Link, links: &[Link], outcome: &mut Reconciled) {
+        let lease = veth.lease;
+        if let Some(bridge) = links.iter().find(|bridge| lease.bridge.as_ref() == Some(&bridge.name)) {
+            if link.controller != Some(bridge.index) {
+                let result = self.kernel.change_link(link.index, vec![LinkAttribute::Controller(bridge.index)]).await;
+                outcome.note(result, || format!("made {} a port of {}", link.name, bridge.name));
+            }
+            self.add_gateways(bridge, &veth.gateways, outcome).await;
+        }
+        if !link.up || link.mtu != lease.mtu || link.group != self.config.group {
+            let changes = vec![LinkAttribute::Mtu(lease.mtu), LinkAttribute::Group(self.config.group)];
+            outcome.note(self.kernel.change_link(link.index, changes).await, || format!("set {} up", link.name));
+        }
+        if lease.bridge.is_none() {
+            self.add_gateways(link, &veth.gateways, outcome).await;
+        }
     }
 
-    /// Whether a link is a bridge that [`Self::reconcile_bridges`] made.
-    pub(super) fn is_our_bridge(&self, link: &Link) -> bool {
+    async fn add_gateways(&self, link: &Link, gateways: &[(IpAddr, u8)], outcome: &mut Reconciled) {
+        if gateways.is_empty() {
+            return;
+        }
+        let present = match self.kernel.addresses(link.index).await {
+            Ok(present) => present,
+            Err(error) => return outcome.report(&error),
+        };
+        for &(address, length) in gateways {
+            if !present.iter().any(|(there, _)| *there == address) {
+                let result = self.kernel.add_address(link.index, address, length).await;
+                outcome.note(result, || format!("added {address} to {}", link.name));
+            }
+        }
+    }
+
+    /// Checks that the host end of an endpoint is up and bound after the reconcile that gave `outcome`.
+    pub(super) async fn ensure_ready(
+        &self,
+        lease: &Lease,
+        guards: &Guards,
+        outcome: &Reconciled,
+    ) -> Result<(), PlumbingError> {
+        let is_bound = |link: &Link| (lease.bridge.is_none() || link.controller.is_some()) && guards.cover(lease);
+        match self.kernel.link(&lease.host_ifname).await? {
+            Some(link) if link.up && is_bound(&link) => Ok(()),
+            Some(_) => Err(outcome.problems.first().map_or_else(
+                || PlumbingError::Nft { what: "bind the new interface", stderr: "it gave no reason".into() },
+                |problem| PlumbingError::NotBound(problem.clone()),
+            )),
+            None => Err(PlumbingError::InterfaceMissing(lease.host_ifname.clone())),
+        }
+    }
+
+    /// Says whether [`Self::reconcile_bridges`] made a link.
+    fn is_our_bridge(&self, link: &Link) -> bool {
         let named = link.name.strip_prefix("ob").is_some_and(|rest| rest.len() == 10);
         named && link.group == self.config.group && link.kind == Some(InfoKind::Bridge)
     }
+}
+
+/// Returns the length of the prefix that holds just this address.
+pub(super) fn host_length(addr: IpAddr) -> u8 {
+    if addr.is_ipv4() { 32 } else { 128 }
 }

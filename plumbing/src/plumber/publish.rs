@@ -1,34 +1,113 @@
-//! Publishing ports: the checks against the host, the journal, and the table that translates.
+//! Publishes ports: validates requests against the host, saves the ports, and installs the nft table that translates them.
+//!
+//! The same table leads containers' queries to the daemon's own servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::api::{
     CNI_OWNER, PODMAN_OWNER, PortProtocol, PortSelector, PublishRequest, PublishedPort, cni_container,
 };
 use overlay_dataplane::Published;
+use overlay_wire::Prefix;
 
-use super::super::desired::{self, Attachment};
-use super::super::endpoint::check_owner;
-use super::super::lease::{Lease, LeaseState};
-use super::super::netlink::{KernelAddress, Link};
-use super::super::nft::Look;
-use super::super::ports::listeners::{Listener, find, in_the_way, listeners};
-use super::super::ports::{Ended, Flow, Ports, Publication, forget, host_address, own, table};
-use super::{Plumber, PlumbingError, Problem, Reconciled, Scope};
+use super::outcome::{Reconciled, Scope};
+use crate::desired::{self, Attachment};
+use crate::endpoint::check_owner;
+use crate::lease::{Journal, Lease, LeaseState};
+use crate::netlink::{Kernel, KernelAddress, Link};
+use crate::nft::{Installation, Look};
+use crate::ports::listeners::{Listener, find, in_the_way, listeners};
+use crate::ports::table::OwnServer;
+use crate::ports::{Ended, Flow, Ports, Publication, forget, host_address, own, table};
+use crate::sysctl::Sysctl;
+use crate::{LearnedRoutes, PlumbingConfig, PlumbingError};
 
-impl Plumber {
-    /// Publishes ports together; each, and whether it is new. The same request again gives the same answer. A port that an
-    /// engine asks for again, with another link of the same container, moves to that link. The sockets with the inodes `beside` are
-    /// the caller's own, and not in the way.
-    ///
-    /// # Errors
-    /// When one request is not acceptable, its port is held by somebody, or the kernel refuses; then nothing has changed.
-    pub async fn publish(
+/// The published ports and their nft table.
+#[derive(Debug)]
+pub(super) struct Publisher {
+    config: Arc<PlumbingConfig>,
+    kernel: Kernel,
+    ports: Ports,
+    nat: Installation,
+    own_servers: Vec<OwnServer>,
+}
+
+/// What a port may lead to: local containers, and whatever the overlay reaches.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Targets<'a> {
+    pub(super) journal: &'a Journal,
+    pub(super) learned: &'a LearnedRoutes,
+}
+
+/// The sources that the table restricts.
+#[derive(Debug)]
+pub(super) struct Restrictions {
+    /// The prefixes of local containers that are confined to the overlay.
+    pub(super) internal: Vec<Prefix>,
+    /// The bridges whose DNS queries are not answered.
+    pub(super) unheard: BTreeSet<String>,
+}
+
+/// The host's addresses, and the sockets that listen with the protocol of a request.
+#[derive(Debug, Clone, Copy)]
+struct HostSockets<'a> {
+    own: &'a [KernelAddress],
+    listening: &'a [Listener],
+}
+
+impl Publisher {
+    /// Loads the published ports.
+    pub(super) fn open(config: Arc<PlumbingConfig>, kernel: Kernel) -> Result<Self, PlumbingError> {
+        Ok(Self {
+            ports: Ports::open(&config.state_dir)?,
+            nat: Installation::new("install published ports", vec![("inet", table::table(&config))]),
+            own_servers: Vec::new(),
+            config,
+            kernel,
+        })
+    }
+
+    /// Returns the daemon's own servers.
+    pub(super) fn servers(&self) -> &[OwnServer] {
+        &self.own_servers
+    }
+
+    /// Sets the daemon's own servers for the next reconcile.
+    pub(super) fn set_servers(&mut self, servers: Vec<OwnServer>) {
+        self.own_servers = servers;
+    }
+
+    /// Lists every published port.
+    pub(super) fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
+        self.ports.iter().map(|one| &one.port)
+    }
+
+    /// Returns what the packet path needs to know about published ports.
+    pub(super) fn openings(&self) -> Published {
+        self.ports.openings(&self.config)
+    }
+
+    /// Says whether the table has been installed but not listed yet.
+    pub(super) fn needs_listing(&self) -> bool {
+        self.nat.is_new()
+    }
+
+    /// Lists the table if it is newly installed, for later comparison.
+    pub(super) fn cache_listing(&mut self) {
+        // A table that cannot be listed is installed again by the next full reconcile.
+        let _ = self.nat.remember();
+    }
+
+    /// Publishes all of the ports or none. Returns each port and whether it is new. `beside` has the inodes of the caller's own sockets.
+    pub(super) async fn publish(
         &mut self,
         requests: &[PublishRequest],
         beside: &[u64],
+        targets: Targets<'_>,
+        restrictions: &Restrictions,
     ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
         let own = self.kernel.all_addresses().await?;
         let (mut all, mut listening) = (self.ports.clone(), BTreeMap::new());
@@ -39,33 +118,89 @@ impl Plumber {
             // Looked up once for each protocol.
             let listening: &Vec<Listener> =
                 listening.entry(request.protocol).or_insert_with(|| others(request.protocol));
-            ports.push(self.add_port(request, &mut all, &own, listening)?);
+            ports.push(self.add_port(request, &mut all, HostSockets { own: &own, listening }, targets)?);
         }
         if !ports.iter().any(|(_, is_new)| *is_new) {
             return Ok(ports);
         }
         let before = self.ports.clone();
         self.ports.adopt(all)?;
-        if let Err(error) = self.install_ports(Look::Known) {
-            // The caller hears why; what the kernel had stays in force.
+        if let Err(error) = self.install(Look::Known, restrictions) {
+            // The previous table is still in force.
             self.ports.adopt(before)?;
             return Err(error);
         }
-        // What came before was not translated, and would go on as it did.
+        // Flows that began before the port was published would stay untranslated.
         let is_own = |ip: IpAddr| ip.is_loopback() || own.iter().any(|address| address.ip == ip);
         let new = ports.iter().filter(|(_, is_new)| *is_new).map(|(port, _)| port);
         forget_flows(new, |port, flow| is_own(flow.to.ip()) && port.host_ip.is_none_or(|ip| ip == flow.to.ip()));
-        self.reconcile(Scope::Routing).await;
         Ok(ports)
     }
 
-    /// Checks a request and adds its port to a list, unless it is there; the port, and whether it is new.
+    /// Removes the ports that a selector matches, and returns them.
+    pub(super) fn unpublish(
+        &mut self,
+        selector: &PortSelector,
+        restrictions: &Restrictions,
+    ) -> Result<Vec<PublishedPort>, PlumbingError> {
+        if selector.is_empty() {
+            return Err(PlumbingError::NoSelector);
+        }
+        let gone = self.ports.remove(selector)?;
+        if !gone.is_empty() {
+            self.install(Look::Known, restrictions)?;
+            forget_translated(&gone);
+        }
+        Ok(gone)
+    }
+
+    /// Removes the ports whose container is gone, and installs the table.
+    pub(super) fn reconcile(
+        &mut self,
+        scope: Scope,
+        journal: &Journal,
+        restrictions: &Restrictions,
+        outcome: &mut Reconciled,
+    ) {
+        let live: BTreeSet<u64> = journal.lives().map(|lease| lease.id).collect();
+        let gone = self.ports.keep(|one| one.lease.is_none_or(|lease| live.contains(&lease)));
+        let gone = gone.unwrap_or_else(|error| {
+            outcome.report(&error);
+            Vec::new()
+        });
+        self.note_ended(&gone, journal);
+        outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
+        let result = self.install(scope.verification(), restrictions);
+        outcome.note_if_changed(result, || format!("installed published ports in {}", table::table(&self.config)));
+        forget_translated(&gone);
+    }
+
+    /// Lets interfaces accept replies to packets that the host sent to a published port from a loopback address. The table drops
+    /// all other packets for such an address.
+    pub(super) async fn reconcile_loopback(
+        &self,
+        links: &[Link],
+        attachments: &[Attachment],
+        sysctl: &Sysctl,
+        outcome: &mut Reconciled,
+    ) {
+        for name in self.ports.loopback_interfaces(&self.config, attachments) {
+            let Some(link) = links.iter().find(|link| link.name == name) else { continue };
+            let closed = sysctl.get(&format!("net/ipv4/conf/{name}/route_localnet"));
+            if closed.is_some_and(|value| value == "0") {
+                let result = self.kernel.route_localnet(link.index).await;
+                outcome.note(result, || format!("set route_localnet of {name} to 1"));
+            }
+        }
+    }
+
+    /// Validates a request and adds its port to `all`, unless it is there already. Returns the port and whether it is new.
     fn add_port(
         &self,
         request: &PublishRequest,
         all: &mut Ports,
-        own: &[KernelAddress],
-        listening: &[Listener],
+        HostSockets { own, listening }: HostSockets<'_>,
+        targets: Targets<'_>,
     ) -> Result<(PublishedPort, bool), PlumbingError> {
         check_owner(&request.owner)?;
         if request.target.port() == 0 {
@@ -79,32 +214,33 @@ impl Plumber {
         if let Some(address) = host_ip.filter(|ip| !is_own(ip)) {
             return Err(PlumbingError::PortAddress { address, why: "no interface of this host has it" });
         }
-        let (endpoint, lease) = self.target(request)?.unzip();
+        let (endpoint, lease) = self.target(request, targets)?.unzip();
         let ipv4 = request.target.is_ipv4();
         let host_port = match request.host_port {
             0 => all.free(request, host_ip, |port| find(listening, host_ip, ipv4, port).is_some())?,
             port => port,
         };
-        let held = |by: String| PlumbingError::PortHeld { port: host_port, protocol: request.protocol, by };
+        let in_use = |by: String| PlumbingError::PortHeld { port: host_port, protocol: request.protocol, by };
         let is_this = |port: &PublishedPort| {
             (port.host_ip, port.host_port, port.protocol) == (host_ip, host_port, request.protocol)
                 && (port.target.is_ipv4(), port.target.port()) == (ipv4, request.target.port())
                 && [&port.owner, &request.owner].iter().all(|owner| asks_with_each_link(owner))
         };
-        let moves = self.namespace_of(endpoint.as_deref()).is_some_and(|netns| {
-            all.withdraw(|port| is_this(port) && self.namespace_of(port.endpoint.as_deref()) == Some(netns))
+        let namespace_of = |endpoint: Option<&str>| Some(targets.journal.live(endpoint?)?.netns.as_str());
+        let moves = namespace_of(endpoint.as_deref()).is_some_and(|netns| {
+            all.withdraw(|port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
         });
         if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
-            return Err(held(format!("{} publishes {holder}", holder.owner)));
+            return Err(in_use(format!("{} publishes {holder}", holder.owner)));
         }
         // podman with CNI opens a socket on each port once it is published, to keep others away.
-        let container = endpoint.as_deref().and_then(|name| container_of(self.journal.live(name)?));
+        let container = endpoint.as_deref().and_then(|name| container_of(targets.journal.live(name)?));
         let is_excused = |socket: &Listener| {
             let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
             had.any(|ended| Some(&ended.container) == container.as_ref() && ended.sockets.contains(socket))
         };
         if !moves && let Some(listener) = in_the_way(listening, host_ip, ipv4, host_port).find(|one| !is_excused(one)) {
-            return Err(held(format!("{} listens on it", listener.describe())));
+            return Err(in_use(format!("{} listens on it", listener.describe())));
         }
         let port = PublishedPort {
             owner: request.owner.clone(),
@@ -118,57 +254,24 @@ impl Plumber {
         Ok((port, true))
     }
 
-    fn namespace_of(&self, endpoint: Option<&str>) -> Option<&str> {
-        self.journal.live(endpoint?).map(|lease| lease.netns.as_str())
-    }
-
-    /// Takes back the ports that a selector means; which they were.
-    ///
-    /// # Errors
-    /// When the selector names nothing, or the list cannot be written.
-    pub async fn unpublish(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
-        if selector.is_empty() {
-            return Err(PlumbingError::NoSelector);
-        }
-        let gone = self.ports.remove(selector)?;
-        if !gone.is_empty() {
-            self.install_ports(Look::Known)?;
-            forget_translated(&gone);
-            self.reconcile(Scope::Routing).await;
-        }
-        Ok(gone)
-    }
-
-    /// Every published port.
-    #[must_use]
-    pub fn published(&self) -> Vec<PublishedPort> {
-        self.ports.iter().map(|one| one.port.clone()).collect()
-    }
-
-    /// What the packet path must know of published ports.
-    #[must_use]
-    pub fn openings(&self) -> Published {
-        self.ports.openings(&self.config)
-    }
-
-    /// The container that a request is about and its lease; `None` where the target is on another host.
-    fn target(&self, request: &PublishRequest) -> Result<Option<(String, u64)>, PlumbingError> {
+    /// Returns the endpoint and lease that a request leads to; `None` if the target is on another host.
+    fn target(&self, request: &PublishRequest, targets: Targets<'_>) -> Result<Option<(String, u64)>, PlumbingError> {
         let ip = request.target.ip();
         let refuse = |why| PlumbingError::PortTarget { target: request.target, why };
-        let mut live = self.journal.iter().filter(|lease| lease.state != LeaseState::Cooling);
-        if let Some(lease) = live.find(|lease| lease.addresses.contains(&ip)) {
+        if let Some(lease) = targets.journal.lives().find(|lease| lease.addresses.contains(&ip)) {
             return Ok(Some((lease.name.clone(), lease.id)));
         }
         if self.config.own_prefixes.iter().any(|prefix| prefix.contains(ip)) {
             return Err(refuse("no container of this host has this address"));
         }
-        let mut known = desired::overlay_destinations(&self.config, &self.learned).into_iter();
+        let mut known = desired::overlay_destinations(&self.config, targets.learned).into_iter();
         if known.any(|prefix| prefix.contains(ip)) { Ok(None) } else { Err(refuse("it is not on the overlay")) }
     }
 
-    fn install_ports(&mut self, look: Look) -> Result<bool, PlumbingError> {
+    fn install(&mut self, look: Look, restrictions: &Restrictions) -> Result<bool, PlumbingError> {
         let ports = self.ports.iter().map(|one| &one.port);
-        let script = table::script(&self.config, &self.own_servers, &self.closed(), &self.unheard, ports);
+        let script =
+            table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.unheard, ports);
         let named: Vec<_> =
             self.own_servers.iter().filter(|server| server.asked == table::NAMES_PORT).copied().collect();
         if named.is_empty() {
@@ -176,7 +279,7 @@ impl Plumber {
         }
         let guarded = script.clone() + &own::script(&self.config, &named);
         self.nat.ensure(&guarded, look).or_else(|error| {
-            // A kernel that cannot tell sockets apart (CONFIG_NFT_SOCKET) has the ports all the same.
+            // A kernel without CONFIG_NFT_SOCKET cannot match sockets, but still gets the ports.
             let installed = self.nat.ensure(&script, look).map_err(|_| error)?;
             if installed {
                 tracing::warn!("the kernel lacks nft_socket: while overlayd is stopped local users could answer questions about names");
@@ -185,56 +288,16 @@ impl Plumber {
         })
     }
 
-    /// Ends ports whose container is gone, and puts the table in place.
-    pub(super) fn reconcile_ports(&mut self, look: Look, outcome: &mut Reconciled) {
-        let live = self.journal.iter().filter(|lease| lease.state != LeaseState::Cooling);
-        let live: BTreeSet<u64> = live.map(|lease| lease.id).collect();
-        let gone = self.ports.keep(|one| one.lease.is_none_or(|lease| live.contains(&lease)));
-        if let Err(error) = self.names.keep(|lease| live.contains(&lease)) {
-            outcome.problems.push(Problem::from(&error));
-        }
-        let gone = gone.unwrap_or_else(|error| {
-            outcome.problems.push(Problem::from(&error));
-            Vec::new()
-        });
-        self.remember(&gone);
-        outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
-        match self.install_ports(look) {
-            Ok(false) => {}
-            Ok(true) => outcome.changes.push(format!("installed published ports in {}", table::table(&self.config))),
-            Err(error) => outcome.problems.push(Problem::from(&error)),
-        }
-        forget_translated(&gone);
-    }
-
-    /// Remembers the ports of CNI engines that ended with their link, and who listens on them at this moment.
-    fn remember(&mut self, gone: &[PublishedPort]) {
+    /// Notes the ports of CNI engines that ended with their link, and which sockets listen on them right now.
+    fn note_ended(&mut self, gone: &[PublishedPort], journal: &Journal) {
         let mut listening = BTreeMap::new();
         for port in gone.iter().filter(|port| port.owner.starts_with(CNI_OWNER)) {
-            let its = self.journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
+            let its = journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));
             let lease = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id);
             let Some(container) = lease.and_then(container_of) else { continue };
             let all = listening.entry(port.protocol).or_insert_with(|| listeners(port.protocol));
             let sockets = in_the_way(all, port.host_ip, port.target.is_ipv4(), port.host_port).cloned().collect();
             self.ports.recent.insert(Ended { port: port.clone(), container, sockets }, Instant::now());
-        }
-    }
-
-    /// Lets interfaces take answers to packets that the host sent to a published port from a loopback address. The table
-    /// drops everything else for such an address.
-    pub(super) async fn reconcile_loopback(
-        &self,
-        links: &[Link],
-        attachments: &[Attachment],
-        outcome: &mut Reconciled,
-    ) {
-        for name in self.ports.loopback_interfaces(&self.config, attachments) {
-            let Some(link) = links.iter().find(|link| link.name == name) else { continue };
-            let closed = self.sysctl.get(&format!("net/ipv4/conf/{name}/route_localnet"));
-            if closed.is_some_and(|value| value == "0") {
-                let result = self.kernel.route_localnet(link.index).await;
-                outcome.note(result, || format!("set route_localnet of {name} to 1"));
-            }
         }
     }
 }
@@ -254,8 +317,8 @@ fn forget_translated(ports: &[PublishedPort]) {
     forget_flows(ports.iter(), |port, flow| flow.answers == port.target);
 }
 
-/// Makes the kernel forget flows to ports, and asks it once for each family and protocol. Where it cannot be asked they end by
-/// themselves.
+/// Makes the kernel forget flows to ports, with one request per family and protocol. If that fails, the flows time out
+/// by themselves.
 fn forget_flows<'a>(all: impl Iterator<Item = &'a PublishedPort>, is_meant: impl Fn(&PublishedPort, &Flow) -> bool) {
     let mut kinds: BTreeMap<(bool, PortProtocol), BTreeMap<u16, Vec<&PublishedPort>>> = BTreeMap::new();
     for port in all {

@@ -1,72 +1,189 @@
-//! Ranges of the overlay in which the host has networks of its own.
+//! Our routes and policy rules, and where they yield to the host's own networks.
 //!
-//! The pool is what containers live by, so the host hears of it and nothing changes. Where virtual addresses lie matters to the host's own
-//! programs alone: they give way, or a service that somebody starts elsewhere would cut this host off. Prefixes of peers give way for the
-//! host and for its containers.
+//! Containers depend on the pool, so an overlap with the pool is only reported. Ranges of virtual addresses yield for the host's own
+//! programs; otherwise a service started elsewhere could cut this host off. Prefixes of peers yield for both the host and its
+//! containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
+use futures_util::stream::{self, StreamExt as _};
 use overlay_control::api::Problem;
 use overlay_wire::Prefix;
 
-use super::{Plumber, Reconciled};
-use crate::desired;
+use super::outcome::Reconciled;
+use crate::desired::{self, Attachment, Family, RouteKey, RouteSpec, Target};
 use crate::error::problem;
 use crate::host_networks::HostNetworks;
 use crate::kept::KeptNetworks;
+use crate::netlink::Kernel;
+use crate::{LearnedRoutes, PlumbingConfig};
 
 const CODE: &str = "HOST_NETWORK";
-/// Overlaps with prefixes of peers that `status` lists at most: one screen of them.
-const MOST_SHOWN: usize = 8;
-/// Former underlay addresses that are remembered at most, newest first: two for each member of the largest cluster.
-const MOST_REMEMBERED: usize = 2048;
+/// The most overlaps with prefixes of peers that `status` lists: one screenful.
+const MAX_SHOWN: usize = 8;
+/// The most former underlay addresses that are retained, newest first: two for each member of the largest cluster.
+const MAX_FORMER_UNDERLAY: usize = 2048;
+/// How many requests to add a route may be in flight at once.
+const ROUTES_AT_ONCE: usize = 64;
 
-impl Plumber {
-    /// Looks which networks the host has now.
-    pub(super) async fn find_host_networks(&mut self, outcome: &mut Reconciled) {
-        let (tun, ours) = (&self.config.interface, Some(self.config.route_protocol));
-        match HostNetworks::look(&self.kernel, tun, self.config.group, ours).await {
-            Ok(found) => self.host_networks = found,
-            Err(error) => outcome.problems.push(Problem::from(&error)),
+/// The routing tables and rules of the overlay.
+#[derive(Debug)]
+pub(super) struct Routing {
+    config: Arc<PlumbingConfig>,
+    kernel: Kernel,
+    /// What the overlay reaches, without the ranges of virtual addresses that overlap a network of the host.
+    learned: LearnedRoutes,
+    /// All ranges of virtual addresses.
+    virtuals: Vec<Prefix>,
+    host_networks: HostNetworks,
+    kept: KeptNetworks,
+}
+
+impl Routing {
+    pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
+        Self {
+            config,
+            kernel,
+            learned: LearnedRoutes::default(),
+            virtuals: Vec::new(),
+            host_networks: HostNetworks::default(),
+            kept: KeptNetworks::default(),
         }
-        self.give_way();
     }
 
-    /// Leaves out virtual addresses that lie in a network of the host, and notes which networks no peer may take over.
-    pub(super) fn give_way(&mut self) {
-        let is_free = |range: &&Prefix| self.host_networks.overlap(range).is_none();
-        self.learned.virtuals = self.virtuals.iter().filter(is_free).copied().collect();
-        let own = self.host_networks.own().map(|(network, _)| network);
-        let own = own.chain(self.learned.underlay.iter().copied().map(Prefix::host));
-        self.kept = own.filter(|network| !self.is_in_pool(network)).collect();
+    /// Returns what is routed into the overlay.
+    pub(super) fn learned(&self) -> &LearnedRoutes {
+        &self.learned
     }
 
-    /// Keeps former underlay addresses while a prefix covers them: a peer that is down or uses its other address may come back to them.
-    pub(super) fn remember_underlay(&mut self, former: Vec<IpAddr>) {
-        let led: KeptNetworks = desired::learned_destinations(&self.config, &self.learned).into_iter().collect();
-        let mut known: BTreeSet<IpAddr> = self.learned.underlay.iter().copied().collect();
-        let former = former.into_iter().filter(|address| led.covers(&Prefix::host(*address)) && known.insert(*address));
-        self.learned.underlay.extend(former.take(MOST_REMEMBERED));
-    }
-
-    fn is_in_pool(&self, prefix: &Prefix) -> bool {
-        self.config.pool.iter().any(|pool| pool.covers(prefix))
-    }
-
-    /// Says whether a peer has a prefix outside the pool, so that every change of the host's own routes matters.
-    #[must_use]
-    pub fn minds_host_routes(&self) -> bool {
-        self.learned.remote.iter().any(|prefix| !self.is_in_pool(prefix))
+    /// Returns all ranges of virtual addresses, including those that yield to a network of the host.
+    pub(super) fn virtuals(&self) -> &[Prefix] {
+        &self.virtuals
     }
 
     /// Returns the networks that no peer may take over.
-    #[must_use]
-    pub fn kept(&self) -> &KeptNetworks {
+    pub(super) fn kept(&self) -> &KeptNetworks {
         &self.kept
     }
 
-    /// The prefixes of peers that gave way, in whole or in part.
+    /// Says whether a peer has a prefix outside the pool, in which case every change to the host's own routes matters.
+    pub(super) fn depends_on_host_routes(&self) -> bool {
+        self.learned.remote.iter().any(|prefix| !self.is_in_pool(prefix))
+    }
+
+    /// Treats the routes that an earlier run left as learned, until [`Self::set`] is called.
+    pub(super) async fn adopt(&mut self) {
+        let Ok(links) = self.kernel.links().await else { return };
+        let Some(tun) = links.into_iter().find(|link| link.name == self.config.interface) else { return };
+        for family in Family::ALL {
+            // Routes that cannot be read now are added again once they are learned.
+            let left = self.kernel.routes(family, self.config.tables.overlay).await.unwrap_or_default();
+            let ours = left.into_iter().filter(|route| route.protocol == self.config.route_protocol);
+            let into_overlay = |spec: &RouteSpec| spec.target == Target::Interface(tun.index);
+            let into_overlay = ours.filter(|route| route.spec.as_ref().is_some_and(into_overlay));
+            self.learned.remote.extend(into_overlay.map(|route| route.key.destination));
+        }
+    }
+
+    /// Sets what the overlay reaches.
+    pub(super) fn set(&mut self, learned: LearnedRoutes) {
+        self.virtuals.clone_from(&learned.virtuals);
+        let before = std::mem::replace(&mut self.learned, learned);
+        self.retain_underlay(before.underlay);
+        self.yield_to_host();
+    }
+
+    /// Reads which networks the host has now.
+    pub(super) async fn scan_host_networks(&mut self, outcome: &mut Reconciled) {
+        let (tun, ours) = (&self.config.interface, Some(self.config.route_protocol));
+        match HostNetworks::look(&self.kernel, tun, self.config.group, ours).await {
+            Ok(found) => self.host_networks = found,
+            Err(error) => outcome.report(&error),
+        }
+        self.yield_to_host();
+    }
+
+    /// Computes the routes that our tables should hold. `can_carry` says whether the TUN device supports the family of an address.
+    pub(super) fn desired_routes(
+        &self,
+        attachments: &[Attachment],
+        tun: u32,
+        can_carry: impl Fn(IpAddr) -> bool,
+    ) -> BTreeMap<RouteKey, RouteSpec> {
+        let mut routes = desired::routes(&self.config, &self.learned, attachments, tun);
+        routes.retain(|key, _| can_carry(key.destination.addr()));
+        desired::keep_networks(&mut routes, &self.config, &self.learned, &self.kept);
+        routes
+    }
+
+    /// Makes our tables hold exactly the wanted routes.
+    pub(super) async fn reconcile_routes(&self, wanted: BTreeMap<RouteKey, RouteSpec>, outcome: &mut Reconciled) {
+        let mut missing = wanted;
+        let tables = self.config.tables;
+        for family in Family::ALL {
+            for table in [tables.local, tables.overlay, tables.egress] {
+                let present = match self.kernel.routes(family, table).await {
+                    Ok(present) => present,
+                    Err(error) => {
+                        outcome.report(&error);
+                        continue;
+                    }
+                };
+                for route in present.into_iter().filter(|r| r.protocol == self.config.route_protocol) {
+                    if route.spec.is_some() && route.spec.as_ref() == missing.get(&route.key) {
+                        missing.remove(&route.key);
+                    } else {
+                        let what = format!("removed route {} from table {table}", route.key.destination);
+                        outcome.note(self.kernel.delete_route(&route).await, || what);
+                    }
+                }
+            }
+        }
+        // The host's own networks come first, so that a prefix around them never takes them over, even for a moment.
+        let mut missing: Vec<_> = missing.into_iter().collect();
+        missing.sort_by_key(|(_, spec)| spec.target != Target::Elsewhere);
+        let put = async |(key, spec)| (key, self.kernel.put_route(key, &spec, self.config.route_protocol).await);
+        let mut puts = stream::iter(missing).map(put).buffered(ROUTES_AT_ONCE);
+        while let Some((key, result)) = puts.next().await {
+            outcome.note(result, || format!("added route {} to table {}", key.destination, key.table));
+        }
+    }
+
+    /// Adds our missing policy rules and removes stale ones.
+    pub(super) async fn reconcile_rules(&self, outcome: &mut Reconciled) {
+        let (mut missing, mut stale) = (desired::rules(&self.config), Vec::new());
+        for family in Family::ALL {
+            let present = match self.kernel.rules(family).await {
+                Ok(present) => present,
+                Err(error) => {
+                    outcome.report(&error);
+                    continue;
+                }
+            };
+            for rule in present.into_iter().filter(|rule| self.is_ours(rule.table, rule.protocol)) {
+                if !rule.spec.as_ref().is_some_and(|spec| missing.remove(spec)) {
+                    stale.push(rule);
+                }
+            }
+        }
+        if !stale.is_empty() {
+            // Packets need a rule at every moment. One that the kernel refuses now is tried again and reported below.
+            for rule in &missing {
+                let _ = self.kernel.add_rule(rule, self.config.route_protocol).await;
+            }
+        }
+        for rule in stale {
+            outcome.note(self.kernel.delete_rule(&rule).await, || format!("removed a rule to table {}", rule.table));
+        }
+        for rule in missing {
+            let result = self.kernel.add_rule(&rule, self.config.route_protocol).await;
+            outcome.note(result, || format!("added rule {} ({:?})", rule.priority, rule.family));
+        }
+    }
+
+    /// Reports the prefixes of peers that yield to a network of the host, wholly or in part.
     pub(super) fn shadowed(&self) -> Vec<Problem> {
         let shadowed = |prefix: Prefix| {
             let (first, others) = self.kept.overlapping(&prefix).split_first()?;
@@ -86,10 +203,10 @@ impl Plumber {
             ))
         };
         let learned = desired::learned_destinations(&self.config, &self.learned);
-        learned.into_iter().filter_map(shadowed).take(MOST_SHOWN).collect()
+        learned.into_iter().filter_map(shadowed).take(MAX_SHOWN).collect()
     }
 
-    /// What overlaps.
+    /// Reports where the pool or a range of virtual addresses overlaps a network of the host.
     pub(super) fn overlaps(&self) -> Vec<Problem> {
         let overlap = |range: &Prefix| Some((*range, self.host_networks.overlap(range)?));
         let pool = self.config.pool.iter().filter_map(overlap).map(|(range, networks)| {
@@ -109,5 +226,32 @@ impl Plumber {
             )
         });
         pool.chain(virtuals).collect()
+    }
+
+    /// Leaves out virtual addresses that lie in a network of the host, and notes which networks no peer may take over.
+    fn yield_to_host(&mut self) {
+        let is_free = |range: &&Prefix| self.host_networks.overlap(range).is_none();
+        self.learned.virtuals = self.virtuals.iter().filter(is_free).copied().collect();
+        let own = self.host_networks.own().map(|(network, _)| network);
+        let own = own.chain(self.learned.underlay.iter().copied().map(Prefix::host));
+        self.kept = own.filter(|network| !self.is_in_pool(network)).collect();
+    }
+
+    /// Retains former underlay addresses while a prefix covers them: a peer that is down or uses its other address may return to them.
+    fn retain_underlay(&mut self, former: Vec<IpAddr>) {
+        let routed: KeptNetworks = desired::learned_destinations(&self.config, &self.learned).into_iter().collect();
+        let mut known: BTreeSet<IpAddr> = self.learned.underlay.iter().copied().collect();
+        let former =
+            former.into_iter().filter(|address| routed.covers(&Prefix::host(*address)) && known.insert(*address));
+        self.learned.underlay.extend(former.take(MAX_FORMER_UNDERLAY));
+    }
+
+    fn is_in_pool(&self, prefix: &Prefix) -> bool {
+        self.config.pool.iter().any(|pool| pool.covers(prefix))
+    }
+
+    fn is_ours(&self, table: u32, protocol: u8) -> bool {
+        let tables = self.config.tables;
+        protocol == self.config.route_protocol && [tables.local, tables.overlay, tables.egress].contains(&table)
     }
 }

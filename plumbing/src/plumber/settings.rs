@@ -1,21 +1,58 @@
-//! Hosts that have IPv6 switched off by `disable_ipv6`.
+//! The host's kernel settings, and what follows when IPv6 is switched off by `disable_ipv6`.
 //!
-//! The daemon switches it on for its own interfaces. Where `/proc/sys` is read-only, new containers get no IPv6 address and names do
-//! not answer with the addresses that stopped working: clients would wait for them.
+//! The daemon switches IPv6 on for its own interfaces. If `/proc/sys` is read-only, new containers get no IPv6 address, and DNS
+//! answers leave out the addresses that stopped working, because clients would wait for them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use super::{Family, Lease, Plumber, Reconciled, desired};
+use overlay_control::api::Problem;
+
+use super::outcome::Reconciled;
+use crate::desired::{self, Family};
 use crate::error::problem;
+use crate::lease::{Journal, Lease};
+use crate::sysctl::Sysctl;
+use crate::{PlumbingConfig, PlumbingError};
 
-impl Plumber {
+/// The kernel settings that the overlay needs.
+#[derive(Debug)]
+pub(super) struct Settings {
+    config: Arc<PlumbingConfig>,
+    sysctl: Sysctl,
+    /// Our interfaces on which IPv6 is off and cannot be switched on.
+    without_ipv6: BTreeSet<String>,
+}
+
+impl Settings {
+    /// Loads the values that earlier runs replaced.
+    pub(super) fn open(config: Arc<PlumbingConfig>) -> Result<Self, PlumbingError> {
+        Ok(Self { sysctl: Sysctl::open(&config.state_dir)?, without_ipv6: BTreeSet::new(), config })
+    }
+
+    /// Gives read access to the settings.
+    pub(super) fn sysctl(&self) -> &Sysctl {
+        &self.sysctl
+    }
+
+    /// Applies the host-wide settings. Returns the changes and the problems.
+    pub(super) fn apply(&mut self) -> (Vec<String>, Vec<Problem>) {
+        self.sysctl.ensure(&self.config)
+    }
+
+    /// Restores the values that were replaced. Returns every failure.
+    pub(super) fn restore(&mut self) -> Vec<PlumbingError> {
+        self.sysctl.restore()
+    }
+
     /// Switches IPv6 on where our interfaces need it, and notes where that fails.
-    pub(super) fn reconcile_ipv6(&mut self, outcome: &mut Reconciled) {
+    pub(super) fn reconcile_ipv6(&mut self, journal: &Journal, outcome: &mut Reconciled) {
         if !desired::uses(&self.config, Family::V6) {
             return;
         }
         self.without_ipv6.clear();
-        let leases = self.journal.lives().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
+        let leases = journal.lives().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
         let interfaces = leases.map(Lease::interface_on_host).chain([self.config.interface.as_str()]);
         for interface in interfaces.filter(|interface| self.sysctl.is_ipv6_off(interface)) {
             if self.sysctl.switch_ipv6_on(interface).is_ok() {
@@ -37,17 +74,17 @@ impl Plumber {
         }
     }
 
-    /// Whether an IPv6 address would work for a new container.
+    /// Says whether an IPv6 address would work for a new container.
     pub(super) fn gives_ipv6(&self) -> bool {
         self.sysctl.new_links_get_ipv6() && !self.without_ipv6.contains(&self.config.interface)
     }
 
-    /// Whether the TUN device has the family of an address.
+    /// Says whether the TUN device supports the family of an address.
     pub(super) fn can_carry(&self, address: IpAddr) -> bool {
         address.is_ipv4() || !self.without_ipv6.contains(&self.config.interface)
     }
 
-    /// The addresses at which a container can be reached.
+    /// Returns the addresses at which a container can be reached.
     pub(super) fn working_addresses(&self, lease: &Lease) -> Vec<IpAddr> {
         let on_the_way = [lease.interface_on_host(), &self.config.interface];
         let has_ipv6 = !on_the_way.into_iter().any(|interface| self.without_ipv6.contains(interface));

@@ -1,0 +1,136 @@
+//! The nft tables that bind containers to their addresses and filter their traffic with this host.
+//!
+//! A container's link is only set up while these tables are in force.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use overlay_dataplane::HostPolicy;
+use overlay_wire::Prefix;
+
+use super::outcome::{Reconciled, Scope};
+use crate::desired::Attachment;
+use crate::lease::Lease;
+use crate::nft::{Installation, Look};
+use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking, bridge_guard, guard, host_policy};
+
+/// The guard, the bridge guard and the host policy.
+#[derive(Debug)]
+pub(super) struct Guards {
+    config: Arc<PlumbingConfig>,
+    /// The tables that bind containers and mark their packets.
+    guard: Installation,
+    /// The table that binds containers on bridges.
+    bridge_guard: Installation,
+    /// The table with the policy between containers and this host.
+    host_policy: Installation,
+    host_script: String,
+}
+
+/// What the script of the guard depends on, besides the configuration.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GuardInputs<'a> {
+    pub(super) learned: &'a LearnedRoutes,
+    /// All ranges of virtual addresses.
+    pub(super) virtuals: &'a [Prefix],
+    pub(super) attachments: &'a [Attachment],
+    /// The bridges whose DNS queries are not answered.
+    pub(super) unheard: &'a BTreeSet<String>,
+    /// Replaces the configured value, because another firewall may need tracking.
+    pub(super) tracking: UnderlayTracking,
+}
+
+impl Guards {
+    pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
+        let table = |family| (family, config.nft_table.clone());
+        Self {
+            guard: Installation::new("install the overlay tables", vec![table("inet"), table("arp")]),
+            bridge_guard: Installation::new("bind containers on bridges", vec![table("bridge")]),
+            host_policy: Installation::new(
+                "install the policy between containers and this host",
+                vec![("inet", host_policy::table(&config))],
+            ),
+            host_script: host_policy::script(&config, &HostPolicy::default()),
+            config,
+        }
+    }
+
+    /// Sets the host policy for the next reconcile.
+    pub(super) fn set_host_policy(&mut self, policy: &HostPolicy) {
+        self.host_script = host_policy::script(&self.config, policy);
+    }
+
+    /// Applies a host policy now. If the kernel refuses it, nothing changes.
+    pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
+        let script = host_policy::script(&self.config, policy);
+        self.host_policy.ensure(&script, Look::Known)?;
+        self.host_script = script;
+        Ok(())
+    }
+
+    /// Says whether the tables that every endpoint needs are in force. An outdated host policy is enough, because it names no links.
+    pub(super) fn are_in_force(&self) -> bool {
+        self.guard.is_up_to_date() && self.host_policy.is_installed()
+    }
+
+    /// Says whether all tables that this endpoint needs are in force.
+    pub(super) fn cover(&self, lease: &Lease) -> bool {
+        self.are_in_force() && (lease.bridge.is_none() || self.bridge_guard.is_up_to_date())
+    }
+
+    /// Says whether a table has been installed but not listed yet.
+    pub(super) fn needs_listing(&self) -> bool {
+        [&self.guard, &self.bridge_guard, &self.host_policy].into_iter().any(Installation::is_new)
+    }
+
+    /// Lists newly installed tables, for later comparison.
+    pub(super) fn cache_listings(&mut self) {
+        for tables in [&mut self.guard, &mut self.bridge_guard, &mut self.host_policy] {
+            // A table that cannot be listed is installed again by the next full reconcile.
+            let _ = tables.remember();
+        }
+    }
+
+    /// Binds containers on bridges to their addresses. The table exists only while there are such containers.
+    pub(super) fn reconcile_bridge_guard(
+        &mut self,
+        scope: Scope,
+        attachments: &[Attachment],
+        outcome: &mut Reconciled,
+    ) {
+        let name = &self.config.nft_table;
+        if attachments.iter().any(|attachment| attachment.bridge.is_some()) {
+            let script = bridge_guard::script(&self.config, attachments);
+            let result = self.bridge_guard.ensure(&script, scope.verification());
+            return outcome.note_if_changed(result, || format!("installed the nft table bridge {name}"));
+        }
+        // Only a full reconcile finds a table that an earlier run left.
+        let exists = self.bridge_guard.is_installed()
+            || (scope == Scope::Everything && self.bridge_guard.list().is_ok_and(|listing| listing.is_some()));
+        if exists {
+            outcome.note(self.bridge_guard.remove(), || format!("removed the nft table bridge {name}"));
+        }
+    }
+
+    /// Installs the host policy. If that fails, the previous one stays; if there is none, all traffic is blocked.
+    pub(super) fn reconcile_host_policy(&mut self, scope: Scope, outcome: &mut Reconciled) {
+        let result = self.host_policy.ensure(&self.host_script, scope.verification());
+        let has_failed = result.is_err();
+        outcome.note_if_changed(result, || {
+            format!("installed the policy between containers and this host in {}", host_policy::table(&self.config))
+        });
+        if has_failed && self.host_policy.list().is_ok_and(|listing| listing.is_none()) {
+            let closed = host_policy::script(&self.config, &HostPolicy::closed());
+            let result = self.host_policy.ensure(&closed, Look::Known).map(drop);
+            outcome.note(result, || "closed the way between containers and this host".to_owned());
+        }
+    }
+
+    /// Installs the guard.
+    pub(super) fn reconcile_guard(&mut self, scope: Scope, inputs: GuardInputs<'_>, outcome: &mut Reconciled) {
+        let config = PlumbingConfig { underlay_tracking: inputs.tracking, ..PlumbingConfig::clone(&self.config) };
+        let script = guard::script(&config, inputs.learned, inputs.virtuals, inputs.attachments, inputs.unheard);
+        let result = self.guard.ensure(&script, scope.verification());
+        outcome.note_if_changed(result, || format!("installed the nft tables {}", config.nft_table));
+    }
+}

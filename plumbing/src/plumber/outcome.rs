@@ -1,0 +1,55 @@
+//! How much a reconcile covers, and what comes out of it.
+
+use overlay_control::api::Problem;
+
+use crate::PlumbingError;
+use crate::nft::Look;
+
+/// How much of the host a reconcile covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Links, addresses, routes and rules, which are cheap to read over netlink.
+    Routing,
+    /// Also the installed nft tables, foreign firewalls and kernel settings.
+    Everything,
+}
+
+impl Scope {
+    /// Says whether installed nft tables are compared with the kernel's in this scope.
+    pub(super) fn verification(self) -> Look {
+        match self {
+            Self::Routing => Look::Known,
+            Self::Everything => Look::Compare,
+        }
+    }
+}
+
+/// The outcome of a reconcile.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reconciled {
+    /// What was changed, one short phrase each.
+    pub changes: Vec<String>,
+    /// What could not be repaired.
+    pub problems: Vec<Problem>,
+}
+
+impl Reconciled {
+    /// Adds the result of a repair: the change if it worked, a problem if it failed.
+    pub(super) fn note(&mut self, result: Result<(), PlumbingError>, change: impl FnOnce() -> String) {
+        self.note_if_changed(result.map(|()| true), change);
+    }
+
+    /// Like [`Self::note`], for a step that returns whether it changed anything.
+    pub(super) fn note_if_changed(&mut self, result: Result<bool, PlumbingError>, change: impl FnOnce() -> String) {
+        match result {
+            Ok(true) => self.changes.push(change()),
+            Ok(false) => {}
+            Err(error) => self.report(&error),
+        }
+    }
+
+    /// Adds an error as a problem.
+    pub(super) fn report(&mut self, error: &PlumbingError) {
+        self.problems.push(Problem::from(error));
+    }
+}
