@@ -18,10 +18,10 @@ use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 use super::endpoints::{Endpoints, Placement};
 use super::outcome::Reconciled;
 use super::settings::Settings;
-use crate::held::HeldAddresses;
 use crate::ipam::{Grant, Holder, Space};
 use crate::lease::Journal;
 use crate::ledger::{Keep, Ledger};
+use crate::reservations::HeldAddresses;
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
 /// The networks this host takes part in, with its blocks of them, as last saved.

@@ -16,10 +16,10 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::desired::Attachment;
-use crate::held::HeldAddresses;
 use crate::lease::{COOLDOWN, Journal, Lease, LeaseState, PREPARE_TIMEOUT, VERSION, unix};
 use crate::names::GivenNames;
 use crate::netlink::{Kernel, Link};
+use crate::reservations::HeldAddresses;
 use crate::resident::Resident;
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
