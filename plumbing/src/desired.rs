@@ -202,7 +202,7 @@ pub fn routes(
 
 /// Takes the host's own networks out of table O. A learned prefix inside one gets no route; one inside a learned prefix gets a `throw`
 /// route, after which the host's own tables are asked.
-pub fn keep_networks(
+pub fn exclude_host_networks(
     routes: &mut BTreeMap<RouteKey, RouteSpec>,
     config: &PlumbingConfig,
     learned: &LearnedRoutes,

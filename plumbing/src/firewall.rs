@@ -24,7 +24,7 @@ const FIREWALL: &str = "FIREWALL";
 
 /// Which firewall keeps a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Keeper {
+enum Manager {
     /// Docker, with its chain `DOCKER-USER`.
     Docker,
     /// ufw.
@@ -44,16 +44,16 @@ struct Foreign<'a> {
 }
 
 impl Foreign<'_> {
-    fn keeper(&self) -> Keeper {
+    fn manager(&self) -> Manager {
         let mut chains = self.table.chains.keys();
         if self.table.name == "firewalld" {
-            Keeper::Firewalld
+            Manager::Firewalld
         } else if chains.any(|name| name.starts_with("ufw-") || name.starts_with("ufw6-")) {
-            Keeper::Ufw
+            Manager::Ufw
         } else if self.table.chains.contains_key("DOCKER-USER") {
-            Keeper::Docker
+            Manager::Docker
         } else {
-            Keeper::Other
+            Manager::Other
         }
     }
 

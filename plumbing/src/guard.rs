@@ -11,19 +11,19 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 
 use super::desired::{Attachment, Mark, service_addresses};
-use super::nft::{FROM_OTHERS, bindings, line, list_of, prefix_set, unheard_set};
+use super::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use super::ports::table::NAMES_PORT;
 use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking};
 
-/// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, also those that gave way to a network of
-/// the host. From the bridges in `unheard` nobody is told names.
+/// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, including those that yield to a network of
+/// the host. DNS queries from the bridges in `dns_blocked` are not answered.
 #[must_use]
 pub fn script(
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
     virtuals: &[Prefix],
     attachments: &[Attachment],
-    unheard: &BTreeSet<String>,
+    dns_blocked: &BTreeSet<String>,
 ) -> String {
     let name = &config.nft_table;
     let mut text = String::with_capacity(4096);
@@ -34,9 +34,9 @@ pub fn script(
     }
     line(&mut text, 0, format_args!("table inet {name} {{"));
     sets(&mut text, config, learned, attachments);
-    unheard_set(&mut text, unheard);
-    let gave_way: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
-    raw_chains(&mut text, config, &gave_way);
+    dns_bridge_sets(&mut text, dns_blocked);
+    let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
+    raw_chains(&mut text, config, &yielded);
     forward_chain(&mut text, config, attachments);
     nat_chain(&mut text, config);
     line(&mut text, 0, format_args!("}}"));
@@ -68,8 +68,8 @@ fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
     [(true, "ip"), (false, "ip6")].into_iter().filter_map(rule).collect()
 }
 
-/// Questions about names that containers of other engines ask this host: dockerd has one server for all of its containers.
-fn questions_of_others(config: &PlumbingConfig) -> Vec<String> {
+/// Accepts DNS queries from containers of other engines: dockerd has one server for all of its containers.
+fn foreign_dns_queries(config: &PlumbingConfig) -> Vec<String> {
     let question = |own: &IpAddr| {
         let family = if own.is_ipv4() { "ip" } else { "ip6" };
         format!(
@@ -79,14 +79,14 @@ fn questions_of_others(config: &PlumbingConfig) -> Vec<String> {
     config.host_addresses.iter().map(question).collect()
 }
 
-/// Keeps containers of internal networks inside the overlay. Services have their addresses also in ranges that gave way to a network of
+/// Keeps containers of internal networks inside the overlay. Services have their addresses also in ranges that yield to a network of
 /// the host; what the host itself has there is outside.
-fn internal_only(gave_way: &[Prefix]) -> Vec<String> {
+fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     let drop = "counter drop comment \"outside of an internal network\"";
     let mut rules = Vec::new();
     for (ipv4, family, overlay) in [(true, "ip", "@overlay4"), (false, "ip6", "@overlay6")] {
         let mut outside = format!("  iifname @internal {family} daddr != {overlay}");
-        for range in gave_way.iter().filter(|range| range.is_ipv4() == ipv4) {
+        for range in yielded.iter().filter(|range| range.is_ipv4() == ipv4) {
             rules.push(format!("{outside} fib daddr type local {drop}"));
             outside = format!("{outside} {family} daddr != {range}");
         }
@@ -95,7 +95,7 @@ fn internal_only(gave_way: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(text: &mut String, config: &PlumbingConfig, gave_way: &[Prefix]) {
+fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix]) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -125,7 +125,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, gave_way: &[Prefix]) {
         "  ip daddr @overlay4 counter drop comment \"overlay address from outside\"".to_owned(),
         "  ip6 daddr @overlay6 counter drop comment \"overlay address from outside\"".to_owned(),
     ];
-    for content in lines.into_iter().chain(questions_of_others(config)).chain(last) {
+    for content in lines.into_iter().chain(foreign_dns_queries(config)).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     let Mark { value, mask } = Mark::of_containers(config);
@@ -147,7 +147,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, gave_way: &[Prefix]) {
         format!("  meta mark set meta mark & 0x{:x} | 0x{value:x} notrack accept", !mask),
         "}".to_owned(),
     ];
-    for content in first.into_iter().chain(internal_only(gave_way)).chain(last) {
+    for content in first.into_iter().chain(internal_only(yielded)).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     line(text, 1, format_args!("chain rawout {{"));

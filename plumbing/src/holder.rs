@@ -7,31 +7,31 @@ use std::fmt;
 pub enum Holder {
     /// An endpoint has it.
     Endpoint(String),
-    /// An endpoint had it, and it rests for so many more seconds.
-    Resting(String, u64),
+    /// An endpoint had it; its cooldown lasts this many more seconds.
+    Cooling(String, u64),
     /// It was reserved by hand.
     Reserved,
-    /// It is held for a plugin.
-    Held(String),
+    /// A plugin has reserved it.
+    Plugin(String),
 }
 
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Endpoint(name) => write!(f, "endpoint {name} has it"),
-            Self::Resting(name, seconds) => {
+            Self::Cooling(name, seconds) => {
                 write!(
                     f,
                     "endpoint {name} had it until a moment ago; it rests {seconds} s (`overlayctl ipam release` frees it at once)"
                 )
             }
-            Self::Held(owner) => write!(f, "{owner} has it"),
+            Self::Plugin(owner) => write!(f, "{owner} has it"),
             Self::Reserved => f.write_str("it is reserved (`overlayctl ipam release` frees it)"),
         }
     }
 }
 
-/// How many addresses are held, and how.
+/// How many addresses are taken, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// By endpoints.
@@ -46,8 +46,8 @@ impl Counts {
     /// Counts one.
     pub fn add(&mut self, holder: &Holder) {
         match holder {
-            Holder::Endpoint(_) | Holder::Held(_) => self.used += 1,
-            Holder::Resting(..) => self.resting += 1,
+            Holder::Endpoint(_) | Holder::Plugin(_) => self.used += 1,
+            Holder::Cooling(..) => self.resting += 1,
             Holder::Reserved => self.reserved += 1,
         }
     }

@@ -32,11 +32,11 @@ impl HostNetworks {
     /// # Errors
     /// When it cannot be asked.
     pub async fn now(tun: &str, group: u32) -> Result<Self, PlumbingError> {
-        Self::look(&Kernel::open()?, tun, group, None).await
+        Self::read(&Kernel::open()?, tun, group, None).await
     }
 
     /// As [`Self::now`], over a connection that is open; `ours` is the protocol of the daemon's rules.
-    pub(super) async fn look(kernel: &Kernel, tun: &str, group: u32, ours: Option<u8>) -> Result<Self, PlumbingError> {
+    pub(super) async fn read(kernel: &Kernel, tun: &str, group: u32, ours: Option<u8>) -> Result<Self, PlumbingError> {
         let mut links = kernel.links().await?;
         links.retain(|link| link.name != tun && link.group != group);
         Ok(Self::of(&links, &kernel.all_addresses().await?, &kernel.reached(ours).await?))
@@ -70,8 +70,8 @@ impl HostNetworks {
             // Addresses come first, and say enough.
             found.entry(&one.interface).or_insert(one);
         }
-        let told = found.values().map(ToString::to_string);
-        (!found.is_empty()).then(|| told.collect::<Vec<_>>().join(", "))
+        let described = found.values().map(ToString::to_string);
+        (!found.is_empty()).then(|| described.collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -136,13 +136,17 @@ mod tests {
             reached(3, "192.0.2.0/24", false),
         ];
         let networks = HostNetworks::of(&links, &addresses, &reached);
-        let told = |range: &str| networks.overlap(&prefix(range));
-        assert_eq!(told("10.0.0.0/8").as_deref(), Some("10.0.1.5 on eth0, 10.64.0.0/10 on wg0"));
-        assert_eq!(told("10.1.0.0/16").as_deref(), Some("10.0.0.0/15 on eth0"), "neighbours may be anywhere in it");
-        assert_eq!(told("fd00:1::/48").as_deref(), Some("fd00:1::5 on eth0"));
-        assert_eq!(told("192.0.0.0/16").as_deref(), Some("192.0.2.0/24 on wg0"));
+        let described = |range: &str| networks.overlap(&prefix(range));
+        assert_eq!(described("10.0.0.0/8").as_deref(), Some("10.0.1.5 on eth0, 10.64.0.0/10 on wg0"));
+        assert_eq!(
+            described("10.1.0.0/16").as_deref(),
+            Some("10.0.0.0/15 on eth0"),
+            "neighbours may be anywhere in it"
+        );
+        assert_eq!(described("fd00:1::/48").as_deref(), Some("fd00:1::5 on eth0"));
+        assert_eq!(described("192.0.0.0/16").as_deref(), Some("192.0.2.0/24 on wg0"));
         for free in ["10.42.0.0/16", "10.96.0.0/16", "172.16.0.0/12", "fd42::/48"] {
-            assert_eq!(told(free), None, "{free}");
+            assert_eq!(described(free), None, "{free}");
         }
     }
 }

@@ -44,7 +44,7 @@ pub struct Grant {
 
 impl Space {
     /// Gives what `find` finds. Where a prefix is used up, it looks once more as if blocks in which nobody has an address were
-    /// nobody's, but for those of networks in `keep`; and then as if the addresses that rest longest were free.
+    /// nobody's, but for those of networks in `keep`; and then as if the addresses furthest into their cooldown were free.
     ///
     /// # Errors
     /// Those of `find`.
@@ -55,7 +55,7 @@ impl Space {
     ) -> Result<Grant, PlumbingError> {
         let found = find(self);
         let Err(PlumbingError::PrefixExhausted { prefix, .. }) = found else { return found };
-        let grant = self.with_empty_blocks(&prefix, keep, &find).or_else(|| self.with_resting(&prefix, &find));
+        let grant = self.with_empty_blocks(&prefix, keep, &find).or_else(|| self.with_cooling(&prefix, &find));
         grant.map_or(found, Ok)
     }
 
@@ -79,21 +79,21 @@ impl Space {
         Some(grant)
     }
 
-    /// Ends as few rests as will do, the longest first.
-    fn with_resting(&self, prefix: &Prefix, find: impl Fn(&Self) -> Result<Grant, PlumbingError>) -> Option<Grant> {
+    /// Ends as few cooldowns as necessary, the oldest first.
+    fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Result<Grant, PlumbingError>) -> Option<Grant> {
         let left = |(address, holder): (&IpAddr, &Holder)| match holder {
-            Holder::Resting(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
+            Holder::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
             _ => None,
         };
-        let mut resting: Vec<(u64, IpAddr)> = self.taken.iter().filter_map(left).collect();
-        resting.sort_unstable();
+        let mut cooling: Vec<(u64, IpAddr)> = self.taken.iter().filter_map(left).collect();
+        cooling.sort_unstable();
         let without = |count: usize| {
             let mut space = self.clone();
-            resting[..count].iter().for_each(|(_, address)| drop(space.taken.remove(address)));
+            cooling[..count].iter().for_each(|(_, address)| drop(space.taken.remove(address)));
             find(&space).ok()
         };
-        // With none it fails, and more never does harm.
-        let (mut few, mut enough) = (0, resting.len());
+        // Binary search: ending none fails, and ending more never hurts.
+        let (mut few, mut enough) = (0, cooling.len());
         let mut grant = without(enough)?;
         while enough - few > 1 {
             let middle = few + (enough - few) / 2;
@@ -282,8 +282,8 @@ impl Space {
 
     fn usage_of(&self, network: &str, prefix: Prefix, size: u128, kept: u128) -> IpamUsage {
         let mut counts = Counts::default();
-        let held = self.taken.iter().filter(|(address, _)| prefix.contains(**address));
-        held.filter(|(address, _)| self.network_of(**address) == network).for_each(|(_, holder)| counts.add(holder));
+        let taken = self.taken.iter().filter(|(address, _)| prefix.contains(**address));
+        taken.filter(|(address, _)| self.network_of(**address) == network).for_each(|(_, holder)| counts.add(holder));
         let Counts { used, resting, reserved } = counts;
         let free = size.saturating_sub(kept).saturating_sub(u128::from(used + resting + reserved));
         let free = u64::try_from(free).unwrap_or(u64::MAX);

@@ -78,7 +78,7 @@ pub struct Lease {
     /// Its labels.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
-    /// Whether its labels are still to be told.
+    /// Whether its labels are still pending.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
     /// The bridge its host end is a port of, in a network of that mode.
@@ -149,14 +149,14 @@ impl Lease {
         self.bridge.as_deref().unwrap_or(&self.host_ifname)
     }
 
-    /// What its addresses are held by.
+    /// Returns why its addresses are not free.
     #[must_use]
     pub fn holder(&self, now: SystemTime) -> Holder {
         match self.state {
             LeaseState::Prepared | LeaseState::Committed => Holder::Endpoint(self.name.clone()),
             LeaseState::Cooling => {
                 let since = unix(now).saturating_sub(self.changed_unix);
-                Holder::Resting(self.name.clone(), COOLDOWN.as_secs().saturating_sub(since))
+                Holder::Cooling(self.name.clone(), COOLDOWN.as_secs().saturating_sub(since))
             }
         }
     }
@@ -179,7 +179,7 @@ pub fn unix(now: SystemTime) -> u64 {
 pub struct OwnLabels {
     /// By address; those without labels too.
     pub known: Identities,
-    /// Addresses whose labels are still to be told.
+    /// Addresses whose labels are still pending.
     pub awaited: BTreeSet<IpAddr>,
 }
 
@@ -215,12 +215,12 @@ impl Journal {
                         journal.live.insert(lease.name.clone(), lease);
                     }
                 }
-                // One that stays, as on a disk that can only be read, is in nobody's way.
+                // It does no harm if it cannot be removed, as on a read-only disk.
                 Some("tmp") => drop(fs::remove_file(&path)),
                 _ => {}
             }
         }
-        // A crash between the two steps of an end leaves the lease in both files, and the later one says what became of it.
+        // A crash while a lease ends can leave both of its files. The cooling one was written later, so it counts.
         let ended: Vec<String> = journal
             .live
             .values()
@@ -229,7 +229,7 @@ impl Journal {
             .collect();
         for name in ended {
             if let Some(lease) = journal.live.remove(&name) {
-                // Where it stays the next start finds the same.
+                // If this fails, the next start tries again.
                 let _ = journal.delete(&journal.path(&lease));
             }
         }
@@ -242,7 +242,7 @@ impl Journal {
     }
 
     /// Every lease that is not cooling, in order of their names.
-    pub fn lives(&self) -> impl Iterator<Item = &Lease> {
+    pub fn all_live(&self) -> impl Iterator<Item = &Lease> {
         self.live.values()
     }
 
@@ -250,7 +250,7 @@ impl Journal {
     #[must_use]
     pub fn identities(&self) -> OwnLabels {
         let mut labels = OwnLabels::default();
-        for lease in self.lives() {
+        for lease in self.all_live() {
             if lease.labels_awaited {
                 labels.awaited.extend(&lease.addresses);
             } else {
@@ -266,17 +266,17 @@ impl Journal {
         self.live.get(name)
     }
 
-    /// Every address that must not be given, and by whom it is held; a live holder counts before a cooling one.
+    /// Returns every leased address with its holder. A live lease takes precedence over a cooling one.
     #[must_use]
     pub fn taken(&self, now: SystemTime) -> BTreeMap<IpAddr, Holder> {
         let leases = self.cooling.values().chain(self.live.values());
         leases.flat_map(|lease| lease.addresses.iter().map(move |address| (*address, lease.holder(now)))).collect()
     }
 
-    /// Whether whoever asks for a resting address is who had it last: an engine's containers in one network, which get a new id each time
-    /// they are made anew, and a person's endpoint of that name.
+    /// Says whether an address is cooling down after this caller had it. An engine is recognised by the owner alone, because a recreated
+    /// container has a new id. An endpoint that a person made is recognised by its name.
     #[must_use]
-    pub fn may_return(&self, address: IpAddr, name: &str, owner: Option<&str>) -> bool {
+    pub fn may_reuse(&self, address: IpAddr, name: &str, owner: Option<&str>) -> bool {
         let had: Vec<&Lease> = self.iter().filter(|lease| lease.addresses.contains(&address)).collect();
         let is_its = |lease: &&Lease| {
             lease.state == LeaseState::Cooling
@@ -293,11 +293,11 @@ impl Journal {
         (unix(now) << 16).max(used + 1)
     }
 
-    /// Writes a lease durably. One that cools down now no longer stands for its name.
+    /// Saves a lease. A lease that starts its cooldown frees its name.
     ///
     /// # Errors
     /// When the file cannot be written; then the old lease stands.
-    pub fn put(&mut self, lease: Lease) -> Result<(), PlumbingError> {
+    pub fn save(&mut self, lease: Lease) -> Result<(), PlumbingError> {
         let bytes = serde_json::to_vec_pretty(&lease).expect("a lease serialises");
         write_durably(&self.path(&lease), &bytes)?;
         if lease.state != LeaseState::Cooling {
@@ -314,22 +314,22 @@ impl Journal {
         Ok(())
     }
 
-    /// Has leases begin now whose time lies in the future, as after a clock was set back: they would neither rest nor run out
-    /// before it has caught up.
+    /// Moves timestamps that lie in the future, as after the clock was set back, to `now`. Otherwise cooldowns and timeouts would not end
+    /// until the clock has caught up.
     ///
     /// # Errors
     /// When a file cannot be written; then that lease stands as it was.
-    pub fn date_back(&mut self, now: SystemTime) -> Result<(), PlumbingError> {
+    pub fn clamp_timestamps(&mut self, now: SystemTime) -> Result<(), PlumbingError> {
         let is_ahead = |lease: &&Lease| lease.state != LeaseState::Committed && lease.changed_unix > unix(now);
         let ahead: Vec<Lease> = self.iter().filter(is_ahead).cloned().collect();
-        ahead.into_iter().try_for_each(|lease| self.put(Lease { changed_unix: unix(now), ..lease }))
+        ahead.into_iter().try_for_each(|lease| self.save(Lease { changed_unix: unix(now), ..lease }))
     }
 
-    /// Forgets a lease.
+    /// Removes a lease.
     ///
     /// # Errors
     /// When the file cannot be removed.
-    pub fn forget(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
+    pub fn remove(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         self.delete(&self.path(lease))?;
         if lease.state == LeaseState::Cooling {
             self.cooling.remove(&lease.id);
@@ -416,9 +416,9 @@ mod tests {
     fn reopened_journal_holds_what_was_put() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
-        journal.put(lease("a", LeaseState::Prepared)).unwrap();
-        journal.put(lease("a", LeaseState::Committed)).unwrap();
-        journal.put(Lease { id: 2, ..lease("b", LeaseState::Cooling) }).unwrap();
+        journal.save(lease("a", LeaseState::Prepared)).unwrap();
+        journal.save(lease("a", LeaseState::Committed)).unwrap();
+        journal.save(Lease { id: 2, ..lease("b", LeaseState::Cooling) }).unwrap();
         let again = Journal::open(dir.path()).unwrap();
         assert_eq!(again.iter().cloned().collect::<Vec<_>>(), journal.iter().cloned().collect::<Vec<_>>());
         assert!(again.live("a").is_some());
@@ -430,10 +430,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
-        journal.put(Lease { labels_awaited: true, ..lease("a", LeaseState::Committed) }).unwrap();
+        journal.save(Lease { labels_awaited: true, ..lease("a", LeaseState::Committed) }).unwrap();
         let labels = Journal::open(dir.path()).unwrap().identities();
         assert!(labels.known.is_empty() && labels.awaited.contains(&address));
-        journal.put(lease("a", LeaseState::Committed)).unwrap();
+        journal.save(lease("a", LeaseState::Committed)).unwrap();
         let labels = journal.identities();
         assert!(labels.known[&address].is_empty() && labels.awaited.is_empty());
     }
@@ -443,37 +443,37 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
         let first = lease("a", LeaseState::Committed);
-        journal.put(first.clone()).unwrap();
-        journal.put(Lease { state: LeaseState::Cooling, ..first.clone() }).unwrap();
+        journal.save(first.clone()).unwrap();
+        journal.save(Lease { state: LeaseState::Cooling, ..first.clone() }).unwrap();
         assert!(journal.live("a").is_none());
         let second = Lease { id: 2, addresses: vec!["10.42.1.5".parse().unwrap()], ..first };
-        journal.put(second.clone()).unwrap();
+        journal.save(second.clone()).unwrap();
         for journal in [&journal, &Journal::open(dir.path()).unwrap()] {
             assert_eq!(journal.live("a"), Some(&second));
             let taken = journal.taken(UNIX_EPOCH + Duration::from_secs(1010));
-            assert_eq!(taken[&"10.42.1.4".parse().unwrap()], Holder::Resting("a".into(), 50));
+            assert_eq!(taken[&"10.42.1.4".parse().unwrap()], Holder::Cooling("a".into(), 50));
             assert_eq!(taken[&"10.42.1.5".parse().unwrap()], Holder::Endpoint("a".into()));
         }
     }
 
     #[test]
-    fn resting_address_returns_to_whoever_had_it_alone() {
+    fn cooling_address_returns_to_whoever_had_it_alone() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
         let (ours, others) = (Some("cni/overlay"), Some("cni/other"));
         let live = Lease { owner: ours.map(str::to_owned), ..lease("a", LeaseState::Committed) };
-        assert!(!journal.may_return(address, "a", ours), "nobody had it");
-        journal.put(live.clone()).unwrap();
-        assert!(!journal.may_return(address, "a", ours), "it is in use");
-        journal.put(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
-        assert!(journal.may_return(address, "a", ours));
-        assert!(journal.may_return(address, "b", ours), "a container that was made anew");
-        assert!(!journal.may_return(address, "a", others) && !journal.may_return(address, "a", None));
+        assert!(!journal.may_reuse(address, "a", ours), "nobody had it");
+        journal.save(live.clone()).unwrap();
+        assert!(!journal.may_reuse(address, "a", ours), "it is in use");
+        journal.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
+        assert!(journal.may_reuse(address, "a", ours));
+        assert!(journal.may_reuse(address, "b", ours), "a container that was made anew");
+        assert!(!journal.may_reuse(address, "a", others) && !journal.may_reuse(address, "a", None));
         // People go by the names of their endpoints.
-        journal.put(Lease { owner: None, state: LeaseState::Cooling, ..live }).unwrap();
-        assert!(journal.may_return(address, "a", None));
-        assert!(!journal.may_return(address, "b", None) && !journal.may_return(address, "a", ours));
+        journal.save(Lease { owner: None, state: LeaseState::Cooling, ..live }).unwrap();
+        assert!(journal.may_reuse(address, "a", None));
+        assert!(!journal.may_reuse(address, "b", None) && !journal.may_reuse(address, "a", ours));
     }
 
     #[test]
@@ -481,8 +481,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
         let live = lease("a", LeaseState::Committed);
-        journal.put(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
-        journal.put(live).unwrap();
+        journal.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
+        journal.save(live).unwrap();
         let again = Journal::open(dir.path()).unwrap();
         assert!(again.live("a").is_none());
         assert_eq!(again.iter().count(), 1);
@@ -493,7 +493,7 @@ mod tests {
     fn crash_while_writing_keeps_the_old_lease() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
-        journal.put(lease("a", LeaseState::Committed)).unwrap();
+        journal.save(lease("a", LeaseState::Committed)).unwrap();
         let torn = dir.path().join("leases/ova.tmp");
         fs::write(&torn, b"{\"version\":").unwrap();
         let again = Journal::open(dir.path()).unwrap();
@@ -507,19 +507,19 @@ mod tests {
         let mut journal = Journal::open(dir.path()).unwrap();
         let mut newer = lease("a", LeaseState::Committed);
         newer.version = VERSION + 1;
-        journal.put(newer).unwrap();
+        journal.save(newer).unwrap();
         assert!(matches!(Journal::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
         fs::write(dir.path().join("leases/ova.json"), b"{}").unwrap();
         assert!(matches!(Journal::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
     }
 
     #[test]
-    fn rest_that_lies_in_the_future_begins_anew() {
+    fn cooldown_that_starts_in_the_future_starts_now() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
-        journal.put(lease("a", LeaseState::Cooling)).unwrap();
+        journal.save(lease("a", LeaseState::Cooling)).unwrap();
         let now = UNIX_EPOCH + Duration::from_secs(500);
-        journal.date_back(now).unwrap();
+        journal.clamp_timestamps(now).unwrap();
         for journal in [&journal, &Journal::open(dir.path()).unwrap()] {
             assert!(journal.iter().all(|lease| !lease.older_than(COOLDOWN, now)));
             assert!(journal.iter().all(|lease| lease.older_than(COOLDOWN, now + COOLDOWN)));

@@ -1,5 +1,6 @@
-//! What this host's prefixes are set apart for: the networks it takes part in with their blocks, and reserved addresses.
-//! One fsynced file, replaced by atomic rename.
+//! The ledger: the networks this host takes part in, their blocks, and the addresses reserved by hand.
+//!
+//! It is one fsynced file, replaced by atomic rename.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -59,7 +60,7 @@ impl Ledger {
         Ok(Self { path, content })
     }
 
-    /// The networks this host takes part in, but for the default one.
+    /// The networks this host takes part in, except the default one.
     #[must_use]
     pub fn networks(&self) -> BTreeMap<String, NetworkEntry> {
         self.content.networks.clone()
@@ -71,7 +72,7 @@ impl Ledger {
         self.content.networks.get(name)
     }
 
-    /// Every block that is set apart, with its network.
+    /// Lists every block, with its network.
     pub fn blocks(&self) -> impl Iterator<Item = (&str, Prefix)> {
         self.content
             .networks
@@ -79,13 +80,13 @@ impl Ledger {
             .flat_map(|(name, network)| network.blocks.iter().map(move |block| (name.as_str(), *block)))
     }
 
-    /// Addresses that are never given by themselves.
+    /// Returns the addresses that were reserved by hand.
     #[must_use]
     pub fn reserved(&self) -> &BTreeSet<IpAddr> {
         &self.content.reserved
     }
 
-    /// Takes part in a network; whether that is new.
+    /// Takes part in a network. Returns whether that is new.
     ///
     /// # Errors
     /// When the name is unusable, there are too many, or the file cannot be written; then nothing has changed.
@@ -98,10 +99,10 @@ impl Ledger {
         }
         let mut next = self.content.clone();
         next.networks.insert(name.to_owned(), NetworkEntry { options, blocks: Vec::new() });
-        self.put(next).map(|()| true)
+        self.save(next).map(|()| true)
     }
 
-    /// Leaves a network and gives its blocks back; whether it was in it.
+    /// Leaves a network and releases its blocks. Returns whether this host was in it.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
@@ -110,10 +111,10 @@ impl Ledger {
         if next.networks.remove(name).is_none() {
             return Ok(false);
         }
-        self.put(next).map(|()| true)
+        self.save(next).map(|()| true)
     }
 
-    /// Sets blocks apart for a network.
+    /// Adds blocks to a network.
     ///
     /// # Errors
     /// When there are too many, or the file cannot be written; then nothing has changed.
@@ -124,23 +125,23 @@ impl Ledger {
         };
         network.blocks.extend(blocks);
         network.blocks.sort_unstable();
-        self.put(next)
+        self.save(next)
     }
 
-    /// Takes blocks back from the networks that have them.
+    /// Removes blocks from the networks that have them.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn take_back(&mut self, blocks: &[Prefix]) -> Result<(), PlumbingError> {
+    pub fn remove_blocks(&mut self, blocks: &[Prefix]) -> Result<(), PlumbingError> {
         let mut next = self.content.clone();
         for network in next.networks.values_mut() {
             network.blocks.retain(|block| !blocks.contains(block));
         }
-        self.put(next)
+        self.save(next)
     }
 
-    /// Drops blocks that lie outside the host's prefixes now; whether there were any. A disk that takes nothing hears of it with the
-    /// next change.
+    /// Drops blocks that lie outside the host's prefixes now. Returns whether there were any. If the file cannot be written, the next
+    /// change saves this one too.
     pub fn drop_foreign_blocks(&mut self, own: &[Prefix]) -> bool {
         let mut next = self.content.clone();
         for network in next.networks.values_mut() {
@@ -149,46 +150,43 @@ impl Ledger {
         if next == self.content {
             return false;
         }
-        if let Err(error) = self.put(next.clone()) {
+        if let Err(error) = self.save(next.clone()) {
             tracing::warn!(cause = %error, "blocks outside this host's prefixes are dropped, and still on disk");
             self.content = next;
         }
         true
     }
 
-    /// Reserves an address or gives it back; whether that changed anything.
+    /// Reserves an address. Returns whether that is new.
     ///
     /// # Errors
     /// When too many are reserved, or the file cannot be written.
-    pub fn reserve(&mut self, address: IpAddr, keep: Keep) -> Result<bool, PlumbingError> {
+    pub fn reserve(&mut self, address: IpAddr) -> Result<bool, PlumbingError> {
         let mut next = self.content.clone();
-        let changed = match keep {
-            Keep::Reserved => next.reserved.insert(address),
-            Keep::Free => next.reserved.remove(&address),
-        };
+        let is_new = next.reserved.insert(address);
         if next.reserved.len() > MAX_RESERVED {
             let why = format!("{MAX_RESERVED} addresses are reserved already");
             return Err(PlumbingError::AddressRefused { address, why });
         }
-        if changed { self.put(next).map(|()| true) } else { Ok(false) }
+        if is_new { self.save(next).map(|()| true) } else { Ok(false) }
     }
 
-    fn put(&mut self, next: Content) -> Result<(), PlumbingError> {
+    /// Releases an address. Returns whether it was reserved.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn release(&mut self, address: IpAddr) -> Result<bool, PlumbingError> {
+        let mut next = self.content.clone();
+        if next.reserved.remove(&address) { self.save(next).map(|()| true) } else { Ok(false) }
+    }
+
+    fn save(&mut self, next: Content) -> Result<(), PlumbingError> {
         NetworksBody::pack(&next.networks).map_err(|error| PlumbingError::TooManyNetworks(error.to_string()))?;
         let bytes = serde_json::to_vec_pretty(&next).expect("networks serialise");
         write_durably(&self.path, &bytes)?;
         self.content = next;
         Ok(())
     }
-}
-
-/// What is to become of an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keep {
-    /// It is kept for somebody.
-    Reserved,
-    /// It may be given.
-    Free,
 }
 
 #[cfg(test)]
@@ -202,12 +200,12 @@ mod tests {
         assert!(ledger.join("web", NetworkOptions { internal: true, ..NetworkOptions::default() }).unwrap());
         assert!(!ledger.join("web", NetworkOptions::default()).unwrap());
         ledger.add_blocks("web", &["10.42.1.224/27".parse().unwrap()]).unwrap();
-        ledger.reserve("10.42.1.9".parse().unwrap(), Keep::Reserved).unwrap();
+        ledger.reserve("10.42.1.9".parse().unwrap()).unwrap();
         let again = Ledger::open(dir.path()).unwrap();
         assert_eq!(again.content, ledger.content);
         assert!(again.network("web").unwrap().options.internal);
         assert!(ledger.leave("web").unwrap() && !ledger.leave("web").unwrap());
-        assert!(ledger.reserve("10.42.1.9".parse().unwrap(), Keep::Free).unwrap());
+        assert!(ledger.release("10.42.1.9".parse().unwrap()).unwrap());
         assert_eq!(Ledger::open(dir.path()).unwrap().blocks().count(), 0);
     }
 
@@ -233,7 +231,7 @@ mod tests {
         assert!(ledger.drop_foreign_blocks(&["10.42.1.0/24".parse().unwrap()]));
         fs::remove_dir(dir.path().join("networks.tmp")).unwrap();
         assert_eq!(ledger.blocks().collect::<Vec<_>>(), [("web", "10.42.1.224/27".parse().unwrap())]);
-        ledger.take_back(&["10.42.1.224/27".parse().unwrap()]).unwrap();
+        ledger.remove_blocks(&["10.42.1.224/27".parse().unwrap()]).unwrap();
         let again = Ledger::open(dir.path()).unwrap();
         assert!(again.blocks().next().is_none() && again.network("web").is_some(), "the network stays");
     }

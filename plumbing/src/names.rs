@@ -78,11 +78,11 @@ impl GivenNames {
         Ok(true)
     }
 
-    /// Forgets the names of leases for which `is_live` is false.
+    /// Removes the names of leases for which `is_live` is false.
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn keep(&mut self, is_live: impl Fn(u64) -> bool) -> Result<(), PlumbingError> {
+    pub fn retain(&mut self, is_live: impl Fn(u64) -> bool) -> Result<(), PlumbingError> {
         if self.names.keys().all(|lease| is_live(*lease)) {
             return Ok(());
         }
@@ -126,7 +126,7 @@ mod tests {
         assert!(names.set(8, &list(&["other"])).unwrap());
         let mut again = GivenNames::open(dir.path()).unwrap();
         assert_eq!((again.of(7), again.of(9)), (&list(&["db", "web"])[..], &[][..]));
-        again.keep(|lease| lease == 8).unwrap();
+        again.retain(|lease| lease == 8).unwrap();
         assert!(GivenNames::open(dir.path()).unwrap().of(7).is_empty());
     }
 

@@ -44,11 +44,11 @@ pub(super) fn is_quotable(name: &str) -> bool {
 }
 
 /// The sets that [`FROM_OTHERS`] looks into. They hold names, because a saved ruleset with the index of an absent bridge does not load.
-/// Where a bridge cannot be named, none is heard.
-pub(super) fn unheard_set(text: &mut String, unheard: &BTreeSet<String>) {
+/// If a blocked bridge cannot be named, all bridges are blocked.
+pub(super) fn dns_bridge_sets(text: &mut String, dns_blocked: &BTreeSet<String>) {
     let elements: Vec<String> =
-        unheard.iter().filter(|name| is_quotable(name)).map(|name| format!("\"{name}\"")).collect();
-    let kinds = if elements.len() == unheard.len() { vec!["\"bridge\"".to_owned()] } else { Vec::new() };
+        dns_blocked.iter().filter(|name| is_quotable(name)).map(|name| format!("\"{name}\"")).collect();
+    let kinds = if elements.len() == dns_blocked.len() { vec!["\"bridge\"".to_owned()] } else { Vec::new() };
     line(text, 1, format_args!("set heard {{ type ifname;{} }}", list_of(&kinds)));
     line(text, 1, format_args!("set unheard {{ type ifname;{} }}", list_of(&elements)));
 }
@@ -72,14 +72,14 @@ pub struct Installation {
     pub tables: Vec<(&'static str, String)>,
     installed: Option<Installed>,
     /// Whether the latest script could not be put in force: then the one before still is.
-    is_behind: bool,
+    is_outdated: bool,
 }
 
 /// What was last put in force.
 #[derive(Debug)]
 struct Installed {
     script: String,
-    /// The tables as the kernel listed them then; `None` until [`Installation::remember`].
+    /// The tables as the kernel listed them then; `None` until [`Installation::cache_listing`].
     listing: Option<String>,
 }
 
@@ -93,7 +93,7 @@ impl Installation {
     /// Nothing is installed yet, as far as is known.
     #[must_use]
     pub fn new(what: &'static str, tables: Vec<(&'static str, String)>) -> Self {
-        Self { what, tables, installed: None, is_behind: false }
+        Self { what, tables, installed: None, is_outdated: false }
     }
 
     /// Whether this process has installed the tables.
@@ -105,41 +105,41 @@ impl Installation {
     /// Whether what was asked for last is in force, as far as is known.
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
-        self.is_installed() && !self.is_behind
+        self.is_installed() && !self.is_outdated
     }
 
     /// Whether what was installed has not been listed.
     #[must_use]
-    pub fn is_new(&self) -> bool {
+    pub fn needs_listing(&self) -> bool {
         self.installed.as_ref().is_some_and(|installed| installed.listing.is_none())
     }
 
-    /// Makes the kernel's tables those of `script`, unless they are already; whether anything was changed. They are looked
-    /// at only when `look` says so or the script is another one. A call to [`Installation::remember`] should follow.
+    /// Makes the kernel's tables those of `script`, if they differ. Returns whether anything changed. Unless
+    /// `verification` asks for a comparison, an unchanged script is assumed to be in force. A call to [`Installation::cache_listing`] should follow.
     ///
     /// # Errors
     /// When `nft` cannot be run or refuses the script; then nothing has changed.
-    pub fn ensure(&mut self, script: &str, look: Look) -> Result<bool, PlumbingError> {
-        let outcome = self.install(script, look);
-        self.is_behind = outcome.is_err();
+    pub fn ensure(&mut self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
+        let outcome = self.install(script, verification);
+        self.is_outdated = outcome.is_err();
         outcome
     }
 
-    fn install(&mut self, script: &str, look: Look) -> Result<bool, PlumbingError> {
+    fn install(&mut self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
         let known = self.installed.as_ref().filter(|known| known.script == script);
-        let is_unsure = match (known, look) {
-            (Some(_), Look::Known) => return Ok(false),
-            (Some(Installed { listing: Some(listing), .. }), Look::Compare) => {
+        let is_unsure = match (known, verification) {
+            (Some(_), Verification::Skip) => return Ok(false),
+            (Some(Installed { listing: Some(listing), .. }), Verification::Compare) => {
                 if self.list()?.as_ref() == Some(listing) {
                     return Ok(false);
                 }
                 false
             }
-            // Nobody has looked since they were installed: what is there now may be somebody else's.
-            (Some(Installed { listing: None, .. }), Look::Compare) => true,
+            // They were never listed, so a change by another program would go unnoticed.
+            (Some(Installed { listing: None, .. }), Verification::Compare) => true,
             (None, _) => false,
         };
-        if !self.change_elements(script, look)? {
+        if !self.change_elements(script, verification)? {
             let output = run(&["-f", "-"], script)?;
             if !output.status.success() {
                 return Err(refused(self.what, &output));
@@ -151,8 +151,8 @@ impl Installation {
 
     /// Puts another script in force by changing elements of sets, where the tables are taken to be as installed and nothing
     /// else differs; whether that was possible.
-    fn change_elements(&self, script: &str, look: Look) -> Result<bool, PlumbingError> {
-        let before = self.installed.as_ref().filter(|_| look == Look::Known);
+    fn change_elements(&self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
+        let before = self.installed.as_ref().filter(|_| verification == Verification::Skip);
         let Some(changes) = before.and_then(|before| nft_elements::difference(&before.script, script)) else {
             return Ok(false);
         };
@@ -160,15 +160,14 @@ impl Installation {
         Ok(run(&["-f", "-"], &changes)?.status.success())
     }
 
-    /// Lists what was installed, to compare with later, unless that has been done. It takes as long as installing, and
-    /// nobody needs to wait for it.
+    /// Lists newly installed tables, for later comparison. This takes as long as installing them, and no caller needs to wait for it.
     ///
     /// # Errors
     /// When `nft` cannot be run.
-    pub fn remember(&mut self) -> Result<(), PlumbingError> {
+    pub fn cache_listing(&mut self) -> Result<(), PlumbingError> {
         let Some(Installed { script, listing: None }) = &self.installed else { return Ok(()) };
-        // Somebody may have emptied or deleted them meanwhile: that is no listing to compare with. Then, and where nobody can tell, they are
-        // installed again at the next look.
+        // Another program may have emptied or deleted them since. In that case, or if listing fails, the next reconcile installs
+        // them again.
         let listed = self.list().map(|listing| listing.filter(|listing| marks(listing) == marks(script)));
         let (listing, outcome) = match listed {
             Ok(listing) => (listing, Ok(())),
@@ -191,7 +190,7 @@ impl Installation {
             if !output.status.success() {
                 return Ok(None);
             }
-            text.push_str(&without_memory(&String::from_utf8_lossy(&output.stdout)));
+            text.push_str(&without_dynamic_elements(&String::from_utf8_lossy(&output.stdout)));
         }
         Ok(Some(text))
     }
@@ -214,7 +213,7 @@ impl Installation {
 
 /// A listing without the elements of dynamic sets, which come and go with packets, and without their number, which `nft` 1.1.4 and later
 /// print behind the size.
-fn without_memory(listing: &str) -> String {
+fn without_dynamic_elements(listing: &str) -> String {
     let (mut dynamic, mut inside) = (false, false);
     let mut text = String::with_capacity(listing.len());
     for line in listing.lines() {
@@ -241,9 +240,9 @@ fn without_memory(listing: &str) -> String {
 
 /// Whether the kernel is asked for tables that are known to have been installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Look {
-    /// They are taken to be as they were installed.
-    Known,
+pub enum Verification {
+    /// They are assumed to be unchanged.
+    Skip,
     /// They are compared.
     Compare,
 }
@@ -295,10 +294,10 @@ mod tests {
         let mut tables = Installation::new("test", Vec::new());
         assert!(!tables.is_up_to_date());
         tables.installed = Some(Installed { script: "old".to_owned(), listing: None });
-        assert!(tables.ensure("old", Look::Known).is_ok() && tables.is_up_to_date());
-        assert!(tables.ensure("no words of nft", Look::Known).is_err());
+        assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
+        assert!(tables.ensure("no words of nft", Verification::Skip).is_err());
         assert!(tables.is_installed() && !tables.is_up_to_date());
-        assert!(tables.ensure("old", Look::Known).is_ok() && tables.is_up_to_date());
+        assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
     }
 
     #[test]
@@ -308,16 +307,17 @@ mod tests {
         let dynamic = "flags dynamic,timeout\n";
         for elements in ["192.0.2.7 expires 3s", "192.0.2.7,\n\t\t\t     192.0.2.8,\n\t\t\t     192.0.2.9"] {
             let filled = format!("{dynamic}\t\telements = {{ {elements} }}\n");
-            assert_eq!(without_memory(&kept.replace(dynamic, &filled)), kept);
+            assert_eq!(without_dynamic_elements(&kept.replace(dynamic, &filled)), kept);
         }
-        assert_eq!(without_memory(kept), kept);
+        assert_eq!(without_dynamic_elements(kept), kept);
     }
 
     #[test]
     fn number_of_elements_behind_the_size_of_a_set_is_no_change() {
         // As nft 1.1.7 lists it.
-        let listing =
-            |size: &str| without_memory(&format!("\tset seen {{\n\t\tsize {size}\n\t\tflags dynamic,timeout\n\t}}\n"));
+        let listing = |size: &str| {
+            without_dynamic_elements(&format!("\tset seen {{\n\t\tsize {size}\n\t\tflags dynamic,timeout\n\t}}\n"))
+        };
         assert_eq!(listing("16384\t# count 17"), listing("16384"));
         assert_ne!(listing("8\t# count 1"), listing("16384"));
     }
@@ -326,7 +326,7 @@ mod tests {
     fn bridge_with_a_quote_in_its_name_stays_out_of_the_script_and_is_not_heard() {
         let sets = |name: &str| {
             let mut text = String::new();
-            unheard_set(&mut text, &BTreeSet::from([name.to_owned()]));
+            dns_bridge_sets(&mut text, &BTreeSet::from([name.to_owned()]));
             text
         };
         assert!(sets("br0").contains("\"br0\"") && sets("br0").contains("\"bridge\""));

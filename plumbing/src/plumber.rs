@@ -185,7 +185,7 @@ impl Plumber {
             learned: self.routing.learned(),
             virtuals: self.routing.virtuals(),
             attachments,
-            unheard: self.foreign_bridges.unheard(),
+            dns_blocked: self.foreign_bridges.dns_blocked(),
             tracking: self.firewalls.tracking(),
         };
         self.guards.reconcile_guard(scope, inputs, outcome);
@@ -200,7 +200,7 @@ impl Plumber {
         outcome: &mut Reconciled,
     ) {
         let journal = self.endpoints.journal();
-        let veths: Vec<_> = journal.lives().map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
+        let veths: Vec<_> = journal.all_live().map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
         self.links.reconcile_veths(&veths, links, outcome).await;
         self.publisher.reconcile_loopback(links, attachments, self.settings.sysctl(), outcome).await;
         let tun = links.iter().find(|link| link.name == self.config.interface);
@@ -416,7 +416,7 @@ impl Plumber {
     /// Lists every endpoint, prepared or committed.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Lease> {
-        self.endpoints.journal().lives().cloned().collect()
+        self.endpoints.journal().all_live().cloned().collect()
     }
 
     /// Describes every endpoint for names and services.
@@ -616,7 +616,7 @@ impl Plumber {
     fn restrictions(&self) -> Restrictions {
         Restrictions {
             internal: self.addresses.internal_prefixes(&self.endpoints),
-            unheard: self.foreign_bridges.unheard().clone(),
+            dns_blocked: self.foreign_bridges.dns_blocked().clone(),
         }
     }
 }

@@ -125,8 +125,12 @@ impl Ports {
         let begin =
             u32::try_from(self.ports.len()).unwrap_or_default().wrapping_mul(7919) + u32::from(request.target.port());
         let candidates = (0..count).map(|step| first + ((begin + step) % count) as u16);
-        let held = |number: &u16| self.holder(host_ip, request.target.is_ipv4(), request.protocol, *number).is_none();
-        candidates.filter(held).find(|number| !is_taken(*number)).ok_or(PlumbingError::TooManyPorts(MAX_PORTS))
+        let is_unpublished =
+            |number: &u16| self.holder(host_ip, request.target.is_ipv4(), request.protocol, *number).is_none();
+        candidates
+            .filter(is_unpublished)
+            .find(|number| !is_taken(*number))
+            .ok_or(PlumbingError::TooManyPorts(MAX_PORTS))
     }
 
     /// Adds a port to this list, not to the file.
@@ -161,14 +165,14 @@ impl Ports {
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
     pub fn remove(&mut self, selector: &PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
-        self.keep(|one| !selector.matches(&one.port))
+        self.retain(|one| !selector.matches(&one.port))
     }
 
     /// Keeps the ports for which `wanted` is true, durably; which others there were.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn keep(&mut self, wanted: impl Fn(&Publication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
+    pub fn retain(&mut self, wanted: impl Fn(&Publication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
         let (kept, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(wanted);
         if !gone.is_empty() {
             self.replace(kept)?;
@@ -295,7 +299,7 @@ mod tests {
         std::fs::write(dir.path().join("ports.tmp"), b"{\"ver").unwrap();
         let again = Ports::open(dir.path()).unwrap();
         assert_eq!(again.ports, ports.ports);
-        assert_eq!(ports.keep(|one| one.lease.is_none()).unwrap().len(), 1);
+        assert_eq!(ports.retain(|one| one.lease.is_none()).unwrap().len(), 1);
         assert_eq!(Ports::open(dir.path()).unwrap().iter().count(), 1);
         for bad in [&b"{}"[..], b"{\"version\":2,\"ports\":[]}", b"garbage"] {
             std::fs::write(dir.path().join("ports.json"), bad).unwrap();

@@ -1,6 +1,6 @@
-//! Addresses held for plugins before there is an endpoint: one fsynced file per address.
+//! Addresses that plugins reserve before there is an endpoint: one fsynced file per address, in the directory `held`.
 //!
-//! A released address stays as `cooling` until it may be given again; its owner alone may ask for it by name before.
+//! A released address stays as `cooling` until its cooldown is over. Until then, only its owner may ask for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -22,44 +22,45 @@ const VERSION: u32 = 1;
 /// Whether an address is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum HeldState {
+pub enum ReservationState {
     /// Its owner has it.
-    Held,
-    /// Released; not given to others yet.
+    #[serde(rename = "held")]
+    Reserved,
+    /// Released, and in its cooldown.
     Cooling,
 }
 
-/// One address.
+/// One reserved address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct Reservation {
     version: u32,
     /// The address.
     pub address: IpAddr,
-    /// For whom, as `docker/POOL`.
+    /// Its owner, such as `docker/POOL`.
     pub owner: String,
     /// Whether it is in use.
-    pub state: HeldState,
+    pub state: ReservationState,
     /// When the state last changed, seconds since 1970.
     changed_unix: u64,
-    /// The network for which its owner was told a part of a prefix.
+    /// The network for which its owner was assigned a part of a prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     network: Option<String>,
 }
 
-/// What an owner is known by to others: the word before the slash.
+/// Returns the kind of an owner: the word before the slash.
 fn kind(owner: &str) -> &str {
     owner.split('/').next().unwrap_or(owner)
 }
 
-/// All held addresses of this host.
+/// All addresses that plugins have reserved on this host.
 #[derive(Debug)]
-pub struct HeldAddresses {
+pub struct PluginReservations {
     directory: PathBuf,
-    known: BTreeMap<IpAddr, Held>,
+    known: BTreeMap<IpAddr, Reservation>,
 }
 
-impl HeldAddresses {
-    /// Reads what is held; half-written files of a crash are removed.
+impl PluginReservations {
+    /// Loads the reservations, and removes half-written files left by a crash.
     ///
     /// # Errors
     /// When the directory cannot be made or read, or a file is damaged or of a newer release.
@@ -71,10 +72,10 @@ impl HeldAddresses {
             let path = entry.map_err(PlumbingError::file("list", &directory))?.path();
             match path.extension().and_then(|e| e.to_str()) {
                 Some("json") => {
-                    let held = read(&path)?;
-                    known.insert(held.address, held);
+                    let reservation = read(&path)?;
+                    known.insert(reservation.address, reservation);
                 }
-                // One that stays, as on a disk that can only be read, is in nobody's way.
+                // It does no harm if it cannot be removed, as on a read-only disk.
                 Some("tmp") => drop(fs::remove_file(&path)),
                 _ => {}
             }
@@ -82,30 +83,32 @@ impl HeldAddresses {
         Ok(Self { directory, known })
     }
 
-    /// Every address that must not be given to just anybody, and what holds it.
+    /// Lists every address that is reserved or cooling down, with its holder.
     pub fn taken(&self, now: SystemTime) -> impl Iterator<Item = (IpAddr, Holder)> {
-        self.known.values().map(move |held| {
-            let since = unix(now).saturating_sub(held.changed_unix);
-            let holder = match held.state {
-                HeldState::Held => Holder::Held(held.owner.clone()),
-                HeldState::Cooling => Holder::Resting(held.owner.clone(), COOLDOWN.as_secs().saturating_sub(since)),
+        self.known.values().map(move |entry| {
+            let since = unix(now).saturating_sub(entry.changed_unix);
+            let holder = match entry.state {
+                ReservationState::Reserved => Holder::Plugin(entry.owner.clone()),
+                ReservationState::Cooling => {
+                    Holder::Cooling(entry.owner.clone(), COOLDOWN.as_secs().saturating_sub(since))
+                }
             };
-            (held.address, holder)
+            (entry.address, holder)
         })
     }
 
-    /// Forgets an address that rests; one that does not is left alone.
+    /// Ends the cooldown of an address. A reserved address is left alone.
     ///
     /// # Errors
     /// When its file cannot be removed.
-    pub fn forget_resting(&mut self, address: IpAddr) -> Result<(), PlumbingError> {
-        if self.known.get(&address).is_some_and(|held| held.state == HeldState::Cooling) {
-            self.forget(address)?;
+    pub fn end_cooldown(&mut self, address: IpAddr) -> Result<(), PlumbingError> {
+        if self.known.get(&address).is_some_and(|entry| entry.state == ReservationState::Cooling) {
+            self.remove(address)?;
         }
         Ok(())
     }
 
-    fn forget(&mut self, address: IpAddr) -> Result<(), PlumbingError> {
+    fn remove(&mut self, address: IpAddr) -> Result<(), PlumbingError> {
         let path = self.path(address);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(PlumbingError::file("remove", &path)(error)),
@@ -116,115 +119,120 @@ impl HeldAddresses {
         }
     }
 
-    /// Whether an address is held for an owner of the same kind, who may give it to an endpoint.
+    /// Says whether an address is reserved for an owner of the same kind, who may give it to an endpoint.
     #[must_use]
-    pub fn is_held_by(&self, address: IpAddr, owner: Option<&str>) -> bool {
-        let held = self.known.get(&address).filter(|held| held.state == HeldState::Held);
-        held.is_some_and(|held| owner.is_some_and(|owner| kind(owner) == kind(&held.owner)))
+    pub fn is_reserved_by(&self, address: IpAddr, owner: Option<&str>) -> bool {
+        let entry = self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved);
+        entry.is_some_and(|entry| owner.is_some_and(|owner| kind(owner) == kind(&entry.owner)))
     }
 
-    /// Whether a plugin has an address, or had it a moment ago.
+    /// Says whether an address is reserved or cooling down.
     #[must_use]
-    pub fn knows(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         self.known.contains_key(&address)
     }
 
-    /// Whether an owner may have an address again that it released a moment ago.
+    /// Says whether an address is cooling down after this owner released it.
     #[must_use]
-    pub fn may_return(&self, address: IpAddr, owner: &str) -> bool {
-        self.known.get(&address).is_some_and(|held| held.state == HeldState::Cooling && held.owner == owner)
+    pub fn may_reuse(&self, address: IpAddr, owner: &str) -> bool {
+        self.known.get(&address).is_some_and(|entry| entry.state == ReservationState::Cooling && entry.owner == owner)
     }
 
-    /// Whether an address rests that an owner of the same kind had: engines make a network anew with the gateway it had.
+    /// Says whether an address is cooling down after an owner of the same kind released it. Engines recreate a network with its old gateway.
     #[must_use]
-    pub fn rests_for(&self, address: IpAddr, owner: &str) -> bool {
-        let known = self.known.get(&address).filter(|held| held.state == HeldState::Cooling);
-        known.is_some_and(|held| kind(&held.owner) == kind(owner))
+    pub fn may_reuse_as_same_kind(&self, address: IpAddr, owner: &str) -> bool {
+        let known = self.known.get(&address).filter(|entry| entry.state == ReservationState::Cooling);
+        known.is_some_and(|entry| kind(&entry.owner) == kind(owner))
     }
 
-    /// Holds an address, durably.
+    /// Reserves an address and saves the reservation.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn hold(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<HeldAddress, PlumbingError> {
-        self.put(Held {
+    pub fn reserve(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<HeldAddress, PlumbingError> {
+        self.save(Reservation {
             version: VERSION,
             address,
             owner: owner.to_owned(),
-            state: HeldState::Held,
+            state: ReservationState::Reserved,
             changed_unix: unix(now),
             network: None,
         })?;
         Ok(HeldAddress { address, owner: owner.to_owned(), age_s: 0 })
     }
 
-    /// Remembers for which network an owner was told a part of a prefix, for as long as it holds what it holds now: a gateway, which an
-    /// engine gives back with its network.
+    /// Saves for which network an owner was assigned a part of a prefix. This lasts as long as the owner's current reservations: in practice
+    /// a gateway, which an engine releases together with its network.
     ///
     /// # Errors
     /// When a file cannot be written.
-    pub fn tell(&mut self, owner: &str, network: &str) -> Result<(), PlumbingError> {
-        let its = self.known.values().filter(|held| held.state == HeldState::Held && held.owner == owner);
-        let its: Vec<Held> = its.cloned().collect();
-        if its.iter().any(|held| held.network.is_some()) {
+    pub fn assign_network(&mut self, owner: &str, network: &str) -> Result<(), PlumbingError> {
+        let owned =
+            self.known.values().filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
+        let owned: Vec<Reservation> = owned.cloned().collect();
+        if owned.iter().any(|entry| entry.network.is_some()) {
             return Ok(());
         }
-        its.into_iter().try_for_each(|held| self.put(Held { network: Some(network.to_owned()), ..held }))
+        owned.into_iter().try_for_each(|entry| self.save(Reservation { network: Some(network.to_owned()), ..entry }))
     }
 
-    /// The networks for which owners were told parts of prefixes: they keep their blocks, because containers come back to addresses
-    /// in them.
+    /// Returns the networks for which owners were assigned parts of prefixes. They keep their blocks, because containers return to
+    /// addresses in them.
     #[must_use]
-    pub fn told_networks(&self) -> BTreeSet<String> {
-        let held = self.known.values().filter(|held| held.state == HeldState::Held);
-        held.filter_map(|held| held.network.clone()).collect()
+    pub fn assigned_networks(&self) -> BTreeSet<String> {
+        let reserved = self.known.values().filter(|entry| entry.state == ReservationState::Reserved);
+        reserved.filter_map(|entry| entry.network.clone()).collect()
     }
 
-    /// Releases an address, which then cools down; whether its owner had it.
+    /// Releases an address, which then cools down. Returns whether its owner had it.
     ///
     /// # Errors
-    /// When the file cannot be written; then it is held still.
+    /// When the file cannot be written; then it is still reserved.
     pub fn release(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<bool, PlumbingError> {
-        let held = self.known.get(&address).filter(|held| held.state == HeldState::Held && held.owner == owner);
-        let Some(held) = held.cloned() else { return Ok(false) };
-        self.put(Held { state: HeldState::Cooling, changed_unix: unix(now), ..held })?;
+        let entry =
+            self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
+        let Some(entry) = entry.cloned() else { return Ok(false) };
+        self.save(Reservation { state: ReservationState::Cooling, changed_unix: unix(now), ..entry })?;
         Ok(true)
     }
 
-    /// Forgets addresses that have cooled down; which. What lies in the future, as after a clock was set back, begins now.
+    /// Removes and returns the addresses whose cooldown is over. Timestamps in the future, as after the clock was set back, become `now`.
     ///
     /// # Errors
     /// When a file cannot be removed or written.
-    pub fn settle(&mut self, now: SystemTime) -> Result<Vec<IpAddr>, PlumbingError> {
-        let ahead: Vec<Held> = self.known.values().filter(|held| held.changed_unix > unix(now)).cloned().collect();
-        for held in ahead {
-            self.put(Held { changed_unix: unix(now), ..held })?;
+    pub fn expire(&mut self, now: SystemTime) -> Result<Vec<IpAddr>, PlumbingError> {
+        let ahead: Vec<Reservation> =
+            self.known.values().filter(|entry| entry.changed_unix > unix(now)).cloned().collect();
+        for entry in ahead {
+            self.save(Reservation { changed_unix: unix(now), ..entry })?;
         }
-        let age = |held: &Held| unix(now).saturating_sub(held.changed_unix);
-        let is_over = |held: &&Held| held.state == HeldState::Cooling && age(held) >= COOLDOWN.as_secs();
-        let over: Vec<IpAddr> = self.known.values().filter(is_over).map(|held| held.address).collect();
+        let age = |entry: &Reservation| unix(now).saturating_sub(entry.changed_unix);
+        let is_over =
+            |entry: &&Reservation| entry.state == ReservationState::Cooling && age(entry) >= COOLDOWN.as_secs();
+        let over: Vec<IpAddr> = self.known.values().filter(is_over).map(|entry| entry.address).collect();
         for address in &over {
-            self.forget(*address)?;
+            self.remove(*address)?;
         }
         Ok(over)
     }
 
-    /// What is held now.
+    /// Lists the addresses that are reserved now.
     #[must_use]
     pub fn list(&self, now: SystemTime) -> Vec<HeldAddress> {
-        let held = self.known.values().filter(|held| held.state == HeldState::Held);
-        held.map(|held| HeldAddress {
-            address: held.address,
-            owner: held.owner.clone(),
-            age_s: unix(now).saturating_sub(held.changed_unix),
-        })
-        .collect()
+        let reserved = self.known.values().filter(|entry| entry.state == ReservationState::Reserved);
+        reserved
+            .map(|entry| HeldAddress {
+                address: entry.address,
+                owner: entry.owner.clone(),
+                age_s: unix(now).saturating_sub(entry.changed_unix),
+            })
+            .collect()
     }
 
-    fn put(&mut self, held: Held) -> Result<(), PlumbingError> {
-        let bytes = serde_json::to_vec_pretty(&held).expect("a held address serialises");
-        write_durably(&self.path(held.address), &bytes)?;
-        self.known.insert(held.address, held);
+    fn save(&mut self, entry: Reservation) -> Result<(), PlumbingError> {
+        let bytes = serde_json::to_vec_pretty(&entry).expect("a reservation serialises");
+        write_durably(&self.path(entry.address), &bytes)?;
+        self.known.insert(entry.address, entry);
         Ok(())
     }
 
@@ -233,14 +241,14 @@ impl HeldAddresses {
     }
 }
 
-fn read(path: &Path) -> Result<Held, PlumbingError> {
+fn read(path: &Path) -> Result<Reservation, PlumbingError> {
     let bytes = fs::read(path).map_err(PlumbingError::file("read", path))?;
     let format = |why: String| PlumbingError::StateFormat { path: path.to_owned(), why };
-    let held: Held = serde_json::from_slice(&bytes).map_err(|error| format(error.to_string()))?;
-    if held.version > VERSION {
-        return Err(format(format!("version {} is newer than {VERSION}", held.version)));
+    let entry: Reservation = serde_json::from_slice(&bytes).map_err(|error| format(error.to_string()))?;
+    if entry.version > VERSION {
+        return Err(format(format!("version {} is newer than {VERSION}", entry.version)));
     }
-    Ok(held)
+    Ok(entry)
 }
 
 #[cfg(test)]
@@ -249,63 +257,80 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn held_address_outlives_a_restart_and_cools_down() {
+    fn reservation_outlives_a_restart_and_cools_down() {
         let dir = tempfile::tempdir().unwrap();
         let (address, now): (IpAddr, _) = ("10.42.1.9".parse().unwrap(), SystemTime::now());
-        let mut held = HeldAddresses::open(dir.path()).unwrap();
-        held.hold(address, "docker/a", now).unwrap();
-        let mut held = HeldAddresses::open(dir.path()).unwrap();
-        assert!(held.is_held_by(address, Some("docker/net")) && !held.is_held_by(address, Some("cni/net")));
-        assert!(!held.is_held_by(address, None));
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        reservations.reserve(address, "docker/a", now).unwrap();
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        assert!(
+            reservations.is_reserved_by(address, Some("docker/net"))
+                && !reservations.is_reserved_by(address, Some("cni/net"))
+        );
+        assert!(!reservations.is_reserved_by(address, None));
         // Another owner's release changes nothing, and again is fine.
-        assert!(!held.release(address, "docker/b", now).unwrap());
-        assert!(held.release(address, "docker/a", now).unwrap());
-        assert!(!held.release(address, "docker/a", now).unwrap());
-        assert!(held.may_return(address, "docker/a") && !held.may_return(address, "docker/b"));
-        assert!(held.rests_for(address, "docker/b") && !held.rests_for(address, "cni/a"));
-        assert!(!held.is_held_by(address, Some("docker/net")) && held.list(now).is_empty());
-        assert_eq!(held.settle(now).unwrap(), Vec::<IpAddr>::new());
-        assert_eq!(held.taken(now).collect::<Vec<_>>(), [(address, Holder::Resting("docker/a".into(), 60))]);
-        assert_eq!(held.settle(now + Duration::from_secs(61)).unwrap(), [address]);
-        assert_eq!(HeldAddresses::open(dir.path()).unwrap().taken(now).count(), 0);
+        assert!(!reservations.release(address, "docker/b", now).unwrap());
+        assert!(reservations.release(address, "docker/a", now).unwrap());
+        assert!(!reservations.release(address, "docker/a", now).unwrap());
+        assert!(reservations.may_reuse(address, "docker/a") && !reservations.may_reuse(address, "docker/b"));
+        assert!(
+            reservations.may_reuse_as_same_kind(address, "docker/b")
+                && !reservations.may_reuse_as_same_kind(address, "cni/a")
+        );
+        assert!(!reservations.is_reserved_by(address, Some("docker/net")) && reservations.list(now).is_empty());
+        assert_eq!(reservations.expire(now).unwrap(), Vec::<IpAddr>::new());
+        assert_eq!(reservations.taken(now).collect::<Vec<_>>(), [(address, Holder::Cooling("docker/a".into(), 60))]);
+        assert_eq!(reservations.expire(now + Duration::from_secs(61)).unwrap(), [address]);
+        assert_eq!(PluginReservations::open(dir.path()).unwrap().taken(now).count(), 0);
     }
 
     #[test]
-    fn rest_that_lies_in_the_future_begins_anew() {
+    fn cooldown_that_starts_in_the_future_starts_now() {
         let dir = tempfile::tempdir().unwrap();
         let (address, now): (IpAddr, _) = ("10.42.1.9".parse().unwrap(), SystemTime::now());
-        let mut held = HeldAddresses::open(dir.path()).unwrap();
-        held.hold(address, "docker/a", now).unwrap();
-        held.release(address, "docker/a", now).unwrap();
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        reservations.reserve(address, "docker/a", now).unwrap();
+        reservations.release(address, "docker/a", now).unwrap();
         let set_back = now - Duration::from_secs(3600);
-        assert_eq!(held.settle(set_back).unwrap(), Vec::<IpAddr>::new());
-        assert_eq!(held.settle(set_back + Duration::from_secs(61)).unwrap(), [address]);
+        assert_eq!(reservations.expire(set_back).unwrap(), Vec::<IpAddr>::new());
+        assert_eq!(reservations.expire(set_back + Duration::from_secs(61)).unwrap(), [address]);
     }
 
     #[test]
-    fn network_is_told_to_an_owner_until_it_gives_its_gateway_back() {
+    fn network_stays_assigned_until_its_gateway_is_released() {
         let dir = tempfile::tempdir().unwrap();
         let (gateway, container): (IpAddr, IpAddr) = ("10.42.1.8".parse().unwrap(), "10.42.1.9".parse().unwrap());
         let now = SystemTime::now();
-        let mut held = HeldAddresses::open(dir.path()).unwrap();
-        held.hold(gateway, "docker/a", now).unwrap();
-        held.tell("docker/a", "web").unwrap();
-        held.hold(container, "docker/a", now).unwrap();
-        held.release(container, "docker/a", now).unwrap();
-        let mut held = HeldAddresses::open(dir.path()).unwrap();
-        assert_eq!(held.told_networks(), BTreeSet::from(["web".to_owned()]));
-        held.release(gateway, "docker/a", now).unwrap();
-        assert!(held.told_networks().is_empty());
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        reservations.reserve(gateway, "docker/a", now).unwrap();
+        reservations.assign_network("docker/a", "web").unwrap();
+        reservations.reserve(container, "docker/a", now).unwrap();
+        reservations.release(container, "docker/a", now).unwrap();
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        assert_eq!(reservations.assigned_networks(), BTreeSet::from(["web".to_owned()]));
+        reservations.release(gateway, "docker/a", now).unwrap();
+        assert!(reservations.assigned_networks().is_empty());
+    }
+
+    #[test]
+    fn reservation_is_saved_with_the_state_held() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        reservations.reserve("10.42.1.9".parse().unwrap(), "docker/a", SystemTime::UNIX_EPOCH).unwrap();
+        let saved: serde_json::Value =
+            serde_json::from_slice(&fs::read(dir.path().join("held/10.42.1.9.json")).unwrap()).unwrap();
+        let wanted = serde_json::json!({"version": 1, "address": "10.42.1.9", "owner": "docker/a", "state": "held", "changed_unix": 0});
+        assert_eq!(saved, wanted);
     }
 
     #[test]
     fn damaged_and_torn_files_are_told_apart() {
         let dir = tempfile::tempdir().unwrap();
-        let mut held = HeldAddresses::open(dir.path()).unwrap();
-        held.hold("fd42::9".parse().unwrap(), "docker/a", SystemTime::now()).unwrap();
+        let mut reservations = PluginReservations::open(dir.path()).unwrap();
+        reservations.reserve("fd42::9".parse().unwrap(), "docker/a", SystemTime::now()).unwrap();
         fs::write(dir.path().join("held/torn.tmp"), b"{").unwrap();
-        assert_eq!(HeldAddresses::open(dir.path()).unwrap().taken(SystemTime::now()).count(), 1);
+        assert_eq!(PluginReservations::open(dir.path()).unwrap().taken(SystemTime::now()).count(), 1);
         fs::write(dir.path().join("held/bad.json"), b"{").unwrap();
-        assert!(matches!(HeldAddresses::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
+        assert!(matches!(PluginReservations::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
     }
 }

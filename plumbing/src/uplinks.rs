@@ -82,13 +82,13 @@ pub fn watch(config: &PlumbingConfig, changed: Arc<Notify>) -> Result<(), Plumbi
         MulticastGroup::Ipv6Route,
     ];
     let tables = config.tables;
-    let tell = move |message: Option<&RouteNetlinkMessage>| {
+    let notify = move |message: Option<&RouteNetlinkMessage>| {
         if message.is_none_or(|message| concerns_uplinks(message, tables)) {
             changed.notify_one();
         }
         Watching::Goes
     };
-    follow_kernel(&groups, tell).map_err(PlumbingError::NetlinkSocket)
+    follow_kernel(&groups, notify).map_err(PlumbingError::NetlinkSocket)
 }
 
 fn counting(

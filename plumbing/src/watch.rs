@@ -79,7 +79,7 @@ pub(super) enum Watching {
 /// Tells every message of the kernel to these groups, and `None` when some were lost; must run inside a tokio runtime.
 pub(super) fn follow_kernel(
     groups: &[MulticastGroup],
-    mut tell: impl FnMut(Option<&RouteNetlinkMessage>) -> Watching + Send + 'static,
+    mut notify: impl FnMut(Option<&RouteNetlinkMessage>) -> Watching + Send + 'static,
 ) -> io::Result<()> {
     let (connection, handle, mut messages) = rtnetlink::new_multicast_connection(groups)?;
     tokio::spawn(connection);
@@ -88,8 +88,8 @@ pub(super) fn follow_kernel(
         let _handle = handle;
         while let Some((message, _)) = messages.next().await {
             let next = match &message.payload {
-                NetlinkPayload::InnerMessage(inner) => tell(Some(inner)),
-                NetlinkPayload::Overrun(_) => tell(None),
+                NetlinkPayload::InnerMessage(inner) => notify(Some(inner)),
+                NetlinkPayload::Overrun(_) => notify(None),
                 _ => Watching::Goes,
             };
             if matches!(next, Watching::Ends) {

@@ -3,7 +3,7 @@
 use overlay_control::api::Problem;
 use overlay_wire::ruleset::{Destination, Link, Packet, Table, Tracking};
 
-use super::{COMMENT, FIREWALL, Foreign, Keeper, chains_at, problem};
+use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 
 /// Stands for the link of any container.
 pub(super) const CONTAINER: Link<'static> = Link::Named("ov0000000000");
@@ -81,7 +81,7 @@ fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
 /// The problems that those chains make.
 #[must_use]
 pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
-    let told = |Obstacle { chain, remedy }| {
+    let to_problem = |Obstacle { chain, remedy }| {
         // The daemon may not take the lock of the old iptables under its unit.
         let line = remedy.line();
         let how = if line.contains("tables-legacy ") { "as root" } else { "overlayctl doctor --fix, or" };
@@ -92,7 +92,7 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
             format!("{how}: {line}"),
         )
     };
-    obstacles(tables, ours, tun).into_iter().map(told).collect()
+    obstacles(tables, ours, tun).into_iter().map(to_problem).collect()
 }
 
 /// Finds the chains that drop what neighbours on a bridge send each other. They see it only where `br_netfilter` shows it to them.
@@ -112,7 +112,7 @@ pub fn bridge_problems<'a>(tables: &'a [Table<'a>], ours: &'a str, bridge: &'a s
 #[must_use]
 pub fn port_problem(tables: &[Table<'_>], ours: &str, tun: &str) -> Option<Problem> {
     let rejects = |found: &Foreign<'_>| drops(found, Link::Other, Link::Named(tun), Tracking::Translated);
-    dropping(tables, ours).filter(|found| found.keeper() == Keeper::Firewalld).find(rejects).map(|_| {
+    dropping(tables, ours).filter(|found| found.manager() == Manager::Firewalld).find(rejects).map(|_| {
         problem(
             FIREWALL,
             "firewalld rejects packets to published ports",
@@ -161,15 +161,15 @@ fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&s
         };
         Remedy::Commands(matches(["-i", "-o"]).map(|on| (rule("I", &on), rule("D", &on))).collect())
     };
-    match found.keeper() {
-        Keeper::Docker => iptables("DOCKER-USER"),
-        Keeper::Other if found.is_legacy() => iptables(found.name),
-        Keeper::Other => Remedy::Rules { place: found.place(), matches: matches(["iifname", "oifname"]).collect() },
-        Keeper::Ufw => {
+    match found.manager() {
+        Manager::Docker => iptables("DOCKER-USER"),
+        Manager::Other if found.is_legacy() => iptables(found.name),
+        Manager::Other => Remedy::Rules { place: found.place(), matches: matches(["iifname", "oifname"]).collect() },
+        Manager::Ufw => {
             let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));
             Remedy::Commands(matches(["in on", "out on"]).map(pair).collect())
         }
-        Keeper::Firewalld => Remedy::Commands(firewalld(found.table, interface)),
+        Manager::Firewalld => Remedy::Commands(firewalld(found.table, interface)),
     }
 }
 

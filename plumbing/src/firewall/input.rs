@@ -9,7 +9,7 @@ use overlay_control::api::Problem;
 use overlay_wire::ruleset::{Destination, Link, Packet, Table, Tracking};
 
 use super::forward::{ALLOW_TRANSLATED, CONTAINER};
-use super::{COMMENT, FIREWALL, Foreign, Keeper, chains_at, problem};
+use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 
 /// The code of the problem with the UDP port.
 pub const INPUT_DROPPED: &str = "INPUT_DROPPED";
@@ -17,10 +17,10 @@ pub const INPUT_DROPPED: &str = "INPUT_DROPPED";
 /// Finds the chains whose table has no rule that opens the UDP port.
 #[must_use]
 pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem> {
-    let told = |found: Foreign<'_>| {
-        let command = match found.keeper() {
-            Keeper::Ufw => format!("ufw allow {port}/udp"),
-            Keeper::Firewalld => format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload"),
+    let to_problem = |found: Foreign<'_>| {
+        let command = match found.manager() {
+            Manager::Ufw => format!("ufw allow {port}/udp"),
+            Manager::Firewalld => format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload"),
             _ => insert(&found, &format!("-p udp --dport {port}"), &format!("udp dport {port}")),
         };
         problem(
@@ -31,7 +31,7 @@ pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem
         )
     };
     let closed = dropping(tables, ours).filter(|found| !found.table.rules().any(|rule| opens(rule, port)));
-    let mut all: Vec<Problem> = closed.map(told).collect();
+    let mut all: Vec<Problem> = closed.map(to_problem).collect();
     // ufw has a chain for each family and one command for both.
     all.dedup();
     all
@@ -54,9 +54,9 @@ pub fn server_problems<'a>(
     };
     dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &question).accepted).map(move |found| {
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
-        let command = match found.keeper() {
-            Keeper::Ufw => format!("ufw allow to {address}"),
-            Keeper::Firewalld => ALLOW_TRANSLATED.to_owned(),
+        let command = match found.manager() {
+            Manager::Ufw => format!("ufw allow to {address}"),
+            Manager::Firewalld => ALLOW_TRANSLATED.to_owned(),
             _ => insert(&found, &format!("-d {address}"), &format!("{family} daddr {address}")),
         };
         problem(
@@ -73,10 +73,10 @@ fn dropping<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = 
 }
 
 fn firewall(found: &Foreign<'_>) -> String {
-    match found.keeper() {
-        Keeper::Ufw => "ufw".to_owned(),
-        Keeper::Firewalld => "firewalld".to_owned(),
-        Keeper::Docker | Keeper::Other => found.to_string(),
+    match found.manager() {
+        Manager::Ufw => "ufw".to_owned(),
+        Manager::Firewalld => "firewalld".to_owned(),
+        Manager::Docker | Manager::Other => found.to_string(),
     }
 }
 

@@ -131,9 +131,9 @@ fn address_that_rests_longest_is_given_where_nothing_else_is_left() {
     for last in 5u8..15 {
         // The longer ago, the less is left; 10.42.1.9 was released first.
         let left = u64::from((last + 16 - 9) % 16);
-        space.taken.insert([10, 42, 1, last].into(), Holder::Resting("short".into(), left));
+        space.taken.insert([10, 42, 1, last].into(), Holder::Cooling("short".into(), left));
     }
-    space.taken.insert("fd42:0:0:1::4".parse().unwrap(), Holder::Resting("short".into(), 0));
+    space.taken.insert("fd42:0:0:1::4".parse().unwrap(), Holder::Cooling("short".into(), 0));
     let nobody = BTreeSet::new();
     let give = |space: &Space| space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[]));
     // The other family has room, and lets its addresses rest.
@@ -185,7 +185,7 @@ fn pool_confines_blocks_and_families() {
 fn usage_adds_up_to_the_prefix() {
     let mut space = with_blocks(&["10.42.1.0/24"], &[("web", "10.42.1.224/27"), ("db", "10.42.1.192/27")]);
     space.taken.insert("10.42.1.4".parse().unwrap(), Holder::Endpoint("a".into()));
-    space.taken.insert("10.42.1.225".parse().unwrap(), Holder::Resting("b".into(), 5));
+    space.taken.insert("10.42.1.225".parse().unwrap(), Holder::Cooling("b".into(), 5));
     let usage = space.usage();
     let row = |at: usize| (usage[at].network.as_str(), usage[at].used, usage[at].resting, usage[at].free);
     assert_eq!(row(0), ("default", 1, 0, 256 - 64 - 4 - 1));
@@ -274,7 +274,7 @@ fn part_of_a_prefix_is_cut_into_blocks_around_what_its_owner_holds() {
     assert_eq!(grant.carved, ["10.42.1.128/27".parse().unwrap()]);
     assert_eq!(grant.addresses, addresses(&["10.42.1.144"]));
     space.blocks.push(("web".into(), grant.carved[0]));
-    (144..148).for_each(|last| drop(space.taken.insert([10, 42, 1, last].into(), Holder::Held("docker/p".into()))));
+    (144..148).for_each(|last| drop(space.taken.insert([10, 42, 1, last].into(), Holder::Plugin("docker/p".into()))));
     assert!(matches!(space.allocate_part("web", &[part], &range), Err(PlumbingError::PrefixExhausted { .. })));
     // The rest of the block, then the other block of the part, and then no more.
     assert_eq!(space.allocate_part("web", &[part], &part).unwrap().addresses, addresses(&["10.42.1.128"]));

@@ -20,8 +20,8 @@ use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::ipam::{Grant, Holder, Space};
 use crate::lease::Journal;
-use crate::ledger::{Keep, Ledger};
-use crate::reservations::HeldAddresses;
+use crate::ledger::Ledger;
+use crate::reservations::PluginReservations;
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
 /// The networks this host takes part in, with its blocks of them, as last saved.
@@ -32,7 +32,7 @@ pub(crate) type OwnNetworks = Arc<ArcSwap<BTreeMap<String, NetworkEntry>>>;
 pub(super) struct Addresses {
     config: Arc<PlumbingConfig>,
     ledger: Ledger,
-    held: HeldAddresses,
+    plugin_reservations: PluginReservations,
     /// The networks in the ledger, for other threads to read.
     own_networks: OwnNetworks,
     /// The networks that the cluster has agreed on.
@@ -45,7 +45,7 @@ impl Addresses {
         let mut ledger = Ledger::open(&config.state_dir)?;
         ledger.drop_foreign_blocks(&config.own_prefixes);
         Ok(Self {
-            held: HeldAddresses::open(&config.state_dir)?,
+            plugin_reservations: PluginReservations::open(&config.state_dir)?,
             own_networks: Arc::new(ArcSwap::from_pointee(ledger.networks())),
             cluster_networks: BTreeMap::new(),
             ledger,
@@ -54,8 +54,8 @@ impl Addresses {
     }
 
     /// Returns the addresses that plugins have reserved.
-    pub(super) fn plugin_reservations(&self) -> &HeldAddresses {
-        &self.held
+    pub(super) fn plugin_reservations(&self) -> &PluginReservations {
+        &self.plugin_reservations
     }
 
     /// Returns the addresses that were reserved by hand.
@@ -82,7 +82,7 @@ impl Addresses {
 
     /// Leaves a network that no endpoint uses. Returns whether this host was in it.
     pub(super) fn leave_network(&mut self, name: &str, journal: &Journal) -> Result<bool, PlumbingError> {
-        let users = journal.lives().filter(|lease| lease.network_name() == name);
+        let users = journal.all_live().filter(|lease| lease.network_name() == name);
         let endpoints: Vec<String> = users.map(|lease| lease.name.clone()).collect();
         if !endpoints.is_empty() {
             return Err(PlumbingError::NetworkUsed { name: name.to_owned(), endpoints });
@@ -108,7 +108,7 @@ impl Addresses {
             if !settings.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
                 space.own.retain(Prefix::is_ipv4);
             }
-            grant = space.fill(grant, network, &options.pool, &self.held.told_networks())?;
+            grant = space.fill(grant, network, &options.pool, &self.plugin_reservations.assigned_networks())?;
         }
         let is_bridged = options.mode == NetworkMode::Bridge;
         self.save_blocks(network, options, &grant)?;
@@ -138,22 +138,22 @@ impl Addresses {
                 return Err(PlumbingError::AddressRefused { address, why });
             }
             let has_no_network = wanted.network.is_none();
-            if self.held.may_return(address, &wanted.owner)
-                || (has_no_network && self.held.rests_for(address, &wanted.owner))
+            if self.plugin_reservations.may_reuse(address, &wanted.owner)
+                || (has_no_network && self.plugin_reservations.may_reuse_as_same_kind(address, &wanted.owner))
             {
                 space.taken.remove(&address);
             }
         }
         if let (Some(network), Some(_)) = (&wanted.network, wanted.part) {
-            self.held.tell(&wanted.owner, network)?;
+            self.plugin_reservations.assign_network(&wanted.owner, network)?;
         }
         let address = self.allocate_for_plugin(wanted, space, endpoints)?;
-        self.held.hold(address, &wanted.owner, SystemTime::now())
+        self.plugin_reservations.reserve(address, &wanted.owner, SystemTime::now())
     }
 
     /// Releases a plugin's address. Returns whether that owner had it.
     pub(super) fn release_for_plugin(&mut self, address: IpAddr, owner: &str) -> Result<bool, PlumbingError> {
-        self.held.release(address, owner, SystemTime::now())
+        self.plugin_reservations.release(address, owner, SystemTime::now())
     }
 
     /// Reserves an address by hand. Returns whether that is new.
@@ -166,7 +166,7 @@ impl Addresses {
         }
         let network = space.network_of(address).to_owned();
         space.claim(&network, &[], &[address])?;
-        self.ledger.reserve(address, Keep::Reserved)
+        self.ledger.reserve(address)
     }
 
     /// Releases an address that is cooling down or was reserved by hand. Returns why it was taken.
@@ -178,21 +178,21 @@ impl Addresses {
                 let why = format!("endpoint {name} has it, and gives it back with `overlayctl endpoint rm {name}`");
                 return Err(PlumbingError::AddressRefused { address, why });
             }
-            Holder::Held(owner) => {
+            Holder::Plugin(owner) => {
                 let why = format!("{owner} has it, and the engine gives it back with its container or network");
                 return Err(PlumbingError::AddressRefused { address, why });
             }
             Holder::Reserved => {
-                self.ledger.reserve(address, Keep::Free)?;
+                self.ledger.release(address)?;
             }
-            Holder::Resting(..) => self.end_cooldown(&[address], endpoints)?,
+            Holder::Cooling(..) => self.end_cooldown(&[address], endpoints)?,
         }
         Ok(holder)
     }
 
     /// Removes the reservations of plugins whose cooldown is over.
     pub(super) fn expire(&mut self, outcome: &mut Reconciled) {
-        match self.held.settle(SystemTime::now()) {
+        match self.plugin_reservations.expire(SystemTime::now()) {
             Ok(freed) if freed.is_empty() => {}
             Ok(freed) => outcome.changes.push(format!("freed {} held addresses", freed.len())),
             Err(error) => outcome.report(&error),
@@ -205,7 +205,7 @@ impl Addresses {
             own: self.config.own_prefixes.clone(),
             pool: self.config.pool.clone(),
             services: Vec::new(),
-            held: self.held.list(SystemTime::now()),
+            held: self.plugin_reservations.list(SystemTime::now()),
             interface: self.config.interface.clone(),
         }
     }
@@ -219,15 +219,15 @@ impl Addresses {
     pub(super) fn list(&self, journal: &Journal) -> Vec<IpamAddress> {
         let space = self.space(journal);
         let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
-        for lease in journal.lives() {
+        for lease in journal.all_live() {
             owners.extend(lease.addresses.iter().map(|address| (*address, lease.owner.clone())));
         }
         let shown = space.taken.iter().map(|(address, holder)| {
             let (state, endpoint, seconds) = match holder {
                 Holder::Endpoint(name) => (AddressState::Used, Some(name.clone()), None),
-                Holder::Resting(name, seconds) => (AddressState::Resting, Some(name.clone()), Some(*seconds)),
+                Holder::Cooling(name, seconds) => (AddressState::Resting, Some(name.clone()), Some(*seconds)),
                 Holder::Reserved => (AddressState::Reserved, None, None),
-                Holder::Held(_) => (AddressState::Used, None, None),
+                Holder::Plugin(_) => (AddressState::Used, None, None),
             };
             IpamAddress {
                 address: *address,
@@ -235,7 +235,7 @@ impl Addresses {
                 state,
                 endpoint,
                 owner: match holder {
-                    Holder::Held(owner) => Some(owner.clone()),
+                    Holder::Plugin(owner) => Some(owner.clone()),
                     _ => owners.get(address).cloned().flatten(),
                 },
                 seconds,
@@ -267,15 +267,15 @@ impl Addresses {
             options.pool = confined(&options.pool, wanted.part.as_ref());
             // An address in its cooldown does not prevent a new block around it, and stays taken inside the block.
             let is_aside = |holder: &Holder| match holder {
-                Holder::Held(owner) => *owner == wanted.owner,
-                Holder::Resting(..) => true,
+                Holder::Plugin(owner) => *owner == wanted.owner,
+                Holder::Cooling(..) => true,
                 Holder::Endpoint(_) | Holder::Reserved => false,
             };
             space.aside = space.taken.iter().filter(|(_, holder)| is_aside(holder)).map(|(one, _)| *one).collect();
         }
         let grant = match wanted.address {
             Some(address) => space.claim(network, &options.pool, &[address])?,
-            None => space.give(&self.held.told_networks(), |space| match network {
+            None => space.give(&self.plugin_reservations.assigned_networks(), |space| match network {
                 DEFAULT_NETWORK => space.allocate_within(&wanted.within),
                 _ => space.allocate_part(network, &options.pool, &wanted.within),
             })?,
@@ -290,7 +290,7 @@ impl Addresses {
     fn check_gateways(&self, request: &EndpointRequest) -> Result<(), PlumbingError> {
         let owner = request.owner.as_deref();
         let gateways = request.engine.iter().flat_map(|engine| &engine.gateways);
-        match gateways.into_iter().find(|address| !self.held.is_held_by(**address, owner)) {
+        match gateways.into_iter().find(|address| !self.plugin_reservations.is_reserved_by(**address, owner)) {
             None => Ok(()),
             Some(address) => {
                 let why = "a gateway must be an address held for the same owner".to_owned();
@@ -302,7 +302,7 @@ impl Addresses {
     /// Saves the blocks that a grant adds or frees. The daemon announces them to the cluster afterwards.
     fn save_blocks(&mut self, network: &str, options: NetworkOptions, grant: &Grant) -> Result<(), PlumbingError> {
         if !grant.freed.is_empty() {
-            self.ledger.take_back(&grant.freed)?;
+            self.ledger.remove_blocks(&grant.freed)?;
             self.publish_ledger();
         }
         if !grant.carved.is_empty() {
@@ -314,7 +314,7 @@ impl Addresses {
     }
 
     fn end_cooldown(&mut self, addresses: &[IpAddr], endpoints: &mut Endpoints) -> Result<(), PlumbingError> {
-        addresses.iter().try_for_each(|address| self.held.forget_resting(*address))?;
+        addresses.iter().try_for_each(|address| self.plugin_reservations.end_cooldown(*address))?;
         endpoints.end_cooldown(addresses)
     }
 
@@ -332,7 +332,7 @@ impl Addresses {
     fn space(&self, journal: &Journal) -> Space {
         let now = SystemTime::now();
         let reserved = self.ledger.reserved().iter().map(|address| (*address, Holder::Reserved));
-        let taken = taken(journal.taken(now).into_iter().chain(reserved).chain(self.held.taken(now)));
+        let taken = taken(journal.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
         Space {
             own: self.config.own_prefixes.clone(),
             taken,
@@ -347,9 +347,9 @@ impl Addresses {
         let mut space = self.space(journal);
         let owner = request.owner.as_deref();
         for address in &request.addresses {
-            let is_unused = || !journal.lives().any(|lease| lease.addresses.contains(address));
-            if (self.held.is_held_by(*address, owner) && is_unused())
-                || journal.may_return(*address, &request.name, owner)
+            let is_unused = || !journal.all_live().any(|lease| lease.addresses.contains(address));
+            if (self.plugin_reservations.is_reserved_by(*address, owner) && is_unused())
+                || journal.may_reuse(*address, &request.name, owner)
             {
                 space.taken.remove(address);
             }
@@ -368,7 +368,7 @@ impl Addresses {
 /// Returns the first holder of each address. A cooldown that is over does not count, even if its file still exists.
 fn taken(holders: impl Iterator<Item = (IpAddr, Holder)>) -> BTreeMap<IpAddr, Holder> {
     let mut taken = BTreeMap::new();
-    for (address, holder) in holders.filter(|(_, holder)| !matches!(holder, Holder::Resting(_, 0))) {
+    for (address, holder) in holders.filter(|(_, holder)| !matches!(holder, Holder::Cooling(_, 0))) {
         taken.entry(address).or_insert(holder);
     }
     taken
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn address_is_free_the_moment_its_cooldown_is_over() {
         let ip = |last: u8| IpAddr::from([10, 42, 1, last]);
-        let cooling = |seconds| Holder::Resting("a".into(), seconds);
+        let cooling = |seconds| Holder::Cooling("a".into(), seconds);
         let holders = [(ip(4), cooling(1)), (ip(5), cooling(0)), (ip(6), cooling(0)), (ip(6), Holder::Reserved)];
         assert_eq!(taken(holders.into_iter()), BTreeMap::from([(ip(4), cooling(1)), (ip(6), Holder::Reserved)]));
     }

@@ -29,7 +29,7 @@ pub(super) fn disagreements(
     let mut found = Vec::new();
     let mut holders: BTreeMap<IpAddr, &Lease> = BTreeMap::new();
     // If two leases have the same address, the older one keeps it.
-    let mut leases: Vec<&Lease> = journal.lives().collect();
+    let mut leases: Vec<&Lease> = journal.all_live().collect();
     leases.sort_by_key(|lease| lease.id);
     for lease in leases {
         let twice = lease.addresses.iter().find_map(|address| Some((address, holders.get(address)?)));
@@ -50,7 +50,7 @@ pub(super) fn disagreements(
         }
     }
     for link in links.iter().filter(|link| link.group == config.group && is_endpoint_name(&link.name)) {
-        if !journal.lives().any(|lease| lease.host_ifname == link.name) {
+        if !journal.all_live().any(|lease| lease.host_ifname == link.name) {
             let what = format!("link {} belongs to no endpoint", link.name);
             found.push((what, Repair::RemoveLink(link.name.clone())));
         }

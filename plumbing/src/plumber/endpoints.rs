@@ -19,7 +19,7 @@ use crate::desired::Attachment;
 use crate::lease::{COOLDOWN, Journal, Lease, LeaseState, PREPARE_TIMEOUT, VERSION, unix};
 use crate::names::GivenNames;
 use crate::netlink::{Kernel, Link};
-use crate::reservations::HeldAddresses;
+use crate::reservations::PluginReservations;
 use crate::resident::Resident;
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -74,7 +74,7 @@ impl Endpoints {
         }
         let lease = Lease { labels: request.labels.clone(), labels_awaited: request.labels_awaited, ..known.clone() };
         if *known != lease {
-            self.journal.put(lease.clone())?;
+            self.journal.save(lease.clone())?;
         }
         Ok(Some(lease))
     }
@@ -116,7 +116,7 @@ impl Endpoints {
             boot_id: self.boot_id.clone(),
             changed_unix: unix(SystemTime::now()),
         };
-        self.journal.put(lease.clone())?;
+        self.journal.save(lease.clone())?;
         if let Err(error) = self.make_veth(&lease).await {
             let _ = self.undo_prepared(&lease).await;
             return Err(error);
@@ -128,7 +128,7 @@ impl Endpoints {
     pub(super) fn commit(&mut self, id: u64) -> Result<Lease, PlumbingError> {
         let lease = self.by_id(id)?;
         let lease = Lease { state: LeaseState::Committed, changed_unix: unix(SystemTime::now()), ..lease };
-        self.journal.put(lease.clone())?;
+        self.journal.save(lease.clone())?;
         Ok(lease)
     }
 
@@ -144,24 +144,33 @@ impl Endpoints {
     /// Removes a veth and its lease. The addresses were never used, so they get no cooldown.
     pub(super) async fn undo_prepared(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         self.kernel.delete_link(&lease.host_ifname).await?;
-        self.journal.forget(lease)
+        self.journal.remove(lease)
     }
 
     /// Removes a veth and starts the cooldown of its addresses.
-    pub(super) async fn end(&mut self, lease: &Lease, held: &HeldAddresses) -> Result<(), PlumbingError> {
+    pub(super) async fn end(
+        &mut self,
+        lease: &Lease,
+        plugin_reservations: &PluginReservations,
+    ) -> Result<(), PlumbingError> {
         self.kernel.delete_link(&lease.host_ifname).await?;
         // The cooldown of a plugin's addresses starts when the plugin releases them.
-        if lease.addresses.iter().all(|address| held.knows(*address)) {
-            return self.journal.forget(lease);
+        if lease.addresses.iter().all(|address| plugin_reservations.contains(*address)) {
+            return self.journal.remove(lease);
         }
         let ended = Lease { state: LeaseState::Cooling, changed_unix: unix(SystemTime::now()), ..lease.clone() };
-        self.journal.put(ended)
+        self.journal.save(ended)
     }
 
     /// Ends leases whose veth is gone or whose caller never came back, and removes those whose cooldown is over.
-    pub(super) async fn expire(&mut self, links: &[Link], held: &HeldAddresses, outcome: &mut Reconciled) {
+    pub(super) async fn expire(
+        &mut self,
+        links: &[Link],
+        plugin_reservations: &PluginReservations,
+        outcome: &mut Reconciled,
+    ) {
         let now = SystemTime::now();
-        if let Err(error) = self.journal.date_back(now) {
+        if let Err(error) = self.journal.clamp_timestamps(now) {
             outcome.report(&error);
         }
         let leases: Vec<Lease> = self.journal.iter().cloned().collect();
@@ -169,7 +178,7 @@ impl Endpoints {
             let exists = links.iter().any(|link| link.name == lease.host_ifname);
             let over = match lease.state {
                 LeaseState::Cooling if lease.older_than(COOLDOWN, now) => {
-                    outcome.note(self.journal.forget(&lease), || format!("freed the addresses of {}", lease.name));
+                    outcome.note(self.journal.remove(&lease), || format!("freed the addresses of {}", lease.name));
                     continue;
                 }
                 // If the name was attached again, the link belongs to the new lease.
@@ -178,7 +187,7 @@ impl Endpoints {
                 LeaseState::Prepared => !exists || lease.older_than(PREPARE_TIMEOUT, now),
             };
             if over {
-                let result = self.end(&lease, held).await;
+                let result = self.end(&lease, plugin_reservations).await;
                 outcome.note(result, || format!("ended the endpoint of {} ({})", lease.name, lease.host_ifname));
             }
         }
@@ -192,9 +201,9 @@ impl Endpoints {
         for lease in leases {
             let rest: Vec<IpAddr> = lease.addresses.iter().copied().filter(|address| !is_one(address)).collect();
             if rest.is_empty() {
-                self.journal.forget(&lease)?;
+                self.journal.remove(&lease)?;
             } else {
-                self.journal.put(Lease { addresses: rest, ..lease })?;
+                self.journal.save(Lease { addresses: rest, ..lease })?;
             }
         }
         Ok(())
@@ -212,7 +221,7 @@ impl Endpoints {
             return Ok(false);
         }
         let lease = Lease { labels, labels_awaited: false, ..lease.clone() };
-        self.journal.put(lease)?;
+        self.journal.save(lease)?;
         Ok(true)
     }
 
@@ -225,8 +234,8 @@ impl Endpoints {
 
     /// Removes the names of endpoints that have ended.
     pub(super) fn prune_names(&mut self, outcome: &mut Reconciled) {
-        let live: BTreeSet<u64> = self.journal.lives().map(|lease| lease.id).collect();
-        if let Err(error) = self.names.keep(|lease| live.contains(&lease)) {
+        let live: BTreeSet<u64> = self.journal.all_live().map(|lease| lease.id).collect();
+        if let Err(error) = self.names.retain(|lease| live.contains(&lease)) {
             outcome.report(&error);
         }
     }
@@ -255,19 +264,23 @@ impl Endpoints {
             netns: lease.netns.clone(),
             names: std::iter::once(&lease.name).chain(self.names.of(lease.id)).cloned().collect(),
         };
-        self.journal.lives().map(|lease| (lease.name.clone(), resident(lease))).collect()
+        self.journal.all_live().map(|lease| (lease.name.clone(), resident(lease))).collect()
     }
 
     /// Returns the addresses of containers that their engine confines to the overlay.
     pub(super) fn internal_addresses(&self) -> BTreeSet<IpAddr> {
-        self.journal.lives().filter(|lease| lease.internal).flat_map(|lease| lease.addresses.iter().copied()).collect()
+        self.journal
+            .all_live()
+            .filter(|lease| lease.internal)
+            .flat_map(|lease| lease.addresses.iter().copied())
+            .collect()
     }
 
     /// Describes every endpoint as routes and nft tables need it.
     pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Vec<Attachment> {
         // A container with several links may answer on any of them, whichever one the packet arrived on.
         let siblings = |lease: &Lease| -> Vec<IpAddr> {
-            let same = self.journal.lives().filter(|other| !lease.netns.is_empty() && other.netns == lease.netns);
+            let same = self.journal.all_live().filter(|other| !lease.netns.is_empty() && other.netns == lease.netns);
             same.filter(|other| other.name != lease.name).flat_map(|other| other.addresses.iter().copied()).collect()
         };
         let attachment = |lease: &Lease| Attachment {
@@ -278,11 +291,11 @@ impl Endpoints {
             siblings: siblings(lease),
             internal: lease.internal,
         };
-        self.journal.lives().map(attachment).collect()
+        self.journal.all_live().map(attachment).collect()
     }
 
     fn by_id(&self, id: u64) -> Result<Lease, PlumbingError> {
-        self.journal.lives().find(|lease| lease.id == id).cloned().ok_or(PlumbingError::LeaseUnknown(id))
+        self.journal.all_live().find(|lease| lease.id == id).cloned().ok_or(PlumbingError::LeaseUnknown(id))
     }
 
     async fn make_veth(&self, lease: &Lease) -> Result<(), PlumbingError> {

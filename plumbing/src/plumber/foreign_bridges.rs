@@ -21,17 +21,17 @@ pub(super) struct ForeignBridges {
     group: u32,
     /// Every foreign bridge and bridge port, with the index of the port's bridge.
     bridged: BTreeMap<String, Option<u32>>,
-    unheard: BTreeSet<String>,
+    dns_blocked: BTreeSet<String>,
 }
 
 impl ForeignBridges {
     pub(super) fn new(kernel: Kernel, group: u32) -> Self {
-        Self { kernel, group, bridged: BTreeMap::new(), unheard: BTreeSet::new() }
+        Self { kernel, group, bridged: BTreeMap::new(), dns_blocked: BTreeSet::new() }
     }
 
     /// Returns the bridges whose DNS queries are not answered.
-    pub(super) fn unheard(&self) -> &BTreeSet<String> {
-        &self.unheard
+    pub(super) fn dns_blocked(&self) -> &BTreeSet<String> {
+        &self.dns_blocked
     }
 
     /// Finds the bridges whose DNS queries must not be answered: those that lead out of the host, and those of other engines' internal
@@ -55,20 +55,20 @@ impl ForeignBridges {
                     internal.contains(&link.name) || link.kind == Some(InfoKind::Bridge) && stays()
                 };
                 let outward = outward_bridges(links, &default);
-                let unheard = links.iter().filter(|link| outward.contains(&link.index) || is_internal(link));
-                self.unheard = unheard.map(|link| link.name.clone()).collect();
+                let dns_blocked = links.iter().filter(|link| outward.contains(&link.index) || is_internal(link));
+                self.dns_blocked = dns_blocked.map(|link| link.name.clone()).collect();
                 self.bridged = bridged;
             }
             Err(error) => {
                 outcome.report(&error);
-                self.unheard.extend(bridged.into_keys());
+                self.dns_blocked.extend(bridged.into_keys());
             }
         }
     }
 
     /// Reports a bridge that must get no DNS answers but whose name no nft rule can match.
     pub(super) fn problem(&self) -> Option<Problem> {
-        let name = self.unheard.iter().find(|name| !is_quotable(name))?;
+        let name = self.dns_blocked.iter().find(|name| !is_quotable(name))?;
         Some(problem(
             "DNS",
             "containers on the bridges of other engines get no DNS answers",

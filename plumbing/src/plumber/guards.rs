@@ -11,7 +11,7 @@ use overlay_wire::Prefix;
 use super::outcome::{Reconciled, Scope};
 use crate::desired::Attachment;
 use crate::lease::Lease;
-use crate::nft::{Installation, Look};
+use crate::nft::{Installation, Verification};
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking, bridge_guard, guard, host_policy};
 
 /// The guard, the bridge guard and the host policy.
@@ -35,7 +35,7 @@ pub(super) struct GuardInputs<'a> {
     pub(super) virtuals: &'a [Prefix],
     pub(super) attachments: &'a [Attachment],
     /// The bridges whose DNS queries are not answered.
-    pub(super) unheard: &'a BTreeSet<String>,
+    pub(super) dns_blocked: &'a BTreeSet<String>,
     /// Replaces the configured value, because another firewall may need tracking.
     pub(super) tracking: UnderlayTracking,
 }
@@ -63,7 +63,7 @@ impl Guards {
     /// Applies a host policy now. If the kernel refuses it, nothing changes.
     pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         let script = host_policy::script(&self.config, policy);
-        self.host_policy.ensure(&script, Look::Known)?;
+        self.host_policy.ensure(&script, Verification::Skip)?;
         self.host_script = script;
         Ok(())
     }
@@ -80,14 +80,14 @@ impl Guards {
 
     /// Says whether a table has been installed but not listed yet.
     pub(super) fn needs_listing(&self) -> bool {
-        [&self.guard, &self.bridge_guard, &self.host_policy].into_iter().any(Installation::is_new)
+        [&self.guard, &self.bridge_guard, &self.host_policy].into_iter().any(Installation::needs_listing)
     }
 
     /// Lists newly installed tables, for later comparison.
     pub(super) fn cache_listings(&mut self) {
         for tables in [&mut self.guard, &mut self.bridge_guard, &mut self.host_policy] {
             // A table that cannot be listed is installed again by the next full reconcile.
-            let _ = tables.remember();
+            let _ = tables.cache_listing();
         }
     }
 
@@ -121,7 +121,7 @@ impl Guards {
         });
         if has_failed && self.host_policy.list().is_ok_and(|listing| listing.is_none()) {
             let closed = host_policy::script(&self.config, &HostPolicy::closed());
-            let result = self.host_policy.ensure(&closed, Look::Known).map(drop);
+            let result = self.host_policy.ensure(&closed, Verification::Skip).map(drop);
             outcome.note(result, || "closed the way between containers and this host".to_owned());
         }
     }
@@ -129,7 +129,7 @@ impl Guards {
     /// Installs the guard.
     pub(super) fn reconcile_guard(&mut self, scope: Scope, inputs: GuardInputs<'_>, outcome: &mut Reconciled) {
         let config = PlumbingConfig { underlay_tracking: inputs.tracking, ..PlumbingConfig::clone(&self.config) };
-        let script = guard::script(&config, inputs.learned, inputs.virtuals, inputs.attachments, inputs.unheard);
+        let script = guard::script(&config, inputs.learned, inputs.virtuals, inputs.attachments, inputs.dns_blocked);
         let result = self.guard.ensure(&script, scope.verification());
         outcome.note_if_changed(result, || format!("installed the nft tables {}", config.nft_table));
     }

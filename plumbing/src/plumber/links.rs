@@ -63,7 +63,7 @@ impl Links {
         listed: Result<Vec<Link>, PlumbingError>,
         journal: &Journal,
     ) -> Result<Vec<Link>, PlumbingError> {
-        let leased = journal.lives().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
+        let leased = journal.all_live().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
         self.kernel.complete(listed?, leased.chain([&self.config.interface]).map(String::as_str).collect()).await
     }
 
@@ -74,7 +74,7 @@ impl Links {
         journal: &Journal,
         outcome: &mut Reconciled,
     ) -> Vec<Link> {
-        let wanted: BTreeSet<&String> = journal.lives().filter_map(|lease| lease.bridge.as_ref()).collect();
+        let wanted: BTreeSet<&String> = journal.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();
         let present = |name: &str| links.iter().find(|link| link.name == name);
         let mut changed = false;
         for link in links.iter().filter(|link| self.is_our_bridge(link) && !wanted.contains(&link.name)) {

@@ -3,7 +3,7 @@
 use overlay_control::api::Problem;
 
 use crate::PlumbingError;
-use crate::nft::Look;
+use crate::nft::Verification;
 
 /// How much of the host a reconcile covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,10 +16,10 @@ pub enum Scope {
 
 impl Scope {
     /// Says whether installed nft tables are compared with the kernel's in this scope.
-    pub(super) fn verification(self) -> Look {
+    pub(super) fn verification(self) -> Verification {
         match self {
-            Self::Routing => Look::Known,
-            Self::Everything => Look::Compare,
+            Self::Routing => Verification::Skip,
+            Self::Everything => Verification::Compare,
         }
     }
 }

@@ -18,8 +18,8 @@ use crate::desired::{self, Attachment};
 use crate::endpoint::check_owner;
 use crate::lease::{Journal, Lease, LeaseState};
 use crate::netlink::{Kernel, KernelAddress, Link};
-use crate::nft::{Installation, Look};
-use crate::ports::listeners::{Listener, find, in_the_way, listeners};
+use crate::nft::{Installation, Verification};
+use crate::ports::listeners::{Listener, conflicting, find, listeners};
 use crate::ports::table::OwnServer;
 use crate::ports::{Ended, Flow, Ports, Publication, forget, host_address, own, table};
 use crate::sysctl::Sysctl;
@@ -48,7 +48,7 @@ pub(super) struct Restrictions {
     /// The prefixes of local containers that are confined to the overlay.
     pub(super) internal: Vec<Prefix>,
     /// The bridges whose DNS queries are not answered.
-    pub(super) unheard: BTreeSet<String>,
+    pub(super) dns_blocked: BTreeSet<String>,
 }
 
 /// The host's addresses, and the sockets that listen with the protocol of a request.
@@ -92,13 +92,13 @@ impl Publisher {
 
     /// Says whether the table has been installed but not listed yet.
     pub(super) fn needs_listing(&self) -> bool {
-        self.nat.is_new()
+        self.nat.needs_listing()
     }
 
     /// Lists the table if it is newly installed, for later comparison.
     pub(super) fn cache_listing(&mut self) {
         // A table that cannot be listed is installed again by the next full reconcile.
-        let _ = self.nat.remember();
+        let _ = self.nat.cache_listing();
     }
 
     /// Publishes all of the ports or none. Returns each port and whether it is new. `beside` has the inodes of the caller's own sockets.
@@ -125,7 +125,7 @@ impl Publisher {
         }
         let before = self.ports.clone();
         self.ports.adopt(all)?;
-        if let Err(error) = self.install(Look::Known, restrictions) {
+        if let Err(error) = self.install(Verification::Skip, restrictions) {
             // The previous table is still in force.
             self.ports.adopt(before)?;
             return Err(error);
@@ -148,7 +148,7 @@ impl Publisher {
         }
         let gone = self.ports.remove(selector)?;
         if !gone.is_empty() {
-            self.install(Look::Known, restrictions)?;
+            self.install(Verification::Skip, restrictions)?;
             forget_translated(&gone);
         }
         Ok(gone)
@@ -162,8 +162,8 @@ impl Publisher {
         restrictions: &Restrictions,
         outcome: &mut Reconciled,
     ) {
-        let live: BTreeSet<u64> = journal.lives().map(|lease| lease.id).collect();
-        let gone = self.ports.keep(|one| one.lease.is_none_or(|lease| live.contains(&lease)));
+        let live: BTreeSet<u64> = journal.all_live().map(|lease| lease.id).collect();
+        let gone = self.ports.retain(|one| one.lease.is_none_or(|lease| live.contains(&lease)));
         let gone = gone.unwrap_or_else(|error| {
             outcome.report(&error);
             Vec::new()
@@ -239,7 +239,8 @@ impl Publisher {
             let mut had = self.ports.recent.at(Instant::now()).filter(|ended| is_this(&ended.port));
             had.any(|ended| Some(&ended.container) == container.as_ref() && ended.sockets.contains(socket))
         };
-        if !moves && let Some(listener) = in_the_way(listening, host_ip, ipv4, host_port).find(|one| !is_excused(one)) {
+        if !moves && let Some(listener) = conflicting(listening, host_ip, ipv4, host_port).find(|one| !is_excused(one))
+        {
             return Err(in_use(format!("{} listens on it", listener.describe())));
         }
         let port = PublishedPort {
@@ -258,7 +259,7 @@ impl Publisher {
     fn target(&self, request: &PublishRequest, targets: Targets<'_>) -> Result<Option<(String, u64)>, PlumbingError> {
         let ip = request.target.ip();
         let refuse = |why| PlumbingError::PortTarget { target: request.target, why };
-        if let Some(lease) = targets.journal.lives().find(|lease| lease.addresses.contains(&ip)) {
+        if let Some(lease) = targets.journal.all_live().find(|lease| lease.addresses.contains(&ip)) {
             return Ok(Some((lease.name.clone(), lease.id)));
         }
         if self.config.own_prefixes.iter().any(|prefix| prefix.contains(ip)) {
@@ -268,19 +269,19 @@ impl Publisher {
         if known.any(|prefix| prefix.contains(ip)) { Ok(None) } else { Err(refuse("it is not on the overlay")) }
     }
 
-    fn install(&mut self, look: Look, restrictions: &Restrictions) -> Result<bool, PlumbingError> {
+    fn install(&mut self, verification: Verification, restrictions: &Restrictions) -> Result<bool, PlumbingError> {
         let ports = self.ports.iter().map(|one| &one.port);
         let script =
-            table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.unheard, ports);
+            table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.dns_blocked, ports);
         let named: Vec<_> =
             self.own_servers.iter().filter(|server| server.asked == table::NAMES_PORT).copied().collect();
         if named.is_empty() {
-            return self.nat.ensure(&script, look);
+            return self.nat.ensure(&script, verification);
         }
         let guarded = script.clone() + &own::script(&self.config, &named);
-        self.nat.ensure(&guarded, look).or_else(|error| {
+        self.nat.ensure(&guarded, verification).or_else(|error| {
             // A kernel without CONFIG_NFT_SOCKET cannot match sockets, but still gets the ports.
-            let installed = self.nat.ensure(&script, look).map_err(|_| error)?;
+            let installed = self.nat.ensure(&script, verification).map_err(|_| error)?;
             if installed {
                 tracing::warn!("the kernel lacks nft_socket: while overlayd is stopped local users could answer questions about names");
             }
@@ -296,7 +297,7 @@ impl Publisher {
             let lease = its.filter(|lease| lease.state == LeaseState::Cooling).max_by_key(|lease| lease.id);
             let Some(container) = lease.and_then(container_of) else { continue };
             let all = listening.entry(port.protocol).or_insert_with(|| listeners(port.protocol));
-            let sockets = in_the_way(all, port.host_ip, port.target.is_ipv4(), port.host_port).cloned().collect();
+            let sockets = conflicting(all, port.host_ip, port.target.is_ipv4(), port.host_port).cloned().collect();
             self.ports.recent.insert(Ended { port: port.clone(), container, sockets }, Instant::now());
         }
     }

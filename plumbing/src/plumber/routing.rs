@@ -98,7 +98,7 @@ impl Routing {
     /// Reads which networks the host has now.
     pub(super) async fn scan_host_networks(&mut self, outcome: &mut Reconciled) {
         let (tun, ours) = (&self.config.interface, Some(self.config.route_protocol));
-        match HostNetworks::look(&self.kernel, tun, self.config.group, ours).await {
+        match HostNetworks::read(&self.kernel, tun, self.config.group, ours).await {
             Ok(found) => self.host_networks = found,
             Err(error) => outcome.report(&error),
         }
@@ -114,7 +114,7 @@ impl Routing {
     ) -> BTreeMap<RouteKey, RouteSpec> {
         let mut routes = desired::routes(&self.config, &self.learned, attachments, tun);
         routes.retain(|key, _| can_carry(key.destination.addr()));
-        desired::keep_networks(&mut routes, &self.config, &self.learned, &self.kept);
+        desired::exclude_host_networks(&mut routes, &self.config, &self.learned, &self.kept);
         routes
     }
 

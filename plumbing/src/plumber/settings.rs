@@ -52,7 +52,7 @@ impl Settings {
             return;
         }
         self.without_ipv6.clear();
-        let leases = journal.lives().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
+        let leases = journal.all_live().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
         let interfaces = leases.map(Lease::interface_on_host).chain([self.config.interface.as_str()]);
         for interface in interfaces.filter(|interface| self.sysctl.is_ipv6_off(interface)) {
             if self.sysctl.switch_ipv6_on(interface).is_ok() {

@@ -10,7 +10,7 @@ use super::outcome::Scope;
 use crate::desired::Attachment;
 use crate::lease::Journal;
 use crate::netlink::Kernel;
-use crate::nft::{Installation, Look};
+use crate::nft::{Installation, Verification};
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall, shortcut};
 
 /// The shortcut table and its desired state.
@@ -23,7 +23,7 @@ pub(super) struct Shortcut {
     may_exist: bool,
     wanted: Option<String>,
     /// How the table is applied next; `None` once that has been tried.
-    due: Option<Look>,
+    due: Option<Verification>,
     /// Whether another firewall filters forwarded packets. It must see all of them, so there is no shortcut then.
     is_blocked: bool,
     /// Why the last attempt failed.
@@ -40,7 +40,7 @@ impl Shortcut {
             table,
             may_exist: true,
             wanted: None,
-            due: Some(Look::Known),
+            due: Some(Verification::Skip),
             is_blocked: false,
             failure: None,
         }
@@ -55,7 +55,7 @@ impl Shortcut {
     pub(super) fn set_blocked(&mut self, is_blocked: bool) {
         self.is_blocked = is_blocked || firewall::legacy::may_have_filter() || firewall::saved::forbids_netdev();
         if self.is_blocked {
-            self.install(Look::Known);
+            self.install(Verification::Skip);
         }
     }
 
@@ -79,37 +79,37 @@ impl Shortcut {
     ) -> Result<Option<String>, PlumbingError> {
         let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };
         let addresses: BTreeSet<IpAddr> = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
-        let mtu = journal.lives().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
+        let mtu = journal.all_live().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
         Ok(shortcut::script(&self.config, learned, attachments, &shortcut::Host { addresses, mtu, tun_index }))
     }
 
     /// Sets the script that the next [`Self::apply`] installs.
     pub(super) fn set(&mut self, script: Option<String>, scope: Scope) {
         if scope == Scope::Everything && (script.is_some() || self.failure.is_some()) {
-            self.due = Some(Look::Compare);
+            self.due = Some(Verification::Compare);
         } else if script != self.wanted {
-            self.due = self.due.or(Some(Look::Known));
+            self.due = self.due.or(Some(Verification::Skip));
         }
         self.wanted = script;
     }
 
     /// Installs or removes the table. Without it, packets go through the host's IP stack.
     pub(super) fn apply(&mut self) {
-        let Some(look) = self.due.take() else { return };
+        let Some(verification) = self.due.take() else { return };
         if self.wanted.is_some() && !self.is_blocked {
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
             let (ours, tun) = (&self.config.nft_table, &self.config.interface);
             let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
             self.is_blocked = found.map_or(true, |text| firewall::forward::must_see(&tables(&text), ours, tun));
         }
-        self.install(look);
+        self.install(verification);
     }
 
-    fn install(&mut self, look: Look) {
+    fn install(&mut self, verification: Verification) {
         let mut result = match self.wanted.as_ref().filter(|_| !self.is_blocked) {
             Some(script) => {
                 self.may_exist = true;
-                self.table.ensure(script, look).and_then(|_| self.table.remember())
+                self.table.ensure(script, verification).and_then(|_| self.table.cache_listing())
             }
             None => self.remove(),
         };

@@ -41,11 +41,11 @@ pub fn listeners(protocol: PortProtocol) -> Vec<Listener> {
 /// the family.
 #[must_use]
 pub fn find(listeners: &[Listener], host_ip: Option<IpAddr>, ipv4: bool, port: u16) -> Option<&Listener> {
-    in_the_way(listeners, host_ip, ipv4, port).next()
+    conflicting(listeners, host_ip, ipv4, port).next()
 }
 
 /// All that [`find`] would choose from.
-pub fn in_the_way(
+pub fn conflicting(
     listeners: &[Listener],
     host_ip: Option<IpAddr>,
     ipv4: bool,

@@ -22,7 +22,7 @@ use overlay_wire::Prefix;
 
 use super::super::PlumbingConfig;
 use super::super::desired::service_addresses;
-use super::super::nft::{FROM_OTHERS, line, prefix_set, unheard_set};
+use super::super::nft::{FROM_OTHERS, dns_bridge_sets, line, prefix_set};
 
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]
@@ -49,14 +49,14 @@ pub struct OwnServer {
     pub address: SocketAddr,
 }
 
-/// The whole script that installs the table. `closed` is where containers of this host are that have no way to the outside,
-/// `unheard` are the bridges from which nobody is told names.
+/// The whole script that installs the table. `internal` covers the local containers that are confined to the overlay. DNS
+/// queries from the bridges in `dns_blocked` are not answered.
 #[must_use]
 pub fn script<'a>(
     config: &PlumbingConfig,
     servers: &[OwnServer],
-    closed: &[Prefix],
-    unheard: &BTreeSet<String>,
+    internal: &[Prefix],
+    dns_blocked: &BTreeSet<String>,
     ports: impl Iterator<Item = &'a PublishedPort> + Clone,
 ) -> String {
     let name = table(config);
@@ -68,8 +68,8 @@ pub fn script<'a>(
     for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
         published_set(&mut text, protocol, ports.clone());
     }
-    prefix_set(&mut text, "closed", closed.iter().copied());
-    unheard_set(&mut text, unheard);
+    prefix_set(&mut text, "closed", internal.iter().copied());
+    dns_bridge_sets(&mut text, dns_blocked);
     loopback_guard(&mut text, config);
     own_servers(&mut text, servers);
     translations(&mut text, config, ports);
@@ -229,9 +229,14 @@ mod tests {
         ];
         let address = "10.42.1.1:4002".parse().unwrap();
         let names = [OwnServer { asked: 53, protocol: PortProtocol::Tcp, address }];
-        let closed: [Prefix; 1] = ["10.42.1.192/27".parse().unwrap()];
-        let text =
-            script(&config(Path::new("/nowhere")), &names, &closed, &BTreeSet::from(["br0".to_owned()]), ports.iter());
+        let internal: [Prefix; 1] = ["10.42.1.192/27".parse().unwrap()];
+        let text = script(
+            &config(Path::new("/nowhere")),
+            &names,
+            &internal,
+            &BTreeSet::from(["br0".to_owned()]),
+            ports.iter(),
+        );
         for wanted in [
             "table inet overlay-nat {",
             "ip daddr 10.42.1.1 tcp dport 53 dnat ip to 10.42.1.1:4002",
@@ -258,7 +263,7 @@ mod tests {
             .map(|number| publication(None, number, &format!("10.42.1.{number}:80"), Some("web")).port)
             .chain(["192.168.8.9:80", "[2001:db8::9]:80"].map(|target| publication(None, 200, target, None).port))
             .collect();
-        let closed: [Prefix; 2] = ["10.42.1.192/27", "fd42:0:0:1::7/128"].map(|text| text.parse().unwrap());
+        let internal: [Prefix; 2] = ["10.42.1.192/27", "fd42:0:0:1::7/128"].map(|text| text.parse().unwrap());
         let mut long = many.clone();
         long[0].owner = format!("cni/{}", "x".repeat(200));
         for ports in [&many[..], &long, &[]] {
@@ -270,7 +275,7 @@ mod tests {
             let text = script(
                 &config(Path::new("/nowhere")),
                 &names,
-                &closed,
+                &internal,
                 &BTreeSet::from(["br0".to_owned()]),
                 ports.iter(),
             );
