@@ -5,10 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use overlay_wire::policy::PolicySet;
@@ -87,26 +85,7 @@ impl Layer {
     /// # Errors
     /// When the file cannot be written; the old one is still in place then.
     pub fn store(&self, path: &Path) -> io::Result<()> {
-        let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-        let new = path.with_extension("toml.new");
-        // A leftover may be a link, which is never written through. If it stays, the next step says so.
-        let _ = std::fs::remove_file(&new);
-        let result = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o640)
-            .open(&new)
-            .and_then(|mut file| {
-                file.write_all(self.to_toml().as_bytes())?;
-                file.sync_all()
-            })
-            .and_then(|()| std::fs::rename(&new, path))
-            .and_then(|()| File::open(directory)?.sync_all());
-        if result.is_err() {
-            // The half-written file may be absent; its removal is a courtesy.
-            let _ = std::fs::remove_file(&new);
-        }
-        result
+        crate::durable::replace(path, "toml.new", 0o640, |file| file.write_all(self.to_toml().as_bytes()))
     }
 
     /// The layer as text; [`Layer::parse`] reads it back.

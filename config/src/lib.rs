@@ -5,13 +5,14 @@
 //! crate. Every problem is reported in one run, each with file, line, key and what was expected. Secrets are never part
 //! of a configuration, only the paths of the files that hold them ([`secret`]).
 //!
-//! The crate reads files when asked to and is pure otherwise.
+//! The crate reads and writes files when asked to ([`durable`]) and is pure otherwise.
 
 #![forbid(unsafe_code)]
 
 mod check;
 pub mod defaults;
 pub mod diff;
+pub mod durable;
 pub mod effective;
 pub mod endpoint;
 pub mod key;

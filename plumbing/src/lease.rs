@@ -5,7 +5,7 @@
 //! again, in a file of its own: the name may be attached anew meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -371,15 +371,8 @@ fn read_lease(path: &Path) -> Result<Lease, PlumbingError> {
 pub fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), PlumbingError> {
     let directory = path.parent().expect("state files live in a directory");
     fs::create_dir_all(directory).map_err(PlumbingError::file("create", directory))?;
-    let temporary = path.with_extension("tmp");
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(directory)?.sync_all()
-    };
-    write().map_err(PlumbingError::file("write", path))
+    overlay_config::durable::replace(path, "tmp", 0o644, |file| file.write_all(bytes))
+        .map_err(PlumbingError::file("write", path))
 }
 
 #[cfg(test)]

@@ -1,0 +1,89 @@
+//! The one way in which a state file is replaced: after a crash at any point, it holds either the old bytes or the new ones.
+//!
+//! The new bytes go to a temporary file in the same directory, which is synced and renamed; then the directory is synced.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
+use rustix::io::Errno;
+
+/// A file that is about to be replaced.
+#[derive(Debug, Clone, Copy)]
+pub struct Replacement<'a> {
+    /// The directory that holds it.
+    pub directory: BorrowedFd<'a>,
+    /// Its name there.
+    pub name: &'a OsStr,
+    /// The name that the new file has until it is complete.
+    pub temporary: &'a OsStr,
+    /// The new file's permissions, before the umask.
+    pub mode: u32,
+}
+
+impl Replacement<'_> {
+    /// Replaces the file by what `fill` writes, and returns what `fill` returned.
+    ///
+    /// # Errors
+    /// When `fill` or the system fails. The old file is still in place then, unless only the last sync failed.
+    pub fn write<T>(self, fill: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
+        let Self { directory, name, temporary, mode } = self;
+        let write = || {
+            // A leftover of a crash may be a link that somebody else put there, so it is never written through.
+            match unlinkat(directory, temporary, AtFlags::empty()) {
+                Ok(()) | Err(Errno::NOENT) => {}
+                Err(error) => return Err(error.into()),
+            }
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let mut file = File::from(openat(directory, temporary, flags, Mode::from_raw_mode(mode))?);
+            let filled = fill(&mut file)?;
+            file.sync_all()?;
+            renameat(directory, temporary, directory, name)?;
+            fsync(directory)?;
+            Ok(filled)
+        };
+        // Half a file only takes up room. If it cannot be removed now, the next attempt tries again.
+        write().inspect_err(|_| unlinkat(directory, temporary, AtFlags::empty()).unwrap_or(()))
+    }
+}
+
+/// The same by path; the temporary file has `extension` in place of the file's own.
+///
+/// # Errors
+/// As for [`Replacement::write`], or when the path names no file in a directory.
+pub fn replace<T>(
+    path: &Path,
+    extension: &str,
+    mode: u32,
+    fill: impl FnOnce(&mut File) -> io::Result<T>,
+) -> io::Result<T> {
+    let temporary = path.with_extension(extension);
+    let (Some(parent), Some(name), Some(temporary)) = (path.parent(), path.file_name(), temporary.file_name()) else {
+        return Err(io::ErrorKind::InvalidInput.into());
+    };
+    Replacement { directory: File::open(parent)?.as_fd(), name, temporary, mode }.write(fill)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn failed_write_keeps_the_old_file_and_a_planted_link_is_not_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, temporary, victim] = ["state", "state.new", "victim"].map(|name| directory.path().join(name));
+        fs::write(&victim, "theirs").unwrap();
+        std::os::unix::fs::symlink(&victim, &temporary).unwrap();
+        replace(&path, "new", 0o600, |file| file.write_all(b"old")).unwrap();
+        let half = |file: &mut File| file.write_all(b"ne").and(Err::<(), _>(io::ErrorKind::StorageFull.into()));
+        assert_eq!(replace(&path, "new", 0o600, half).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!([&path, &victim].map(|file| fs::read_to_string(file).unwrap()), ["old", "theirs"]);
+        assert!(!temporary.exists());
+    }
+}
