@@ -14,6 +14,11 @@ use overlay_config::{Config, MembershipLayer};
 use overlay_control::ApiError;
 use overlay_control::api::Problem;
 use overlay_dataplane::Conntrack;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::shared::SharedRef;
+use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::worker::Workers;
+use overlay_plumbing::PlumbingHandle;
 use overlay_routing::gossip::{GossipCounters, MemberView};
 use overlay_routing::identities::Identities;
 use overlay_routing::identity::IdentityPublic;
@@ -28,19 +33,15 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::asking::{Question, Told};
+use crate::clock::unix_now;
 use crate::cluster_policy::{Heard, PolicyChange, PolicyState};
 use crate::discovery::names::{NameCounters, Upstreams};
 use crate::discovery::services::{self, Registry};
 use crate::health::events::EventLog;
-use crate::http::HttpFigures;
+use crate::health::metrics::HttpFigures;
 use crate::limits::Limits;
 use crate::membership::{IssuerView, Store, Work};
 use crate::storage::flows::SaveFigures;
-use overlay_forwarder::peers::{Peer, PeerKind};
-use overlay_forwarder::shared::SharedRef;
-use overlay_forwarder::wireguard::Keys;
-use overlay_forwarder::worker::Workers;
-use overlay_plumbing::PlumbingHandle;
 
 /// What gossip last reported.
 #[derive(Debug, Default)]
@@ -343,7 +344,7 @@ impl Core {
             upstreams: Arc::new(upstreams),
             names_at: OnceLock::new(),
             names_problem: OnceLock::new(),
-            catalogue: services::View::new(Watched::new(parts.registry.index(), unix_ms() / 1000)),
+            catalogue: services::View::new(Watched::new(parts.registry.index(), unix_now())),
             registry: parts.registry,
             may_define: AtomicBool::new(true),
             service_grant: ArcSwapOption::empty(),
@@ -505,23 +506,4 @@ impl Core {
     pub fn age_of(&self, millis: u64, now: Instant) -> Option<Duration> {
         (millis > 0).then(|| Duration::from_millis(self.shared.millis(now).saturating_sub(millis)))
     }
-}
-
-/// The wall clock, in milliseconds since 1970.
-#[must_use]
-pub fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
-}
-
-/// The host's own address in a prefix, which is also its containers' gateway: the first behind the network address.
-#[must_use]
-pub fn host_address(prefix: &Prefix) -> IpAddr {
-    prefix.nth(1).unwrap_or_else(|| prefix.addr())
-}
-
-/// The host's addresses: that of the first prefix of each family.
-#[must_use]
-pub fn host_addresses(prefixes: &[Prefix]) -> Vec<IpAddr> {
-    let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(host_address);
-    [first(true), first(false)].into_iter().flatten().collect()
 }

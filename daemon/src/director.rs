@@ -26,24 +26,6 @@ use std::time::{Duration, Instant};
 use overlay_config::{Applies, Config};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{HostPolicy, RuleEvent};
-use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, OwnHost, StaticMember, Transmit};
-use overlay_routing::identity::IdentityPublic;
-use overlay_wire::gossip::RouteAnnouncement;
-use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_COPIES, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_TRACE};
-use overlay_wire::{HostId, Prefix};
-use tokio::sync::mpsc;
-
-pub(crate) use journal::Journal;
-use path_mtus::PathMtus;
-use path_probes::{PathProbes, echo_ends};
-pub(crate) use services::ServiceDesk;
-pub(crate) use stale::Stale;
-pub(crate) use traces::TraceDesk;
-
-use crate::asking::{Listeners, Question, Told};
-use crate::core::{Change, Core, View, unix_ms};
-use crate::director::rebuild::{Known, MemberInput, rebuild};
-use crate::membership::{Kept, Work};
 use overlay_forwarder::netlink::has_ipsec_policies;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::{self, DataState};
@@ -51,6 +33,27 @@ use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_plumbing::LearnedRoutes;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::linked;
+use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, OwnHost, StaticMember};
+use overlay_routing::identity::IdentityPublic;
+use overlay_wire::gossip::RouteAnnouncement;
+use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_COPIES, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_TRACE};
+use overlay_wire::{HostId, Prefix};
+use tokio::sync::mpsc;
+
+use crate::asking::{Listeners, Question, Told};
+use crate::clock::unix_ms;
+use crate::core::{Change, Core, View};
+use crate::director::rebuild::{Known, MemberInput, rebuild};
+use crate::gossip_sockets::GossipSockets;
+use crate::membership::{Kept, Work};
+use crate::settings::check_identities;
+use path_mtus::PathMtus;
+use path_probes::{PathProbes, echo_ends};
+
+pub(crate) use journal::Journal;
+pub(crate) use services::ServiceDesk;
+pub(crate) use stale::Stale;
+pub(crate) use traces::TraceDesk;
 
 /// How often a peer is probed whose data path is up.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -78,27 +81,6 @@ pub(crate) const ANYWHERE: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
 ];
-
-/// Sends gossip datagrams.
-#[derive(Debug)]
-pub struct GossipSockets {
-    /// UDP over IPv4.
-    pub udp4: Option<std::net::UdpSocket>,
-    /// UDP over IPv6.
-    pub udp6: Option<std::net::UdpSocket>,
-}
-
-impl GossipSockets {
-    /// Sends one; what cannot be sent is lost, as any datagram may be.
-    pub(crate) fn send(&self, transmit: &Transmit) {
-        let socket = if transmit.to.is_ipv4() { &self.udp4 } else { &self.udp6 };
-        if let Some(socket) = socket
-            && let Err(error) = socket.send_to(&transmit.bytes, transmit.to)
-        {
-            tracing::debug!(to = %transmit.to, cause = %error, "gossip datagram not sent");
-        }
-    }
-}
 
 /// The director's state.
 pub struct Director {
@@ -509,7 +491,7 @@ impl Director {
     /// Puts a configuration in force whole, or refuses it whole.
     fn apply(&mut self, next: Config) -> Result<Vec<overlay_config::Change>, ApiError> {
         let now = Instant::now();
-        crate::start::check_identities(&next)?;
+        check_identities(&next)?;
         let changes = overlay_config::diff(&self.core.config.load(), &next);
         let restart: Vec<&str> = changes
             .iter()

@@ -3,18 +3,23 @@
 #![deny(unsafe_code)]
 
 pub mod asking;
+pub mod clock;
 mod cluster_policy;
 mod control_socket;
 pub mod core;
 pub mod director;
 pub mod discovery;
+mod errors;
+mod gossip_sockets;
 pub mod health;
+pub mod host_facts;
 mod host_header;
 pub mod http;
 pub mod limits;
 mod logging;
 mod membership;
 pub mod requests;
+pub mod settings;
 pub mod start;
 pub mod storage;
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Starting the daemon, and what it is in turn: in standby until this host is a member of a cluster, a member until it
 //! leaves or the daemon is told to stop. Locks, state, control socket and signals last over all of it.
 
-pub(crate) mod errors;
 mod locks;
 mod member;
 mod removal;
@@ -18,12 +17,13 @@ use overlay_control::client::last_failure;
 use overlay_control::{ApiError, Code};
 
 use crate::control_socket::{Access, Server};
+use crate::errors::{config_error, internal};
 use crate::membership::Store;
+use crate::settings::{check_identities, load_text};
 use crate::storage::StateDir;
-use errors::{config_error, internal};
-pub(crate) use member::plumbing_config;
-pub use removal::remove_plumbing;
 use signals::Signals;
+
+pub use removal::remove_plumbing;
 
 /// What lasts from the start of the daemon to its end.
 pub(crate) struct Process {
@@ -75,7 +75,7 @@ pub fn run(config_path: &Path) -> Result<(), ApiError> {
         // The failure of a second daemon says nothing about the one that listens there.
         if UnixStream::connect(&socket).is_err() {
             // The journal has the error in any case.
-            let _ = last_failure::store(&socket, &errors::on_one_line(error));
+            let _ = last_failure::store(&socket, &crate::errors::on_one_line(error));
         }
     })
 }
@@ -165,34 +165,6 @@ pub fn load(path: &Path) -> Result<Config, ApiError> {
     let config = Config::load(path).map_err(|problems| config_error(path, &problems))?;
     check_identities(&config)?;
     Ok(config)
-}
-
-/// Checks a configuration text over a membership.
-///
-/// # Errors
-/// With every problem found.
-pub(crate) fn load_text(text: &str, path: &Path, layer: Option<&MembershipLayer>) -> Result<Config, ApiError> {
-    let config = Config::load_text(text, path, layer).map_err(|problems| config_error(path, &problems))?;
-    check_identities(&config)?;
-    Ok(config)
-}
-
-/// Refuses member identities that are 32 bytes but no Ed25519 key.
-///
-/// # Errors
-/// With the first such member.
-pub fn check_identities(config: &Config) -> Result<(), ApiError> {
-    for member in &config.members {
-        if let Err(error) = overlay_routing::identity::IdentityPublic::from_bytes(&member.identity.0) {
-            return Err(ApiError::new(
-                Code::Config,
-                format!("member[{}].identity is not an identity", member.name),
-                error.to_string(),
-                format!("take what `overlayctl key public` prints on {}", member.name),
-            ));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -9,22 +9,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_config::{Config, Role};
-use overlay_routing::gossip::{DataPath, Gossip, GossipError, MemberView, OwnHost, ReflexiveUse};
-use overlay_wire::HostId;
-use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
-use tokio::sync::Notify;
-
-use lookup::Lookups;
-
-use super::sources::Sources;
-use super::{ANYWHERE, Director};
-use crate::core::Core;
-use crate::start::plumbing_config;
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::Datagram;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
+use overlay_routing::gossip::{DataPath, Gossip, GossipError, MemberView, OwnHost, ReflexiveUse};
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
+use tokio::sync::Notify;
+
+use super::sources::Sources;
+use super::{ANYWHERE, Director};
+use crate::core::Core;
+use crate::host_facts::plumbing_config;
+use lookup::Lookups;
 
 /// Addresses of this host that are published at most: room is left for one of each family seen from outside.
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use overlay_control::api::Severity;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::FlowSelector;
+use overlay_forwarder::peers::PeerKind;
 use overlay_routing::gossip::{Gossip, GossipEvent, Introduction, Membership};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
@@ -16,17 +17,13 @@ use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 
 use super::Director;
+use crate::clock::unix_now;
 use crate::core::{Core, MembershipChange};
 use crate::membership::{Bytes, Kept, Work};
-use overlay_forwarder::peers::PeerKind;
 
 /// The kinds of records that an issuer goes by.
 const FOR_ISSUERS: [RecordKind; 4] =
     [RecordKind::CERTIFICATE, RecordKind::AUTHORITY, RecordKind::ISSUER, RecordKind::REISSUED];
-
-pub(super) fn unix_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
 
 fn decode(records: &[Bytes]) -> impl Iterator<Item = Record> {
     records.iter().filter_map(|bytes| Record::decode(&mut Reader::new(&bytes.0)).ok())

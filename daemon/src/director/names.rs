@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use overlay_plumbing::resident::linked;
 use overlay_routing::gossip::GossipEvent;
 use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
 
 use super::Director;
-use crate::core::host_addresses;
-use overlay_plumbing::resident::linked;
+use crate::host_facts::host_addresses;
 
 /// Whether an event may change what is known by name.
 pub(super) fn concerns(event: &GossipEvent) -> bool {

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::probing::{Findings, Pace, ProbedPath, Round, Runs};
-use overlay_routing::gossip::MemberView;
-
-use crate::core::{Core, host_address};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::snapshot::Snapshot;
+use overlay_routing::gossip::MemberView;
+
+use crate::core::Core;
+use crate::host_facts::host_address;
 
 /// The shortest pause between two checks of one path.
 const CHECK_EVERY: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::{PolicyDocument, PolicyMade};
 
 use super::Director;
-use super::membership::unix_now;
+use crate::clock::unix_now;
 use crate::cluster_policy::{Heard, PolicyChange, PolicyState};
 use crate::core::{Change, Core};
 use crate::director::rebuild::{Known, host_policy};

@@ -8,19 +8,6 @@ use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::probing::{ProbedPath, Runs};
 use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
-use overlay_routing::fib::Fib;
-use overlay_routing::gossip::MemberView;
-use overlay_routing::identities::{HostIdentities, Identities};
-use overlay_routing::networks::{Announcement, Networks};
-use overlay_routing::ownership::Owner;
-use overlay_routing::rib::{LocalClaims, Rib, RibInput};
-use overlay_services::Catalogue;
-use overlay_wire::gossip::{NetworkEntry, PlainStatus};
-use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
-use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
-
-use crate::core::{Core, host_address};
-use crate::director::key_holders::KeyHolders;
 use overlay_forwarder::netlink::has_ipsec_policies;
 use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings};
 use overlay_forwarder::probe::ProbeState;
@@ -32,6 +19,20 @@ use overlay_forwarder::wireguard::{Tunnel, is_low_order};
 use overlay_plumbing::kept::KeptNetworks;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::{LearnedRoutes, Openings};
+use overlay_routing::fib::Fib;
+use overlay_routing::gossip::MemberView;
+use overlay_routing::identities::{HostIdentities, Identities};
+use overlay_routing::networks::{Announcement, Networks};
+use overlay_routing::ownership::Owner;
+use overlay_routing::rib::{LocalClaims, Rib, RibInput};
+use overlay_services::Catalogue;
+use overlay_wire::gossip::{NetworkEntry, PlainStatus};
+use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
+use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
+
+use crate::core::Core;
+use crate::director::key_holders::KeyHolders;
+use crate::host_facts::host_address;
 
 /// MTU assumed while a peer's address is not known.
 const ASSUMED_MTU: u16 = 1500;

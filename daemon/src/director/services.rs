@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use overlay_config::Services;
 use overlay_control::api::Problem;
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::probe::DataState;
 use overlay_routing::gossip::{DEFINING_RIGHT, DownReason, GossipEvent, MemberView, ungranted_name};
 use overlay_services::catalogue::{Presence, Voice};
 use overlay_services::{Catalogue, keeping};
@@ -19,10 +21,9 @@ use overlay_wire::policy::{PolicySet, Selector};
 use overlay_wire::service::{Definition, Instance};
 
 use super::Director;
-use crate::core::{host_addresses, unix_ms};
+use crate::clock::unix_ms;
 use crate::discovery::services::{Homeless, TableBuilder, TableInput, Unreachable};
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::probe::DataState;
+use crate::host_facts::host_addresses;
 
 /// Changes within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);

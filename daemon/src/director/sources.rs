@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 
+use overlay_forwarder::underlay::{Destination, OuterFragments, SendBatch};
 use overlay_routing::gossip::Transmit;
 use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 
-use super::GossipSockets;
-use overlay_forwarder::underlay::{Destination, OuterFragments, SendBatch};
+use crate::gossip_sockets::GossipSockets;
 
 /// Room for one datagram with an address of choice.
 pub(super) struct Sources(SendBatch);

@@ -28,13 +28,14 @@ mod waiters;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use axum::Router;
 use overlay_config::ContainerAccess;
 use overlay_control::api::{PortProtocol, Problem};
+use overlay_plumbing::ports::table::{OwnServer, SERVICES_PORT};
 use overlay_services::{Part, Watched};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -43,10 +44,10 @@ use crate::control_socket::socket_file::{self, SocketFile};
 use crate::core::Core;
 use crate::discovery::consul_agent::leave_to_agent;
 use crate::discovery::names::has_settled;
+use crate::health::metrics::HttpFigures;
 use crate::requests::Api;
 use entrance::{Entrance, Guests};
 use memory::Memory;
-use overlay_plumbing::ports::table::{OwnServer, SERVICES_PORT};
 use refusal::Refusal;
 use rendered::Rendered;
 use server::Limits;
@@ -60,37 +61,6 @@ const MAX_WAITING: usize = 16_384;
 
 /// How often there is a look whether this host has heard of everything.
 const SETTLE_LOOK: Duration = Duration::from_millis(50);
-
-/// What the server did so far.
-#[derive(Debug, Default)]
-pub struct HttpFigures {
-    /// Answers, by the first digit of their code: 2, 4, 5.
-    answered: [AtomicU64; 3],
-    /// Requests that wait for a change now.
-    waiting: AtomicU64,
-}
-
-impl HttpFigures {
-    /// Answers so far by kind of code.
-    pub(crate) fn answered(&self) -> [(&'static str, u64); 3] {
-        let [good, refused, failed] = &self.answered;
-        [("2xx", good), ("4xx", refused), ("5xx", failed)].map(|(name, count)| (name, count.load(Relaxed)))
-    }
-
-    /// Requests that wait for a change now.
-    pub(crate) fn waiting(&self) -> u64 {
-        self.waiting.load(Relaxed)
-    }
-
-    fn count(&self, status: axum::http::StatusCode) {
-        let place = match status.as_u16() {
-            500.. => 2,
-            400.. => 1,
-            _ => 0,
-        };
-        self.answered[place].fetch_add(1, Relaxed);
-    }
-}
 
 /// What every answer is made from.
 #[derive(Debug)]

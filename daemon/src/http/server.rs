@@ -23,12 +23,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::caller::{Client, container, is_by_file, may_ask};
 use super::entrance::{self, Entrance, Guest, Stream};
-use super::guest;
 use super::memory::{Memory, SMALL_BYTES};
 use super::refusal::Refusal;
 use super::timely::Timely;
-use super::{HttpFigures, MAX_WAITING};
+use super::{MAX_WAITING, guest};
 use crate::discovery::names::Share;
+use crate::health::metrics::HttpFigures;
 use crate::host_header::{Asked, who_is_asked};
 
 /// The largest body of a request.

@@ -1,7 +1,5 @@
 //! Founding a cluster: a new authority, and this host as its first member and issuer.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use overlay_config::PublicKey;
 use overlay_control::api::InitRequest;
 use overlay_control::{ApiError, Code};
@@ -12,16 +10,12 @@ use overlay_wire::membership::{ClusterSettings, Labels, Rights};
 use rand_core::OsRng;
 
 use super::kept::Kept;
+use crate::clock::unix_now;
 
 /// The length of a host's IPv4 subnet.
 const SUBNET_V4: u8 = 24;
 /// The length of a host's IPv6 subnet.
 const SUBNET_V6: u8 = 64;
-
-/// Seconds since 1970; 0 for a clock before that.
-pub(super) fn unix_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
 
 /// Makes a cluster; nothing is stored yet.
 ///

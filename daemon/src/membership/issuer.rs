@@ -26,10 +26,10 @@ use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate, 
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::found::unix_now;
 use super::store::Store;
+use crate::clock::unix_now;
 use crate::core::{Change, Core, MembershipChange};
-use crate::director::GossipSockets;
+use crate::gossip_sockets::GossipSockets;
 use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 
 /// How often an idle issuer looks whether members have news for its ledger.

@@ -6,6 +6,7 @@ mod issuer;
 mod join;
 mod keeper;
 mod kept;
+mod leave;
 mod name;
 mod store;
 
@@ -14,5 +15,6 @@ pub(crate) use issuer::{IssuerRequest, IssuerTask, IssuerView, Unrenewed, Work};
 pub(crate) use join::join;
 pub(crate) use keeper::{keep, keep_epoch};
 pub(crate) use kept::{Bytes, Kept};
+pub(crate) use leave::leave;
 pub(crate) use name::{host_name, identity_or_new};
 pub(crate) use store::Store;

@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{PeerKind as ShownKind, PeerStatus, PingProgress};
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::underlay::refusal::is_refused;
+use overlay_forwarder::underlay::route::are_private_elsewhere;
+use overlay_forwarder::{probe, sizes, worker};
 use overlay_routing::gossip::MemberView;
 use overlay_wire::{Encapsulation, HostId, PeerIndex};
 use rand_core::RngCore;
@@ -13,13 +17,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::no_path::OwnSide;
 use super::{Api, no_path};
 use crate::asking::{Question, Told};
-use crate::core::{Change, Core, host_address};
+use crate::core::{Change, Core};
 use crate::health::doctor::{self, Asked, Carrier, Data, Sizes, Udp};
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::probe;
-use overlay_forwarder::underlay::refusal::is_refused;
-use overlay_forwarder::underlay::route::are_private_elsewhere;
-use overlay_forwarder::{sizes, worker};
+use crate::host_facts::host_address;
 
 /// How long asking takes at most, whatever the peer does. The waits below add up to a third of it, and a slow round trip may
 /// add to each round of sizes.

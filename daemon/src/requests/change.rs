@@ -9,8 +9,9 @@ use overlay_control::{ApiError, Code};
 use overlay_wire::policy::PolicySet;
 use tokio::sync::oneshot;
 
-use super::{Api, done, ended, not_found};
+use super::{Api, done, not_found};
 use crate::core::Change;
+use crate::errors::ended;
 
 /// How long a change waits for the kernel's rules; less than a request may take.
 const PLUMBING_WAIT: Duration = Duration::from_secs(3);

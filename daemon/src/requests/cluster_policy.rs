@@ -17,10 +17,11 @@ use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet};
 use tokio::sync::oneshot;
 
-use super::{Api, ended};
+use super::Api;
 use crate::cluster_policy::{PolicyChange, Written};
 use crate::core::Change;
 use crate::director::policy_made;
+use crate::errors::ended;
 
 /// The shortest trial: a confirmation must have the time to be typed and to arrive.
 const MIN_TRIAL_SECS: u32 = 5;

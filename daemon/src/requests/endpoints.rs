@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::api::{EndpointRequest, LabelChange, Response};
 use overlay_control::{ApiError, Code};
+use overlay_plumbing::PlumbingError;
+use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_wire::gossip::NetworkEntry;
 use tokio::sync::oneshot;
 
-use super::{Api, done, ended};
+use super::{Api, done};
 use crate::core::Change;
-use overlay_plumbing::PlumbingError;
-use overlay_plumbing::lease::{Lease, LeaseState};
+use crate::errors::ended;
 
 /// How often a plumbing that is behind is asked again.
 const PLUMBING_TRIES: u32 = 5;

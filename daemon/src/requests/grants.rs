@@ -12,8 +12,9 @@ use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Api, done, ended, not_found};
+use super::{Api, done, not_found};
 use crate::core::{Change, MembershipChange};
+use crate::errors::ended;
 use crate::membership::IssuerRequest;
 
 /// How often an issuer is asked, and how long each answer may take.

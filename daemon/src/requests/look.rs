@@ -10,6 +10,9 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{FlowSelector, FlowSnapshot};
+use overlay_forwarder::sizes;
+use overlay_plumbing::firewall::input::INPUT_DROPPED;
+use overlay_plumbing::foreign_rules::RULE_CONFLICT;
 use overlay_wire::Encapsulation;
 use overlay_wire::packet::protocol;
 
@@ -17,10 +20,7 @@ use super::status::PRESHARED_KEY;
 use super::{Api, ask, fallbacks, not_found};
 use crate::director::rebuild::foreign_address;
 use crate::health::doctor::{self, Reach};
-use crate::start::plumbing_config;
-use overlay_forwarder::sizes;
-use overlay_plumbing::firewall::input::INPUT_DROPPED;
-use overlay_plumbing::foreign_rules::RULE_CONFLICT;
+use crate::host_facts::plumbing_config;
 
 /// Flows listed at most with one request; an answer stays far below one frame.
 const MOST: usize = 2000;

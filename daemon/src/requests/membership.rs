@@ -1,7 +1,7 @@
 //! Membership on a host that is a member: tokens, certificates, revocation, the authority's key, leaving.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,8 +15,10 @@ use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
 use tokio::sync::oneshot;
 
-use super::{Api, done, ended, not_found};
+use super::{Api, done, not_found};
+use crate::clock::unix_now;
 use crate::core::{Change, MembershipChange};
+use crate::errors::ended;
 use crate::membership::{IssuerRequest, Unrenewed, Work};
 
 /// How long an issuer may take to renew a certificate that was asked for by hand.
@@ -109,7 +111,7 @@ impl Api {
                 "make a backup with `overlayctl ca export FILE`, or a second issuer with `overlayctl ca import`, and leave then",
             ));
         }
-        let outcome = crate::start::standby::leave(&self.core.store, &config, keep_identity);
+        let outcome = crate::membership::leave(&self.core.store, &config, keep_identity);
         // Also where only the identity stayed.
         if self.core.store.kept().is_none() {
             self.core.leave.send_replace(true);
@@ -184,7 +186,7 @@ impl Api {
     /// Every certificate known here, the own first, then by name.
     pub(super) fn certificates(&self) -> Vec<CertificateInfo> {
         let core = &self.core;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let now = unix_now();
         let revoked = core.revoked.load();
         let authorities: Vec<CaId> = core.trusted.load().iter().map(ca_id).collect();
         let mut known: BTreeMap<HostId, (SignedCertificate, Option<Standing>)> = BTreeMap::new();

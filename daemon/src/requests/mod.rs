@@ -158,10 +158,6 @@ fn not_found(what: &str, name: &str, list: &str) -> ApiError {
     )
 }
 
-fn ended(part: &str) -> ApiError {
-    ApiError::new(Code::Internal, format!("the {part} does not answer"), "it is stopping", "try again after a restart")
-}
-
 fn done(changed: bool, notes: Vec<String>) -> Response {
     Response::Done { changed, notes }
 }

@@ -11,8 +11,10 @@ use overlay_wire::gossip::{NetworkMode, NetworkOptions};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Api, done, ended, not_found};
-use crate::core::{Change, Core, unix_ms};
+use super::{Api, done, not_found};
+use crate::clock::unix_now;
+use crate::core::{Change, Core};
+use crate::errors::ended;
 
 /// How long an endpoint waits until the members that answer know of a new block.
 const AWARE_WITHIN: Duration = Duration::from_millis(1500);
@@ -64,7 +66,7 @@ impl Api {
             }
         }
         let options = known.unwrap_or(NetworkOptions {
-            created_unix: unix_ms() / 1000,
+            created_unix: unix_now(),
             mode: mode.unwrap_or_default(),
             internal,
             pool,

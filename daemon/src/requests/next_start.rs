@@ -5,8 +5,8 @@ use overlay_config::{Config, Role, secret};
 use overlay_control::api::Problem;
 
 use crate::core::Core;
-use crate::start::errors::{config_error, on_one_line};
-use crate::start::load_text;
+use crate::errors::{config_error, on_one_line};
+use crate::settings::load_text;
 
 /// What would keep this host out of the overlay after a restart.
 pub(super) fn problem(core: &Core) -> Option<Problem> {

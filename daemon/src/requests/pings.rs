@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{PingProgress, Response};
 use overlay_control::{ApiError, Code};
+use overlay_forwarder::probe;
 use overlay_routing::ownership::Owner;
 use rand_core::RngCore;
 
 use super::{Api, not_found};
-use crate::core::{host_address, host_addresses};
-use overlay_forwarder::probe;
+use crate::host_facts::{host_address, host_addresses};
 
 /// How long the last echo is waited for.
 const LAST_ANSWER: Duration = Duration::from_secs(1);

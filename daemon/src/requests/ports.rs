@@ -4,8 +4,9 @@ use overlay_control::ApiError;
 use overlay_control::api::{NatRequest, PublishRequest, Response};
 use tokio::sync::oneshot;
 
-use super::{Api, done, ended};
+use super::{Api, done};
 use crate::core::Change;
+use crate::errors::ended;
 
 impl Api {
     pub(super) async fn nat(&self, request: NatRequest) -> Result<Response, ApiError> {

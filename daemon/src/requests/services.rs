@@ -15,9 +15,11 @@ use overlay_wire::gossip::services::{MAX_SKEW, said_after};
 use overlay_wire::service::{Definition, Registration};
 use tokio::sync::oneshot;
 
-use super::{Api, done, ended, not_found};
-use crate::core::{Change, unix_ms};
+use super::{Api, done, not_found};
+use crate::clock::unix_ms;
+use crate::core::Change;
 use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, UnnamedChecks};
+use crate::errors::ended;
 
 /// The most instances of one container, and reasons told about one.
 const MAX_ATTACHED: usize = 16;

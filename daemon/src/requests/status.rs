@@ -12,6 +12,11 @@ use overlay_control::api::{
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_dataplane::Counters;
+use overlay_forwarder::device::Offload;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::probe;
+use overlay_forwarder::shared::WorkerReport;
+use overlay_forwarder::snapshot::PathPeer;
 use overlay_routing::gossip::MemberState;
 use overlay_routing::ownership::Owner;
 use overlay_wire::{Mtu, Prefix};
@@ -19,13 +24,8 @@ use overlay_wire::{Mtu, Prefix};
 use super::no_path::{self, OwnSide};
 use super::problems::Here;
 use super::{Api, fallbacks, networks, problems};
-use crate::core::{Core, unix_ms};
-use crate::storage::EARLIEST_UNIX;
-use overlay_forwarder::device::Offload;
-use overlay_forwarder::peers::{Peer, PeerKind};
-use overlay_forwarder::probe;
-use overlay_forwarder::shared::WorkerReport;
-use overlay_forwarder::snapshot::PathPeer;
+use crate::clock::{EARLIEST_UNIX, unix_ms};
+use crate::core::Core;
 
 /// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
 /// and a rekey.

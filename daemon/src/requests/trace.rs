@@ -12,16 +12,17 @@ use overlay_dataplane::{
     DecidedBy, DropReason, FlowEnd, Grounds, Origin, Outcome, Question, Route, Stage, Tables, Tuple, direct, explain,
     rehearse,
 };
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::underlay::route::route_to;
+use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::Owner;
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, gossip};
 
 use super::{Api, not_found};
-use crate::core::{Change, host_address};
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::underlay::route::route_to;
-use overlay_plumbing::lease::{Lease, LeaseState};
+use crate::core::Change;
+use crate::host_facts::host_address;
 
 /// How long the other host's answer is waited for, and how often it is asked: a datagram may be lost.
 const ANSWER: Duration = Duration::from_millis(700);

@@ -13,35 +13,6 @@ use overlay_config::{Config, secret};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{Conntrack, Engine, SavedWhile};
-use overlay_routing::gossip::{Gossip, GossipConfig, SERVICES_LABEL, cluster_id};
-use overlay_routing::identity::IdentityKey;
-use overlay_services::Catalogue;
-use overlay_wire::{Encapsulation, Mtu};
-use rand_core::{OsRng, RngCore};
-use tokio::sync::{mpsc, oneshot, watch};
-
-use super::errors::{device_error, internal, plumbing_error};
-use super::signals::{Asked, Signals, monotonic, notify};
-use super::sockets::{Sockets, open_sockets};
-use super::{Next, Process, check_identities};
-use crate::asking::Listeners;
-use crate::cluster_policy::PolicyState;
-use crate::core::{Change, Core, CoreParts, host_addresses, unix_ms};
-use crate::director::rebuild::{Remembered, first_host_policy};
-use crate::director::{
-    ANYWHERE, Director, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints, own_host,
-    publish, static_members,
-};
-use crate::discovery::names::{self, Enclosed, NameParts};
-use crate::discovery::services::{self, KeptFlows, Registry};
-use crate::health::events::EventLog;
-use crate::health::metrics;
-use crate::http;
-use crate::limits::Limits;
-use crate::membership::{IssuerTask, Kept, Work, keep, keep_epoch};
-use crate::requests::Api;
-use crate::storage;
-use crate::storage::flows::{FlowSaver, FlowStore};
 use overlay_forwarder::capture::Captures;
 use overlay_forwarder::counters::PathCounters;
 use overlay_forwarder::device::{Credits, DeviceConfig, DeviceError, Offload, OffloadFaults, Queue, QueueIndex};
@@ -55,7 +26,38 @@ use overlay_forwarder::worker::{Worker, WorkerHandle, WorkerParts, Workers};
 use overlay_plumbing::lease::Journal;
 use overlay_plumbing::ledger::Ledger;
 use overlay_plumbing::ports::table::OwnServer;
-use overlay_plumbing::{self, Masquerade, PlumbingConfig, PlumbingHandle, UnderlayTracking};
+use overlay_plumbing::{self, PlumbingHandle};
+use overlay_routing::gossip::{Gossip, GossipConfig, SERVICES_LABEL, cluster_id};
+use overlay_routing::identity::IdentityKey;
+use overlay_services::Catalogue;
+use overlay_wire::{Encapsulation, Mtu};
+use rand_core::{OsRng, RngCore};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::signals::{Asked, Signals, monotonic, notify};
+use super::sockets::{Sockets, open_sockets};
+use super::{Next, Process};
+use crate::asking::Listeners;
+use crate::clock::unix_ms;
+use crate::cluster_policy::PolicyState;
+use crate::core::{Change, Core, CoreParts};
+use crate::director::rebuild::{Remembered, first_host_policy};
+use crate::director::{
+    ANYWHERE, Director, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints, own_host,
+    publish, static_members,
+};
+use crate::discovery::names::{self, Enclosed, NameParts};
+use crate::discovery::services::{self, KeptFlows, Registry};
+use crate::errors::{device_error, internal, plumbing_error};
+use crate::health::events::EventLog;
+use crate::health::metrics;
+use crate::host_facts::{host_addresses, plumbing_config};
+use crate::limits::Limits;
+use crate::membership::{IssuerTask, Kept, Work, keep, keep_epoch};
+use crate::requests::Api;
+use crate::settings::check_identities;
+use crate::storage::flows::{FlowSaver, FlowStore};
+use crate::{http, storage};
 
 /// Handshake messages between worker and handshake thread, at most.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -67,8 +69,6 @@ const WORK_QUEUE: usize = 256;
 const STOP_WITHIN: Duration = Duration::from_secs(1);
 /// Largest underlay MTU used without being asked to: jumbo frames.
 const MAX_UNDERLAY_MTU: u16 = 9000;
-/// Length of the TUN's queue, in packets or super-packets.
-const TX_QUEUE_LEN: u32 = 1000;
 
 fn identity(config: &Config) -> Result<IdentityKey, ApiError> {
     let path = &config.node.identity_file;
@@ -130,39 +130,6 @@ fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
     // Without a member to ask for, a route may be the loopback's: then a network card's usual MTU is the guess.
     let guess = if members.is_empty() { Mtu::ETHERNET.get() } else { MAX_UNDERLAY_MTU };
     sizes::tun_mtu(smallest.unwrap_or(Mtu::ETHERNET.get()).min(guess), &config.node.prefixes)
-}
-
-pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
-    let plumbing = &config.plumbing;
-    PlumbingConfig {
-        interface: config.overlay.interface.clone(),
-        encapsulator: overlay_forwarder::underlay::encapsulator::device_name(&config.overlay.interface),
-        mtu: u32::from(mtu.get()),
-        txqueuelen: TX_QUEUE_LEN,
-        host_addresses: host_addresses(&config.node.prefixes),
-        own_prefixes: config.node.prefixes.clone(),
-        pool: config.overlay.pool.clone(),
-        tables: overlay_plumbing::Tables {
-            local: plumbing.table_local,
-            overlay: plumbing.table_overlay,
-            egress: plumbing.table_egress,
-        },
-        rule_priority: plumbing.rule_priority,
-        route_protocol: plumbing.route_protocol,
-        mark_container: plumbing.mark_container,
-        mark_socket: plumbing.mark_socket,
-        group: plumbing.group,
-        nft_table: plumbing.nft_table.clone(),
-        masquerade: match (plumbing.masquerade, plumbing.masquerade_remote) {
-            (true, true) => Masquerade::On,
-            (true, false) => Masquerade::OwnOnly,
-            (false, _) => Masquerade::Off,
-        },
-        shortcut: plumbing.shortcut,
-        underlay_tracking: UnderlayTracking::Skip,
-        listen_port: config.overlay.listen_port,
-        state_dir: config.paths.state_dir.clone(),
-    }
 }
 
 /// Runs this host as a member until it is told to stop, leaves, or a part of the daemon ends on its own.

@@ -6,11 +6,13 @@ use std::path::Path;
 
 use overlay_config::{Config, Role};
 use overlay_control::{ApiError, Code};
+use overlay_plumbing::{Plumber, PlumbingConfig};
 use overlay_wire::Mtu;
 
-use super::errors::internal;
-use super::{load_text, peek_layer, plumbing_config};
-use overlay_plumbing::{Plumber, PlumbingConfig};
+use super::peek_layer;
+use crate::errors::internal;
+use crate::host_facts::plumbing_config;
+use crate::settings::load_text;
 
 /// Removes links, routes, rules, tables and the device; whether there was anything. A configuration that cannot be used is in nobody's
 /// way: what is on the host is written down in the state directory.

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-
-use super::errors::{internal, socket_error};
-use crate::director::GossipSockets;
 use overlay_forwarder::underlay::socket::duplicate;
-use overlay_forwarder::underlay::{Encapsulator, Family, Port, RawProtocol, SocketError, open_raw, open_udp};
-use overlay_forwarder::underlay::{encapsulator, segment_sizes};
+use overlay_forwarder::underlay::{
+    Encapsulator, Family, Port, RawProtocol, SocketError, encapsulator, open_raw, open_udp, segment_sizes,
+};
 use overlay_forwarder::worker::{RawSocket, ReceiveSockets, SendSockets};
+
+use crate::errors::{internal, socket_error};
+use crate::gossip_sockets::GossipSockets;
 
 /// The underlay's sockets.
 pub(super) struct Sockets {

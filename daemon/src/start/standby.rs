@@ -5,26 +5,27 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use overlay_config::{Applies, Config, Layer, PublicKey, Role};
+use overlay_config::{Applies, Config, PublicKey, Role};
 use overlay_control::api::{
-    Event, InitRequest, Joined, MembershipRequest, MembershipResponse, Request, Response, SecretText, VersionInfo,
+    CaptureRequest, Event, InitRequest, Joined, MembershipRequest, MembershipResponse, Request, Response, SecretText,
+    VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::{ApiError, Code, Timestamp};
+use overlay_plumbing::Plumber;
+use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{Token, ca_id};
 use overlay_wire::Prefix;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{Backend, Caller, NoBatches};
+use crate::errors::{config_error, on_one_line};
 use crate::health::events::EventLog;
-use crate::membership::{Kept, Store, found, host_name, identity_or_new, join};
-use crate::start::errors::{config_error, on_one_line};
+use crate::membership::{Kept, Store, found, host_name, identity_or_new, join, leave};
+use crate::settings::load_text;
 use crate::start::signals::{Asked, notify};
-use crate::start::{Next, Process, load_text};
-use overlay_control::api::CaptureRequest;
-use overlay_plumbing::Plumber;
-use overlay_plumbing::host_networks::HostNetworks;
+use crate::start::{Next, Process};
 
 /// How often the watchdog is fed.
 const WATCHDOG_EVERY: Duration = Duration::from_secs(1);
@@ -408,41 +409,6 @@ async fn clear_host(state_dir: &Path) {
             tracing::info!("this host is not a member any more: links, routes and tables of the overlay are removed")
         }
         Err(errors) => tracing::warn!(cause = %errors, "something is left on the host"),
-    }
-}
-
-/// Takes back how members are reached: the next cluster has others, and its underlay need not be trusted.
-fn forget_encapsulations(config: &Config) -> Result<(), ApiError> {
-    let path = config.paths.cli_layer();
-    let mut layer = Layer::load(&path).map_err(|problems| config_error(&path, &problems))?;
-    if layer.encapsulation.take().is_none() && layer.member_encapsulation.is_empty() {
-        return Ok(());
-    }
-    layer.member_encapsulation.clear();
-    layer.store(&path).map_err(|error| {
-        let next = "make the state directory writable; this host is still a member";
-        ApiError::new(Code::Io, "the settings of members cannot be taken back", error.to_string(), next)
-    })
-}
-
-/// Removes what is kept of a membership, and settings that only it gave a meaning.
-///
-/// # Errors
-/// When a file cannot be removed or written.
-pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Result<(), ApiError> {
-    forget_encapsulations(config)?;
-    store.erase().map_err(|error| error.to_api())?;
-    if keep_identity {
-        return Ok(());
-    }
-    match std::fs::remove_file(&config.node.identity_file) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(ApiError::new(
-            Code::Io,
-            format!("the identity {} stays", config.node.identity_file.display()),
-            error.to_string(),
-            "remove it by hand; the membership is gone",
-        )),
-        _ => Ok(()),
     }
 }
 

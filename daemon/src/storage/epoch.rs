@@ -5,15 +5,13 @@ use std::path::Path;
 use overlay_control::{ApiError, Code};
 
 use super::directory::{StateDir, StateError};
+use crate::clock::EARLIEST_UNIX;
 
 /// The state file's name and the version of its one line.
 const FILE: &str = "boot-epoch";
 const VERSION: &str = "v1";
 /// The largest file read, in bytes: one block, as a torn write may leave.
 const MAX_BYTES: u64 = 4096;
-
-/// 2024-01-01, in seconds since 1970: no release of this program is older, so a clock before it is wrong.
-pub const EARLIEST_UNIX: u64 = 1_704_067_200;
 
 /// How far apart two runs are that the clock does not order: more than one changes its records.
 const AHEAD: u64 = 1 << 20;

@@ -11,5 +11,5 @@ mod slots;
 mod tests;
 
 pub use directory::{StateDir, StateError};
-pub use epoch::{BootEpoch, EARLIEST_UNIX, next_boot_epoch, save_boot_epoch};
+pub use epoch::{BootEpoch, next_boot_epoch, save_boot_epoch};
 pub use slots::{Loaded, Slots};

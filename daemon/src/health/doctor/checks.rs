@@ -1,16 +1,16 @@
 //! The checks: pure functions from [`Facts`] to a verdict with its reason, fix and undo.
 
 use overlay_control::api::{FindingStatus, Problem};
+use overlay_plumbing::PlumbingConfig;
+use overlay_plumbing::desired::{Family, uses};
+use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
+use overlay_plumbing::interfaces::tunnels_in_the_way;
 use overlay_wire::ruleset::tables;
 
 use super::asked;
 use super::facts::{Facts, Inputs, Machine};
 use super::remedy::Action;
-use crate::storage::EARLIEST_UNIX;
-use overlay_plumbing::PlumbingConfig;
-use overlay_plumbing::desired::{Family, uses};
-use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
-use overlay_plumbing::interfaces::tunnels_in_the_way;
+use crate::clock::EARLIEST_UNIX;
 
 /// Clocks further apart than this make certificates and logs hard to judge, in seconds.
 const CLOCK_TOLERANCE: i64 = 60;

@@ -5,9 +5,14 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use overlay_control::api::Problem;
+use overlay_forwarder::netlink;
+use overlay_forwarder::underlay::route::interface_to;
+use overlay_plumbing::interfaces::Interface;
+use overlay_plumbing::lease::write_durably;
+use overlay_plumbing::sysctl::Sysctl;
+use overlay_plumbing::{PlumbingConfig, firewall};
 use overlay_wire::{HostId, ruleset};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
@@ -15,11 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::asked::{Asked, Sizes};
 use super::networkd::Networkd;
-use overlay_forwarder::netlink;
-use overlay_forwarder::underlay::route::interface_to;
-use overlay_plumbing::interfaces::Interface;
-use overlay_plumbing::lease::write_durably;
-use overlay_plumbing::{PlumbingConfig, firewall, sysctl::Sysctl};
+use crate::clock::unix_now;
 
 /// What the daemon knows and a look at the host cannot tell.
 #[derive(Debug, Clone, Default)]
@@ -138,7 +139,7 @@ pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
     facts.networkd =
         Networkd::read(Path::new("/"), names.filter(|name| *name == config.interface || is_link_name(name)));
     facts.underlay = outgoing_interfaces(&facts.inputs.endpoints, config.mark_socket);
-    facts.now_unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    facts.now_unix = unix_now();
     facts.clock_synchronised = clock_synchronised();
     facts.machine = Machine {
         id: fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned(),

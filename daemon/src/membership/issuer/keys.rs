@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use super::refusals::{export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused};
 use super::{IssuerTask, Unrenewed, done, not_committed};
 use crate::asking::{Question, Told};
+use crate::clock::unix_now;
 use crate::core::{Change, MembershipChange};
-use crate::membership::found::unix_now;
 
 /// How often another issuer is asked whether it is there, and how long each answer may take.
 const ROLL_CALL: (u32, Duration) = (3, Duration::from_secs(1));

@@ -12,7 +12,7 @@ pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::Internal, what, error.to_string(), "report this with the log lines around it")
 }
 
-pub(super) fn plumbing_error(error: &overlay_plumbing::PlumbingError) -> ApiError {
+pub(crate) fn plumbing_error(error: &overlay_plumbing::PlumbingError) -> ApiError {
     ApiError::new(Code::Plumbing, "the host cannot be plumbed", error.to_string(), error.next())
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn socket_error(error: SocketError) -> ApiError {
     }
 }
 
-pub(super) fn capability(what: String) -> ApiError {
+pub(crate) fn capability(what: String) -> ApiError {
     ApiError::new(
         Code::Capability,
         what,
@@ -48,7 +48,7 @@ pub(super) fn capability(what: String) -> ApiError {
     )
 }
 
-pub(super) fn device_error(error: DeviceError) -> ApiError {
+pub(crate) fn device_error(error: DeviceError) -> ApiError {
     let what = error.to_string();
     match error {
         DeviceError::NoTunDriver => ApiError::new(
@@ -93,4 +93,9 @@ pub(crate) fn on_one_line(error: &ApiError) -> ApiError {
         more => format!("{first}; and {more} more"),
     };
     ApiError { why, ..error.clone() }
+}
+
+/// A part of the daemon has stopped before it answered.
+pub(crate) fn ended(part: &str) -> ApiError {
+    ApiError::new(Code::Internal, format!("the {part} does not answer"), "it is stopping", "try again after a restart")
 }

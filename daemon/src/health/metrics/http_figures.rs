@@ -1,0 +1,35 @@
+//! What the HTTP server counts.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// What the server did so far.
+#[derive(Debug, Default)]
+pub struct HttpFigures {
+    /// Answers, by the first digit of their code: 2, 4, 5.
+    answered: [AtomicU64; 3],
+    /// Requests that wait for a change now.
+    pub(crate) waiting: AtomicU64,
+}
+
+impl HttpFigures {
+    /// Answers so far by kind of code.
+    pub(crate) fn answered(&self) -> [(&'static str, u64); 3] {
+        let [good, refused, failed] = &self.answered;
+        [("2xx", good), ("4xx", refused), ("5xx", failed)].map(|(name, count)| (name, count.load(Relaxed)))
+    }
+
+    /// Requests that wait for a change now.
+    pub(crate) fn waiting(&self) -> u64 {
+        self.waiting.load(Relaxed)
+    }
+
+    /// Counts an answer.
+    pub(crate) fn count(&self, status: axum::http::StatusCode) {
+        let place = match status.as_u16() {
+            500.. => 2,
+            400.. => 1,
+            _ => 0,
+        };
+        self.answered[place].fetch_add(1, Relaxed);
+    }
+}

@@ -1,0 +1,57 @@
+//! What is settled about this host when it starts as a member.
+
+use std::net::IpAddr;
+
+use overlay_config::Config;
+use overlay_plumbing::{self, Masquerade, PlumbingConfig, UnderlayTracking};
+use overlay_wire::{Mtu, Prefix};
+
+/// Length of the TUN's queue, in packets or super-packets.
+const TX_QUEUE_LEN: u32 = 1000;
+
+/// The host's own address in a prefix, which is also its containers' gateway: the first behind the network address.
+#[must_use]
+pub fn host_address(prefix: &Prefix) -> IpAddr {
+    prefix.nth(1).unwrap_or_else(|| prefix.addr())
+}
+
+/// The host's addresses: that of the first prefix of each family.
+#[must_use]
+pub fn host_addresses(prefixes: &[Prefix]) -> Vec<IpAddr> {
+    let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(host_address);
+    [first(true), first(false)].into_iter().flatten().collect()
+}
+
+/// What the plumbing is to make of this configuration.
+pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
+    let plumbing = &config.plumbing;
+    PlumbingConfig {
+        interface: config.overlay.interface.clone(),
+        encapsulator: overlay_forwarder::underlay::encapsulator::device_name(&config.overlay.interface),
+        mtu: u32::from(mtu.get()),
+        txqueuelen: TX_QUEUE_LEN,
+        host_addresses: host_addresses(&config.node.prefixes),
+        own_prefixes: config.node.prefixes.clone(),
+        pool: config.overlay.pool.clone(),
+        tables: overlay_plumbing::Tables {
+            local: plumbing.table_local,
+            overlay: plumbing.table_overlay,
+            egress: plumbing.table_egress,
+        },
+        rule_priority: plumbing.rule_priority,
+        route_protocol: plumbing.route_protocol,
+        mark_container: plumbing.mark_container,
+        mark_socket: plumbing.mark_socket,
+        group: plumbing.group,
+        nft_table: plumbing.nft_table.clone(),
+        masquerade: match (plumbing.masquerade, plumbing.masquerade_remote) {
+            (true, true) => Masquerade::On,
+            (true, false) => Masquerade::OwnOnly,
+            (false, _) => Masquerade::Off,
+        },
+        shortcut: plumbing.shortcut,
+        underlay_tracking: UnderlayTracking::Skip,
+        listen_port: config.overlay.listen_port,
+        state_dir: config.paths.state_dir.clone(),
+    }
+}

@@ -1,0 +1,42 @@
+//! Giving a membership up.
+
+use overlay_config::{Config, Layer};
+use overlay_control::{ApiError, Code};
+
+use crate::errors::config_error;
+use crate::membership::Store;
+
+/// Removes what is kept of a membership, and settings that only it gave a meaning.
+///
+/// # Errors
+/// When a file cannot be removed or written.
+pub(crate) fn leave(store: &Store, config: &Config, keep_identity: bool) -> Result<(), ApiError> {
+    forget_encapsulations(config)?;
+    store.erase().map_err(|error| error.to_api())?;
+    if keep_identity {
+        return Ok(());
+    }
+    match std::fs::remove_file(&config.node.identity_file) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(ApiError::new(
+            Code::Io,
+            format!("the identity {} stays", config.node.identity_file.display()),
+            error.to_string(),
+            "remove it by hand; the membership is gone",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Takes back how members are reached: the next cluster has others, and its underlay need not be trusted.
+fn forget_encapsulations(config: &Config) -> Result<(), ApiError> {
+    let path = config.paths.cli_layer();
+    let mut layer = Layer::load(&path).map_err(|problems| config_error(&path, &problems))?;
+    if layer.encapsulation.take().is_none() && layer.member_encapsulation.is_empty() {
+        return Ok(());
+    }
+    layer.member_encapsulation.clear();
+    layer.store(&path).map_err(|error| {
+        let next = "make the state directory writable; this host is still a member";
+        ApiError::new(Code::Io, "the settings of members cannot be taken back", error.to_string(), next)
+    })
+}
