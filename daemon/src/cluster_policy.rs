@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use arc_swap::ArcSwap;
 use overlay_control::ApiError;
 use overlay_routing::policy::{PolicyRefusal, PolicyTracker, Rules, SavedPolicy, read_rules};
 use overlay_wire::HostId;
@@ -12,6 +13,7 @@ use overlay_wire::policy::PolicySet;
 use tokio::sync::oneshot;
 
 use crate::clock::unix_now;
+use crate::settings::Settings;
 
 /// What each host made of the newest policies, and when that was heard first.
 pub(crate) type Heard = BTreeMap<HostId, (PolicyStatus, Instant)>;
@@ -80,4 +82,22 @@ pub enum PolicyChange {
         /// What became of them.
         outcome: Result<(), PolicyRefusal>,
     },
+}
+
+/// The policy of the whole cluster, as the director publishes it.
+#[derive(Debug)]
+pub(crate) struct ClusterPolicy {
+    /// The policy of the whole cluster, and what this host made of it.
+    pub(crate) state: ArcSwap<PolicyState>,
+    /// What members, this host included, made of it, and when that was heard first.
+    pub(crate) heard: ArcSwap<Heard>,
+}
+
+impl ClusterPolicy {
+    /// The policy in force: the cluster's, where there is one that this host could take, else its own.
+    #[must_use]
+    pub(crate) fn in_force(&self, settings: &Settings) -> Arc<PolicySet> {
+        let cluster = self.state.load().rules.clone();
+        cluster.unwrap_or_else(|| Arc::new(settings.config.load().policy.clone()))
+    }
 }

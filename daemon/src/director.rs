@@ -30,9 +30,9 @@ use overlay_forwarder::netlink::has_ipsec_policies;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
-use overlay_plumbing::LearnedRoutes;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::linked;
+use overlay_plumbing::{LearnedRoutes, PlumbingHandle};
 use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, OwnHost, StaticMember};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::gossip::RouteAnnouncement;
@@ -42,18 +42,28 @@ use tokio::sync::mpsc;
 
 use crate::asking::{Listeners, Question, Told};
 use crate::clock::unix_ms;
-use crate::core::{Change, Core, View};
+use crate::cluster_policy::ClusterPolicy;
 use crate::director::rebuild::{Known, MemberInput, rebuild};
+use crate::director_handle::{Change, DirectorHandle};
+use crate::discovery::names::NameState;
+use crate::discovery::services::ServiceState;
 use crate::gossip_sockets::GossipSockets;
-use crate::membership::{Kept, Work};
-use crate::settings::check_identities;
+use crate::gossip_view::{GossipView, View, announced_in_use};
+use crate::health::events::EventLog;
+use crate::host_facts::HostFacts;
+use crate::limits::Limits;
+use crate::membership::{Kept, MembershipState, Work};
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::problem_board::ProblemBoard;
+use crate::settings::{Settings, check_identities};
 use path_mtus::PathMtus;
 use path_probes::{PathProbes, echo_ends};
 
 pub(crate) use journal::Journal;
 pub(crate) use services::ServiceDesk;
 pub(crate) use stale::Stale;
-pub(crate) use traces::TraceDesk;
+pub(crate) use traces::{AnswerTrace, TraceDesk};
 
 /// How often a peer is probed whose data path is up.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -82,10 +92,43 @@ pub(crate) const ANYWHERE: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
 ];
 
+/// The parts that the director reads and publishes to.
+#[derive(Debug)]
+pub(crate) struct DirectorParts {
+    /// The way to the director.
+    pub(crate) director: Arc<DirectorHandle>,
+    /// Events.
+    pub(crate) events: EventLog,
+    /// What gossip last reported.
+    pub(crate) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(crate) host_facts: Arc<HostFacts>,
+    /// Limits on rates.
+    pub(crate) limits: Arc<Limits>,
+    /// The membership.
+    pub(crate) member_state: Arc<MembershipState>,
+    /// Names.
+    pub(crate) name_state: Arc<NameState>,
+    /// The packet path.
+    pub(crate) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(crate) peer_table: Arc<PeerTable>,
+    /// The host plumbing.
+    pub(crate) plumbing: PlumbingHandle,
+    /// The policy of the whole cluster.
+    pub(crate) policy_state: Arc<ClusterPolicy>,
+    /// What is wrong.
+    pub(crate) problem_board: Arc<ProblemBoard>,
+    /// Services.
+    pub(crate) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
+}
+
 /// The director's state.
 pub struct Director {
     /// Shared state.
-    pub core: Arc<Core>,
+    pub(crate) parts: Arc<DirectorParts>,
     /// Gossip.
     pub gossip: Gossip,
     /// To send with.
@@ -130,6 +173,10 @@ pub struct Director {
     pub(crate) must_keep: bool,
     /// The policy of the whole cluster.
     pub(crate) policy: PolicyDriver,
+    /// Addresses of containers whose labels do not fit what this host may publish.
+    pub(crate) labels_left_out: usize,
+    /// Works out what a member that asks about a packet is told.
+    pub(crate) answer_trace: AnswerTrace,
     /// Services.
     pub(crate) services: ServiceDesk,
 }
@@ -148,7 +195,7 @@ impl Director {
 
     /// Runs until `stop` is told; [`Self::begin`] comes first.
     pub async fn run(mut self, mut stop: tokio::sync::watch::Receiver<bool>) {
-        let changed = self.underlay.open(&self.core);
+        let changed = self.underlay.open(&self.parts);
         let mut look: Option<Instant> = None;
         let mut probe = tokio::time::interval(PROBE_FIRST);
         probe.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -162,11 +209,11 @@ impl Director {
         paths.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut mtus, mut had_ipsec) = (PathMtus::default(), false);
         let mut path_probes = PathProbes::default();
-        let mut openings = self.core.plumbing.openings();
-        let mut names = self.core.plumbing.names();
-        let mut identities = self.core.plumbing.identities();
-        let mut residents = self.core.plumbing.residents();
-        let mut registered = self.core.registry.subscribe();
+        let mut openings = self.parts.plumbing.openings();
+        let mut names = self.parts.plumbing.names();
+        let mut identities = self.parts.plumbing.identities();
+        let mut residents = self.parts.plumbing.residents();
+        let mut registered = self.parts.service_state.registry.subscribe();
         // Somebody may have registered since the beginning.
         registered.mark_changed();
         let mut keep = tokio::time::interval(KEEP_EVERY);
@@ -240,14 +287,14 @@ impl Director {
                 }
                 _ = keep.tick(), if self.is_unkept => self.keep(),
                 _ = paths.tick() => {
-                    let is_asked = self.core.config.load().may_send_plain();
+                    let is_asked = self.parts.settings.config.load().may_send_plain();
                     let has_ipsec = is_asked && has_ipsec_policies();
                     if has_ipsec != had_ipsec {
                         had_ipsec = has_ipsec;
                         self.drain(true);
                     }
                     // Peers can cause both, so the rebuild goes by its budget.
-                    if mtus.have_moved(&self.core) | path_probes.advance(&self.core, Instant::now()) {
+                    if mtus.have_moved(&self.parts) | path_probes.advance(&self.parts, Instant::now()) {
                         self.stale.outdated.snapshot = true;
                         self.drain_in_time();
                     }
@@ -298,14 +345,14 @@ impl Director {
                     self.transmit();
                 }
                 GossipEvent::OwnIdentityElsewhere { .. } => {
-                    *self.core.twin.lock() = Some("another machine of this cluster".to_owned());
+                    *self.parts.gossip_view.twin.lock() = Some("another machine of this cluster".to_owned());
                 }
                 _ => {}
             }
             self.trace_event(&event);
             self.listeners.tell(&event);
             let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
-            self.journal.record(&self.core.events, &event, name, now);
+            self.journal.record(&self.parts.events, &event, name, now);
             self.policy_event(&event);
             cut.extend(self.membership_event(&event));
         }
@@ -333,7 +380,10 @@ impl Director {
             self.cut(host);
         }
         if self.gossip.has_caught_up() {
-            self.core.issuer_news.send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
+            self.parts
+                .member_state
+                .issuer_news
+                .send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
         }
         self.policy_turn();
         if self.must_keep {
@@ -363,8 +413,8 @@ impl Director {
 
     fn rebuild(&mut self) {
         let now = Instant::now();
-        let core = Arc::clone(&self.core);
-        let config = core.config.load_full();
+        let parts = Arc::clone(&self.parts);
+        let config = parts.settings.config.load_full();
         let members = self.gossip.members();
         let rib = self.gossip.rib();
         let by_identity: BTreeMap<HostId, &overlay_config::Member> = config
@@ -389,18 +439,18 @@ impl Director {
             })
             .collect();
         let (networks, identities) = (self.gossip.networks(), self.gossip.identities());
-        let services = &core.catalogue.load().catalogue;
+        let services = &parts.service_state.catalogue.load().catalogue;
         let known = Known { rib: &rib, networks: &networks, identities: &identities, services };
-        let rebuilt = rebuild(&core, &config, &inputs, known);
+        let rebuilt = rebuild(&parts, &config, &inputs, known);
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
         }
-        core.shared.snapshot.store(Arc::new(rebuilt.snapshot));
-        if core.shared.waits_for_labels.load(Relaxed) != 0 {
-            core.workers.look_again();
+        parts.packet_path.shared.snapshot.store(Arc::new(rebuilt.snapshot));
+        if parts.packet_path.shared.waits_for_labels.load(Relaxed) != 0 {
+            parts.packet_path.workers.look_again();
         }
-        let announced = core.announced_in_use(&rib);
-        core.view.store(Arc::new(View {
+        let announced = announced_in_use(&rib);
+        parts.gossip_view.view.store(Arc::new(View {
             verdicts: self.gossip.announced_verdicts(),
             observed: self.gossip.observed_addresses().into_iter().collect(),
             outside: self.gossip.outside_endpoints().to_vec(),
@@ -415,15 +465,16 @@ impl Director {
         }));
         let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
         // The kernel leads to virtual addresses only while there are some.
-        let virtuals = if core.shared.services.load().is_empty() { Vec::new() } else { config.services.cidr.clone() };
+        let virtuals =
+            if parts.packet_path.shared.services.load().is_empty() { Vec::new() } else { config.services.cidr.clone() };
         let learned = LearnedRoutes { announced, networks: options, virtuals, ..rebuilt.learned };
-        if self.learned.as_ref() != Some(&learned) && core.plumbing.try_set_routes(learned.clone()) {
+        if self.learned.as_ref() != Some(&learned) && parts.plumbing.try_set_routes(learned.clone()) {
             self.learned = Some(learned);
         }
         self.host_policy_taken = true;
         if self.host_policy.as_deref() != Some(&rebuilt.host_policy) {
             let policy = Arc::new(rebuilt.host_policy);
-            self.host_policy_taken = core.plumbing.try_set_host_policy(Arc::clone(&policy));
+            self.host_policy_taken = parts.plumbing.try_set_host_policy(Arc::clone(&policy));
             if self.host_policy_taken {
                 self.host_policy = Some(policy);
                 self.host_policies_given += 1;
@@ -461,11 +512,11 @@ impl Director {
                 let _ = done.send(self.publish_identities());
             }
             Change::Reload(done) => {
-                let (path, layer) = (&self.core.config_path, self.core.layer.as_ref());
+                let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
                 let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
                 let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
                 let outcome = match loaded {
-                    Ok((config, text)) => self.apply(config).inspect(|_| *self.core.file_text.lock() = text),
+                    Ok((config, text)) => self.apply(config).inspect(|_| *self.parts.settings.file_text.lock() = text),
                     Err(problems) => Err(ApiError::new(
                         Code::Config,
                         "the configuration was not reloaded",
@@ -475,12 +526,12 @@ impl Director {
                 };
                 match &outcome {
                     Ok(changes) => {
-                        self.core.reloads.applied.fetch_add(1, Relaxed);
-                        self.core.events.info("config-reloaded", None, format!("{} values changed", changes.len()));
+                        self.parts.settings.reloads.applied.fetch_add(1, Relaxed);
+                        self.parts.events.info("config-reloaded", None, format!("{} values changed", changes.len()));
                     }
                     Err(error) => {
-                        self.core.reloads.refused.fetch_add(1, Relaxed);
-                        self.core.events.warn("config-refused", None, error.why.clone());
+                        self.parts.settings.reloads.refused.fetch_add(1, Relaxed);
+                        self.parts.events.warn("config-refused", None, error.why.clone());
                     }
                 }
                 let _ = done.send(outcome);
@@ -492,7 +543,7 @@ impl Director {
     fn apply(&mut self, next: Config) -> Result<Vec<overlay_config::Change>, ApiError> {
         let now = Instant::now();
         check_identities(&next)?;
-        let changes = overlay_config::diff(&self.core.config.load(), &next);
+        let changes = overlay_config::diff(&self.parts.settings.config.load(), &next);
         let restart: Vec<&str> = changes
             .iter()
             .filter(|change| change.applies == Applies::Restart)
@@ -509,14 +560,16 @@ impl Director {
         let refused = |error: overlay_routing::gossip::GossipError| {
             ApiError::new(Code::Config, "nothing was changed", error.to_string(), "shorten the list and try again")
         };
-        let endpoints = own_endpoints(&next, &self.core.view.load().members, self.underlay.found());
-        let old = self.core.config.load_full();
+        let endpoints = own_endpoints(&next, &self.parts.gossip_view.view.load().members, self.underlay.found());
+        let old = self.parts.settings.config.load_full();
         // Each step refuses or takes effect; earlier ones are taken back when a later one refuses.
         let steps = self
             .gossip
             .set_members(static_members(&next), now)
             .and_then(|()| self.gossip.announce(announcements(&next), now))
-            .and_then(|()| endpoints::set_own(&mut self.gossip, &next, own_host(&self.core, &next, &endpoints), now));
+            .and_then(|()| {
+                endpoints::set_own(&mut self.gossip, &next, own_host(&self.parts.host_facts, &next, &endpoints), now)
+            });
         if let Err(error) = steps {
             let _ = self.gossip.set_members(static_members(&old), now);
             let _ = self.gossip.announce(announcements(&old), now);
@@ -524,23 +577,27 @@ impl Director {
         }
         self.gossip.set_foreign(foreign_prefixes(&next), now);
         self.endpoints = endpoints;
-        self.core.own_endpoints.store(Arc::new(self.endpoints.clone()));
+        self.parts.gossip_view.own_endpoints.store(Arc::new(self.endpoints.clone()));
         if next.log.level != old.log.level {
             crate::logging::set_level(next.log.level);
         }
-        if let Err(error) = self.core.registry.apply(&next.services, &self.core.catalogue.load().catalogue, unix_ms()) {
-            self.core.events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
+        if let Err(error) = self.parts.service_state.registry.apply(
+            &next.services,
+            &self.parts.service_state.catalogue.load().catalogue,
+            unix_ms(),
+        ) {
+            self.parts.events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
         }
-        self.core.config.store(Arc::new(next));
+        self.parts.settings.config.store(Arc::new(next));
         self.drain(true);
         Ok(changes)
     }
 
     async fn worker_event(&mut self, event: WorkerEvent) {
-        let events = &self.core.events;
+        let events = &self.parts.events;
         match event {
             WorkerEvent::DeviceLost => events.warn("device-lost", None, "the TUN device vanished; it is made again"),
-            WorkerEvent::DeviceBack => match self.core.plumbing.reconcile().await {
+            WorkerEvent::DeviceBack => match self.parts.plumbing.reconcile().await {
                 Ok(_) => events.info("device-back", None, "addresses and routes are back"),
                 Err(error) => events.warn("device-back", None, error.to_string()),
             },
@@ -554,7 +611,7 @@ impl Director {
                         "our own datagrams came back through the TUN and were dropped; rules are looked at again",
                     );
                     // The outcome is reported by the plumbing itself.
-                    let _ = self.core.plumbing.reconcile().await;
+                    let _ = self.parts.plumbing.reconcile().await;
                 }
             }
             WorkerEvent::Rules(decided, suppressed) => self.record_rules(&decided, suppressed),
@@ -571,7 +628,7 @@ impl Director {
     }
 
     fn record_rules(&self, decided: &[RuleEvent], suppressed: u64) {
-        let snapshot = self.core.shared.snapshot.load();
+        let snapshot = self.parts.packet_path.shared.snapshot.load();
         let policy = &snapshot.tables.policy;
         for event in decided {
             // Rules that were replaced meanwhile no longer say which one it was.
@@ -580,10 +637,10 @@ impl Director {
                 .flatten()
                 .map_or_else(|| format!("rule {}", event.rule + 1), ToString::to_string);
             let kind = if event.audit { "policy-audit" } else { "policy-log" };
-            self.core.events.info(kind, Some(&event.tuple.to_string()), format!("{}: {rule}", event.action));
+            self.parts.events.info(kind, Some(&event.tuple.to_string()), format!("{}: {rule}", event.action));
         }
         if suppressed > 0 {
-            self.core.events.warn("policy-log", None, format!("{suppressed} more decisions were not logged"));
+            self.parts.events.warn("policy-log", None, format!("{suppressed} more decisions were not logged"));
         }
     }
 
@@ -596,7 +653,7 @@ impl Director {
     /// be used as soon as they are back.
     fn probe_lost(&mut self) {
         let (now, lost) = (Instant::now(), self.services.lost.clone());
-        let peers = self.core.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
+        let peers = self.parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
         let late = peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None });
         let wanted: BTreeSet<HostId> =
             late.take(services::MAX_LOST).chain(lost.iter().copied().take(services::MAX_LOST)).collect();
@@ -614,10 +671,10 @@ impl Director {
 
     fn probe_some(&mut self, wanted: impl Fn(HostId) -> bool) {
         let now = Instant::now();
-        let view = self.core.view.load_full();
+        let view = self.parts.gossip_view.view.load_full();
         for member in view.members.iter().filter(|member| wanted(member.host)) {
-            let Some(peer) = self.core.find_peer(&PeerKind::Member(member.host)) else { continue };
-            let Some((from, to)) = echo_ends(&self.core, member) else { continue };
+            let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
+            let Some((from, to)) = echo_ends(&self.parts.host_facts, member) else { continue };
             let (sequence, before) = {
                 let mut probes = peer.probes.lock();
                 let before = probes.state();
@@ -627,10 +684,12 @@ impl Director {
             self.services.note_data_path(member, after, now);
             self.note_data_path(member, after, now);
             if before != after && after == DataState::Down {
-                self.core.events.warn("data-down", Some(&member.name), "three data-path probes in a row were lost");
+                self.parts.events.warn("data-down", Some(&member.name), "three data-path probes in a row were lost");
             }
-            if let Some(packet) = probe::echo_request(from, to, self.core.shared.probe_id, sequence, probe::PAYLOAD) {
-                self.core.workers.inject(packet);
+            if let Some(packet) =
+                probe::echo_request(from, to, self.parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD)
+            {
+                self.parts.packet_path.workers.inject(packet);
             }
         }
         self.transmit();
@@ -675,13 +734,13 @@ pub fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
 
 /// What this host says about itself.
 #[must_use]
-pub fn own_host(core: &Core, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
+pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
     OwnHost {
         name: config.node.name.clone(),
         endpoints: endpoints.to_vec(),
-        wireguard_key: core.keys.public(),
+        wireguard_key: host_facts.keys.public(),
         encapsulation: config.overlay.encapsulation,
-        mtu: core.mtu,
+        mtu: host_facts.mtu,
         features: FEATURE_CLOCK | FEATURE_PATHS | FEATURE_TRACE | FEATURE_COPIES | FEATURE_ON_FAIL,
         software: env!("CARGO_PKG_VERSION").to_owned(),
         prefixes: config.node.prefixes.clone(),

@@ -1,10 +1,14 @@
 //! What is settled about this host when it starts as a member.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use overlay_config::Config;
+use overlay_forwarder::wireguard::Keys;
 use overlay_plumbing::{self, Masquerade, PlumbingConfig, UnderlayTracking};
-use overlay_wire::{Mtu, Prefix};
+use overlay_routing::identity::IdentityPublic;
+use overlay_wire::{HostId, Mtu, Prefix};
 
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
@@ -54,4 +58,25 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
         listen_port: config.overlay.listen_port,
         state_dir: config.paths.state_dir.clone(),
     }
+}
+
+/// What does not change while this host is a member.
+#[derive(Debug)]
+pub struct HostFacts {
+    /// Our host id.
+    pub(crate) id: HostId,
+    /// Our identity.
+    pub(crate) identity: IdentityPublic,
+    /// Our WireGuard keys.
+    pub(crate) keys: Keys,
+    /// MTU of the TUN.
+    pub(crate) mtu: Mtu,
+    /// Our overlay addresses.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// When the daemon started, by the wall clock.
+    pub(crate) started: SystemTime,
+    /// Whether a kernel tunnel stands in the way of plain encapsulations.
+    pub(crate) kernel_tunnels: BTreeMap<String, String>,
+    /// Whether super-packets cross the device.
+    pub(crate) offload: overlay_forwarder::device::Offload,
 }

@@ -1,9 +1,12 @@
 //! The configuration in force, and where it came from.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 
+use arc_swap::ArcSwap;
 use overlay_config::{Config, MembershipLayer};
 use overlay_control::{ApiError, Code};
+use parking_lot::Mutex;
 
 use crate::errors::config_error;
 
@@ -33,4 +36,38 @@ pub fn check_identities(config: &Config) -> Result<(), ApiError> {
         }
     }
     Ok(())
+}
+
+/// How reloads of the configuration ended.
+#[derive(Debug, Default)]
+pub struct Reloads {
+    /// Put in force, changes or not.
+    pub applied: AtomicU64,
+    /// Refused whole.
+    pub refused: AtomicU64,
+}
+
+/// The configuration in force, and its sources.
+#[derive(Debug)]
+pub struct Settings {
+    /// The configuration in force.
+    pub(crate) config: ArcSwap<Config>,
+    /// The file it came from.
+    pub(crate) path: PathBuf,
+    /// The text of the file in force: changes of the command line are laid over it, not over later edits.
+    pub(crate) file_text: Mutex<String>,
+    /// The layer of the membership, where this host has one.
+    pub(crate) layer: Option<MembershipLayer>,
+    /// The CLI layer's file may be written by one change at a time.
+    pub(crate) layer_lock: tokio::sync::Mutex<()>,
+    /// Reloads so far.
+    pub(crate) reloads: Reloads,
+}
+
+impl Settings {
+    /// The cluster id.
+    #[must_use]
+    pub(crate) fn cluster(&self) -> [u8; 32] {
+        overlay_routing::gossip::cluster_id(&self.config.load().overlay.cluster)
+    }
 }

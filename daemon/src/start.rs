@@ -3,6 +3,7 @@
 
 mod locks;
 mod member;
+mod parts;
 mod removal;
 pub(crate) mod signals;
 mod sockets;

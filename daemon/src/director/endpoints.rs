@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 use super::sources::Sources;
 use super::{ANYWHERE, Director};
-use crate::core::Core;
+use crate::director::DirectorParts;
 use crate::host_facts::plumbing_config;
 use lookup::Lookups;
 
@@ -46,15 +46,15 @@ pub struct Underlay {
 
 impl Underlay {
     /// Opens netlink; what is told whenever the kernel reports a change. Without netlink the timer alone brings looks.
-    pub(super) fn open(&mut self, core: &Core) -> Arc<Notify> {
-        let changed = Arc::clone(&core.underlay_changed);
-        let config = plumbing_config(&core.config.load(), core.mtu);
+    pub(super) fn open(&mut self, parts: &DirectorParts) -> Arc<Notify> {
+        let changed = Arc::clone(&parts.director.underlay_changed);
+        let config = plumbing_config(&parts.settings.config.load(), parts.host_facts.mtu);
         let opened = watch(&config, Arc::clone(&changed)).and_then(|()| Uplinks::open());
         match opened {
             Ok(uplinks) => self.uplinks = Some(uplinks),
             Err(error) => {
                 let why = format!("own addresses are looked at every 10 s only: {error}");
-                core.events.warn("underlay-not-watched", None, why);
+                parts.events.warn("underlay-not-watched", None, why);
             }
         }
         changed
@@ -81,8 +81,8 @@ impl Director {
     pub(super) async fn refresh_underlay(&mut self) {
         self.look_up_names(Instant::now());
         self.point_to_members(Instant::now());
-        let config = self.core.config.load_full();
-        let view = self.core.view.load_full();
+        let config = self.parts.settings.config.load_full();
+        let view = self.parts.gossip_view.view.load_full();
         let ways = ways(&config, &view.members);
         let sources: BTreeSet<IpAddr> = ways.values().copied().collect();
         let is_first = self.underlay.last_look.is_none();
@@ -107,18 +107,18 @@ impl Director {
         let is_moved = endpoints != self.endpoints;
         if is_moved {
             if !is_first {
-                self.core.events.info("underlay-changed", None, format!("own endpoints are now {endpoints:?}"));
+                self.parts.events.info("underlay-changed", None, format!("own endpoints are now {endpoints:?}"));
             }
             self.endpoints = endpoints;
-            self.core.own_endpoints.store(Arc::new(self.endpoints.clone()));
-            let own = super::own_host(&self.core, &config, &self.endpoints);
+            self.parts.gossip_view.own_endpoints.store(Arc::new(self.endpoints.clone()));
+            let own = super::own_host(&self.parts.host_facts, &config, &self.endpoints);
             if let Err(error) = set_own(&mut self.gossip, &config, own, now) {
-                self.core.events.warn("own-record", None, error.to_string());
+                self.parts.events.warn("own-record", None, error.to_string());
             }
         }
         if is_moved || is_rerouted {
             // What is sent now leaves from where the kernel says, and its arrival tells the members where we are.
-            for peer in self.core.all_peers() {
+            for peer in self.parts.peer_table.all_peers() {
                 if let Some(path) = &mut peer.state.lock().path {
                     path.source = None;
                 }
@@ -130,7 +130,7 @@ impl Director {
 
     /// A member answers at another address: its tunnel follows unless packets prove a newer one later.
     pub(super) fn move_path(&self, host: HostId, endpoint: SocketAddr) {
-        if let Some(peer) = self.core.find_peer(&PeerKind::Member(host)) {
+        if let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(host)) {
             Peer::learn_path(&mut peer.state.lock(), endpoint, self.gossip.source_towards(host, endpoint));
         }
     }

@@ -13,13 +13,13 @@ impl Director {
     /// Publishes the labels that the plumbing has; in force on this host when it returns, but for what the kernel filters:
     /// which policy of those that the plumbing was given has them, unless it could not be given.
     pub(super) fn publish_identities(&mut self) -> Option<u64> {
-        self.labels_published = self.core.plumbing.identities().borrow().clone();
+        self.labels_published = self.parts.plumbing.identities().borrow().clone();
         self.gossip.await_identities(&self.labels_published.awaited);
         let left_out = self.gossip.publish_identities(&self.labels_published.known, Instant::now());
-        let before = self.core.identities_left_out.swap(left_out, std::sync::atomic::Ordering::Relaxed);
+        let before = std::mem::replace(&mut self.labels_left_out, left_out);
         if left_out > before {
             let told = format!("{left_out} addresses of containers do not fit: rules about labels deny them elsewhere");
-            self.core.events.warn("labels-full", None, told);
+            self.parts.events.warn("labels-full", None, told);
         }
         // Changed labels have everything built anew.
         self.drain(!self.host_policy_taken);
@@ -28,7 +28,7 @@ impl Director {
 
     /// Publishes them where that was not done yet.
     pub(super) fn settle_labels(&mut self) {
-        if *self.core.plumbing.identities().borrow() != self.labels_published {
+        if *self.parts.plumbing.identities().borrow() != self.labels_published {
             self.publish_identities();
         }
     }
@@ -47,7 +47,7 @@ impl Director {
 
     /// Containers of this host begin flows towards peers.
     pub(super) fn introduce(&mut self, pairs: &[(IpAddr, PeerIndex)]) {
-        let peers = self.core.all_peers();
+        let peers = self.parts.peer_table.all_peers();
         for (address, peer) in pairs {
             let peer = peers.iter().find(|known| known.index == *peer);
             if let Some(PeerKind::Member(host)) = peer.map(|peer| &peer.kind) {

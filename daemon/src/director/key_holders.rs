@@ -9,13 +9,13 @@ use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 
 use overlay_config::{Config, ForeignKind};
+use overlay_forwarder::peers::PeerKind;
+use overlay_forwarder::wireguard::PublicKeyBytes;
 use overlay_routing::gossip::{DownReason, MemberView};
 use overlay_wire::HostId;
 
-use crate::core::Core;
+use crate::director::DirectorParts;
 use crate::director::rebuild::MemberInput;
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::wireguard::PublicKeyBytes;
 
 /// One that says it has a key.
 #[derive(Debug, Clone, Copy)]
@@ -36,8 +36,8 @@ impl<'a> Claim<'a> {
         Self { name, host: None, has_tunnel: true, has_left: false, address: None }
     }
 
-    fn of_member(core: &Core, view: &'a MemberView, key: &PublicKeyBytes) -> Self {
-        let peer = core.find_peer(&PeerKind::Member(view.host));
+    fn of_member(parts: &DirectorParts, view: &'a MemberView, key: &PublicKeyBytes) -> Self {
+        let peer = parts.peer_table.find_peer(&PeerKind::Member(view.host));
         let has_left = view.down_reason == Some(DownReason::Left);
         // Whoever has not answered there only says that it is at an address.
         let address = if has_left { view.endpoint } else { view.validated_source };
@@ -71,7 +71,7 @@ impl<'a> Claim<'a> {
 pub(crate) struct KeyHolders<'a>(HashMap<PublicKeyBytes, Claim<'a>>);
 
 impl<'a> KeyHolders<'a> {
-    pub(crate) fn new(core: &Core, config: &'a Config, members: &[MemberInput<'a>]) -> Self {
+    pub(crate) fn new(parts: &DirectorParts, config: &'a Config, members: &[MemberInput<'a>]) -> Self {
         let mut holders = Self::default();
         for peer in &config.peers {
             if let ForeignKind::Wireguard { public_key, .. } = &peer.kind {
@@ -80,7 +80,7 @@ impl<'a> KeyHolders<'a> {
         }
         for MemberInput { view, .. } in members {
             if let Some(record) = &view.host_record {
-                holders.claim(record.wireguard_key, Claim::of_member(core, view, &record.wireguard_key));
+                holders.claim(record.wireguard_key, Claim::of_member(parts, view, &record.wireguard_key));
             }
         }
         holders

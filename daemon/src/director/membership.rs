@@ -18,8 +18,8 @@ use overlay_wire::membership::SignedCertificate;
 
 use super::Director;
 use crate::clock::unix_now;
-use crate::core::{Core, MembershipChange};
-use crate::membership::{Bytes, Kept, Work};
+use crate::director_handle::MembershipChange;
+use crate::membership::{Bytes, Kept, MembershipState, Work};
 
 /// The kinds of records that an issuer goes by.
 const FOR_ISSUERS: [RecordKind; 4] =
@@ -94,7 +94,7 @@ impl Director {
             }
             MembershipChange::OwnCertificate(certificate) => {
                 if let Err(error) = self.gossip.set_certificate(*certificate, now) {
-                    self.core.events.warn("certificate-refused", None, error.to_string());
+                    self.parts.events.warn("certificate-refused", None, error.to_string());
                 }
             }
             MembershipChange::BecomeIssuer => self.gossip.set_issuer(true),
@@ -121,8 +121,8 @@ impl Director {
     pub(super) fn membership_event(&mut self, event: &GossipEvent) -> Option<HostId> {
         // `status` hears of it when something is kept.
         self.must_keep |= matches!(event, GossipEvent::ClockSuspected { .. });
-        let events = self.core.events.clone();
-        let name = |host: &HostId| self.core.name_of(*host);
+        let events = self.parts.events.clone();
+        let name = |host: &HostId| self.parts.gossip_view.name_of(*host, &self.parts.peer_table);
         match event {
             GossipEvent::MemberAdded { host } => {
                 let name = self.gossip.member(*host).map_or_else(|| host.to_string(), |member| member.name);
@@ -172,7 +172,7 @@ impl Director {
             GossipEvent::RecordChanged { key } => {
                 self.is_unkept = true;
                 if FOR_ISSUERS.contains(&key.kind) {
-                    self.core.issuer_news.send_modify(|_| ());
+                    self.parts.member_state.issuer_news.send_modify(|_| ());
                 }
             }
             _ => {}
@@ -182,9 +182,9 @@ impl Director {
 
     /// Cuts the flows of a host that is no member any more; its session went with the rebuild.
     pub(super) fn cut(&self, host: HostId) {
-        if let Some(peer) = self.core.find_peer(&PeerKind::Member(host)) {
+        if let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(host)) {
             let selector = FlowSelector { peer: Some(peer.index), ..FlowSelector::default() };
-            let cut = self.core.conntrack.kill(&selector);
+            let cut = self.parts.packet_path.conntrack.kill(&selector);
             tracing::info!(peer = %peer.name, flows = cut, "flows cut");
         }
     }
@@ -205,7 +205,7 @@ impl Director {
     pub(super) fn keep(&mut self) {
         (self.is_unkept, self.must_keep) = (false, false);
         let Some(kept) = self.kept() else { return };
-        publish(&self.core, &self.gossip);
+        publish(&self.parts.member_state, &self.gossip);
         self.keeper.send_if_modified(|newest| {
             let differs = newest.as_ref() != Some(&kept);
             *newest = Some(kept);
@@ -215,11 +215,11 @@ impl Director {
 }
 
 /// Shows the others the own certificate and what is trusted.
-pub(crate) fn publish(core: &Core, gossip: &Gossip) {
-    core.own_certificate.store(gossip.certificate().cloned().map(Arc::new));
-    core.trusted.store(Arc::new(gossip.trusted().to_vec()));
-    core.revoked.store(Arc::new(gossip.revoked().clone()));
-    core.is_clock_suspect.store(gossip.is_clock_suspect(), std::sync::atomic::Ordering::Relaxed);
+pub(crate) fn publish(member_state: &MembershipState, gossip: &Gossip) {
+    member_state.own_certificate.store(gossip.certificate().cloned().map(Arc::new));
+    member_state.trusted.store(Arc::new(gossip.trusted().to_vec()));
+    member_state.revoked.store(Arc::new(gossip.revoked().clone()));
+    member_state.is_clock_suspect.store(gossip.is_clock_suspect(), std::sync::atomic::Ordering::Relaxed);
 }
 
 #[cfg(test)]

@@ -28,18 +28,18 @@ pub(super) fn concerns(event: &GossipEvent) -> bool {
 impl Director {
     /// Publishes the names of this host's containers.
     pub(super) fn publish_names(&mut self) {
-        let names = self.core.plumbing.names().borrow().clone();
+        let names = self.parts.plumbing.names().borrow().clone();
         self.gossip.publish_names(&names, Instant::now());
         self.rebuild_zone();
     }
 
     /// Builds the zone that the server of names answers from.
     pub(super) fn rebuild_zone(&mut self) {
-        let config = self.core.config.load();
+        let config = self.parts.settings.config.load();
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();
-        let serial = self.core.zone.load().serial().wrapping_add(1);
-        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &self.core.host_addresses, serial) else {
+        let serial = self.parts.name_state.zone.load().serial().wrapping_add(1);
+        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &self.parts.host_facts.addresses, serial) else {
             // The configuration was checked.
             return;
         };
@@ -47,8 +47,8 @@ impl Director {
             let name = Arc::from(name);
             network.blocks().for_each(|block| zone.add_block(&name, block));
         }
-        linked(&self.core.plumbing.residents().borrow()).for_each(|addresses| zone.add_linked(&addresses));
-        zone.add_host(&config.node.name, &self.core.host_addresses);
+        linked(&self.parts.plumbing.residents().borrow()).for_each(|addresses| zone.add_linked(&addresses));
+        zone.add_host(&config.node.name, &self.parts.host_facts.addresses);
         let published = self.gossip.names();
         for member in self.gossip.members() {
             if let Some(record) = &member.host_record {
@@ -61,10 +61,14 @@ impl Director {
                 names.iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
             }
         }
-        let own = self.core.plumbing.names();
+        let own = self.parts.plumbing.names();
         own.borrow().iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
-        zone.set_services(Arc::clone(&self.core.catalogue.load().catalogue), &config.node.name, datacenter);
-        self.core.zone.store(Arc::new(zone));
+        zone.set_services(
+            Arc::clone(&self.parts.service_state.catalogue.load().catalogue),
+            &config.node.name,
+            datacenter,
+        );
+        self.parts.name_state.zone.store(Arc::new(zone));
     }
 }

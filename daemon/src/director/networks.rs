@@ -9,7 +9,7 @@ use super::Director;
 impl Director {
     /// Announces what the plumbing has; in force on this host when it returns.
     pub(super) fn publish_networks(&mut self) -> Result<(), ApiError> {
-        let own = self.core.plumbing.own_networks();
+        let own = self.parts.plumbing.own_networks();
         let published = self.gossip.publish_networks(&own, Instant::now());
         self.drain(true);
         published.map_err(|error| {

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Bound;
 
+use overlay_forwarder::underlay::route::route_to;
 use overlay_routing::gossip::Authority;
 
-use crate::core::Core;
+use crate::director::DirectorParts;
 use crate::director::rebuild::foreign_address;
-use overlay_forwarder::underlay::route::route_to;
 
 /// Members asked about at a time, beside new ones. Each question takes a socket; in the largest cluster every member has its
 /// turn within 2 s.
@@ -23,11 +23,11 @@ pub(super) struct PathMtus {
 
 impl PathMtus {
     /// Asks the kernel again; whether a way has another MTU than before, or is new.
-    pub(super) fn have_moved(&mut self, core: &Core) -> bool {
-        let (config, view) = (core.config.load(), core.view.load());
+    pub(super) fn have_moved(&mut self, parts: &DirectorParts) -> bool {
+        let (config, view) = (parts.settings.config.load(), parts.gossip_view.view.load());
         let configured = config.members.iter().filter_map(|member| member.endpoint);
         let certified = view.members.iter().filter(|member| member.authority != Authority::Static);
-        let foreign = config.peers.iter().filter_map(|peer| foreign_address(core, peer)).map(|mut to| {
+        let foreign = config.peers.iter().filter_map(|peer| foreign_address(&parts.peer_table, peer)).map(|mut to| {
             // A peer behind a NAT changes its port, and the route stays the same.
             to.set_port(1);
             to

@@ -10,8 +10,10 @@ use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::gossip::MemberView;
 
-use crate::core::Core;
-use crate::host_facts::host_address;
+use crate::director::DirectorParts;
+use crate::health::events::EventLog;
+use crate::host_facts::{HostFacts, host_address};
+use crate::packet_path::PacketPath;
 
 /// The shortest pause between two checks of one path.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -30,11 +32,11 @@ pub(super) struct PathProbes {
 
 impl PathProbes {
     /// Sends the probes that are due; whether any finding has changed.
-    pub(super) fn advance(&mut self, core: &Core, now: Instant) -> bool {
-        let (view, snapshot) = (core.view.load(), core.shared.snapshot.load());
+    pub(super) fn advance(&mut self, parts: &DirectorParts, now: Instant) -> bool {
+        let (view, snapshot) = (parts.gossip_view.view.load(), parts.packet_path.shared.snapshot.load());
         let every = CHECK_EVERY.max(PER_MEMBER * view.members.len() as u32);
         let mut paths: Vec<Path<'_>> =
-            view.members.iter().filter_map(|member| Path::to(member, core, &snapshot)).collect();
+            view.members.iter().filter_map(|member| Path::to(member, parts, &snapshot)).collect();
         if paths.is_empty() {
             return false;
         }
@@ -47,10 +49,10 @@ impl PathProbes {
             let may_begin = room > 0;
             self.next += usize::from(may_begin);
             if path.is_checking || may_begin {
-                let (before, has_sent, after) = path.advance(core, every, now);
+                let (before, has_sent, after) = path.advance(parts, every, now);
                 room -= usize::from(has_sent && !path.is_checking);
                 has_changed |= before != after;
-                record(core, &path.member.name, before, after);
+                record(&parts.events, &path.member.name, before, after);
             }
         }
         has_changed
@@ -67,18 +69,18 @@ struct Path<'a> {
 }
 
 impl<'a> Path<'a> {
-    fn to(member: &'a MemberView, core: &Core, snapshot: &Snapshot) -> Option<Self> {
-        let peer = core.find_peer(&PeerKind::Member(member.host))?;
+    fn to(member: &'a MemberView, parts: &DirectorParts, snapshot: &Snapshot) -> Option<Self> {
+        let peer = parts.peer_table.find_peer(&PeerKind::Member(member.host))?;
         let probed = snapshot.peer(peer.index)?.probed?;
         let is_checking = {
             let probes = peer.probes.lock();
             (probes.state() == DataState::Up).then(|| probes.path.is_checking())?
         };
-        Some(Self { member, peer, probed, ends: echo_ends(core, member)?, is_checking })
+        Some(Self { member, peer, probed, ends: echo_ends(&parts.host_facts, member)?, is_checking })
     }
 
     /// Sends what is due. Returns the findings before, whether anything was sent, and the findings after.
-    fn advance(&self, core: &Core, every: Duration, now: Instant) -> (Findings, bool, Findings) {
+    fn advance(&self, parts: &DirectorParts, every: Duration, now: Instant) -> (Findings, bool, Findings) {
         let (before, round, after) = {
             let mut probes = self.peer.probes.lock();
             let pace = Pace { every, round_trip: probes.round_trip().unwrap_or_default() };
@@ -86,31 +88,33 @@ impl<'a> Path<'a> {
         };
         (
             before,
-            round.is_some_and(|round| core.workers.probe(self.peer.index, packets(&round, self.ends, core))),
+            round.is_some_and(|round| {
+                parts.packet_path.workers.probe(self.peer.index, packets(&round, self.ends, &parts.packet_path))
+            }),
             after,
         )
     }
 }
 
 /// An address of this host and one of the member that an echo can pass between.
-pub(super) fn echo_ends(core: &Core, member: &MemberView) -> Option<(IpAddr, IpAddr)> {
+pub(super) fn echo_ends(host_facts: &HostFacts, member: &MemberView) -> Option<(IpAddr, IpAddr)> {
     member.host_record.as_ref()?.prefixes.iter().map(host_address).find_map(|to| {
-        let from = core.host_addresses.iter().find(|from| from.is_ipv4() == to.is_ipv4())?;
+        let from = host_facts.addresses.iter().find(|from| from.is_ipv4() == to.is_ipv4())?;
         Some((*from, to))
     })
 }
 
-fn packets(round: &Round, ends: (IpAddr, IpAddr), core: &Core) -> Vec<Vec<Vec<u8>>> {
+fn packets(round: &Round, ends: (IpAddr, IpAddr), packet_path: &PacketPath) -> Vec<Vec<Vec<u8>>> {
     let mut place = 0;
     let mut packet = |probe| {
         place += 1;
-        probe::padded_request(ends, core.shared.probe_id, probe, place)
+        probe::padded_request(ends, packet_path.shared.probe_id, probe, place)
     };
     round.iter().map(|run| run.iter().copied().filter_map(&mut packet).collect()).collect()
 }
 
-fn record(core: &Core, name: &str, before: Findings, after: Findings) {
-    let events = &core.events;
+fn record(events: &EventLog, name: &str, before: Findings, after: Findings) {
+    let events = &events;
     match after.path_mtu {
         same if same == before.path_mtu => {}
         Some(mtu) => events.warn("path-mtu", Some(name), format!("packets above {mtu} bytes vanish on the way")),

@@ -13,8 +13,9 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade};
 use super::Director;
 use crate::clock::unix_now;
 use crate::cluster_policy::{Heard, PolicyChange, PolicyState};
-use crate::core::{Change, Core};
+use crate::director::DirectorParts;
 use crate::director::rebuild::{Known, host_policy};
+use crate::director_handle::Change;
 
 /// The director's part that knows of the cluster's policy.
 #[derive(Debug)]
@@ -28,8 +29,8 @@ pub(crate) struct PolicyDriver {
 
 impl PolicyDriver {
     /// Goes on from what the core was made with.
-    pub(crate) fn new(core: &Core) -> Self {
-        let tracker = core.cluster_policy.load().tracker.clone();
+    pub(crate) fn new(parts: &DirectorParts) -> Self {
+        let tracker = parts.policy_state.state.load().tracker.clone();
         Self { tracker, has_moved: true, is_trying: false }
     }
 
@@ -49,7 +50,7 @@ impl Director {
     pub(super) fn policy_event(&mut self, event: &GossipEvent) {
         match event {
             GossipEvent::PolicyChanged(policy) => {
-                let by = self.core.name_of(policy.author);
+                let by = self.parts.gossip_view.name_of(policy.author, &self.parts.peer_table);
                 self.policy.tracker.handle_policy((**policy).clone(), unix_now(), Instant::now());
                 let made = self.policy.tracker.document().map_or_else(String::new, |document| {
                     let trial =
@@ -57,7 +58,7 @@ impl Director {
                     format!(": {}{}", made(document.made), trial.unwrap_or_default())
                 });
                 let told = format!("{by} published revision {}{made}", policy.revision);
-                self.core.events.info("policy-published", None, told);
+                self.parts.events.info("policy-published", None, told);
                 self.policy.has_moved = true;
             }
             GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => self.hear_policy(),
@@ -72,7 +73,7 @@ impl Director {
 
     /// Notes what members say they made of it.
     fn hear_policy(&mut self) {
-        let before = self.core.policy_heard.load_full();
+        let before = self.parts.policy_state.heard.load_full();
         let now = Instant::now();
         let statuses = self.gossip.policy_statuses().into_iter();
         let heard: Heard = statuses
@@ -81,7 +82,7 @@ impl Director {
                 (host, (status, since))
             })
             .collect();
-        self.core.policy_heard.store(Arc::new(heard));
+        self.parts.policy_state.heard.store(Arc::new(heard));
     }
 
     /// Ends a trial whose time is over, begins to put in force what should be, and tells where this host stands.
@@ -89,7 +90,7 @@ impl Director {
         let now = Instant::now();
         let is_due = self.policy.poll_timeout().is_some_and(|due| due <= now);
         if self.policy.tracker.handle_timeout(unix_now(), now) {
-            self.core.events.warn(
+            self.parts.events.warn(
                 "policy-lapsed",
                 None,
                 "nobody confirmed the policy on trial: the one before counts again",
@@ -106,8 +107,8 @@ impl Director {
             self.gossip.publish_policy_status(status, now);
             self.hear_policy();
         }
-        let rules = self.core.cluster_policy.load().rules.clone();
-        self.core.cluster_policy.store(Arc::new(PolicyState { tracker: self.policy.tracker.clone(), rules }));
+        let rules = self.parts.policy_state.state.load().rules.clone();
+        self.parts.policy_state.state.store(Arc::new(PolicyState { tracker: self.policy.tracker.clone(), rules }));
         self.must_keep = true;
     }
 
@@ -116,7 +117,7 @@ impl Director {
     fn adopt_policy(&mut self) {
         let Some(newest) = self.policy.tracker.newest() else { return };
         let (author, revision) = (newest.author, newest.revision);
-        if self.gossip.has_policy_right(author) || !self.gossip.has_policy_right(self.core.host) {
+        if self.gossip.has_policy_right(author) || !self.gossip.has_policy_right(self.parts.host_facts.id) {
             return;
         }
         let Some(text) = self.policy.tracker.adoption().and_then(|document| document.emit().ok()) else { return };
@@ -125,7 +126,7 @@ impl Director {
         let next = self.gossip.next_policy_revision(now);
         if self.gossip.publish_policy(next, &text, now).is_ok() {
             let why = format!("revision {revision} is published again as {next}: its author may not write any more");
-            self.core.events.info("policy-adopted", None, why);
+            self.parts.events.info("policy-adopted", None, why);
         }
     }
 
@@ -135,14 +136,18 @@ impl Director {
             return;
         }
         let Some(rules) = self.policy.tracker.poll_rules() else { return };
-        let config = self.core.config.load_full();
+        let config = self.parts.settings.config.load_full();
         let (read, wanted) = match rules.text.as_deref().map(read_rules).transpose() {
             Ok(read) => {
                 let (rib, networks, identities) = (self.gossip.rib(), self.gossip.networks(), self.gossip.identities());
-                let services = &self.core.catalogue.load().catalogue;
+                let services = &self.parts.service_state.catalogue.load().catalogue;
                 let known = Known { rib: &rib, networks: &networks, identities: &identities, services };
-                let policy =
-                    host_policy(&config, read.as_ref().unwrap_or(&config.policy), known, self.core.catalogue.served());
+                let policy = host_policy(
+                    &config,
+                    read.as_ref().unwrap_or(&config.policy),
+                    known,
+                    self.parts.service_state.catalogue.served(),
+                );
                 (read.map(Arc::new), Arc::new(policy))
             }
             Err(refusal) => {
@@ -151,7 +156,7 @@ impl Director {
             }
         };
         self.policy.is_trying = true;
-        let (plumbing, changes) = (self.core.plumbing.clone(), self.core.changes.clone());
+        let (plumbing, changes) = (self.parts.plumbing.clone(), self.parts.director.changes.clone());
         tokio::spawn(async move {
             let outcome = plumbing.try_host_policy(wanted).await;
             let outcome = outcome.map_err(|error| PolicyRefusal::System(error.to_string()));
@@ -177,18 +182,18 @@ impl Director {
                 let revision = rules.revision;
                 match &outcome {
                     Ok(()) => {
-                        self.core.events.info("policy-in-force", None, in_force(revision, rules.text.is_some()));
+                        self.parts.events.info("policy-in-force", None, in_force(revision, rules.text.is_some()));
                     }
                     Err(refusal) => {
                         let why = format!("revision {revision} is not in force here: {refusal}");
-                        self.core.events.warn("policy-refused", None, why);
+                        self.parts.events.warn("policy-refused", None, why);
                     }
                 }
                 let is_ok = outcome.is_ok();
                 self.policy.tracker.settled(rules, outcome, Instant::now());
                 if is_ok {
                     let tracker = self.policy.tracker.clone();
-                    self.core.cluster_policy.store(Arc::new(PolicyState { tracker, rules: read }));
+                    self.parts.policy_state.state.store(Arc::new(PolicyState { tracker, rules: read }));
                     // A rebuild in between may have given the kernel the old one again.
                     self.host_policy = None;
                     self.rebuild();

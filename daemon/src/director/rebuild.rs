@@ -30,9 +30,11 @@ use overlay_wire::gossip::{NetworkEntry, PlainStatus};
 use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
-use crate::core::Core;
+use crate::director::DirectorParts;
 use crate::director::key_holders::KeyHolders;
+use crate::gossip_view::announced_in_use;
 use crate::host_facts::host_address;
+use crate::peer_table::PeerTable;
 
 /// MTU assumed while a peer's address is not known.
 const ASSUMED_MTU: u16 = 1500;
@@ -65,11 +67,16 @@ pub struct Rebuilt {
 
 /// Builds everything anew. Tunnels are kept unless the peer's key changed.
 #[must_use]
-pub fn rebuild(core: &Core, config: &Config, members: &[MemberInput<'_>], known: Known<'_>) -> Rebuilt {
+pub(crate) fn rebuild(
+    parts: &DirectorParts,
+    config: &Config,
+    members: &[MemberInput<'_>],
+    known: Known<'_>,
+) -> Rebuilt {
     let mut builder = Builder {
-        core,
+        parts,
         config,
-        holders: KeyHolders::new(core, config, members),
+        holders: KeyHolders::new(parts, config, members),
         paths: HashMap::new(),
         infos: HashMap::new(),
         by_source: HashMap::new(),
@@ -78,7 +85,7 @@ pub fn rebuild(core: &Core, config: &Config, members: &[MemberInput<'_>], known:
         hosts: Vec::new(),
         // The kernel encrypts what leaves a raw socket, and not what a program redirects.
         may_redirect: config.overlay.offload && config.may_send_plain() && !has_ipsec_policies(),
-        untested: sending_where_untested(core, members),
+        untested: sending_where_untested(&parts.peer_table, members),
     };
     let shared_sources = duplicate_sources(members);
     for member in members {
@@ -115,15 +122,15 @@ fn duplicate_sources(members: &[MemberInput<'_>]) -> Vec<IpAddr> {
 
 /// Runs are spoiled by this host's kernel or card, so paths that were not probed go by the majority of those that were. One member
 /// cannot outvote the others.
-fn sending_where_untested(core: &Core, members: &[MemberInput<'_>]) -> Sending {
-    let peers = members.iter().filter_map(|member| core.find_peer(&PeerKind::Member(member.view.host)));
+fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -> Sending {
+    let peers = members.iter().filter_map(|member| peer_table.find_peer(&PeerKind::Member(member.view.host)));
     let found: Vec<Runs> = peers.map(|peer| peer.probes.lock().path.findings().runs).collect();
     let count = |runs: Runs| found.iter().filter(|found| **found == runs).count();
     if count(Runs::Spoiled) > count(Runs::Intact) { Sending::OneByOne } else { Sending::InRuns }
 }
 
 struct Builder<'a> {
-    core: &'a Core,
+    parts: &'a DirectorParts,
     config: &'a Config,
     holders: KeyHolders<'a>,
     paths: HashMap<PeerIndex, PathPeer>,
@@ -146,7 +153,7 @@ impl Builder<'_> {
 
     fn member(&mut self, input: &MemberInput<'_>, shared_sources: &[IpAddr]) {
         let view = input.view;
-        let peer = self.core.peer(&PeerKind::Member(view.host), &view.name);
+        let peer = self.parts.peer_table.peer(&PeerKind::Member(view.host), &view.name);
         let endpoint = view.validated_source.or(view.endpoint);
         let route = endpoint.and_then(|endpoint| self.route(endpoint));
         if let Some(record) = &view.host_record {
@@ -158,7 +165,7 @@ impl Builder<'_> {
         }
         let asked = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
         let ends = plain_ends(input.source, route, view.validated_source);
-        let (ours, plain_to) = if self.core.kernel_tunnels.is_empty() {
+        let (ours, plain_to) = if self.parts.host_facts.kernel_tunnels.is_empty() {
             judge_plain(self.config, asked, ends, shared_sources)
         } else {
             (PlainStatus::Refused, None)
@@ -199,7 +206,7 @@ impl Builder<'_> {
             }
             ForeignKind::Wireguard { .. } | ForeignKind::Ipip { .. } => GreOptions::default(),
         };
-        let peer = self.core.peer(&PeerKind::foreign(&foreign.kind), &foreign.name);
+        let peer = self.parts.peer_table.peer(&PeerKind::foreign(&foreign.kind), &foreign.name);
         if let ForeignKind::Wireguard { public_key, preshared_key_file, persistent_keepalive, .. } = &foreign.kind {
             let preshared = peer.state.lock().read_preshared(preshared_key_file.as_deref());
             if let Ok(preshared) = preshared {
@@ -212,7 +219,7 @@ impl Builder<'_> {
         let mut plain = None;
         if let ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } = &foreign.kind {
             let local_trusted = route.is_some_and(|route| is_trusted(self.config, route.source));
-            if is_trusted(self.config, *endpoint) && local_trusted && self.core.kernel_tunnels.is_empty() {
+            if is_trusted(self.config, *endpoint) && local_trusted && self.parts.host_facts.kernel_tunnels.is_empty() {
                 let source = route.map(|route| route.source);
                 plain = Some(Destination { to: SocketAddr::new(*endpoint, 0), source, tos: 0 });
                 self.by_source.insert((*endpoint, encapsulation), peer.index);
@@ -233,7 +240,7 @@ impl Builder<'_> {
                 return;
             }
             let (preshared, keepalive) = (settings.preshared, settings.keepalive);
-            let tunnel = Tunnel::new(&self.core.keys, public_key, preshared, keepalive, peer.receiver);
+            let tunnel = Tunnel::new(&self.parts.host_facts.keys, public_key, preshared, keepalive, peer.receiver);
             state.tunnel = Some(tunnel.with_pace(peer.kind.pace()));
             state.public_key = Some(*public_key);
             state.settings = settings;
@@ -253,7 +260,7 @@ impl Builder<'_> {
                 "it and {holder} say that they have the same WireGuard key; {holder} is believed, so there is no tunnel with this \
                  one. Where {holder} is gone for good: overlayctl node forget {holder}"
             );
-            self.core.events.warn("key-refused", Some(&peer.name), cause);
+            self.parts.events.warn("key-refused", Some(&peer.name), cause);
         }
     }
 
@@ -273,7 +280,7 @@ impl Builder<'_> {
         let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
         let path_mtu = findings.path_mtu.map_or(route_mtu, |found| found.min(route_mtu));
         let [ceiling, inner_mtu] =
-            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.core.mtu, theirs));
+            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.parts.host_facts.mtu, theirs));
         let is_wireguard = encapsulation == Encapsulation::Wireguard;
         let tcp_mtu =
             if is_wireguard { sizes::tcp_mtu(inner_mtu, path_mtu.saturating_sub(overhead), theirs) } else { inner_mtu };
@@ -334,16 +341,17 @@ impl Builder<'_> {
         let owners = Fib::build(routes);
         // What a member says counts where the address is its own.
         self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
-        let hosts = self.hosts.iter().map(|(address, _)| *address).chain(self.core.host_addresses.iter().copied());
+        let hosts =
+            self.hosts.iter().map(|(address, _)| *address).chain(self.parts.host_facts.addresses.iter().copied());
         let learned =
             LearnedRoutes { remote, underlay: self.claimed_underlay(&owners, members), ..LearnedRoutes::default() };
-        let Openings { published, kept } = self.core.plumbing.openings().borrow().clone();
+        let Openings { published, kept } = self.parts.plumbing.openings().borrow().clone();
         let names = Names::new(self.config, known).without(&kept, self.config);
-        let in_force = self.core.policy();
-        let served = Served::new(self.core.catalogue.served(), &in_force, &names);
+        let in_force = self.parts.policy_state.in_force(&self.parts.settings);
+        let served = Served::new(self.parts.service_state.catalogue.served(), &in_force, &names);
         let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served, networks);
         let policy = CompiledPolicy::compile(&in_force, &names)
-            .with_hits_of(&self.core.shared.snapshot.load().tables.policy)
+            .with_hits_of(&self.parts.packet_path.shared.snapshot.load().tables.policy)
             .with_published(published)
             .with_served(served)
             .with_networks(networks)
@@ -353,32 +361,32 @@ impl Builder<'_> {
                 owners,
                 kept: Fib::build(kept.all().iter().map(|network| (*network, ())).collect()),
                 policy,
-                revision: self.core.next_revision(),
+                revision: self.parts.packet_path.next_revision(),
                 peers: Vec::new(),
                 local: LocalAddresses {
-                    host: self.core.host_addresses.clone(),
+                    host: self.parts.host_facts.addresses.clone(),
                     prefixes: self.config.node.prefixes.clone(),
                     pool: self.config.overlay.pool.clone(),
-                    announced: self.core.announced_in_use(rib),
+                    announced: announced_in_use(rib),
                 },
                 ..Tables::default()
             },
             by_source: std::mem::take(&mut self.by_source),
             ..Snapshot::default()
         };
-        for peer in self.core.all_peers() {
+        for peer in self.parts.peer_table.all_peers() {
             let (path, info) = match (self.paths.remove(&peer.index), self.infos.remove(&peer.index)) {
                 (Some(path), Some(info)) => {
                     snapshot.by_receiver.insert(peer.receiver, peer.index);
                     (path, info)
                 }
                 // Removed from the configuration: it keeps its place and nothing else.
-                _ => gone(peer, self.core.mtu),
+                _ => gone(peer, self.parts.host_facts.mtu),
             };
             snapshot.peers.push(path);
             snapshot.tables.peers.push(info);
         }
-        snapshot.tables.rates = self.core.limits.table(|name| snapshot.named(name));
+        snapshot.tables.rates = self.parts.limits.table(|name| snapshot.named(name));
         Rebuilt { snapshot, plain: self.plain, learned, host_policy }
     }
 }
@@ -527,8 +535,8 @@ fn asked_for(status: PlainStatus) -> Option<Encapsulation> {
 }
 
 /// Where a foreign peer is on the underlay, as far as that is known.
-pub(crate) fn foreign_address(core: &Core, foreign: &ForeignPeer) -> Option<SocketAddr> {
-    whereabouts(&*core.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
+pub(crate) fn foreign_address(peer_table: &PeerTable, foreign: &ForeignPeer) -> Option<SocketAddr> {
+    whereabouts(&*peer_table.find_peer(&PeerKind::foreign(&foreign.kind))?, configured_address(&foreign.kind))
 }
 
 fn configured_address(kind: &ForeignKind) -> Option<SocketAddr> {

@@ -24,6 +24,7 @@ use super::Director;
 use crate::clock::unix_ms;
 use crate::discovery::services::{Homeless, TableBuilder, TableInput, Unreachable};
 use crate::host_facts::host_addresses;
+use crate::problem_board::Reporter;
 
 /// Changes within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);
@@ -92,15 +93,18 @@ impl Director {
 
     /// Ends instances whose container has gone, and takes those out that wait for theirs.
     pub(super) fn end_services(&self) {
-        let residents = self.core.plumbing.residents().borrow().clone();
-        self.core.registry.keep_attached(&residents);
+        let residents = self.parts.plumbing.residents().borrow().clone();
+        self.parts.service_state.registry.keep_attached(&residents);
     }
 
     /// Publishes what is registered here.
     pub(super) fn publish_services(&mut self) {
         // One that is new may be at the address of a container.
         self.end_services();
-        self.core.registry.follow_host(&self.core.host_addresses, &self.core.config.load().node.prefixes);
+        self.parts
+            .service_state
+            .registry
+            .follow_host(&self.parts.host_facts.addresses, &self.parts.settings.config.load().node.prefixes);
         let now = Instant::now();
         let place = self.own_place();
         let instances = self.own_instances();
@@ -112,19 +116,19 @@ impl Director {
             let told = format!(
                 "{left_out} instances and services do not fit what this host may publish: others do not see them"
             );
-            self.core.events.warn("services-full", None, told);
+            self.parts.events.warn("services-full", None, told);
         }
         self.services.left_out = left_out;
     }
 
     fn own_place(&self) -> Place {
-        let services = &self.core.config.load().services;
+        let services = &self.parts.settings.config.load().services;
         Place { zone: services.zone.clone(), region: services.region.clone() }
     }
 
     /// What this host says services are, as every member can read it, and which of them it keeps for others.
     fn own_definitions(&self) -> (BTreeMap<String, Said>, BTreeSet<String>) {
-        let (mut definitions, copies) = self.core.registry.definitions();
+        let (mut definitions, copies) = self.parts.service_state.registry.definitions();
         if self.services.is_on_fail_hidden {
             definitions.values_mut().for_each(|said| *said = said.for_all());
         }
@@ -132,18 +136,21 @@ impl Director {
     }
 
     fn own_instances(&self) -> Vec<Instance> {
-        let granted = self.gossip.service_patterns(self.core.host);
-        let all = self.core.registry.published().into_values();
+        let granted = self.gossip.service_patterns(self.parts.host_facts.id);
+        let all = self.parts.service_state.registry.published().into_values();
         all.filter(|instance| ungranted_name(granted, &instance.service, &instance.meta).is_none()).collect()
     }
 
     /// Puts the catalogue together and puts it in force.
     pub(super) fn rebuild_services(&mut self) {
         self.services.due = None;
-        let core = Arc::clone(&self.core);
-        let (config, now) = (core.config.load_full(), Instant::now());
-        core.may_define.store(self.gossip.may_define_services(core.host), Relaxed);
-        core.service_grant.store(self.gossip.service_patterns(core.host).map(|text| Arc::new(text.to_owned())));
+        let parts = Arc::clone(&self.parts);
+        let (config, now) = (parts.settings.config.load_full(), Instant::now());
+        parts.service_state.may_define.store(self.gossip.may_define_services(parts.host_facts.id), Relaxed);
+        parts
+            .service_state
+            .grant
+            .store(self.gossip.service_patterns(parts.host_facts.id).map(|text| Arc::new(text.to_owned())));
         let members = self.gossip.members();
         // Hosts of an earlier release refuse records in which there is more than they know.
         let all_read = |feature: u64| {
@@ -156,11 +163,11 @@ impl Director {
             self.publish_services();
         }
         let (definitions, copies) =
-            if core.may_define.load(Relaxed) { self.own_definitions() } else { Default::default() };
+            if parts.service_state.may_define.load(Relaxed) { self.own_definitions() } else { Default::default() };
         let mut voices = vec![Voice {
             name: config.node.name.as_str().into(),
-            id: core.host.to_string().into(),
-            addresses: core.host_addresses.clone(),
+            id: parts.host_facts.id.to_string().into(),
+            addresses: parts.host_facts.addresses.clone(),
             presence: Presence::Here,
             place: self.own_place(),
             instances: self.own_instances(),
@@ -171,7 +178,7 @@ impl Director {
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.services.lost.retain(|host| known.contains(host));
         let is_here = |member: &MemberView| {
-            let peer = core.find_peer(&PeerKind::Member(member.host));
+            let peer = parts.peer_table.find_peer(&PeerKind::Member(member.host));
             let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
             member.state.is_reachable() && !is_cut
         };
@@ -209,26 +216,29 @@ impl Director {
         if self.is_settled(now) && all_read(FEATURE_COPIES) {
             let is_able = |member: &&MemberView| is_here(member) && self.gossip.may_define_services(member.host);
             let able = members.iter().filter(is_able).map(|member| member.host);
-            let own = core.may_define.load(Relaxed).then_some(core.host);
+            let own = parts.service_state.may_define.load(Relaxed).then_some(parts.host_facts.id);
             let able = able.chain(own).map(|host| host.to_string().into()).collect();
             let copies = keeping::changes(&voices, &able, unix_ms());
             if !copies.is_empty() {
-                core.registry.keep_copies(copies);
+                parts.service_state.registry.keep_copies(copies);
             }
         }
-        let (before, ranges) = (core.catalogue.load(), &config.services.cidr);
+        let (before, ranges) = (parts.service_state.catalogue.load(), &config.services.cidr);
         let resting = &mut self.services.resting;
         let catalogue = Arc::new(Catalogue::following(&voices, ranges, &before.catalogue, resting, now));
         let timeouts = [self.services.guard.poll_timeout(), self.services.resting.poll_timeout()];
         timeouts.into_iter().flatten().for_each(|at| self.services.wake_at(at));
         // One rebuild, at the end: before that the catalogue and its ports are those of the last time, or none at the start.
         let mut must_rebuild = self.balance(&catalogue, &config, now);
-        must_rebuild |= core.catalogue.store_served(core.registry.served(&catalogue, &config.node.name));
+        must_rebuild |= parts
+            .service_state
+            .catalogue
+            .store_served(parts.service_state.registry.served(&catalogue, &config.node.name));
         if let Some(next) = before.next(Arc::clone(&catalogue)) {
-            core.registry.note_index(next.index(&overlay_services::Part::All));
-            core.catalogue.store(next);
+            parts.service_state.registry.note_index(next.index(&overlay_services::Part::All));
+            parts.service_state.catalogue.store(next);
             self.rebuild_zone();
-            must_rebuild |= has_moved(&core.policy(), &before.catalogue, &catalogue);
+            must_rebuild |= has_moved(&parts.policy_state.in_force(&parts.settings), &before.catalogue, &catalogue);
         }
         if must_rebuild {
             self.rebuild();
@@ -240,35 +250,34 @@ impl Director {
 
     /// Tells of what the file says about services and nobody goes by.
     fn tell_refused(&self, services: &Services, catalogue: &Catalogue) {
-        let core = &self.core;
-        let granted = core.service_grant.load();
+        let parts = &self.parts;
+        let granted = parts.service_state.grant.load();
         let granted = granted.as_deref().map(String::as_str);
         // An expired certificate and a revoked host are problems of their own.
         let has_right = self.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
         let mut found = refused(services, catalogue, has_right, granted);
-        found.extend(core.registry.homeless().into_iter().map(|homeless| without_container(&homeless)));
-        found.extend(core.registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why)));
-        let mut known = core.services_refused.lock();
+        found.extend(parts.service_state.registry.homeless().into_iter().map(|homeless| without_container(&homeless)));
+        found.extend(parts.service_state.registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why)));
+        let known = parts.problem_board.set(Reporter::Services, found.clone());
         for problem in found.iter().filter(|problem| !known.contains(problem)) {
             let kind = if [WITHOUT_CONTAINER, UNREACHABLE].contains(&problem.code.as_str()) {
                 "instance-away"
             } else {
                 "service-refused"
             };
-            core.events.warn(kind, None, format!("{}: {}", problem.what, problem.why));
+            parts.events.warn(kind, None, format!("{}: {}", problem.what, problem.why));
         }
-        *known = found;
     }
 
     /// Whether what is not known now is not there.
     fn is_settled(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.core.shared.start) > SETTLES_AFTER
+        now.saturating_duration_since(self.parts.packet_path.shared.start) > SETTLES_AFTER
     }
 
     /// Gives the packet path its next table; whether the kernel's routes must follow. They lead to virtual addresses only while there
     /// are some.
     fn balance(&mut self, catalogue: &Catalogue, config: &overlay_config::Config, now: Instant) -> bool {
-        let shared = &self.core.shared;
+        let shared = &self.parts.packet_path.shared;
         let networks = self.gossip.networks();
         let own = config.node.prefixes.as_slice();
         let is_own = |block: &overlay_wire::Prefix| own.iter().any(|prefix| prefix.covers(block));
@@ -294,7 +303,7 @@ impl Director {
         let (had_ranges, has_ranges) = (!before.is_empty(), !table.is_empty());
         if before.revision != table.revision || before.is_settled != table.is_settled || had_ranges != has_ranges {
             shared.services.store(Arc::new(table));
-            self.core.workers.look_again();
+            self.parts.packet_path.workers.look_again();
         }
         had_ranges != has_ranges
     }

@@ -9,8 +9,7 @@ use overlay_wire::gossip::{TraceAnswer, TracedPacket};
 use tokio::sync::oneshot;
 
 use super::Director;
-use crate::core::Change;
-use crate::requests::Api;
+use crate::director_handle::Change;
 
 /// Questions of members worked on at once, and of one of them; more are not answered, and asked again.
 const AT_ONCE: usize = 8;
@@ -40,6 +39,10 @@ impl TraceDesk {
     }
 }
 
+/// Works out this host's part of the way of a packet that a member asks about.
+pub(crate) type AnswerTrace =
+    Box<dyn Fn(HostId, TracedPacket) -> futures_util::future::BoxFuture<'static, TraceAnswer> + Send + Sync>;
+
 impl Director {
     /// Asks a member; the answer is told when it comes.
     pub(super) fn ask_trace(
@@ -64,11 +67,10 @@ impl Director {
         match event {
             GossipEvent::TraceAsked { host, nonce, packet } => {
                 let Some(place) = self.traces.take(*host) else { return };
-                let (core, host, nonce, packet) = (Arc::clone(&self.core), *host, *nonce, *packet);
+                let (changes, host, nonce) = (self.parts.director.changes.clone(), *host, *nonce);
+                let answer = (self.answer_trace)(host, *packet);
                 tokio::spawn(async move {
-                    let answer = Api::new(Arc::clone(&core)).answer_trace(host, &packet).await;
-                    // A director that has ended answers nobody.
-                    let _ = core.changes.send(Change::TellTrace(host, nonce, answer)).await;
+                    let _ = changes.send(Change::TellTrace(host, nonce, answer.await)).await;
                     drop(place);
                 });
             }

@@ -115,7 +115,7 @@ impl FromRequestParts<Arc<Face>> for Question {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, face: &Arc<Face>) -> Result<Self, Refusal> {
-        let config = face.api.core().config.load();
+        let config = face.parts.settings.config.load();
         let pairs = Pairs::new(parts.uri.query().unwrap_or_default());
         let mut question = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
         // Whoever asks is on this host.

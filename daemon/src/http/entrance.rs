@@ -14,7 +14,7 @@ use super::caller::{Client, Loopback, User};
 use crate::control_socket::access::Right;
 use crate::control_socket::socket_file::SocketFile;
 use crate::control_socket::{Access, Caller};
-use crate::core::Core;
+use crate::http::HttpParts;
 
 /// One listening socket.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) enum Entrance {
         _file: SocketFile,
     },
     /// At an address that containers reach.
-    Overlay(TcpListener, Arc<Core>, Guests),
+    Overlay(TcpListener, Arc<HttpParts>, Guests),
 }
 
 /// One connection.
@@ -70,17 +70,17 @@ impl Entrance {
                     return Ok((Stream::Unix(stream), Client::User(User::by_file(right)), place));
                 }
             },
-            Self::Overlay(listener, core, guests) => loop {
+            Self::Overlay(listener, parts, guests) => loop {
                 let (stream, peer) = listener.accept().await?;
                 let address = peer.ip().to_canonical();
                 // Users of this host may ask by this address too, and only look: the kernel's list has another one for them.
-                if core.host_addresses.contains(&address) {
+                if parts.host_facts.addresses.contains(&address) {
                     return Ok((Stream::Tcp(stream), Client::User(User::with(Right::Read)), None));
                 }
                 // Its source is checked where it leaves the container. Who is none, or has too many, is hung up on.
-                let is_guest = core.shared.snapshot.load().tables.is_own_container(address);
+                let is_guest = parts.packet_path.shared.snapshot.load().tables.is_own_container(address);
                 if let Some(guest) = is_guest.then(|| guests.enter(Who::Container(address))).flatten() {
-                    let may_register = core.config.load().services.containers == ContainerAccess::Register;
+                    let may_register = parts.settings.config.load().services.containers == ContainerAccess::Register;
                     return Ok((Stream::Tcp(stream), Client::Container { address, may_register }, Some(guest)));
                 }
             },

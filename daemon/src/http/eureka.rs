@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
-use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
+use axum::{Router, middleware};
 use overlay_services::consul::Filter;
 use overlay_services::eureka::{self, Found, Vip};
 use overlay_services::{Catalogue, Part};
@@ -22,6 +21,7 @@ use super::consul::text;
 use super::guest::By;
 use super::refusal::{Refusal, json as answer};
 use super::rendered::Key;
+use crate::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
 
 type Answer = Result<Response, Refusal>;
@@ -76,7 +76,7 @@ async fn list(
     find: impl FnOnce(&Catalogue) -> Option<Vec<Found<'_>>>,
 ) -> Answer {
     face.settled().await;
-    let watched = face.api.core().catalogue.load();
+    let watched = face.parts.service_state.catalogue.load();
     let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
@@ -107,7 +107,7 @@ async fn secure_vip(State(face): State<Arc<Face>>, Path(vip): Path<String>, uri:
 
 async fn one(face: &Face, headers: &HeaderMap, app: Option<&str>, id: &str) -> Answer {
     face.settled().await;
-    let watched = face.api.core().catalogue.load();
+    let watched = face.parts.service_state.catalogue.load();
     let all = eureka::instances(&watched.catalogue, app);
     let found: &Found<'_> = all.iter().find(|it| it.id() == id).ok_or_else(missing)?;
     if wants_json(headers) {
@@ -187,7 +187,7 @@ async fn add_metadata(
     if pairs.values().any(|value| value.contains(eureka::is_forbidden)) {
         return Err(Refusal::field("metadata", "a value holds a character that XML forbids: leave it out"));
     }
-    face.api.in_registry(move |registry| registry.add_meta(by.actor(), &id, pairs)).await?;
-    face.api.services_in_force().await?;
+    face.parts.service_requests.in_registry(move |registry| registry.add_meta(by.actor(), &id, pairs)).await?;
+    face.parts.director.call(Change::Services).await?;
     Ok(StatusCode::OK.into_response())
 }

@@ -13,6 +13,7 @@ use overlay_wire::service::{CheckSpec, Probe, Registration};
 use super::Face;
 use super::caller::Client;
 use super::refusal::Refusal;
+use crate::director_handle::Change;
 use crate::discovery::services::{Actor, Attachment, Origin, UnnamedChecks};
 
 /// Where containers may read: what services there are, and nothing of this host, its flows and its events.
@@ -125,8 +126,8 @@ impl Face {
             // It may have had another address before it was restarted.
             self.end_left();
         }
-        self.api.may_register(&registration)?;
-        let register = self.api.in_registry(move |registry| match attachment {
+        self.parts.service_requests.may_register(&registration)?;
+        let register = self.parts.service_requests.in_registry(move |registry| match attachment {
             Some(attachment) => registry.register_guest(attachment, registration, unnamed),
             None => registry.register(registration, Origin::Http, unnamed).map(drop),
         });
@@ -135,12 +136,12 @@ impl Face {
             // The container may have ended meanwhile, and nobody would ask again.
             self.end_left();
         }
-        Ok(self.api.services_in_force().await?)
+        Ok(self.parts.director.call(Change::Services).await?)
     }
 
     /// The endpoint that has an address.
     async fn attachment_at(&self, address: IpAddr) -> Result<Attachment, Refusal> {
-        let leases = self.api.core().plumbing.endpoints().await;
+        let leases = self.parts.plumbing.endpoints().await;
         let leases = leases.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         let lease = leases.into_iter().find(|lease| lease.addresses.contains(&address));
         let lease = lease.ok_or_else(|| forbidden("this container is no longer attached to the overlay"))?;
@@ -149,9 +150,9 @@ impl Face {
 
     /// Ends the instances of containers that are gone.
     fn end_left(&self) {
-        let core = self.api.core();
-        let residents = core.plumbing.residents().borrow().clone();
-        core.registry.keep_attached(&residents);
+        let parts = &self.parts;
+        let residents = parts.plumbing.residents().borrow().clone();
+        parts.service_state.registry.keep_attached(&residents);
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use overlay_forwarder::netlink;
 use overlay_services::registrant::{Machine, Registrant};
 use overlay_wire::service::{Registration, SpecError};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
@@ -16,9 +17,9 @@ use tokio::runtime::Handle;
 use super::Face;
 use super::guest::By;
 use super::refusal::Refusal;
-use crate::core::Core;
+use crate::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
-use overlay_forwarder::netlink;
+use crate::http::HttpParts;
 
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
@@ -27,22 +28,22 @@ const SHORTEST_TIMEOUT: Duration = Duration::from_millis(950);
 
 /// This host, for the time of one request. Its methods block.
 struct ThisHost {
-    core: Arc<Core>,
+    addresses: Vec<IpAddr>,
     names: [String; 2],
     resolved: RefCell<BTreeMap<String, Option<Vec<IpAddr>>>>,
 }
 
 impl ThisHost {
-    fn new(core: Arc<Core>) -> Self {
+    fn new(parts: &HttpParts) -> Self {
         let kernel = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let names = [core.config.load().node.name.clone(), kernel.trim().to_owned()];
-        Self { core, names, resolved: RefCell::default() }
+        let names = [parts.settings.config.load().node.name.clone(), kernel.trim().to_owned()];
+        Self { addresses: parts.host_facts.addresses.clone(), names, resolved: RefCell::default() }
     }
 }
 
 impl Machine for ThisHost {
     fn overlay(&self) -> &[IpAddr] {
-        &self.core.host_addresses
+        &self.addresses
     }
 
     fn names(&self) -> &[String] {
@@ -88,8 +89,8 @@ impl Face {
         if let Some(own) = by.container() {
             return Ok(read(Registrant::Container(own))?);
         }
-        let core = Arc::clone(self.api.core());
-        let read = tokio::task::spawn_blocking(move || read(Registrant::Host(&ThisHost::new(core)))).await;
+        let parts = Arc::clone(&self.parts);
+        let read = tokio::task::spawn_blocking(move || read(Registrant::Host(&ThisHost::new(&parts)))).await;
         Ok(read.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??)
     }
 
@@ -100,14 +101,17 @@ impl Face {
         registration: Registration,
         unnamed: UnnamedChecks,
     ) -> Result<(), Refusal> {
-        let (core, address) = (self.api.core(), registration.address);
-        if by.container().is_some() || !(core.host_addresses.contains(&address) || is_local(address)) {
+        let (parts, address) = (&self.parts, registration.address);
+        if by.container().is_some() || !(parts.host_facts.addresses.contains(&address) || is_local(address)) {
             return self.register(by, registration, unnamed).await;
         }
-        let external = !core.config.load().node.prefixes.iter().any(|prefix| prefix.contains(address));
+        let external = !parts.settings.config.load().node.prefixes.iter().any(|prefix| prefix.contains(address));
         let registration = Registration { external, ..registration };
-        self.api.may_register(&registration)?;
-        self.api.in_registry(move |registry| registry.register_on_host(registration, unnamed)).await?;
-        Ok(self.api.services_in_force().await?)
+        self.parts.service_requests.may_register(&registration)?;
+        self.parts
+            .service_requests
+            .in_registry(move |registry| registry.register_on_host(registration, unnamed))
+            .await?;
+        Ok(self.parts.director.call(Change::Services).await?)
     }
 }

@@ -35,17 +35,23 @@ use std::time::Duration;
 use axum::Router;
 use overlay_config::ContainerAccess;
 use overlay_control::api::{PortProtocol, Problem};
+use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::ports::table::{OwnServer, SERVICES_PORT};
 use overlay_services::{Part, Watched};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::control_socket::Access;
 use crate::control_socket::socket_file::{self, SocketFile};
-use crate::core::Core;
+use crate::director_handle::DirectorHandle;
 use crate::discovery::consul_agent::leave_to_agent;
 use crate::discovery::names::has_settled;
+use crate::discovery::services::ServiceState;
+use crate::gossip_view::GossipView;
 use crate::health::metrics::HttpFigures;
-use crate::requests::Api;
+use crate::host_facts::HostFacts;
+use crate::packet_path::PacketPath;
+use crate::requests::{Api, MetricsPage, ServiceRequests};
+use crate::settings::Settings;
 use entrance::{Entrance, Guests};
 use memory::Memory;
 use refusal::Refusal;
@@ -62,10 +68,37 @@ const MAX_WAITING: usize = 16_384;
 /// How often there is a look whether this host has heard of everything.
 const SETTLE_LOOK: Duration = Duration::from_millis(50);
 
+/// The parts that the HTTP server answers from.
+#[derive(Debug)]
+pub(crate) struct HttpParts {
+    /// The way to the director.
+    pub(crate) director: Arc<DirectorHandle>,
+    /// What gossip last reported.
+    pub(crate) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(crate) host_facts: Arc<HostFacts>,
+    /// What the HTTP server did.
+    pub(crate) http_figures: Arc<HttpFigures>,
+    /// The packet path.
+    pub(crate) packet_path: Arc<PacketPath>,
+    /// The host plumbing.
+    pub(crate) plumbing: PlumbingHandle,
+    /// Services.
+    pub(crate) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
+    /// Answers control requests.
+    pub(crate) api: Arc<Api>,
+    /// Answers requests about services.
+    pub(crate) service_requests: Arc<ServiceRequests>,
+    /// Makes the page of metrics.
+    pub(crate) metrics_page: Arc<MetricsPage>,
+}
+
 /// What every answer is made from.
 #[derive(Debug)]
 struct Face {
-    api: Arc<Api>,
+    parts: Arc<HttpParts>,
     waiters: Waiters,
     places: Arc<Semaphore>,
     rendered: Rendered,
@@ -86,9 +119,9 @@ impl Drop for Place {
 }
 
 impl Face {
-    fn new(api: Arc<Api>, places: usize) -> Self {
+    fn new(parts: Arc<HttpParts>, places: usize) -> Self {
         Self {
-            api,
+            parts,
             waiters: Waiters::default(),
             places: Arc::new(Semaphore::new(places)),
             rendered: Rendered::default(),
@@ -105,7 +138,7 @@ impl Face {
 
     /// Looks when that is.
     async fn settle(&self) {
-        let shared = &self.api.core().shared;
+        let shared = &self.parts.packet_path.shared;
         while !has_settled(shared) {
             tokio::time::sleep(SETTLE_LOOK).await;
         }
@@ -115,14 +148,14 @@ impl Face {
     /// A place to wait in, unless all are taken.
     fn place(&self) -> Result<Place, Refusal> {
         let permit = Arc::clone(&self.places).try_acquire_owned().map_err(|_| Refusal::too_many())?;
-        let figures = Arc::clone(&self.api.core().http_figures);
+        let figures = Arc::clone(&self.parts.http_figures);
         figures.waiting.fetch_add(1, Relaxed);
         Ok(Place { _permit: permit, figures })
     }
 
     /// What there is, once a part has another number than `known`, or the time is over.
     async fn after(&self, part: &Part, known: Option<u64>, wait: Duration) -> Result<Arc<Watched>, Refusal> {
-        let view = &self.api.core().catalogue;
+        let view = &self.parts.service_state.catalogue;
         let now = view.load();
         let Some(known) = known.filter(|known| now.index(part) == *known) else { return Ok(now) };
         let _place = self.place()?;
@@ -136,7 +169,7 @@ impl Face {
 /// # Errors
 /// With the problem to show: the daemon works without it.
 pub(crate) fn start(
-    api: &Arc<Api>,
+    parts: &Arc<HttpParts>,
     address: SocketAddr,
     stop: watch::Receiver<bool>,
 ) -> Result<(Vec<OwnServer>, JoinHandle<()>), Problem> {
@@ -146,19 +179,19 @@ pub(crate) fn start(
         why: error.to_string(),
         next: "free the address, or set services.http to another one or to \"off\", and restart overlayd".to_owned(),
     };
-    if let Err(error) = leave_to_agent(&api.core().config.load(), "services.http") {
+    if let Err(error) = leave_to_agent(&parts.settings.config.load(), "services.http") {
         let next = format!(
             "where the agent does not use it, write `http = \"{address}\"` below [services], else another address or \"off\", and \
              restart overlayd"
         );
         return Err(Problem { next, ..problem(error) });
     }
-    let doors = Doors::open(api.core(), address).map_err(problem)?;
+    let doors = Doors::open(parts, address).map_err(problem)?;
     let servers = doors.servers().map_err(problem)?;
-    let api = Arc::clone(api);
+    let parts = Arc::clone(parts);
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(doors, api, MAX_WAITING, stop));
+        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(doors, parts, MAX_WAITING, stop));
         if let Err(error) = runtime.and_then(serve) {
             tracing::error!(cause = %error, "the HTTP server ended; services are not served by it until a restart");
         }
@@ -174,20 +207,20 @@ struct Doors {
 }
 
 impl Doors {
-    fn open(core: &Core, address: SocketAddr) -> std::io::Result<Self> {
+    fn open(parts: &HttpParts, address: SocketAddr) -> std::io::Result<Self> {
         let bind = |address: SocketAddr| {
             let listener = TcpListener::bind(address)?;
             listener.set_nonblocking(true)?;
             Ok::<_, std::io::Error>(listener)
         };
-        let config = core.config.load();
+        let config = parts.settings.config.load();
         let file = config.paths.runtime_dir.join(SOCKET);
         let file = socket_file::bind(&file, &Access::new(overlay_forwarder::device::own_uid()));
         let is_open = config.services.containers != ContainerAccess::Off;
         // Without an address on the overlay the host itself is still served.
         let refused =
             |error: &std::io::Error| tracing::warn!(cause = %error, "containers cannot ask for services here");
-        let overlay = core.host_addresses.iter().filter(|_| is_open);
+        let overlay = parts.host_facts.addresses.iter().filter(|_| is_open);
         let overlay = overlay.filter_map(|own| bind(SocketAddr::new(*own, 0)).inspect_err(refused).ok());
         Ok(Self {
             loopback: bind(address)?,
@@ -204,7 +237,7 @@ impl Doors {
         self.overlay.iter().map(one).collect()
     }
 
-    fn entrances(self, core: &Arc<Core>) -> std::io::Result<Vec<Entrance>> {
+    fn entrances(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<Entrance>> {
         let guests = Guests::new(Limits::few().of_one());
         let users = Guests::new(Limits::default().of_user());
         let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users)];
@@ -216,15 +249,15 @@ impl Doors {
         }
         for listener in self.overlay {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            all.push(Entrance::Overlay(listener, Arc::clone(core), guests.clone()));
+            all.push(Entrance::Overlay(listener, Arc::clone(parts), guests.clone()));
         }
         Ok(all)
     }
 }
 
-async fn serve(doors: Doors, api: Arc<Api>, places: usize, stop: watch::Receiver<bool>) -> std::io::Result<()> {
-    let face = Arc::new(Face::new(api, places));
-    let core = Arc::clone(face.api.core());
+async fn serve(doors: Doors, parts: Arc<HttpParts>, places: usize, stop: watch::Receiver<bool>) -> std::io::Result<()> {
+    let face = Arc::new(Face::new(parts, places));
+    let parts = Arc::clone(&face.parts);
     let router = Router::new()
         .merge(consul::routes())
         .merge(native::routes())
@@ -235,14 +268,14 @@ async fn serve(doors: Doors, api: Arc<Api>, places: usize, stop: watch::Receiver
         .fallback(consul::unknown)
         .with_state(Arc::clone(&face));
     let (memory, mut running) = (Memory::default(), tokio::task::JoinSet::new());
-    for entrance in doors.entrances(&core)? {
+    for entrance in doors.entrances(&parts)? {
         let router = server::guarded(router.clone(), entrance.local()?, memory.clone());
         let limits = if matches!(entrance, Entrance::Loopback(..)) { Limits::default() } else { Limits::few() };
-        let server = server::Server { entrance, limits, figures: Arc::clone(&core.http_figures) };
+        let server = server::Server { entrance, limits, figures: Arc::clone(&parts.http_figures) };
         running.spawn(server.run(router, stop.clone()));
     }
     let telling = async {
-        tokio::join!(face.settle(), face.waiters.run(&core.catalogue));
+        tokio::join!(face.settle(), face.waiters.run(&parts.service_state.catalogue));
         Ok(())
     };
     tokio::select! {

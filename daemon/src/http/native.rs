@@ -54,7 +54,7 @@ pub(super) fn routes() -> Router<Arc<Face>> {
 impl Face {
     /// Asks as the command line does.
     pub(super) async fn ask(&self, request: Request) -> Result<Told, Refusal> {
-        Ok(self.api.handle(CALLER, request).await?)
+        Ok(self.parts.api.handle(CALLER, request).await?)
     }
 
     async fn ask_services(&self, request: ServiceRequest) -> Result<Told, Refusal> {
@@ -101,7 +101,7 @@ async fn status(State(face): State<Arc<Face>>) -> Answer {
 }
 
 async fn nodes(State(face): State<Arc<Face>>) -> Response {
-    let watched = face.api.core().catalogue.load();
+    let watched = face.parts.service_state.catalogue.load();
     let one = |node: &Arc<overlay_services::catalogue::Node>| {
         let state = match node.presence {
             Presence::Here => "up",
@@ -153,7 +153,7 @@ async fn explain(State(face): State<Arc<Face>>, Path(name): Path<String>, pairs:
 }
 
 async fn checks(State(face): State<Arc<Face>>) -> Response {
-    answer(StatusCode::OK, &face.api.core().registry.checks())
+    answer(StatusCode::OK, &face.parts.service_state.registry.checks())
 }
 
 async fn services(State(face): State<Arc<Face>>) -> Answer {
@@ -186,12 +186,12 @@ async fn instances(State(face): State<Arc<Face>>) -> Answer {
 
 /// An instance of this host as it was registered. A container is shown only its own checks.
 async fn instance(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>) -> Answer {
-    let own = face.api.core().registry.registrations();
+    let own = face.parts.service_state.registry.registrations();
     let found = own.into_iter().find(|(registration, _)| registration.id == id);
     let (mut registration, origin) = found.ok_or_else(|| {
         Refusal::new(StatusCode::NOT_FOUND, "there is no such instance on this host; see /v1/overlay/instances")
     })?;
-    let open = face.api.core().registry.checks_for(by.actor());
+    let open = face.parts.service_state.registry.checks_for(by.actor());
     registration.checks.retain(|check| open.iter().any(|known| known.spec == *check));
     Ok(answer(StatusCode::OK, &json!({ "registration": registration, "origin": origin })))
 }
@@ -240,7 +240,7 @@ struct Stream {
 /// Events as they come (server-sent events), until the client goes.
 async fn events(State(face): State<Arc<Face>>) -> Answer {
     let hello = Bytes::from_static(b": events of this host follow\n\n");
-    let stream = Stream { events: face.api.events(), ready: [hello].into(), _place: face.place()? };
+    let stream = Stream { events: face.parts.api.events(), ready: [hello].into(), _place: face.place()? };
     let next = async |mut stream: Stream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,

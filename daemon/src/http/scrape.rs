@@ -36,7 +36,7 @@ pub(super) fn routes() -> Router<Arc<Face>> {
 async fn discover(State(face): State<Arc<Face>>, uri: Uri, pairs: Pairs) -> Response {
     face.settled().await;
     let wanted = Wanted { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
-    let watched = face.api.core().catalogue.load();
+    let watched = face.parts.service_state.catalogue.load();
     let key = Key { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
     let body = face.rendered.get(key, || text(&targets(&watched.catalogue, &wanted)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
@@ -44,7 +44,9 @@ async fn discover(State(face): State<Arc<Face>>, uri: Uri, pairs: Pairs) -> Resp
 
 /// OpenMetrics for those who ask for it, as Prometheus does; the older text for everybody else.
 async fn figures(State(face): State<Arc<Face>>, headers: HeaderMap) -> Response {
-    let Some(page) = face.api.page().await else { return StatusCode::SERVICE_UNAVAILABLE.into_response() };
+    let Some(page) = face.parts.metrics_page.page().await else {
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
+    };
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if accepted.contains("application/openmetrics-text") {
         return ([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response();

@@ -28,8 +28,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::store::Store;
 use crate::clock::unix_now;
-use crate::core::{Change, Core, MembershipChange};
+use crate::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::gossip_sockets::GossipSockets;
+use crate::gossip_view::GossipView;
+use crate::health::events::EventLog;
+use crate::host_facts::HostFacts;
+use crate::membership::MembershipState;
+use crate::peer_table::PeerTable;
+use crate::problem_board::{ProblemBoard, Reporter};
+use crate::settings::Settings;
 use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 
 /// How often an idle issuer looks whether members have news for its ledger.
@@ -111,8 +118,22 @@ pub(crate) enum Work {
 
 /// The task's state.
 pub(crate) struct IssuerTask {
-    /// Shared state.
-    pub(crate) core: Arc<Core>,
+    /// The way to the director.
+    pub(crate) director: Arc<DirectorHandle>,
+    /// Events.
+    pub(crate) events: EventLog,
+    /// What gossip last reported.
+    pub(crate) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(crate) host_facts: Arc<HostFacts>,
+    /// The membership.
+    pub(crate) member_state: Arc<MembershipState>,
+    /// The peers.
+    pub(crate) peer_table: Arc<PeerTable>,
+    /// What is wrong.
+    pub(crate) problem_board: Arc<ProblemBoard>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
     /// The state files.
     pub(crate) store: Store,
     /// The issuer, where this host is one.
@@ -142,7 +163,7 @@ impl IssuerTask {
     /// Works until `stop` is told.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
         self.publish();
-        let mut news = self.core.issuer_news.subscribe();
+        let mut news = self.member_state.issuer_news.subscribe();
         news.mark_changed();
         let mut look = tokio::time::interval(FOLLOW_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -174,12 +195,12 @@ impl IssuerTask {
             Work::Join { from, datagram } => self.join(from, &datagram).await,
             Work::Renew { host, nonce, held } => {
                 if let Err(error) = self.renew(host, nonce, &held).await {
-                    self.core.events.warn("certificate-refused", Some(&held.certificate.name), error.why);
+                    self.events.warn("certificate-refused", Some(&held.certificate.name), error.why);
                 }
             }
             Work::Regrant(asker, request) => {
                 if let Err(error) = self.regrant(asker, request).await {
-                    self.core.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
+                    self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
                 }
             }
             Work::Ask(request, done) => {
@@ -197,12 +218,12 @@ impl IssuerTask {
             issued: issuer.issued().cloned().collect(),
             problems: self.problems(issuer),
         });
-        self.core.issuer.store(view.map(Arc::new));
+        self.member_state.issuer.store(view.map(Arc::new));
     }
 
     async fn tell(&self, change: MembershipChange) {
         // The director ends only with the daemon.
-        let _ = self.core.changes.send(Change::Membership(change)).await;
+        let _ = self.director.changes.send(Change::Membership(change)).await;
     }
 
     /// Makes a state durable.
@@ -211,12 +232,12 @@ impl IssuerTask {
         let written = tokio::task::spawn_blocking(move || store.save_issuer(&state)).await;
         match written {
             Ok(Ok(())) => {
-                *self.core.issuer_problem.lock() = None;
+                self.problem_board.set_unsaved(Reporter::Issuer, None);
                 Ok(())
             }
             Ok(Err(error)) => {
                 let error = error.to_api();
-                *self.core.issuer_problem.lock() = Some(error.clone());
+                self.problem_board.set_unsaved(Reporter::Issuer, Some(&error));
                 Err(error)
             }
             Err(_) => Err(ApiError::new(Code::Internal, "the state was not written", "its thread ended", "try again")),
@@ -240,7 +261,7 @@ impl IssuerTask {
     /// The issuer, where members still trust its key.
     fn trusted_issuer(&self) -> Result<&Issuer, ApiError> {
         let issuer = self.issuer()?;
-        let is_trusted = self.core.trusted.load().iter().any(|key| ca_id(key) == issuer.ca());
+        let is_trusted = self.member_state.trusted.load().iter().any(|key| ca_id(key) == issuer.ca());
         if is_trusted { Ok(issuer) } else { Err(retired()) }
     }
 
@@ -253,7 +274,7 @@ impl IssuerTask {
     /// The keys that an issuer among the members signs with. A new one that was lost with its host binds nobody any more once that
     /// host is forgotten.
     fn held_keys(&self) -> Vec<IdentityPublic> {
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let is_held = |key: &IdentityPublic| {
             view.members.iter().any(|member| match &member.authority {
                 Authority::Certificate(held) => {
@@ -262,37 +283,37 @@ impl IssuerTask {
                 Authority::Static => false,
             })
         };
-        self.core.trusted.load().iter().filter(|key| is_held(key)).copied().collect()
+        self.member_state.trusted.load().iter().filter(|key| is_held(key)).copied().collect()
     }
 
     /// Every host known to be revoked, by whatever issuer.
     fn revoked(&self) -> Vec<HostId> {
-        self.core.revoked.load().iter().copied().collect()
+        self.member_state.revoked.load().iter().copied().collect()
     }
 
     /// Refuses while gossip leaves new hosts without an answer: most certificates are out of their time, and the own one does not say
     /// that the clock is right.
     fn clock_is_believed(&self) -> Result<(), ApiError> {
         let (now, identity) = (unix_now(), *self.identity.public().as_bytes());
-        let held = self.core.certificate();
+        let held = self.member_state.certificate();
         // One that was signed a moment ago may not have been taken over yet.
         let signed = self.issuer()?.issued().find(|signed| signed.certificate.identity == identity);
         let is_new = held.iter().chain(signed).any(|own| own.certificate.is_new_at(now));
-        if is_new || !self.core.is_clock_suspect.load(Relaxed) { Ok(()) } else { Err(clock_doubted()) }
+        if is_new || !self.member_state.is_clock_suspect.load(Relaxed) { Ok(()) } else { Err(clock_doubted()) }
     }
 
     fn names(&self) -> BTreeMap<String, HostId> {
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let mut names: BTreeMap<String, HostId> =
             view.members.iter().map(|member| (member.name.clone(), member.host)).collect();
-        names.insert(self.core.config.load().node.name.clone(), self.core.host);
+        names.insert(self.settings.config.load().node.name.clone(), self.host_facts.id);
         names
     }
 
     async fn join(&mut self, from: SocketAddr, datagram: &[u8]) {
-        let Some(own) = self.core.certificate() else { return };
-        let (names, endpoints) = (self.names(), self.core.reached_at());
-        let (revoked, trusted) = (self.core.revoked.load_full(), self.held_keys());
+        let Some(own) = self.member_state.certificate() else { return };
+        let (names, endpoints) = (self.names(), self.gossip_view.reached_at());
+        let (revoked, trusted) = (self.member_state.revoked.load_full(), self.held_keys());
         let mut nonce = [0; 24];
         OsRng.fill_bytes(&mut nonce);
         let context = JoinContext {
@@ -311,25 +332,25 @@ impl IssuerTask {
             JoinDecision::Answer { datagram, refusal } => {
                 if let Some(refusal) = refusal {
                     let cause = self.signer().map_or_else(|error| error.why, |_| refusal.to_string());
-                    self.core.events.warn("join-refused", Some(&from.to_string()), cause);
+                    self.events.warn("join-refused", Some(&from.to_string()), cause);
                 }
                 self.send(from, datagram);
             }
             JoinDecision::Admit { pending, if_not_stored, certificate } => match self.commit(pending).await {
                 Ok(answer) => {
                     let host = IdentityPublic::from_bytes(&certificate.certificate.identity).map(|key| key.host_id());
-                    if host.is_ok_and(|host| self.core.certificate_of(host).is_some()) {
+                    if host.is_ok_and(|host| self.member_state.certificate_of(host, &self.gossip_view).is_some()) {
                         // A member that joins again must not go on with what its old certificate allowed.
                         self.tell(MembershipChange::Reissued(certificate.clone())).await;
                     }
                     let certificate = &certificate.certificate;
                     let grants: Vec<String> = certificate.grants.iter().map(ToString::to_string).collect();
                     let cause = format!("a token was redeemed from {from}; it may announce {}", grants.join(", "));
-                    self.core.events.info("member-admitted", Some(&certificate.name), cause);
+                    self.events.info("member-admitted", Some(&certificate.name), cause);
                     self.send(from, answer);
                 }
                 Err(error) => {
-                    self.core.events.warn("join-refused", Some(&from.to_string()), error.why);
+                    self.events.warn("join-refused", Some(&from.to_string()), error.why);
                     self.send(from, if_not_stored);
                 }
             },
@@ -343,13 +364,13 @@ impl IssuerTask {
     async fn renew(&mut self, host: HostId, nonce: u64, held: &SignedCertificate) -> Result<(), ApiError> {
         let pending = self.signer()?.renew(held, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
-        self.core.events.info("certificate-renewed", Some(&held.certificate.name), "the member asked for it");
+        self.events.info("certificate-renewed", Some(&held.certificate.name), "the member asked for it");
         self.tell(MembershipChange::AnswerCertificate { host, nonce, certificate: Box::new(certificate) }).await;
         Ok(())
     }
 
     async fn renew_own(&mut self) -> Result<(), ApiError> {
-        let own = self.core.certificate().ok_or_else(not_issuer)?;
+        let own = self.member_state.certificate().ok_or_else(not_issuer)?;
         let pending = self.signer()?.renew(&own, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
         self.tell(MembershipChange::OwnCertificate(Box::new(certificate))).await;
@@ -358,7 +379,10 @@ impl IssuerTask {
 
     async fn regrant(&mut self, asker: HostId, request: Regrant) -> Result<(), ApiError> {
         let Regrant { member, serial, prefix, action } = request;
-        let held = self.core.certificate_of(member).ok_or_else(|| refused(&IssuerError::Unknown))?;
+        let held = self
+            .member_state
+            .certificate_of(member, &self.gossip_view)
+            .ok_or_else(|| refused(&IssuerError::Unknown))?;
         if held.certificate.serial != serial {
             // The requester has not seen the newest certificate, and asks again if that one is not what it wants.
             return Ok(());
@@ -372,8 +396,12 @@ impl IssuerTask {
             GrantAction::Give => "route-granted",
             GrantAction::End => "route-revoked",
         };
-        let asker = if asker == self.core.host { "this host".to_owned() } else { self.core.name_of(asker) };
-        self.core.events.info(kind, Some(&held.certificate.name), format!("{prefix}, at the request of {asker}"));
+        let asker = if asker == self.host_facts.id {
+            "this host".to_owned()
+        } else {
+            self.gossip_view.name_of(asker, &self.peer_table)
+        };
+        self.events.info(kind, Some(&held.certificate.name), format!("{prefix}, at the request of {asker}"));
         Ok(())
     }
 
@@ -381,7 +409,7 @@ impl IssuerTask {
     async fn cut_off(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
         self.tell(MembershipChange::PublishAuthority(records)).await;
         self.follow().await;
-        if !self.core.revoked.load().contains(&host) {
+        if !self.member_state.revoked.load().contains(&host) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("{host} is still a member"),
@@ -396,7 +424,7 @@ impl IssuerTask {
 
     /// Whether there are other members and none of them answers.
     fn is_alone(&self) -> bool {
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         !view.members.is_empty() && !view.members.iter().any(|member| member.state.is_reachable())
     }
 
@@ -436,7 +464,7 @@ impl IssuerTask {
             IssuerRequest::Rotate => self.rotate().await,
             IssuerRequest::FinishRotation(unrenewed) => self.finish_rotation(unrenewed).await,
             IssuerRequest::Regrant(request) => {
-                self.regrant(self.core.host, request).await?;
+                self.regrant(self.host_facts.id, request).await?;
                 Ok(done("the certificate is reissued"))
             }
         }
@@ -445,7 +473,7 @@ impl IssuerTask {
     async fn invite(&mut self, request: InviteRequest) -> Result<Response, ApiError> {
         let issuer = self.signer()?;
         self.clock_is_believed()?;
-        let endpoints = self.core.reached_at();
+        let endpoints = self.gossip_view.reached_at();
         if endpoints.is_empty() {
             return Err(ApiError::new(
                 Code::NotReady,
@@ -474,7 +502,9 @@ impl IssuerTask {
         let ttl = wanted.ttl_secs;
         let pending =
             issuer.invite(wanted, &public, &endpoints, &random, now).map_err(|error| match issuer.twin() {
-                Some(twin) if error == IssuerError::NoSubnet => left_to(&self.core.name_of(twin)),
+                Some(twin) if error == IssuerError::NoSubnet => {
+                    left_to(&self.gossip_view.name_of(twin, &self.peer_table))
+                }
                 _ => refused(&error),
             })?;
         self.was_restored = false;
@@ -483,7 +513,7 @@ impl IssuerTask {
             "no member answers: if this host was restored from a snapshot, it may give out a subnet that is in use"
                 .to_owned()
         });
-        self.core.events.info("token-made", Some(&token.id.to_string()), format!("it admits {uses} hosts"));
+        self.events.info("token-made", Some(&token.id.to_string()), format!("it admits {uses} hosts"));
         Ok(Response::Membership(MembershipResponse::Invitation(Invitation {
             token: SecretText::new(token.to_text().to_string()),
             id: token.id.to_string(),

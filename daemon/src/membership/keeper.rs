@@ -8,7 +8,9 @@ use tokio::sync::watch;
 
 use super::kept::Kept;
 use super::store::Store;
-use crate::core::Core;
+use crate::health::events::EventLog;
+use crate::problem_board::{ProblemBoard, Reporter};
+use crate::settings::Settings;
 use crate::storage::{BootEpoch, save_boot_epoch};
 
 /// How long to wait before a write that failed is tried again.
@@ -16,7 +18,8 @@ const RETRY: Duration = Duration::from_secs(2);
 
 /// Writes what comes through `kept` until `stop` is told; the newest counts.
 pub(crate) async fn keep(
-    core: Arc<Core>,
+    events: EventLog,
+    problem_board: Arc<ProblemBoard>,
     store: Store,
     mut kept: watch::Receiver<Option<Kept>>,
     mut stop: watch::Receiver<bool>,
@@ -35,31 +38,36 @@ pub(crate) async fn keep(
         let written = tokio::task::spawn_blocking(move || writer.save(newest)).await;
         let error = written.ok().and_then(Result::err).map(|error| error.to_api());
         is_unwritten = error.is_some();
-        let mut problem = core.keep_problem.lock();
-        if problem.is_none()
+        let before = problem_board.set_unsaved(Reporter::Keeper, error.as_ref());
+        if before.is_empty()
             && let Some(error) = &error
         {
-            core.events.warn("state-not-saved", None, error.why.clone());
+            events.warn("state-not-saved", None, error.why.clone());
         }
-        *problem = error;
     }
 }
 
 /// Writes the boot epoch until it is on disk or `stop` is told, and shows the problem as long as it is not.
-pub(crate) async fn keep_epoch(core: Arc<Core>, epoch: BootEpoch, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn keep_epoch(
+    events: EventLog,
+    problem_board: Arc<ProblemBoard>,
+    settings: Arc<Settings>,
+    epoch: BootEpoch,
+    mut stop: watch::Receiver<bool>,
+) {
     let Some(error) = epoch.unsaved else { return };
-    core.events.warn("state-not-saved", None, error.why.clone());
-    *core.epoch_problem.lock() = Some(error);
+    events.warn("state-not-saved", None, error.why.clone());
+    problem_board.set_unsaved(Reporter::Epoch, Some(&error));
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(RETRY) => {}
         }
-        let directory = core.config.load().paths.state_dir.clone();
+        let directory = settings.config.load().paths.state_dir.clone();
         let written = tokio::task::spawn_blocking(move || save_boot_epoch(&directory, epoch.value)).await;
         if matches!(written, Ok(Ok(()))) {
-            *core.epoch_problem.lock() = None;
+            problem_board.set_unsaved(Reporter::Epoch, None);
             return;
         }
     }

@@ -8,6 +8,7 @@ mod keeper;
 mod kept;
 mod leave;
 mod name;
+mod state;
 mod store;
 
 pub(crate) use found::found;
@@ -17,4 +18,5 @@ pub(crate) use keeper::{keep, keep_epoch};
 pub(crate) use kept::{Bytes, Kept};
 pub(crate) use leave::leave;
 pub(crate) use name::{host_name, identity_or_new};
+pub(crate) use state::MembershipState;
 pub(crate) use store::Store;

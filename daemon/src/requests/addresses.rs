@@ -2,15 +2,16 @@
 
 use overlay_control::ApiError;
 use overlay_control::api::{IpamRequest, IpamResponse, Response};
-
-use super::{Api, done};
 use overlay_plumbing::PlumbingError;
 use overlay_plumbing::ipam::Holder;
 
-impl Api {
+use super::done;
+use crate::requests::endpoints::EndpointRequests;
+
+impl EndpointRequests {
     pub(super) async fn ipam(&self, request: IpamRequest) -> Result<Response, ApiError> {
         let refused = |error: PlumbingError| ApiError::from(self.with_owner(error));
-        let plumbing = &self.core.plumbing;
+        let plumbing = &self.plumbing;
         match request {
             IpamRequest::Show => Ok(Response::Ipam(IpamResponse::Usage(plumbing.usage().await.map_err(refused)?))),
             IpamRequest::List => {
@@ -19,7 +20,7 @@ impl Api {
             IpamRequest::Check { fix } => {
                 let findings = plumbing.check_addresses(fix).await.map_err(refused)?;
                 for finding in findings.iter().filter(|finding| finding.fixed) {
-                    self.core.events.info("ipam-fixed", None, finding.what.clone());
+                    self.events.info("ipam-fixed", None, finding.what.clone());
                 }
                 Ok(Response::Ipam(IpamResponse::Findings(findings)))
             }

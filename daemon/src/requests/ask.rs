@@ -14,12 +14,17 @@ use overlay_wire::{Encapsulation, HostId, PeerIndex};
 use rand_core::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
+use super::no_path;
 use super::no_path::OwnSide;
-use super::{Api, no_path};
 use crate::asking::{Question, Told};
-use crate::core::{Change, Core};
+use crate::director_handle::{Change, DirectorHandle};
+use crate::gossip_view::GossipView;
 use crate::health::doctor::{self, Asked, Carrier, Data, Sizes, Udp};
-use crate::host_facts::host_address;
+use crate::host_facts::{HostFacts, host_address};
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::requests::peers::PeerReport;
+use crate::settings::Settings;
 
 /// How long asking takes at most, whatever the peer does. The waits below add up to a third of it, and a slow round trip may
 /// add to each round of sizes.
@@ -46,7 +51,7 @@ const SMALLEST: u16 = 576;
 /// through.
 const HEARD_WITHIN: Duration = Duration::from_secs(7);
 /// Every peer sends an echo of its own each second.
-const DATA_HEARD_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const DATA_HEARD_WITHIN: Duration = Duration::from_secs(3);
 /// Clocks asked for when no peer is named.
 const CLOCKS: usize = 16;
 /// Paths that are measured at once when no peer is named, and how long that may take.
@@ -68,20 +73,39 @@ struct Target {
     carrier: Carrier,
 }
 
-impl Api {
+/// Asks members and measures the paths to them.
+#[derive(Debug)]
+pub(crate) struct Prober {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Says how peers are.
+    pub(super) peer_report: Arc<PeerReport>,
+}
+
+impl Prober {
     /// Asks one peer everything.
     pub(super) async fn ask_peer(&self, status: &PeerStatus) -> Answers {
-        let core = &self.core;
         let member = status.id;
         let view = match member {
             Some(host) => self.look(host).await,
             None => None,
         };
         let endpoint = view.as_ref().and_then(|view| view.endpoint);
-        let targets = view.as_ref().map(|view| targets(core, view, status.encapsulation)).unwrap_or_default();
+        let targets =
+            view.as_ref().map(|view| targets(&self.host_facts, view, status.encapsulation)).unwrap_or_default();
         let (udp, data, clock) =
             tokio::join!(self.ask_port(member, endpoint), self.echo(&targets), self.ask_clock(member));
-        let heard = self.data_heard(member);
+        let heard = self.peer_report.data_heard(member);
         let sizes = match targets.iter().zip(&data).find(|(_, answered)| **answered > 0) {
             Some((target, _)) => self.find_size(member, *target).await,
             None => None,
@@ -93,7 +117,7 @@ impl Api {
             heard,
         };
         // A member by certificate has no entry of its own: for it counts what this host asks of all.
-        let config = core.config.load();
+        let config = self.settings.config.load();
         let entry = config.members.iter().find(|own| own.name == status.name);
         let asked_of_it = entry.and_then(|own| own.encapsulation).unwrap_or(config.overlay.encapsulation);
         let configured = member.map(|_| asked_of_it);
@@ -101,7 +125,8 @@ impl Api {
             peer: status.name.clone(),
             endpoint,
             no_path: view.as_ref().filter(|view| !view.state.is_reachable()).map(|view| {
-                let (own, mark) = (OwnSide::of(core.view.load().is_behind_nat), config.plumbing.mark_socket);
+                let (own, mark) =
+                    (OwnSide::of(self.gossip_view.view.load().is_behind_nat), config.plumbing.mark_socket);
                 no_path::explain(view, own, config.overlay.listen_port, |all| are_private_elsewhere(all, mark))
             }),
             udp,
@@ -115,7 +140,7 @@ impl Api {
 
     /// Asks reachable members for their clocks; name and seconds ahead of those that told.
     pub(super) async fn ask_clocks(&self) -> Vec<(String, i64)> {
-        let view = self.core.view.load_full();
+        let view = self.gossip_view.view.load_full();
         let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(CLOCKS);
         let mut waiting: Vec<(HostId, &str)> = reachable.map(|member| (member.host, member.name.as_str())).collect();
         let mut told = Vec::new();
@@ -142,7 +167,7 @@ impl Api {
 
     /// Measures the paths to reachable members. In a large cluster each run starts at another member.
     pub(super) async fn ask_sizes(&self) -> Vec<(String, Sizes)> {
-        let view = self.core.view.load_full();
+        let view = self.gossip_view.view.load_full();
         let mut members: Vec<&MemberView> = view.members.iter().filter(|member| member.state.is_reachable()).collect();
         if members.len() > PATHS {
             let first = rand_core::OsRng.next_u32() as usize % members.len();
@@ -159,19 +184,19 @@ impl Api {
     /// Measures one path, unless it loses small packets too.
     async fn measure(&self, member: &MemberView) -> Option<(String, Sizes)> {
         // The first target has the same addresses for every encapsulation.
-        let target = *targets(&self.core, member, Encapsulation::Wireguard).first()?;
+        let target = *targets(&self.host_facts, member, Encapsulation::Wireguard).first()?;
         self.largest_of(target, &[SMALLEST], LAST_ANSWER).await?;
         Some((member.name.clone(), self.find_size(Some(member.host), target).await?))
     }
 
     async fn question(&self, members: Vec<HostId>, question: Question) -> Option<mpsc::Receiver<Told>> {
         let (told, answers) = mpsc::channel(64);
-        self.core.changes.send(Change::Ask(members, question, told)).await.ok().map(|()| answers)
+        self.director.changes.send(Change::Ask(members, question, told)).await.ok().map(|()| answers)
     }
 
     async fn look(&self, host: HostId) -> Option<MemberView> {
         let (answer, answered) = oneshot::channel();
-        self.core.changes.send(Change::Look(host, answer)).await.ok()?;
+        self.director.changes.send(Change::Look(host, answer)).await.ok()?;
         answered.await.ok().flatten()
     }
 
@@ -183,7 +208,7 @@ impl Api {
             tokio::time::sleep(TRY_EVERY).await;
             match endpoint {
                 Some(to) => {
-                    is_refused(to, self.core.config.load().plumbing.mark_socket, REFUSAL).await.unwrap_or(false)
+                    is_refused(to, self.settings.config.load().plumbing.mark_socket, REFUSAL).await.unwrap_or(false)
                 }
                 None => false,
             }
@@ -249,7 +274,7 @@ impl Api {
 
     /// Sends a few small echoes to each target at once; how many of each came back.
     async fn echo(&self, targets: &[Target]) -> Vec<u32> {
-        let rounds = targets.iter().map(|target| Echoes::begin(&self.core, *target, TRIES));
+        let rounds = targets.iter().map(|target| Echoes::begin(&self.packet_path, *target, TRIES));
         let rounds: Vec<Echoes> = rounds.collect();
         for sequence in 1..=TRIES {
             rounds.iter().for_each(|echoes| echoes.send(sequence, probe::PAYLOAD));
@@ -263,24 +288,16 @@ impl Api {
         rounds.into_iter().map(|echoes| echoes.end().len() as u32).collect()
     }
 
-    /// Whether packets that a peer sends on its own arrived lately.
-    pub(super) fn data_heard(&self, member: Option<HostId>) -> bool {
-        let peer = member.and_then(|host| self.core.find_peer(&PeerKind::Member(host)));
-        let last = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
-        self.core.age_of(last, Instant::now()).is_some_and(|age| age < DATA_HEARD_WITHIN)
-    }
-
     /// Finds the largest packet that comes back, by echoes of many sizes at once, closer in each round.
     async fn find_size(&self, member: Option<HostId>, target: Target) -> Option<Sizes> {
-        let core = &self.core;
-        let peer = core.find_peer(&PeerKind::Member(member?))?;
-        let (told, outside, overhead) = told_size(core, peer.index)?;
+        let peer = self.peer_table.find_peer(&PeerKind::Member(member?))?;
+        let (told, outside, overhead) = told_size(&self.packet_path, peer.index)?;
         let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(LONGEST_TRIP);
         let mut sizes = Sizes { told, largest: told.min(SMALLEST), overhead, route: None };
         if self.largest_of(target, &[told], wait).await.is_some() {
             return Some(Sizes { largest: told, ..sizes });
         }
-        sizes.route = doctor::route_words(outside, core.config.load().plumbing.mark_socket);
+        sizes.route = doctor::route_words(outside, self.settings.config.load().plumbing.mark_socket);
         let mut refused = told;
         for _ in 0..2 * SIZE_ROUNDS {
             let gap = refused - sizes.largest;
@@ -307,7 +324,7 @@ impl Api {
     /// The largest of these sizes that comes back.
     async fn largest_of(&self, target: Target, tried: &[u16], wait: Duration) -> Option<u16> {
         let headers = if target.to.is_ipv4() { 28 } else { 48 };
-        let echoes = Echoes::begin(&self.core, target, tried.len() as u32 * EACH_SIZE);
+        let echoes = Echoes::begin(&self.packet_path, target, tried.len() as u32 * EACH_SIZE);
         for (sequence, size) in (1..).zip(tried.iter().flat_map(|size| [size; EACH_SIZE as usize])) {
             echoes.send(sequence, usize::from(*size).saturating_sub(headers));
         }
@@ -325,14 +342,14 @@ impl Api {
 
 /// Echoes under way to one target.
 struct Echoes {
-    core: Arc<Core>,
+    packet_path: Arc<PacketPath>,
     target: Target,
     number: u64,
     id: u16,
 }
 
 impl Echoes {
-    fn begin(core: &Arc<Core>, target: Target, count: u32) -> Self {
+    fn begin(packet_path: &Arc<PacketPath>, target: Target, count: u32) -> Self {
         let id = (rand_core::OsRng.next_u32() >> 16) as u16;
         let progress = PingProgress {
             peer: String::new(),
@@ -342,20 +359,26 @@ impl Echoes {
             replies: Vec::new(),
             done: false,
         };
-        Self { core: Arc::clone(core), target, number: core.shared.pings.begin(progress, id, count), id }
+        Self {
+            packet_path: Arc::clone(packet_path),
+            target,
+            number: packet_path.shared.pings.begin(progress, id, count),
+            id,
+        }
     }
 
     fn send(&self, sequence: u32, payload: usize) {
         let Target { from, to, .. } = self.target;
         if let Some(packet) = probe::echo_request(from, to, self.id, sequence as u16, payload) {
-            self.core.shared.pings.sent(self.number, sequence, Instant::now());
-            self.core.workers.inject(packet);
+            self.packet_path.shared.pings.sent(self.number, sequence, Instant::now());
+            self.packet_path.workers.inject(packet);
         }
     }
 
     /// The echoes that came back.
     fn sequences(&self) -> Vec<u32> {
-        let replies = self.core.shared.pings.progress(self.number).map(|progress| progress.replies).unwrap_or_default();
+        let replies =
+            self.packet_path.shared.pings.progress(self.number).map(|progress| progress.replies).unwrap_or_default();
         replies.into_iter().filter(|reply| reply.rtt_us.is_some()).map(|reply| reply.sequence).collect()
     }
 
@@ -364,15 +387,15 @@ impl Echoes {
     }
 
     fn end(self) -> Vec<u32> {
-        self.core.shared.pings.finish(self.number);
+        self.packet_path.shared.pings.finish(self.number);
         self.sequences()
     }
 }
 
 /// The addresses of a member that must answer, one for each protocol that carries packets to it.
-fn targets(core: &Core, view: &MemberView, encapsulation: Encapsulation) -> Vec<Target> {
+fn targets(host_facts: &HostFacts, view: &MemberView, encapsulation: Encapsulation) -> Vec<Target> {
     let prefixes = view.host_record.iter().flat_map(|record| &record.prefixes);
-    let own = |ipv4: bool| core.host_addresses.iter().copied().find(|own| own.is_ipv4() == ipv4);
+    let own = |ipv4: bool| host_facts.addresses.iter().copied().find(|own| own.is_ipv4() == ipv4);
     let mut found: Vec<Target> = Vec::new();
     for to in prefixes.map(host_address) {
         let carrier = match (encapsulation, to.is_ipv4()) {
@@ -391,8 +414,8 @@ fn targets(core: &Core, view: &MemberView, encapsulation: Encapsulation) -> Vec<
 }
 
 /// The inner MTU of a peer, its underlay address, and what its encapsulation adds.
-fn told_size(core: &Core, index: PeerIndex) -> Option<(u16, IpAddr, u16)> {
-    let snapshot = core.shared.snapshot.load();
+fn told_size(packet_path: &PacketPath, index: PeerIndex) -> Option<(u16, IpAddr, u16)> {
+    let snapshot = packet_path.shared.snapshot.load();
     let told = u16::try_from(worker::inner_mtu(&snapshot, index)).ok()?;
     let path = snapshot.peer(index)?;
     let to = path.plain.or(path.peer.state.lock().path)?.to.ip();

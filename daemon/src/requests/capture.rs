@@ -1,5 +1,6 @@
 //! Captures: which packets, and how each is shown.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -8,12 +9,14 @@ use overlay_control::api::{CaptureRequest, CaptureVerdict, Captured, CapturedPac
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::capture::Filter;
 use overlay_dataplane::{Origin, Route, Tuple, Verdict, trace};
-use overlay_wire::packet::{Headers, Transport};
-
-use super::{Api, not_found};
-use crate::control_socket::Batches;
 use overlay_forwarder::capture::{Capture, Choice, MAX_CAPTURES, Packet, peer_of};
 use overlay_forwarder::shared::SharedRef;
+use overlay_plumbing::PlumbingHandle;
+use overlay_wire::packet::{Headers, Transport};
+
+use super::not_found;
+use crate::control_socket::Batches;
+use crate::packet_path::PacketPath;
 
 /// Bytes of packets in one batch: with base64 and words around them below the 1 MiB of a frame.
 const BATCH_BYTES: usize = 384 << 10;
@@ -26,7 +29,16 @@ pub(crate) struct Reading {
     capture: Capture,
 }
 
-impl Api {
+/// Answers requests about captures.
+#[derive(Debug)]
+pub(crate) struct CaptureRequests {
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+}
+
+impl CaptureRequests {
     /// Begins a capture.
     pub(super) async fn choice_of(&self, request: &CaptureRequest) -> Result<Choice, ApiError> {
         let filter: Filter = request.filter.parse().map_err(|error: overlay_dataplane::capture::FilterError| {
@@ -37,11 +49,11 @@ impl Api {
                 "write it as in `tcp/443 and host 10.42.1.5`; docs/trace.md has all words",
             )
         })?;
-        let peer = request.peer.as_deref().map(|name| self.peer_named(name)).transpose()?;
+        let peer = request.peer.as_deref().map(|name| super::peer_named(&self.packet_path, name)).transpose()?;
         let addresses = match &request.container {
             None => None,
             Some(name) => {
-                let leases = self.core.plumbing.endpoints().await.unwrap_or_default();
+                let leases = self.plumbing.endpoints().await.unwrap_or_default();
                 let found = leases.into_iter().find(|lease| lease.name == *name);
                 Some(found.ok_or_else(|| not_found("endpoint", name, "overlayctl endpoint list"))?.addresses)
             }
@@ -52,7 +64,7 @@ impl Api {
 
     pub(super) async fn begin_capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
         let choice = self.choice_of(request).await?;
-        let captures = &self.core.shared.captures;
+        let captures = &self.packet_path.shared.captures;
         if request.back_ms.is_some() && !captures.keeps() {
             return Err(ApiError::new(
                 Code::Unsupported,
@@ -78,7 +90,7 @@ impl Api {
                 "end one of them and try again",
             )
         })?;
-        Ok(Reading { shared: self.core.shared.clone(), capture })
+        Ok(Reading { shared: self.packet_path.shared.clone(), capture })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The policy of the whole cluster: changes are passed to the director; status is put together from what it published.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use overlay_config::Role;
@@ -17,11 +18,16 @@ use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet};
 use tokio::sync::oneshot;
 
-use super::Api;
-use crate::cluster_policy::{PolicyChange, Written};
-use crate::core::Change;
+use crate::cluster_policy::{ClusterPolicy, PolicyChange, Written};
 use crate::director::policy_made;
+use crate::director_handle::{Change, DirectorHandle};
 use crate::errors::ended;
+use crate::gossip_view::GossipView;
+use crate::host_facts::HostFacts;
+use crate::membership::MembershipState;
+use crate::peer_table::PeerTable;
+use crate::requests::policy::PolicyRequests;
+use crate::settings::Settings;
 
 /// The shortest trial: a confirmation must have the time to be typed and to arrive.
 const MIN_TRIAL_SECS: u32 = 5;
@@ -54,9 +60,30 @@ fn widened(before: DefaultPolicy) -> Option<String> {
     })
 }
 
-impl Api {
+/// Answers requests about the policy of the whole cluster.
+#[derive(Debug)]
+pub(crate) struct ClusterPolicyRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The membership.
+    pub(super) member_state: Arc<MembershipState>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The policy of the whole cluster.
+    pub(super) policy_state: Arc<ClusterPolicy>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Answers requests about the policy in force.
+    pub(super) policy_requests: Arc<PolicyRequests>,
+}
+
+impl ClusterPolicyRequests {
     pub(super) async fn cluster_policy(&self, request: PolicyRequest) -> Result<Response, ApiError> {
-        if self.core.config.load().role != Role::Certified {
+        if self.settings.config.load().role != Role::Certified {
             return Err(ApiError::new(
                 Code::Unsupported,
                 "this cluster has no policy for all hosts",
@@ -76,8 +103,8 @@ impl Api {
                     };
                     ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
                 })?;
-                let mut notes = self.policy_warnings(&policy);
-                notes.extend(widened(self.core.policy().default).filter(|_| !has_default));
+                let mut notes = self.policy_requests.policy_warnings(&policy);
+                notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
                 self.write_policy(notes, |done| PolicyChange::Apply { text, trial_secs: confirm_s, done }).await
             }
             PolicyRequest::Confirm => self.write_policy(Vec::new(), |done| PolicyChange::Confirm { done }).await,
@@ -88,11 +115,11 @@ impl Api {
             }
             PolicyRequest::Status => Ok(Response::ClusterPolicy(Box::new(self.policy_status()))),
             PolicyRequest::Texts => {
-                let state = self.core.cluster_policy.load();
+                let state = self.policy_state.state.load();
                 Ok(Response::PolicyTexts(Box::new(PolicyTexts {
                     revision: state.tracker.newest().map_or(0, |newest| newest.revision),
                     cluster: state.tracker.document().and_then(|document| document.rules.clone()),
-                    local: self.core.config.load().policy.clone(),
+                    local: self.settings.config.load().policy.clone(),
                 })))
             }
         }
@@ -104,14 +131,14 @@ impl Api {
         change: impl FnOnce(Written) -> PolicyChange,
     ) -> Result<Response, ApiError> {
         let (done, outcome) = oneshot::channel();
-        self.core.changes.send(Change::Policy(change(done))).await.map_err(|_| ended("director"))?;
+        self.director.changes.send(Change::Policy(change(done))).await.map_err(|_| ended("director"))?;
         let (revision, hash) = outcome.await.map_err(|_| ended("director"))??;
         Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes }))
     }
 
     /// The newest revision, and what every host made of it.
     fn policy_status(&self) -> ClusterPolicyStatus {
-        let (state, now) = (self.core.cluster_policy.load(), Instant::now());
+        let (state, now) = (self.policy_state.state.load(), Instant::now());
         let tracker = &state.tracker;
         let (newest, document) = (tracker.newest(), tracker.document());
         let trial = document.and_then(|document| document.trial.as_ref());
@@ -143,27 +170,31 @@ impl Api {
     }
 
     fn policy_author(&self, host: HostId) -> String {
-        if host == self.core.host { self.core.config.load().node.name.clone() } else { self.core.name_of(host) }
+        if host == self.host_facts.id {
+            self.settings.config.load().node.name.clone()
+        } else {
+            self.gossip_view.name_of(host, &self.peer_table)
+        }
     }
 
     fn policy_hosts(&self, now: Instant) -> Vec<PolicyHost> {
         let (state, heard, view) =
-            (self.core.cluster_policy.load(), self.core.policy_heard.load(), self.core.view.load());
+            (self.policy_state.state.load(), self.policy_state.heard.load(), self.gossip_view.view.load());
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
-        let own_name = self.core.config.load().node.name.clone();
-        let own = std::iter::once((self.core.host, own_name, true));
+        let own_name = self.settings.config.load().node.name.clone();
+        let own = std::iter::once((self.host_facts.id, own_name, true));
         let members = view.members.iter().map(|member| {
             let is_live = matches!(member.state, MemberState::Up | MemberState::Degraded);
             (member.host, member.name.clone(), is_live)
         });
-        let is_kept = self.core.store.has_policy(newest.revision, &newest.hash);
+        let is_kept = self.member_state.store.has_policy(newest.revision, &newest.hash);
         let host = |(host, name, is_live): (HostId, String, bool)| {
             let said = heard.get(&host);
             let of_newest = said.filter(|(status, _)| (status.revision, status.hash) == (newest.revision, newest.hash));
             let state = match of_newest.map(|(status, _)| status.outcome) {
                 _ if !is_live => PolicyHostState::Unreachable,
                 // Before it is on disk nobody is told that it is done.
-                _ if host == self.core.host && !is_kept => PolicyHostState::Waiting,
+                _ if host == self.host_facts.id && !is_kept => PolicyHostState::Waiting,
                 Some(PolicyOutcome::Applied) => PolicyHostState::InForce,
                 Some(PolicyOutcome::Lapsed) => PolicyHostState::WentBack,
                 Some(PolicyOutcome::Refused) => PolicyHostState::Refused,
@@ -182,7 +213,7 @@ impl Api {
 
     /// What is wrong with the cluster's policy here, and where this host published it, elsewhere.
     pub(super) fn policy_problems(&self) -> Vec<Problem> {
-        let state = self.core.cluster_policy.load();
+        let state = self.policy_state.state.load();
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
         let mut problems = Vec::new();
         if let Some(refusal) = state.tracker.refusal() {
@@ -199,7 +230,7 @@ impl Api {
                     .to_owned(),
             });
         }
-        if newest.author == self.core.host {
+        if newest.author == self.host_facts.id {
             let hosts = self.policy_hosts(Instant::now());
             let mut refusing: Vec<String> = hosts
                 .iter()

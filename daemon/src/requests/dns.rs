@@ -1,36 +1,58 @@
 //! Names: what `overlay_control::api::DnsRequest` means.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::ApiError;
 use overlay_control::api::{DnsRequest, DnsStatus, Problem, Response};
+use overlay_plumbing::PlumbingHandle;
 
-use super::{Api, done};
-use crate::core::Core;
+use super::done;
+use crate::discovery::names::NameState;
+use crate::host_facts::HostFacts;
+use crate::problem_board::{ProblemBoard, Reporter};
+use crate::settings::Settings;
 
-impl Api {
+/// Answers requests about names.
+#[derive(Debug)]
+pub(crate) struct DnsRequests {
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// Names.
+    pub(super) name_state: Arc<NameState>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// What is wrong.
+    pub(super) problem_board: Arc<ProblemBoard>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+}
+
+impl DnsRequests {
     pub(super) async fn dns(&self, request: DnsRequest) -> Result<Response, ApiError> {
         match request {
             DnsRequest::Status => Ok(Response::Dns(self.dns_status())),
             DnsRequest::SetNames { endpoint, names } => {
-                let changed = self.core.plumbing.set_names(endpoint, names).await.map_err(ApiError::from)?;
+                let changed = self.plumbing.set_names(endpoint, names).await.map_err(ApiError::from)?;
                 Ok(done(changed, Vec::new()))
             }
         }
     }
 
     fn dns_status(&self) -> DnsStatus {
-        let (config, zone, counters) = (self.core.config.load(), self.core.zone.load(), &self.core.name_counters);
+        let (config, zone, counters) =
+            (self.settings.config.load(), self.name_state.zone.load(), &self.name_state.counters);
         let (hosts, containers) = zone.count();
         // One of them may not be there, as where IPv6 is off.
-        let is_served = |address: &&IpAddr| self.core.names_at.get().is_none_or(|served| served.contains(address));
-        let enabled = self.core.names_problem.get().is_none() && config.dns.enabled;
+        let is_served =
+            |address: &&IpAddr| self.name_state.served_at.get().is_none_or(|served| served.contains(address));
+        let enabled = self.problem_board.of(&[Reporter::Names]).is_empty() && config.dns.enabled;
         DnsStatus {
             enabled,
             domain: config.dns.domain.clone(),
-            servers: self.core.host_addresses.iter().filter(|_| enabled).filter(is_served).copied().collect(),
-            forward: self.core.upstreams.servers().iter().map(SocketAddr::ip).collect(),
+            servers: self.host_facts.addresses.iter().filter(|_| enabled).filter(is_served).copied().collect(),
+            forward: self.name_state.upstreams.servers().iter().map(SocketAddr::ip).collect(),
             hosts: hosts as u64,
             containers: containers as u64,
             answered: counters.answered.load(Relaxed),
@@ -41,8 +63,8 @@ impl Api {
 }
 
 /// Names of the outside that nobody can be asked for, for `status`.
-pub(super) fn problem(core: &Core) -> Option<Problem> {
-    let servers = core.upstreams.useless().filter(|_| core.config.load().dns.enabled)?;
+pub(super) fn problem(name_state: &NameState, settings: &Settings) -> Option<Problem> {
+    let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
     Some(Problem {
         code: "DNS_FORWARD".to_owned(),
         what: "containers get no names of the outside".to_owned(),

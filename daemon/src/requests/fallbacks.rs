@@ -5,19 +5,19 @@ use std::time::Instant;
 
 use overlay_control::api::{Finding, FindingStatus, Problem};
 use overlay_dataplane::probing::Runs;
-use overlay_wire::Encapsulation;
-
-use crate::core::Core;
 use overlay_forwarder::kernel::Release;
 use overlay_forwarder::snapshot::{PathPeer, Sending, Snapshot};
+use overlay_wire::Encapsulation;
+
+use crate::packet_path::PacketPath;
 
 /// Peers that a message names; the rest are counted.
 const NAMED: usize = 3;
 const PATH_MTU: &str = "PATH_MTU";
 
 /// Every fault that is worked around right now.
-pub(super) fn all(core: &Core) -> Vec<Problem> {
-    let snapshot = core.shared.snapshot.load();
+pub(super) fn all(packet_path: &PacketPath) -> Vec<Problem> {
+    let snapshot = packet_path.shared.snapshot.load();
     let (mut narrow, mut spoiled) = (BTreeMap::<u16, Vec<&str>>::new(), Vec::new());
     for (path, name) in named(&snapshot) {
         let Some(probed) = path.probed else { continue };
@@ -31,8 +31,8 @@ pub(super) fn all(core: &Core) -> Vec<Problem> {
     }
     let mut all: Vec<Problem> = narrow.into_iter().map(|(mtu, names)| path_mtu(mtu, names)).collect();
     all.extend((!spoiled.is_empty()).then(|| runs_spoiled(spoiled)));
-    let faults = &core.shared.offload_faults;
-    if faults.refused.is_recent(core.shared.millis(Instant::now())) {
+    let faults = &packet_path.shared.offload_faults;
+    if faults.refused.is_recent(packet_path.shared.millis(Instant::now())) {
         all.push(Problem {
             code: "JOINING_REFUSED".to_owned(),
             what: "packets are delivered to containers one by one, which is slower".to_owned(),
@@ -52,8 +52,8 @@ pub(super) fn all(core: &Core) -> Vec<Problem> {
 }
 
 /// The one such fault that loses packets.
-pub(super) fn problem(core: &Core) -> Option<Problem> {
-    core.shared.offload_faults.inseparable.is_recent(core.shared.millis(Instant::now())).then(|| Problem {
+pub(super) fn problem(packet_path: &PacketPath) -> Option<Problem> {
+    packet_path.shared.offload_faults.inseparable.is_recent(packet_path.shared.millis(Instant::now())).then(|| Problem {
         code: "UDP_JOINED".to_owned(),
         what: "bursts of UDP that arrive in GRE or IPIP are dropped".to_owned(),
         why: "their checksums are wrong, as when a network interface has joined them, and without eBPF they cannot be \
@@ -66,7 +66,7 @@ pub(super) fn problem(core: &Core) -> Option<Problem> {
 }
 
 /// What `doctor` says about them. A fault that is worked around is nothing bad.
-pub(super) fn findings(core: &Core) -> Vec<Finding> {
+pub(super) fn findings(packet_path: &PacketPath) -> Vec<Finding> {
     let finding = |fallback: Problem| Finding {
         check: if fallback.code == PATH_MTU { "peer-mtu" } else { "offload" }.to_owned(),
         status: FindingStatus::Ok,
@@ -74,8 +74,8 @@ pub(super) fn findings(core: &Core) -> Vec<Finding> {
         fix: None,
         undo: None,
     };
-    let mut findings: Vec<Finding> = all(core).into_iter().map(finding).collect();
-    findings.extend(Release::running().and_then(|release| untested_runs(release, &core.shared.snapshot.load())));
+    let mut findings: Vec<Finding> = all(packet_path).into_iter().map(finding).collect();
+    findings.extend(Release::running().and_then(|release| untested_runs(release, &packet_path.shared.snapshot.load())));
     findings
 }
 

@@ -12,24 +12,25 @@ use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Api, done, not_found};
-use crate::core::{Change, MembershipChange};
+use super::{done, not_found};
+use crate::director_handle::{Change, MembershipChange};
 use crate::errors::ended;
 use crate::membership::IssuerRequest;
+use crate::requests::membership::MembershipRequests;
 
 /// How often an issuer is asked, and how long each answer may take.
 const ATTEMPTS: (usize, Duration) = (6, Duration::from_secs(2));
 /// How often the member's certificate is looked at meanwhile.
 const POLL: Duration = Duration::from_millis(20);
 
-impl Api {
+impl MembershipRequests {
     /// Gives or ends a grant, and returns once the new certificate is in force here.
     pub(super) async fn regrant(&self, prefix: Prefix, name: &str, action: GrantAction) -> Result<Response, ApiError> {
         self.may_grant()?;
         let unknown = || not_found("member", name, "overlayctl cert list");
         let member = CertificateInfo::find(&self.certificates(), name)?.ok_or_else(unknown)?.id;
         for attempt in 0..=ATTEMPTS.0 {
-            let held = self.core.certificate_of(member).ok_or_else(unknown)?.certificate;
+            let held = self.member_state.certificate_of(member, &self.gossip_view).ok_or_else(unknown)?.certificate;
             if !self.would_change(&held, prefix, action).map_err(|why| refused(prefix, &held.name, action, &why))? {
                 return Ok(done(attempt > 0, self.outcome(member, &held.name, prefix, action)));
             }
@@ -50,7 +51,7 @@ impl Api {
     /// # Errors
     /// When the prefix could never be granted to anybody.
     pub(super) fn missing_grant(&self, prefix: Prefix) -> Result<Option<String>, GrantRefusal> {
-        let Some(own) = self.core.certificate().map(|signed| signed.certificate) else { return Ok(None) };
+        let Some(own) = self.member_state.certificate().map(|signed| signed.certificate) else { return Ok(None) };
         if own.grants.iter().any(|grant| grant.permits(&prefix)) {
             return Ok(None);
         }
@@ -62,7 +63,7 @@ impl Api {
 
     /// Announcements of this host that lack a grant, and entries in the file that hide a certificate.
     pub(super) fn grant_problems(&self) -> Vec<Problem> {
-        let (config, view) = (self.core.config.load(), self.core.view.load());
+        let (config, view) = (self.settings.config.load(), self.gossip_view.view.load());
         let ungranted = config.node.announce.iter().filter_map(|prefix| {
             let withdraw = format!("withdraw it with `overlayctl route rm {prefix}`");
             let (why, next) = match self.missing_grant(*prefix) {
@@ -79,7 +80,7 @@ impl Api {
         });
         let shadowed = view.shadowed.iter().map(|host| Problem {
             code: "CERTIFICATE_HIDDEN".to_owned(),
-            what: format!("the [[member]] entry of {} hides its certificate", self.core.name_of(*host)),
+            what: format!("the [[member]] entry of {} hides its certificate", self.gossip_view.name_of(*host, &self.peer_table)),
             why: "this host goes by the entry alone: it ignores the member's grants and rights, and cannot renew it".to_owned(),
             next: "remove the entry and reload; use `overlayctl route grant` for networks and `overlayctl peer set` for an address"
                 .to_owned(),
@@ -88,7 +89,7 @@ impl Api {
     }
 
     fn may_grant(&self) -> Result<(), ApiError> {
-        match self.core.certificate() {
+        match self.member_state.certificate() {
             Some(own) if own.certificate.rights.contains(Rights::POLICY) => Ok(()),
             Some(_) => Err(ApiError::new(
                 Code::Permission,
@@ -106,7 +107,8 @@ impl Api {
     }
 
     fn would_change(&self, held: &Certificate, prefix: Prefix, action: GrantAction) -> Result<bool, GrantRefusal> {
-        let (config, view, own) = (self.core.config.load(), self.core.view.load(), self.core.certificate());
+        let (config, view, own) =
+            (self.settings.config.load(), self.gossip_view.view.load(), self.member_state.certificate());
         let signed = view.members.iter().filter_map(|member| member.authority.certificate()).chain(&own);
         // The range of services is a local setting: it must not keep a grant from ending.
         let services = config.services.cidr.iter().filter(|_| action == GrantAction::Give);
@@ -119,12 +121,12 @@ impl Api {
 
     /// Asks one issuer, and gives it time to answer.
     async fn request(&self, request: Regrant, attempt: usize) -> Result<(), ApiError> {
-        if self.core.issuer.load().is_some() {
+        if self.member_state.issuer.load().is_some() {
             return self.ask_issuer(IssuerRequest::Regrant(request)).await.map(drop);
         }
         let (sent, was_sent) = oneshot::channel();
         let change = Change::Membership(MembershipChange::RequestRegrant { request, attempt, sent });
-        self.core.changes.send(change).await.map_err(|_| ended("director"))?;
+        self.director.changes.send(change).await.map_err(|_| ended("director"))?;
         // A host that has just started needs a moment to find the issuers.
         if was_sent.await != Ok(true) && attempt > 1 {
             return Err(ApiError::new(
@@ -135,7 +137,8 @@ impl Api {
             ));
         }
         let deadline = Instant::now() + ATTEMPTS.1;
-        let serial = || self.core.certificate_of(request.member).map(|held| held.certificate.serial);
+        let serial =
+            || self.member_state.certificate_of(request.member, &self.gossip_view).map(|held| held.certificate.serial);
         while serial() == Some(request.serial) && Instant::now() < deadline {
             tokio::time::sleep(POLL).await;
         }
@@ -143,8 +146,8 @@ impl Api {
     }
 
     fn outcome(&self, member: HostId, name: &str, prefix: Prefix, action: GrantAction) -> Vec<String> {
-        let owner = if member == self.core.host { Owner::Local } else { Owner::Member(member) };
-        let view = self.core.view.load();
+        let owner = if member == self.host_facts.id { Owner::Local } else { Owner::Member(member) };
+        let view = self.gossip_view.view.load();
         let announced = view.rib.claims().iter().find(|claim| claim.owner == owner && prefix.covers(&claim.prefix));
         let (said, next) = match action {
             GrantAction::Give => ("may announce", announced.is_none().then(|| format!("add {prefix}"))),

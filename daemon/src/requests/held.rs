@@ -5,25 +5,26 @@ use std::net::IpAddr;
 use overlay_control::ApiError;
 use overlay_control::api::{AddressBook, AddressHold, Response};
 
+use super::done;
 use super::endpoints::refused;
-use super::{Api, done};
+use crate::requests::endpoints::EndpointRequests;
 
-impl Api {
+impl EndpointRequests {
     pub(super) async fn address_hold(&self, wanted: AddressHold) -> Result<Response, ApiError> {
-        let before = self.core.plumbing.own_networks();
-        let held = self.core.plumbing.hold(wanted).await;
+        let before = self.plumbing.own_networks();
+        let held = self.plumbing.hold(wanted).await;
         self.tell_of_blocks(&before).await?;
         Ok(Response::Held(held.map_err(|error| refused(&self.with_owner(error)))?))
     }
 
     pub(super) async fn address_release(&self, owner: String, address: IpAddr) -> Result<Response, ApiError> {
-        let had = self.core.plumbing.release_held(address, owner).await.map_err(|error| refused(&error))?;
+        let had = self.plumbing.release_held(address, owner).await.map_err(|error| refused(&error))?;
         Ok(done(had, Vec::new()))
     }
 
     pub(super) async fn address_list(&self) -> Result<Response, ApiError> {
-        let book = self.core.plumbing.address_book().await.map_err(|error| refused(&error))?;
-        let services = self.core.config.load().services.cidr.clone();
+        let book = self.plumbing.address_book().await.map_err(|error| refused(&error))?;
+        let services = self.settings.config.load().services.cidr.clone();
         Ok(Response::Addresses(AddressBook { services, ..book }))
     }
 }

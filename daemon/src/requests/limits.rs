@@ -1,31 +1,48 @@
 //! `overlayctl limit`: what is limited, and to what.
 
+use std::sync::Arc;
+
 use overlay_control::api::{LimitRate, LimitRequest, Response};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{MAX_RATE, MIN_RATE};
+use overlay_plumbing::PlumbingHandle;
+use overlay_plumbing::lease::LeaseState;
 use overlay_wire::Prefix;
 
-use super::{Api, done, not_found};
-use crate::core::Change;
-use crate::limits::{MAX_LIMITS, Target};
+use super::{done, not_found};
+use crate::director_handle::{Change, DirectorHandle};
+use crate::limits::{Limits, MAX_LIMITS, Target};
+use crate::packet_path::PacketPath;
 use crate::storage::StateError;
-use overlay_plumbing::lease::LeaseState;
 
 /// The most packets per second that make sense to write.
 const MAX_PACKETS: u64 = 1_000_000_000;
 /// The largest burst, in bytes: far more than any queue on the way.
 const MAX_BURST: u64 = 1 << 32;
 
-impl Api {
+/// Answers requests about limits.
+#[derive(Debug)]
+pub(crate) struct LimitRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// Limits on rates.
+    pub(super) limits: Arc<Limits>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+}
+
+impl LimitRequests {
     pub(super) async fn limit(&self, request: LimitRequest) -> Result<Response, ApiError> {
         match request {
             LimitRequest::List => {
                 self.prune_limits().await;
-                Ok(Response::Limits(self.core.limits.list()))
+                Ok(Response::Limits(self.limits.list()))
             }
             LimitRequest::Set { selector, from, to } => self.limit_set(&selector, from, to).await,
             LimitRequest::Remove { selector } => {
-                let removed = self.core.limits.remove(&selector).map_err(unkept)?;
+                let removed = self.limits.remove(&selector).map_err(unkept)?;
                 if !removed {
                     return Err(not_found("limit", &selector, "overlayctl limit list"));
                 }
@@ -47,7 +64,7 @@ impl Api {
             return Err(invalid("no rate is given", "there is nothing to set", "give --rate or --pps"));
         }
         let target = self.limit_target(selector).await?;
-        match self.core.limits.set(selector, target, from, to).map_err(unkept)? {
+        match self.limits.set(selector, target, from, to).map_err(unkept)? {
             None => Err(ApiError::new(
                 Code::Busy,
                 format!("{MAX_LIMITS} limits are set"),
@@ -64,13 +81,13 @@ impl Api {
 
     async fn limit_target(&self, selector: &str) -> Result<Target, ApiError> {
         if let Some(name) = selector.strip_prefix("peer:") {
-            return self.peer_named(name).map(|_| Target::Peer(name.to_owned()));
+            return super::peer_named(&self.packet_path, name).map(|_| Target::Peer(name.to_owned()));
         }
         let address = selector.parse().map(Prefix::host);
         if let Some(prefix) = address.ok().or_else(|| selector.parse::<Prefix>().ok()) {
             return Ok(Target::Prefix(prefix));
         }
-        let leases = self.core.plumbing.endpoints().await.unwrap_or_default();
+        let leases = self.plumbing.endpoints().await.unwrap_or_default();
         let lease = leases.into_iter().find(|lease| lease.name == selector && lease.state != LeaseState::Cooling);
         let lease = lease.ok_or_else(|| not_found("endpoint", selector, "overlayctl endpoint list"))?;
         let prefixes = lease.addresses.iter().copied().map(Prefix::host).collect();
@@ -79,8 +96,8 @@ impl Api {
 
     /// Takes away the limits of containers that are gone: their addresses may be given to others.
     pub(super) async fn prune_limits(&self) {
-        let Ok(leases) = self.core.plumbing.endpoints().await else { return };
-        match self.core.limits.prune(&leases) {
+        let Ok(leases) = self.plumbing.endpoints().await else { return };
+        match self.limits.prune(&leases) {
             Ok(false) => {}
             Ok(true) => self.rebuild().await,
             Err(error) => tracing::warn!(cause = %error, "the limit of a container that is gone stays for now"),
@@ -90,7 +107,7 @@ impl Api {
     async fn rebuild(&self) {
         // A director that has ended has no packet path to rebuild.
         let (built, done) = tokio::sync::oneshot::channel();
-        if self.core.changes.send(Change::Rebuild(built)).await.is_ok() {
+        if self.director.changes.send(Change::Rebuild(built)).await.is_ok() {
             let _ = done.await;
         }
     }

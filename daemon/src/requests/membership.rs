@@ -1,6 +1,7 @@
 //! Membership on a host that is a member: tokens, certificates, revocation, the authority's key, leaving.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -15,18 +16,39 @@ use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
 use tokio::sync::oneshot;
 
-use super::{Api, done, not_found};
+use super::{done, not_found};
 use crate::clock::unix_now;
-use crate::core::{Change, MembershipChange};
+use crate::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::errors::ended;
-use crate::membership::{IssuerRequest, Unrenewed, Work};
+use crate::gossip_view::GossipView;
+use crate::host_facts::HostFacts;
+use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work};
+use crate::peer_table::PeerTable;
+use crate::settings::Settings;
 
 /// How long an issuer may take to renew a certificate that was asked for by hand.
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
 /// How often it is looked at.
 const POLL: Duration = Duration::from_millis(50);
 
-impl Api {
+/// Answers requests about membership and grants.
+#[derive(Debug)]
+pub(crate) struct MembershipRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The membership.
+    pub(super) member_state: Arc<MembershipState>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+}
+
+impl MembershipRequests {
     pub(super) async fn membership(&self, request: MembershipRequest) -> Result<Response, ApiError> {
         match request {
             MembershipRequest::Init(_) | MembershipRequest::Join { .. } => Err(self.already_member()),
@@ -64,12 +86,12 @@ impl Api {
     pub(super) async fn ask_issuer(&self, request: IssuerRequest) -> Result<Response, ApiError> {
         self.need_certificate()?;
         let (answer, answered) = oneshot::channel();
-        self.core.work.send(Work::Ask(request, answer)).await.map_err(|_| ended("issuer"))?;
+        self.member_state.work.send(Work::Ask(request, answer)).await.map_err(|_| ended("issuer"))?;
         answered.await.unwrap_or_else(|_| Err(ended("issuer")))
     }
 
     fn need_certificate(&self) -> Result<(), ApiError> {
-        if self.core.config.load().role == Role::Certified {
+        if self.settings.config.load().role == Role::Certified {
             return Ok(());
         }
         Err(ApiError::new(
@@ -81,7 +103,7 @@ impl Api {
     }
 
     fn already_member(&self) -> ApiError {
-        let config = self.core.config.load();
+        let config = self.settings.config.load();
         let next = match config.role {
             Role::Certified => "`overlayctl leave` gives the membership up",
             Role::Static | Role::Standby => {
@@ -93,7 +115,7 @@ impl Api {
     }
 
     fn leave(&self, keep_identity: bool) -> Result<Response, ApiError> {
-        let config = self.core.config.load_full();
+        let config = self.settings.config.load_full();
         if config.role != Role::Certified {
             return Err(ApiError::new(
                 Code::ReadOnly,
@@ -102,8 +124,8 @@ impl Api {
                 "take [node], overlay.pool and [[member]] out of the file and restart overlayd",
             ));
         }
-        let last_copy = self.core.issuer.load().as_ref().is_some_and(|issuer| issuer.exports == 0);
-        if last_copy && !self.core.view.load().members.is_empty() && !self.other_issuer() {
+        let last_copy = self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.exports == 0);
+        if last_copy && !self.gossip_view.view.load().members.is_empty() && !self.other_issuer() {
             return Err(ApiError::new(
                 Code::Conflict,
                 "this host holds the only copy of the authority's key",
@@ -111,10 +133,10 @@ impl Api {
                 "make a backup with `overlayctl ca export FILE`, or a second issuer with `overlayctl ca import`, and leave then",
             ));
         }
-        let outcome = crate::membership::leave(&self.core.store, &config, keep_identity);
+        let outcome = crate::membership::leave(&self.member_state.store, &config, keep_identity);
         // Also where only the identity stayed.
-        if self.core.store.kept().is_none() {
-            self.core.leave.send_replace(true);
+        if self.member_state.store.kept().is_none() {
+            self.member_state.leave.send_replace(true);
         }
         outcome?;
         Ok(done(true, vec![format!("{} has left {}", config.node.name, config.overlay.cluster)]))
@@ -122,12 +144,12 @@ impl Api {
 
     /// Whether another member holds the authority's key.
     pub(super) fn other_issuer(&self) -> bool {
-        self.core.view.load().members.iter().any(|member| member.authority.has(Rights::ISSUER))
+        self.gossip_view.view.load().members.iter().any(|member| member.authority.has(Rights::ISSUER))
     }
 
     async fn renew(&self) -> Result<Response, ApiError> {
         self.need_certificate()?;
-        if self.core.issuer.load().is_some() {
+        if self.member_state.issuer.load().is_some() {
             match self.ask_issuer(IssuerRequest::RenewOwn).await {
                 // An issuer without the newest key asks the others, like any member.
                 Err(error) if error.code == Code::Conflict.name() && self.other_issuer() => {}
@@ -135,10 +157,14 @@ impl Api {
             }
         }
         let serial = |signed: Option<SignedCertificate>| signed.map(|signed| signed.certificate.serial);
-        let before = serial(self.core.certificate());
-        self.core.changes.send(Change::Membership(MembershipChange::RenewNow)).await.map_err(|_| ended("director"))?;
+        let before = serial(self.member_state.certificate());
+        self.director
+            .changes
+            .send(Change::Membership(MembershipChange::RenewNow))
+            .await
+            .map_err(|_| ended("director"))?;
         let deadline = tokio::time::Instant::now() + RENEW_WITHIN;
-        while serial(self.core.certificate()) == before {
+        while serial(self.member_state.certificate()) == before {
             if tokio::time::Instant::now() >= deadline {
                 return Err(ApiError::new(
                     Code::Timeout,
@@ -160,7 +186,7 @@ impl Api {
             // A host that nobody has seen for long may be known by its id alone.
             None => member.parse().map_err(|_| not_found("member", member, "overlayctl cert list"))?,
         };
-        if host == self.core.host {
+        if host == self.host_facts.id {
             return Err(ApiError::new(
                 Code::Invalid,
                 "this host cannot cut itself off",
@@ -185,31 +211,30 @@ impl Api {
 
     /// Every certificate known here, the own first, then by name.
     pub(super) fn certificates(&self) -> Vec<CertificateInfo> {
-        let core = &self.core;
         let now = unix_now();
-        let revoked = core.revoked.load();
-        let authorities: Vec<CaId> = core.trusted.load().iter().map(ca_id).collect();
+        let revoked = self.member_state.revoked.load();
+        let authorities: Vec<CaId> = self.member_state.trusted.load().iter().map(ca_id).collect();
         let mut known: BTreeMap<HostId, (SignedCertificate, Option<Standing>)> = BTreeMap::new();
-        if let Some(issuer) = &*core.issuer.load() {
+        if let Some(issuer) = &*self.member_state.issuer.load() {
             for signed in &issuer.issued {
                 if let Some(host) = host_of(signed) {
                     known.insert(host, (signed.clone(), None));
                 }
             }
         }
-        for member in &core.view.load().members {
+        for member in &self.gossip_view.view.load().members {
             if let Authority::Certificate(signed) = &member.authority {
                 known.insert(member.host, ((**signed).clone(), Some(member.standing)));
             }
         }
-        if let Some(own) = core.certificate() {
-            known.insert(core.host, (own, None));
+        if let Some(own) = self.member_state.certificate() {
+            known.insert(self.host_facts.id, (own, None));
         }
         let mut shown: Vec<CertificateInfo> = known
             .into_iter()
             .map(|(host, (signed, standing))| {
                 let mut info = certificate_info(host, &signed, standing, now);
-                info.own = host == core.host;
+                info.own = host == self.host_facts.id;
                 // What a retired authority signed counts as little.
                 if revoked.contains(&host) || !authorities.contains(&signed.certificate.ca) {
                     info.state = "revoked".to_owned();

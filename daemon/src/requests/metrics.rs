@@ -2,25 +2,68 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, UNIX_EPOCH};
 
 use blake2::{Blake2s256, Digest};
 use overlay_control::api::{ControlState, DataState};
 use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState};
-use overlay_wire::policy::PolicySet;
-
-use super::Api;
-use super::status::{control_state, data_state, foreign_state};
-use crate::health::metrics::{Metric, Page, Source};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::shared::WorkerReport;
 use overlay_forwarder::snapshot::Snapshot;
+use overlay_plumbing::PlumbingHandle;
+use overlay_wire::policy::PolicySet;
 
-impl Source for Api {
+use super::status::{control_state, data_state, foreign_state};
+use crate::cluster_policy::ClusterPolicy;
+use crate::discovery::names::NameState;
+use crate::discovery::services::ServiceState;
+use crate::gossip_view::GossipView;
+use crate::health::metrics::{HttpFigures, Metric, Page, Source};
+use crate::host_facts::HostFacts;
+use crate::membership::MembershipState;
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::requests::status::StatusReport;
+use crate::settings::Settings;
+use crate::storage::flows::SaveFigures;
+
+/// Makes the page of metrics.
+#[derive(Debug)]
+pub(crate) struct MetricsPage {
+    /// What saving the flow table did.
+    pub(super) flow_saves: Arc<SaveFigures>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// What the HTTP server did.
+    pub(super) http_figures: Arc<HttpFigures>,
+    /// The membership.
+    pub(super) member_state: Arc<MembershipState>,
+    /// Names.
+    pub(super) name_state: Arc<NameState>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// The policy of the whole cluster.
+    pub(super) policy_state: Arc<ClusterPolicy>,
+    /// Services.
+    pub(super) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Says how this host is.
+    pub(super) status_report: Arc<StatusReport>,
+}
+
+impl Source for MetricsPage {
     async fn page(&self) -> Option<String> {
         // Without the worker's answer half of the page would be zeros, which a collector takes for a restart.
-        let report = self.report().await?;
+        let report = self.packet_path.workers.report().await?;
         let mut page = Page::default();
         self.put_daemon(&mut page);
         self.put_peers(&mut page);
@@ -33,39 +76,38 @@ impl Source for Api {
     }
 }
 
-impl Api {
+impl MetricsPage {
     fn put_daemon(&self, page: &mut Page) {
-        let core = self.core();
         page.put(Metric::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1.0);
-        let started = core.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
+        let started = self.host_facts.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         page.put(Metric::DaemonStart, &[], started);
-        page.put(Metric::DaemonReady, &[], if self.missing().is_empty() { 1.0 } else { 0.0 });
-        page.count(Metric::DaemonProblems, &[], self.all_problems().len() as u64);
-        page.count(Metric::DaemonFallbacks, &[], super::fallbacks::all(&self.core).len() as u64);
-        page.count(Metric::DaemonReloads, &["applied"], core.reloads.applied.load(Relaxed));
-        page.count(Metric::DaemonReloads, &["refused"], core.reloads.refused.load(Relaxed));
-        if let Some(certificate) = core.own_certificate.load().as_deref() {
+        page.put(Metric::DaemonReady, &[], if self.status_report.missing().is_empty() { 1.0 } else { 0.0 });
+        page.count(Metric::DaemonProblems, &[], self.status_report.all_problems().len() as u64);
+        page.count(Metric::DaemonFallbacks, &[], super::fallbacks::all(&self.packet_path).len() as u64);
+        page.count(Metric::DaemonReloads, &["applied"], self.settings.reloads.applied.load(Relaxed));
+        page.count(Metric::DaemonReloads, &["refused"], self.settings.reloads.refused.load(Relaxed));
+        if let Some(certificate) = self.member_state.own_certificate.load().as_deref() {
             page.put(Metric::CertificateExpiry, &[], certificate.certificate.not_after as f64);
         }
-        if let Some(issuer) = core.issuer.load().as_deref() {
+        if let Some(issuer) = self.member_state.issuer.load().as_deref() {
             page.count(Metric::IssuerRoom, &[], issuer.room);
         }
-        let policy = core.policy();
+        let policy = self.policy_state.in_force(&self.settings);
         page.put(Metric::PolicyInfo, &[&policy_hash(&policy)], 1.0);
         page.count(Metric::PolicyRules, &[], policy.rules.len() as u64);
-        let cluster = core.cluster_policy.load();
+        let cluster = self.policy_state.state.load();
         let revision = cluster.tracker.in_force().map_or(0, |rules| rules.revision);
         page.count(Metric::PolicyClusterRevision, &[], revision);
         let counters = cluster.tracker.counters();
         page.count(Metric::PolicyChanges, &["applied"], counters.applied);
         page.count(Metric::PolicyChanges, &["refused"], counters.refused);
         page.count(Metric::PolicyChanges, &["lapsed"], counters.lapsed);
-        let warnings = core.shared.snapshot.load().tables.policy.warnings().len();
+        let warnings = self.packet_path.shared.snapshot.load().tables.policy.warnings().len();
         page.count(Metric::PolicyWarnings, &[], warnings as u64);
     }
 
     async fn put_names(&self, page: &mut Page) {
-        let (core, counters) = (self.core(), &self.core().name_counters);
+        let counters = &self.name_state.counters;
         for (outcome, count) in [
             ("answered", &counters.answered),
             ("forwarded", &counters.forwarded),
@@ -75,20 +117,20 @@ impl Api {
         ] {
             page.count(Metric::DnsQueries, &[outcome], count.load(Relaxed));
         }
-        let (hosts, containers) = core.zone.load().count();
+        let (hosts, containers) = self.name_state.zone.load().count();
         page.count(Metric::DnsNames, &["host"], hosts as u64);
         page.count(Metric::DnsNames, &["container"], containers as u64);
-        let ports = core.plumbing.published().await.map_or(0, |ports| ports.len());
+        let ports = self.plumbing.published().await.map_or(0, |ports| ports.len());
         page.count(Metric::PortsPublished, &[], ports as u64);
-        for (code, count) in core.http_figures.answered() {
+        for (code, count) in self.http_figures.answered() {
             page.count(Metric::HttpRequests, &[code], count);
         }
-        page.count(Metric::HttpWaiting, &[], core.http_figures.waiting());
+        page.count(Metric::HttpWaiting, &[], self.http_figures.waiting());
     }
 
     fn put_services(&self, page: &mut Page) {
-        let (core, now) = (self.core(), Instant::now());
-        let (table, now_ms) = (core.shared.services.load(), core.shared.translator.now_ms(now));
+        let now = Instant::now();
+        let (table, now_ms) = (self.packet_path.shared.services.load(), self.packet_path.shared.translator.now_ms(now));
         let mut by_service: BTreeMap<&str, Vec<&Frontend>> = BTreeMap::new();
         for frontend in table.frontends() {
             by_service.entry(&frontend.service).or_default().push(frontend);
@@ -125,7 +167,7 @@ impl Api {
                 page.count(Metric::ServicePicks, &[service, instance], count);
             }
         }
-        for service in core.catalogue.load().catalogue.services.values() {
+        for service in self.service_state.catalogue.load().catalogue.services.values() {
             let mut states = BTreeMap::from([("passing", 0), ("warning", 0), ("critical", 0), ("draining", 0)]);
             for member in &service.members {
                 let state = if member.instance.draining { "draining" } else { member.health().name() };
@@ -135,18 +177,18 @@ impl Api {
                 page.count(Metric::ServiceBackends, &[&service.name, state], count);
             }
         }
-        for check in core.registry.checks() {
+        for check in self.service_state.registry.checks() {
             let labels = [check.service.as_str(), &check.instance, &check.id];
             page.count(Metric::CheckStatus, &labels, check.health as u64);
         }
     }
 
     fn put_peers(&self, page: &mut Page) {
-        let core = self.core();
-        let (view, snapshot, config) = (core.view.load(), core.shared.snapshot.load(), core.config.load());
+        let (view, snapshot, config) =
+            (self.gossip_view.view.load(), self.packet_path.shared.snapshot.load(), self.settings.config.load());
         let now = Instant::now();
         for member in &view.members {
-            let Some(peer) = core.find_peer(&PeerKind::Member(member.host)) else { continue };
+            let Some(peer) = self.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
             if !self.put_peer(page, &snapshot, &peer, &member.name, "member", now) {
                 continue;
             }
@@ -165,9 +207,9 @@ impl Api {
             }
         }
         for foreign in &config.peers {
-            let Some(peer) = core.find_peer(&PeerKind::foreign(&foreign.kind)) else { continue };
+            let Some(peer) = self.peer_table.find_peer(&PeerKind::foreign(&foreign.kind)) else { continue };
             if self.put_peer(page, &snapshot, &peer, &foreign.name, "foreign", now) {
-                put_data(page, &foreign.name, foreign_state(core, &peer, now));
+                put_data(page, &foreign.name, foreign_state(&self.packet_path, &peer, now));
             }
         }
     }
@@ -213,22 +255,21 @@ impl Api {
             page.count(Metric::FilterDropped, &[reason.name()], count);
         }
         page.count(Metric::FilterAnswers, &[], engine.replies);
-        for (reason, count) in self.core().shared.counters.all() {
+        for (reason, count) in self.packet_path.shared.counters.all() {
             page.count(Metric::PathDropped, &[reason.name()], count);
         }
         page.count(Metric::WorkerTurns, &[], turns.turns);
         page.count(Metric::WorkerSleeps, &[], turns.sleeps);
-        let lock_wait = self.core().shared.lock_waits.nanoseconds.load(Relaxed);
+        let lock_wait = self.packet_path.shared.lock_waits.nanoseconds.load(Relaxed);
         page.put(Metric::WorkerLockWait, &[], lock_wait as f64 / 1e9);
         page.count(Metric::WorkerMessages, &["underlay"], turns.received);
         page.count(Metric::WorkerMessages, &["device"], turns.read);
     }
 
     fn put_conntrack(&self, page: &mut Page) {
-        let core = self.core();
-        page.count(Metric::ConntrackFlows, &[], core.conntrack.len() as u64);
-        page.count(Metric::ConntrackLimit, &[], core.config.load().limits.conntrack_entries.into());
-        let saves = &core.flow_saves;
+        page.count(Metric::ConntrackFlows, &[], self.packet_path.conntrack.len() as u64);
+        page.count(Metric::ConntrackLimit, &[], self.settings.config.load().limits.conntrack_entries.into());
+        let saves = &self.flow_saves;
         page.count(Metric::ConntrackSaves, &["done"], saves.saved.load(Relaxed));
         page.count(Metric::ConntrackSaves, &["failed"], saves.failed.load(Relaxed));
         page.count(Metric::ConntrackSaved, &[], saves.flows.load(Relaxed));
@@ -236,7 +277,7 @@ impl Api {
     }
 
     fn put_gossip(&self, page: &mut Page) {
-        let counters = self.core().view.load().counters;
+        let counters = self.gossip_view.view.load().counters;
         page.count(Metric::GossipReceived, &[], counters.received);
         page.count(Metric::GossipSent, &[], counters.sent);
         page.count(Metric::GossipRecordsRefused, &[], counters.records_refused);

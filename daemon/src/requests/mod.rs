@@ -6,17 +6,19 @@ mod capture;
 mod change;
 mod cluster_policy;
 mod dns;
+mod doctor;
 mod endpoints;
 mod fallbacks;
+mod flows;
 mod grants;
 mod held;
 mod limits;
-mod look;
 mod membership;
 mod metrics;
 mod networks;
 mod next_start;
 mod no_path;
+mod peers;
 mod pings;
 mod policy;
 mod ports;
@@ -26,6 +28,7 @@ mod services;
 mod status;
 mod trace;
 mod trace_service;
+mod wiring;
 
 use std::sync::Arc;
 
@@ -35,32 +38,80 @@ use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
 
 use crate::control_socket::{Backend, Caller};
-use crate::core::Core;
+use crate::health::events::EventLog;
+use crate::layer_editor::LayerEditor;
+use crate::packet_path::PacketPath;
+use crate::requests::capture::CaptureRequests;
+use crate::requests::change::ConfigRequests;
+use crate::requests::cluster_policy::ClusterPolicyRequests;
+use crate::requests::dns::DnsRequests;
+use crate::requests::doctor::Examiner;
+use crate::requests::endpoints::EndpointRequests;
+use crate::requests::flows::FlowRequests;
+use crate::requests::limits::LimitRequests;
+use crate::requests::membership::MembershipRequests;
+use crate::requests::networks::NetworkRequests;
+use crate::requests::peers::PeerReport;
+use crate::requests::pings::PingRequests;
+use crate::requests::policy::PolicyRequests;
+use crate::requests::ports::PortRequests;
+use crate::requests::routes::RouteRequests;
+use crate::requests::status::StatusReport;
+use crate::requests::trace::Tracer;
+use crate::settings::Settings;
 use capture::Reading;
 
-/// Answers requests.
+pub(crate) use {metrics::MetricsPage, services::ServiceRequests, wiring::Parts};
+
+/// Hands each request to the handler of its area.
 #[derive(Debug)]
-pub struct Api {
-    core: Arc<Core>,
-}
-
-impl Api {
-    /// Answers from this state.
-    #[must_use]
-    pub fn new(core: Arc<Core>) -> Self {
-        Self { core }
-    }
-
-    /// What it answers from.
-    pub(crate) fn core(&self) -> &Arc<Core> {
-        &self.core
-    }
-
-    /// The peer that has this name now.
-    fn peer_named(&self, name: &str) -> Result<PeerIndex, ApiError> {
-        let found = self.core.shared.snapshot.load().named(name);
-        found.ok_or_else(|| not_found("peer", name, "overlayctl peer list"))
-    }
+pub(crate) struct Api {
+    /// Events.
+    pub(crate) events: EventLog,
+    /// The packet path.
+    pub(crate) packet_path: Arc<PacketPath>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
+    /// Answers requests about captures.
+    pub(crate) captures: Arc<CaptureRequests>,
+    /// Answers requests about the policy of the whole cluster.
+    pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
+    /// Answers requests about the configuration and peers.
+    pub(crate) configuration: Arc<ConfigRequests>,
+    /// Answers requests about endpoints and their addresses.
+    pub(crate) endpoint_requests: Arc<EndpointRequests>,
+    /// Runs `doctor`.
+    pub(crate) examiner: Arc<Examiner>,
+    /// Answers requests about flows.
+    pub(crate) flows: Arc<FlowRequests>,
+    /// Edits the command line's layer.
+    pub(crate) layer_editor: Arc<LayerEditor>,
+    /// Answers requests about membership and grants.
+    pub(crate) member_requests: Arc<MembershipRequests>,
+    /// Makes the page of metrics.
+    pub(crate) metrics_page: Arc<MetricsPage>,
+    /// Answers requests about names.
+    pub(crate) name_requests: Arc<DnsRequests>,
+    /// Answers requests about networks.
+    pub(crate) network_requests: Arc<NetworkRequests>,
+    /// Says how peers are.
+    pub(crate) peer_report: Arc<PeerReport>,
+    /// Answers requests about pings.
+    pub(crate) pings: Arc<PingRequests>,
+    /// Answers requests about the policy in force.
+    pub(crate) policy_requests: Arc<PolicyRequests>,
+    /// Answers requests about published ports.
+    pub(crate) ports: Arc<PortRequests>,
+    /// Answers requests about limits.
+    pub(crate) rates: Arc<LimitRequests>,
+    /// Answers requests about routes.
+    pub(crate) route_requests: Arc<RouteRequests>,
+    /// Answers requests about services.
+    pub(crate) service_requests: Arc<ServiceRequests>,
+    /// Says how this host is.
+    pub(crate) status_report: Arc<StatusReport>,
+    /// Traces packets.
+    pub(crate) tracer: Arc<Tracer>,
 }
 
 impl Backend for Api {
@@ -71,76 +122,79 @@ impl Backend for Api {
             tracing::info!(?caller, request = request_name(&request), "change asked for");
         }
         match request {
-            Request::Status => Ok(Response::Status(Box::new(self.status().await))),
-            Request::PeerList => Ok(Response::Peers(self.peers())),
+            Request::Status => Ok(Response::Status(Box::new(self.status_report.status().await))),
+            Request::PeerList => Ok(Response::Peers(self.peer_report.peers())),
             Request::PeerShow { name } => self
+                .peer_report
                 .peers()
                 .into_iter()
                 .find(|peer| peer.name == name)
                 .map(|peer| Response::Peer(Box::new(peer)))
                 .ok_or_else(|| not_found("peer", &name, "overlayctl peer list")),
-            Request::PeerAdd { peer } => self.peer_add(peer).await,
-            Request::PeerRemove { name } => self.peer_remove(&name).await,
-            Request::PeerSet { name, encapsulation } => self.peer_set(name, encapsulation).await,
-            Request::PeerEndpoint { name, endpoint } => self.peer_endpoint(&name, endpoint.as_deref()).await,
-            Request::RouteList => Ok(Response::Routes(self.routes())),
-            Request::RouteGet { address } => self.route_get(address),
-            Request::RouteAdd { prefix } => self.route_add(prefix).await,
-            Request::RouteRemove { prefix } => self.route_remove(prefix).await,
-            Request::RouteWhy { prefix } => Ok(self.route_why(prefix)),
-            Request::PolicyShow => Ok(self.policy_show()),
-            Request::PolicyCheck { policy } => Ok(self.policy_check(&policy)),
-            Request::PolicyApply { policy } => self.policy_apply(policy).await,
-            Request::ClusterPolicy(request) => self.cluster_policy(request).await,
-            Request::PolicyTest(test) => Ok(self.policy_test(&test)),
-            Request::Limit(request) => self.limit(request).await,
-            Request::Trace(request) => self.trace(&request).await,
-            Request::FlowList { selector, limit } => self.flow_list(&selector, limit),
-            Request::FlowKill { selector } => self.flow_kill(&selector),
-            Request::EndpointPrepare(request) => self.endpoint_prepare(request).await,
-            Request::EndpointCommit { lease } => self.endpoint_commit(lease).await,
-            Request::EndpointAbort { lease } => self.endpoint_abort(lease).await,
-            Request::EndpointRemove { name } => self.endpoint_remove(&name).await,
-            Request::EndpointLabel(change) => self.endpoint_label(change).await,
-            Request::EndpointList => self.endpoint_list().await,
-            Request::AddressHold(wanted) => self.address_hold(wanted).await,
-            Request::AddressRelease { owner, address } => self.address_release(owner, address).await,
-            Request::AddressList => self.address_list().await,
-            Request::Nat(request) => self.nat(request).await,
-            Request::Dns(request) => self.dns(request).await,
-            Request::Service(request) => self.service(request).await,
-            Request::Network(request) => self.network(request).await,
-            Request::Ipam(request) => self.ipam(request).await,
-            Request::ConfigCheck { text } => self.config_check(text),
-            Request::ConfigShow => Ok(Response::Settings(self.core.config.load().settings())),
-            Request::ConfigDiff => self.config_diff(),
-            Request::ConfigReload => self.config_reload().await,
-            Request::Membership(request) => self.membership(request).await,
+            Request::PeerAdd { peer } => self.configuration.peer_add(peer).await,
+            Request::PeerRemove { name } => self.configuration.peer_remove(&name).await,
+            Request::PeerSet { name, encapsulation } => self.configuration.peer_set(name, encapsulation).await,
+            Request::PeerEndpoint { name, endpoint } => {
+                self.configuration.peer_endpoint(&name, endpoint.as_deref()).await
+            }
+            Request::RouteList => Ok(Response::Routes(self.route_requests.routes())),
+            Request::RouteGet { address } => self.route_requests.route_get(address),
+            Request::RouteAdd { prefix } => self.route_requests.route_add(prefix).await,
+            Request::RouteRemove { prefix } => self.route_requests.route_remove(prefix).await,
+            Request::RouteWhy { prefix } => Ok(self.route_requests.route_why(prefix)),
+            Request::PolicyShow => Ok(self.policy_requests.policy_show()),
+            Request::PolicyCheck { policy } => Ok(self.policy_requests.policy_check(&policy)),
+            Request::PolicyApply { policy } => self.configuration.policy_apply(policy).await,
+            Request::ClusterPolicy(request) => self.cluster_requests.cluster_policy(request).await,
+            Request::PolicyTest(test) => Ok(self.policy_requests.policy_test(&test)),
+            Request::Limit(request) => self.rates.limit(request).await,
+            Request::Trace(request) => self.tracer.trace(&request).await,
+            Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit),
+            Request::FlowKill { selector } => self.flows.flow_kill(&selector),
+            Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request).await,
+            Request::EndpointCommit { lease } => self.endpoint_requests.endpoint_commit(lease).await,
+            Request::EndpointAbort { lease } => self.endpoint_requests.endpoint_abort(lease).await,
+            Request::EndpointRemove { name } => self.endpoint_requests.endpoint_remove(&name).await,
+            Request::EndpointLabel(change) => self.endpoint_requests.endpoint_label(change).await,
+            Request::EndpointList => self.endpoint_requests.endpoint_list().await,
+            Request::AddressHold(wanted) => self.endpoint_requests.address_hold(wanted).await,
+            Request::AddressRelease { owner, address } => self.endpoint_requests.address_release(owner, address).await,
+            Request::AddressList => self.endpoint_requests.address_list().await,
+            Request::Nat(request) => self.ports.nat(request).await,
+            Request::Dns(request) => self.name_requests.dns(request).await,
+            Request::Service(request) => self.service_requests.service(request).await,
+            Request::Network(request) => self.network_requests.network(request).await,
+            Request::Ipam(request) => self.endpoint_requests.ipam(request).await,
+            Request::ConfigCheck { text } => self.configuration.config_check(text),
+            Request::ConfigShow => Ok(Response::Settings(self.settings.config.load().settings())),
+            Request::ConfigDiff => self.configuration.config_diff(),
+            Request::ConfigReload => self.configuration.config_reload().await,
+            Request::Membership(request) => self.member_requests.membership(request).await,
             Request::PingStart { target, count, size, interval_ms } => {
-                self.ping_start(&target, count, size, interval_ms)
+                self.pings.ping_start(&target, count, size, interval_ms)
             }
             Request::PingPoll { id } => self
-                .core
+                .packet_path
                 .shared
                 .pings
                 .progress(id)
                 .map(Response::Ping)
                 .ok_or_else(|| not_found("ping", &id.to_string(), "overlayctl ping PEER")),
-            Request::WaitReady => Ok(self.ready()),
-            Request::Doctor { mode, peer } => self.doctor(mode, peer).await,
+            Request::WaitReady => Ok(self.status_report.ready()),
+            Request::Doctor { mode, peer } => self.examiner.doctor(mode, peer).await,
             // The server follows events and packets itself; this opens the stream.
             Request::EventsFollow | Request::Capture(_) => Ok(Response::Done { changed: false, notes: Vec::new() }),
-            Request::Version => Ok(Response::Version(self.version())),
+            Request::Version => Ok(Response::Version(self.status_report.version())),
         }
     }
 
     fn events(&self) -> broadcast::Receiver<Event> {
-        self.core.events.subscribe()
+        self.events.subscribe()
     }
 
     async fn capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
         tracing::info!(filter = %request.filter, "capture begins");
-        self.begin_capture(request).await
+        self.captures.begin_capture(request).await
     }
 }
 
@@ -160,4 +214,10 @@ fn not_found(what: &str, name: &str, list: &str) -> ApiError {
 
 fn done(changed: bool, notes: Vec<String>) -> Response {
     Response::Done { changed, notes }
+}
+
+/// The peer that has this name now.
+fn peer_named(packet_path: &PacketPath, name: &str) -> Result<PeerIndex, ApiError> {
+    let found = packet_path.shared.snapshot.load().named(name);
+    found.ok_or_else(|| not_found("peer", name, "overlayctl peer list"))
 }

@@ -1,27 +1,46 @@
 //! Networks of the cluster: `overlayctl network`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::api::{NetworkCreate, NetworkHost, NetworkInfo, NetworkRequest, Problem, Response};
 use overlay_control::{ApiError, Code};
+use overlay_plumbing::PlumbingHandle;
 use overlay_routing::networks::Network;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_network_name};
 use overlay_wire::gossip::{NetworkMode, NetworkOptions};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Api, done, not_found};
+use super::{done, not_found};
 use crate::clock::unix_now;
-use crate::core::{Change, Core};
-use crate::errors::ended;
+use crate::director_handle::{Change, DirectorHandle};
+use crate::discovery::names::NameState;
+use crate::gossip_view::GossipView;
+use crate::health::events::EventLog;
+use crate::settings::Settings;
 
 /// How long an endpoint waits until the members that answer know of a new block.
 const AWARE_WITHIN: Duration = Duration::from_millis(1500);
 /// The pause between two looks whether they do.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-impl Api {
+/// Answers requests about networks.
+#[derive(Debug)]
+pub(crate) struct NetworkRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// Events.
+    pub(super) events: EventLog,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+}
+
+impl NetworkRequests {
     pub(super) async fn network(&self, request: NetworkRequest) -> Result<Response, ApiError> {
         match request {
             NetworkRequest::Create(create) => self.network_create(create).await,
@@ -56,7 +75,7 @@ impl Api {
         pool.sort_unstable();
         pool.dedup();
         self.check_pool(&pool)?;
-        let known = self.core.view.load().networks.get(&name).map(|network| network.options.clone());
+        let known = self.gossip_view.view.load().networks.get(&name).map(|network| network.options.clone());
         if let Some(known) = &known {
             let differs = (!pool.is_empty() && pool != known.pool)
                 || (internal && !known.internal)
@@ -71,11 +90,11 @@ impl Api {
             internal,
             pool,
         });
-        let plumbing = &self.core.plumbing;
+        let plumbing = &self.plumbing;
         let changed = plumbing.join_network(name.clone(), options).await.map_err(ApiError::from)?;
         if changed {
             self.announce_networks().await?;
-            self.core.events.info("network-created", Some(&name), "asked for");
+            self.events.info("network-created", Some(&name), "asked for");
         }
         let mut notes =
             vec![format!("network {name} {}", if changed { "is known here" } else { "was known here already" })];
@@ -97,7 +116,7 @@ impl Api {
             let what = format!("{} and {} overlap", pair[0], pair[1]);
             return invalid(what, "a pool names each part once", "leave one of them out");
         }
-        let config = self.core.config.load();
+        let config = self.settings.config.load();
         let overlay: Vec<&Prefix> = config.overlay.pool.iter().chain(&config.node.prefixes).collect();
         if let Some(part) = pool.iter().find(|part| !overlay.iter().any(|prefix| prefix.overlaps(part))) {
             let what = format!("{part} is outside the overlay");
@@ -109,7 +128,7 @@ impl Api {
 
     fn disagreement(&self, name: &str, pool: &[Prefix], internal: bool, mode: Option<NetworkMode>) -> ApiError {
         let wanted = NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let said = view.networks.get(name).map(|network| said(network).join("; ")).unwrap_or_default();
         ApiError::new(
             Code::Conflict,
@@ -131,7 +150,7 @@ impl Api {
                 "leave it alone",
             ));
         }
-        let left = self.core.plumbing.leave_network(name.clone()).await.map_err(ApiError::from)?;
+        let left = self.plumbing.leave_network(name.clone()).await.map_err(ApiError::from)?;
         let others = self.other_hosts(&name);
         if !left {
             if others.is_empty() {
@@ -145,7 +164,7 @@ impl Api {
             ));
         }
         self.announce_networks().await?;
-        self.core.events.info("network-removed", Some(&name), "asked for");
+        self.events.info("network-removed", Some(&name), "asked for");
         let mut notes = vec![format!("network {name} is no longer this host's")];
         if !others.is_empty() {
             notes.push(format!("it stays the network of {}: run the same command there to end it", others.join(", ")));
@@ -155,32 +174,30 @@ impl Api {
 
     /// Has the director announce what the plumbing has; in force here when this returns.
     pub(super) async fn announce_networks(&self) -> Result<(), ApiError> {
-        let (told, answer) = oneshot::channel();
-        self.core.changes.send(Change::Networks(told)).await.map_err(|_| ended("director"))?;
-        answer.await.map_err(|_| ended("director"))?
+        self.director.call(Change::Networks).await?
     }
 
     /// Waits until every member that answers has what this host announced, for a while.
     pub(super) async fn members_aware(&self) {
         let deadline = Instant::now() + AWARE_WITHIN;
-        while !self.core.view.load().unaware.is_empty() && Instant::now() < deadline {
+        while !self.gossip_view.view.load().unaware.is_empty() && Instant::now() < deadline {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
     fn other_hosts(&self, name: &str) -> Vec<String> {
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let said = view.networks.get(name).map(|network| network.said.as_slice()).unwrap_or_default();
         said.iter().filter(|said| said.host.is_some()).map(|said| said.name.clone()).collect()
     }
 
     async fn networks(&self, wanted: impl Fn(&str) -> bool) -> Result<Vec<NetworkInfo>, ApiError> {
-        let leases = self.core.plumbing.endpoints().await.map_err(ApiError::from)?;
+        let leases = self.plumbing.endpoints().await.map_err(ApiError::from)?;
         let endpoints = |name: &str| {
             let of_network = leases.iter().filter(|lease| lease.network_name() == name);
             of_network.map(|lease| lease.name.clone()).collect::<Vec<_>>()
         };
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let mut found = Vec::new();
         if wanted(DEFAULT_NETWORK) {
             let info = NetworkInfo {
@@ -212,8 +229,8 @@ impl Api {
 }
 
 /// Networks that hosts disagree about, and names that nobody can be asked for, for `status`.
-pub(super) fn problems(core: &Core) -> Vec<Problem> {
-    let view = core.view.load();
+pub(super) fn problems(gossip_view: &GossipView, name_state: &NameState, settings: &Settings) -> Vec<Problem> {
+    let view = gossip_view.view.load();
     let disputed = view.networks.iter().filter(|(_, network)| network.is_disputed());
     let is_here = |network: &Network| network.said.iter().any(|said| said.host.is_none());
     let unfiltered =
@@ -232,7 +249,7 @@ pub(super) fn problems(core: &Core) -> Vec<Problem> {
             "on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network create {name}`"
         ),
     });
-    disputed.chain(unfiltered).chain(super::dns::problem(core)).collect()
+    disputed.chain(unfiltered).chain(super::dns::problem(name_state, settings)).collect()
 }
 
 fn hosts(network: &Network) -> Vec<NetworkHost> {

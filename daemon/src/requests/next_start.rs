@@ -4,16 +4,15 @@
 use overlay_config::{Config, Role, secret};
 use overlay_control::api::Problem;
 
-use crate::core::Core;
 use crate::errors::{config_error, on_one_line};
-use crate::settings::load_text;
+use crate::settings::{Settings, load_text};
 
 /// What would keep this host out of the overlay after a restart.
-pub(super) fn problem(core: &Core) -> Option<Problem> {
-    let path = &core.config_path;
+pub(super) fn problem(settings: &Settings) -> Option<Problem> {
+    let path = &settings.path;
     let loaded = match Config::text_or_empty(path) {
-        Ok(text) if text == *core.file_text.lock() => return unusable_key(&core.config.load()),
-        Ok(text) => load_text(&text, path, core.layer.as_ref()),
+        Ok(text) if text == *settings.file_text.lock() => return unusable_key(&settings.config.load()),
+        Ok(text) => load_text(&text, path, settings.layer.as_ref()),
         Err(problems) => Err(config_error(path, &problems)),
     };
     let why = match loaded {

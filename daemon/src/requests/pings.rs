@@ -10,8 +10,12 @@ use overlay_forwarder::probe;
 use overlay_routing::ownership::Owner;
 use rand_core::RngCore;
 
-use super::{Api, not_found};
-use crate::host_facts::{host_address, host_addresses};
+use super::not_found;
+use crate::gossip_view::GossipView;
+use crate::host_facts::{HostFacts, host_address, host_addresses};
+use crate::packet_path::PacketPath;
+use crate::requests::peers::PeerReport;
+use crate::settings::Settings;
 
 /// How long the last echo is waited for.
 const LAST_ANSWER: Duration = Duration::from_secs(1);
@@ -19,7 +23,22 @@ const LAST_ANSWER: Duration = Duration::from_secs(1);
 const MOST: u32 = 1000;
 const SHORTEST: Duration = Duration::from_millis(10);
 
-impl Api {
+/// Answers requests about pings.
+#[derive(Debug)]
+pub(crate) struct PingRequests {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Says how peers are.
+    pub(super) peer_report: Arc<PeerReport>,
+}
+
+impl PingRequests {
     pub(super) fn ping_start(
         &self,
         target: &str,
@@ -27,8 +46,7 @@ impl Api {
         size: u16,
         interval_ms: u32,
     ) -> Result<Response, ApiError> {
-        let core = &self.core;
-        let view = core.view.load();
+        let view = self.gossip_view.view.load();
         let address: IpAddr = match target.parse() {
             Ok(address) => address,
             Err(_) => {
@@ -51,44 +69,48 @@ impl Api {
                 format!("see `overlayctl route why {address}`"),
             )
         })?;
-        let status = self.peers().into_iter().find(|peer| peer.name == claim.name);
+        let status = self.peer_report.peers().into_iter().find(|peer| peer.name == claim.name);
         let from =
-            core.host_addresses.iter().copied().find(|own| own.is_ipv4() == address.is_ipv4()).ok_or_else(|| {
-                ApiError::new(
-                    Code::Invalid,
-                    format!("this host has no overlay address of the family of {address}"),
-                    "node.prefixes holds no prefix of that family",
-                    "ping an address of the other family, or add a prefix and restart",
-                )
-            })?;
+            self.host_facts.addresses.iter().copied().find(|own| own.is_ipv4() == address.is_ipv4()).ok_or_else(
+                || {
+                    ApiError::new(
+                        Code::Invalid,
+                        format!("this host has no overlay address of the family of {address}"),
+                        "node.prefixes holds no prefix of that family",
+                        "ping an address of the other family, or add a prefix and restart",
+                    )
+                },
+            )?;
         let id = (rand_core::OsRng.next_u32() >> 16) as u16;
         let count = count.clamp(1, MOST);
         let progress = PingProgress {
             peer: claim.name.clone(),
             address: Some(address),
-            encapsulation: status.as_ref().map_or(core.config.load().overlay.encapsulation, |peer| peer.encapsulation),
+            encapsulation: status
+                .as_ref()
+                .map_or(self.settings.config.load().overlay.encapsulation, |peer| peer.encapsulation),
             endpoint: status.and_then(|peer| peer.endpoint),
             replies: Vec::new(),
             done: false,
         };
-        let number = core.shared.pings.begin(progress, id, count);
+        let number = self.packet_path.shared.pings.begin(progress, id, count);
         let headers = if address.is_ipv4() { 28 } else { 48 };
         let payload = usize::from(size).saturating_sub(headers);
         let interval = Duration::from_millis(u64::from(interval_ms)).max(SHORTEST);
-        let core = Arc::clone(core);
+        let packet_path = Arc::clone(&self.packet_path);
         tokio::spawn(async move {
             let mut timer = tokio::time::interval(interval);
             for sequence in 1..=count {
                 timer.tick().await;
                 let Some(packet) = probe::echo_request(from, address, id, sequence as u16, payload) else { break };
-                core.shared.pings.sent(number, sequence, Instant::now());
-                core.workers.inject(packet);
+                packet_path.shared.pings.sent(number, sequence, Instant::now());
+                packet_path.workers.inject(packet);
             }
             let deadline = Instant::now() + LAST_ANSWER;
-            while !core.shared.pings.complete(number) && Instant::now() < deadline {
+            while !packet_path.shared.pings.complete(number) && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            core.shared.pings.finish(number);
+            packet_path.shared.pings.finish(number);
         });
         Ok(Response::PingStarted { id: number })
     }

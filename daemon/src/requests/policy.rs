@@ -1,25 +1,47 @@
 //! The packet filter: what is in force, what a policy would mean, what decides a packet.
 
+use std::sync::Arc;
+
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
 use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Tuple, explain};
+use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
-use super::{Api, done};
+use super::done;
+use crate::cluster_policy::ClusterPolicy;
 use crate::director::rebuild::{Known, Names};
-use overlay_forwarder::underlay::route::route_to;
+use crate::discovery::services::ServiceState;
+use crate::gossip_view::GossipView;
+use crate::packet_path::PacketPath;
+use crate::settings::Settings;
 
-impl Api {
+/// Answers requests about the policy in force.
+#[derive(Debug)]
+pub(crate) struct PolicyRequests {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The policy of the whole cluster.
+    pub(super) policy_state: Arc<ClusterPolicy>,
+    /// Services.
+    pub(super) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+}
+
+impl PolicyRequests {
     pub(super) fn policy_show(&self) -> Response {
-        let config = self.core.config.load();
+        let config = self.settings.config.load();
         let written = ["policy.rules", "policy.default"].map(|key| config.origins.of(key));
         let [rules, default] = written;
         let origin = if rules.layer == OriginLayer::Default { default } else { rules };
-        let cluster = self.core.cluster_policy.load();
+        let cluster = self.policy_state.state.load();
         let in_force = cluster.tracker.in_force().filter(|_| cluster.rules.is_some());
         Response::Policy(PolicyView {
-            policy: self.core.policy().as_ref().clone(),
-            revision: self.core.revision(),
+            policy: self.policy_state.in_force(&self.settings).as_ref().clone(),
+            revision: self.packet_path.revision(),
             origin: match origin.layer {
                 _ if in_force.is_some() => "cluster",
                 OriginLayer::Default => "default",
@@ -29,7 +51,7 @@ impl Api {
             }
             .to_owned(),
             cluster: in_force.map(|rules| rules.revision),
-            hits: self.core.shared.snapshot.load().tables.policy.hits(),
+            hits: self.packet_path.shared.snapshot.load().tables.policy.hits(),
         })
     }
 
@@ -39,9 +61,9 @@ impl Api {
 
     /// What in a policy does not do what it seems to.
     pub(super) fn policy_warnings(&self, policy: &PolicySet) -> Vec<String> {
-        let view = self.core.view.load();
-        let config = self.core.config.load();
-        let services = &self.core.catalogue.load().catalogue;
+        let view = self.gossip_view.view.load();
+        let config = self.settings.config.load();
+        let services = &self.service_state.catalogue.load().catalogue;
         let known = Known { rib: &view.rib, networks: &view.networks, identities: &view.identities, services };
         let names = Names::new(&config, known);
         let compiled = CompiledPolicy::compile(policy, &names);
@@ -49,7 +71,7 @@ impl Api {
     }
 
     pub(super) fn policy_test(&self, test: &PolicyTest) -> Response {
-        let snapshot = self.core.shared.snapshot.load();
+        let snapshot = self.packet_path.shared.snapshot.load();
         let tuple = Tuple {
             src: test.from,
             dst: test.to,
@@ -57,7 +79,7 @@ impl Api {
             src_port: test.source_port.unwrap_or(0),
             dst_port: test.port.unwrap_or(0),
         };
-        let mark = self.core.config.load().plumbing.mark_socket;
+        let mark = self.settings.config.load().plumbing.mark_socket;
         // The kernel uses an address as the source towards itself exactly when it is one of the host's own.
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
         let steps = explain(&snapshot.tables, &tuple, is_own);
@@ -75,7 +97,7 @@ impl Api {
             _ => None,
         });
         let owner = |address| {
-            let why = self.core.view.load().rib.why_ip(address);
+            let why = self.gossip_view.view.load().rib.why_ip(address);
             why.best.map(|claim| if claim.name.is_empty() { "this host".to_owned() } else { claim.name })
         };
         Response::Verdict(TestVerdict {

@@ -1,16 +1,29 @@
 //! Published ports: what `overlay_control::api::NatRequest` means.
 
+use std::sync::Arc;
+
 use overlay_control::ApiError;
 use overlay_control::api::{NatRequest, PublishRequest, Response};
-use tokio::sync::oneshot;
+use overlay_plumbing::PlumbingHandle;
 
-use super::{Api, done};
-use crate::core::Change;
-use crate::errors::ended;
+use super::done;
+use crate::director_handle::{Change, DirectorHandle};
+use crate::health::events::EventLog;
 
-impl Api {
+/// Answers requests about published ports.
+#[derive(Debug)]
+pub(crate) struct PortRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// Events.
+    pub(super) events: EventLog,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+}
+
+impl PortRequests {
     pub(super) async fn nat(&self, request: NatRequest) -> Result<Response, ApiError> {
-        let plumbing = &self.core.plumbing;
+        let plumbing = &self.plumbing;
         match request {
             NatRequest::Publish(request) => self.publish(vec![request], Vec::new()).await,
             NatRequest::PublishAll(requests) => self.publish(requests, Vec::new()).await,
@@ -21,7 +34,7 @@ impl Api {
                     self.in_force().await?;
                 }
                 for port in &gone {
-                    self.core.events.info("port-unpublished", Some(&port.owner), port.to_string());
+                    self.events.info("port-unpublished", Some(&port.owner), port.to_string());
                 }
                 Ok(done(
                     !gone.is_empty(),
@@ -33,11 +46,11 @@ impl Api {
     }
 
     async fn publish(&self, requests: Vec<PublishRequest>, beside: Vec<u64>) -> Result<Response, ApiError> {
-        let ports = self.core.plumbing.publish(requests, beside).await.map_err(ApiError::from)?;
+        let ports = self.plumbing.publish(requests, beside).await.map_err(ApiError::from)?;
         // Also when none is new: a caller that asks again may not have waited for the first answer.
         self.in_force().await?;
         for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {
-            self.core.events.info("port-published", Some(&port.owner), port.to_string());
+            self.events.info("port-published", Some(&port.owner), port.to_string());
             // A thousand at once would cut off who follows events.
             tokio::task::yield_now().await;
         }
@@ -46,8 +59,6 @@ impl Api {
 
     /// Waits until the packet path knows what the plumbing told.
     async fn in_force(&self) -> Result<(), ApiError> {
-        let (done, rebuilt) = oneshot::channel();
-        self.core.changes.send(Change::Rebuild(done)).await.map_err(|_| ended("director"))?;
-        rebuilt.await.map_err(|_| ended("director"))
+        self.director.call(Change::Rebuild).await
     }
 }

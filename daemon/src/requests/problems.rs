@@ -1,15 +1,16 @@
 //! What is wrong with a peer, why, and what to do about it.
 
 use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
+use overlay_forwarder::sizes;
+use overlay_forwarder::snapshot::PathPeer;
+use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use super::no_path::{self, OwnSide};
-use crate::core::Core;
 use crate::health::doctor::NoPath;
-use overlay_forwarder::sizes;
-use overlay_forwarder::snapshot::PathPeer;
-use overlay_forwarder::underlay::route::are_private_elsewhere;
+use crate::host_facts::HostFacts;
+use crate::settings::Settings;
 
 /// What this host knows beside gossip.
 #[derive(Debug, Clone, Copy)]
@@ -126,12 +127,18 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
 }
 
 /// What is wrong with the sizes of IPv6 packets to a peer whose TUN has the MTU `theirs`, where it tells.
-pub(super) fn of_sizes(core: &Core, path: &PathPeer, status: &PeerStatus, theirs: Option<Mtu>) -> Option<Problem> {
+pub(super) fn of_sizes(
+    host_facts: &HostFacts,
+    settings: &Settings,
+    path: &PathPeer,
+    status: &PeerStatus,
+    theirs: Option<Mtu>,
+) -> Option<Problem> {
     let is_ipv6 = |prefix: &Prefix| !prefix.is_ipv4();
-    let both_speak_it = core.config.load().node.prefixes.iter().any(is_ipv6) && status.subnets.iter().any(is_ipv6);
+    let both_speak_it = settings.config.load().node.prefixes.iter().any(is_ipv6) && status.subnets.iter().any(is_ipv6);
     let inner = Mtu::new(status.mtu?).ok()?;
     // A TUN of our own that is too small is a problem of this host, not of the peer.
-    if inner >= Mtu::IPV6_MIN || core.mtu < Mtu::IPV6_MIN || !both_speak_it {
+    if inner >= Mtu::IPV6_MIN || host_facts.mtu < Mtu::IPV6_MIN || !both_speak_it {
         return None;
     }
     let name = &status.name;

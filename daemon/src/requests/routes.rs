@@ -1,6 +1,7 @@
 //! Routes: what is known, which claim counts and why.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_control::api::{Refusal, RefusedBy, Response, RouteAdded, RouteEntry, RouteWhy};
@@ -11,19 +12,36 @@ use overlay_routing::rib::Claim;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteVerdict;
 
-use super::{Api, done};
+use super::done;
+use crate::gossip_view::GossipView;
+use crate::layer_editor::LayerEditor;
+use crate::requests::membership::MembershipRequests;
+use crate::settings::Settings;
 
 /// How long `route add` waits for members to say what they make of the announcement.
 const VERDICTS_WITHIN: Duration = Duration::from_secs(3);
 
-impl Api {
+/// Answers requests about routes.
+#[derive(Debug)]
+pub(crate) struct RouteRequests {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Edits the command line's layer.
+    pub(super) layer_editor: Arc<LayerEditor>,
+    /// Answers requests about membership and grants.
+    pub(super) member_requests: Arc<MembershipRequests>,
+}
+
+impl RouteRequests {
     pub(super) fn routes(&self) -> Vec<RouteEntry> {
-        self.core.view.load().rib.claims().iter().map(|claim| self.entry(claim)).collect()
+        self.gossip_view.view.load().rib.claims().iter().map(|claim| self.entry(claim)).collect()
     }
 
     fn entry(&self, claim: &Claim) -> RouteEntry {
         let (owner, kind) = match claim.owner {
-            Owner::Local => (self.core.config.load().node.name.clone(), "local"),
+            Owner::Local => (self.settings.config.load().node.name.clone(), "local"),
             Owner::Member(_) => (claim.name.clone(), "member"),
             Owner::Foreign(_) => (claim.name.clone(), "foreign"),
         };
@@ -38,7 +56,7 @@ impl Api {
     }
 
     pub(super) fn route_get(&self, address: IpAddr) -> Result<Response, ApiError> {
-        let why = self.core.view.load().rib.why_ip(address);
+        let why = self.gossip_view.view.load().rib.why_ip(address);
         why.best.map(|claim| Response::Route(self.entry(&claim))).ok_or_else(|| {
             ApiError::new(
                 Code::NoRoute,
@@ -50,7 +68,7 @@ impl Api {
     }
 
     pub(super) fn route_why(&self, prefix: Prefix) -> Response {
-        let why = self.core.view.load().rib.why(prefix);
+        let why = self.gossip_view.view.load().rib.why(prefix);
         let refused = why
             .refused
             .iter()
@@ -67,11 +85,12 @@ impl Api {
 
     pub(super) async fn route_add(&self, prefix: Prefix) -> Result<Response, ApiError> {
         // It is announced in any case: foreign peers and configured members need no grant.
-        let (grant_command, grant_refusal) = match self.missing_grant(prefix) {
+        let (grant_command, grant_refusal) = match self.member_requests.missing_grant(prefix) {
             Ok(command) => (command, None),
             Err(why) => (None, Some(why.to_string())),
         };
         let changed = self
+            .layer_editor
             .change_layer(|layer, config| {
                 if config.node.announce.contains(&prefix) {
                     return Ok(false);
@@ -91,8 +110,8 @@ impl Api {
     }
 
     fn announcement(&self, prefix: Prefix, changed: bool) -> RouteAdded {
-        let view = self.core.view.load();
-        let own = self.core.config.load().node.name.clone();
+        let view = self.gossip_view.view.load();
+        let own = self.settings.config.load().node.name.clone();
         let mut outcome = RouteAdded {
             prefix,
             changed,
@@ -123,6 +142,7 @@ impl Api {
 
     pub(super) async fn route_remove(&self, prefix: Prefix) -> Result<Response, ApiError> {
         let changed = self
+            .layer_editor
             .change_layer(|layer, config| {
                 if let Some(place) = layer.announce.iter().position(|own| *own == prefix) {
                     layer.announce.remove(place);

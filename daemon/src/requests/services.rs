@@ -10,16 +10,20 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
+use overlay_plumbing::PlumbingHandle;
 use overlay_services::catalogue::{Author, Member, Presence, Service};
 use overlay_wire::gossip::services::{MAX_SKEW, said_after};
 use overlay_wire::service::{Definition, Registration};
-use tokio::sync::oneshot;
 
-use super::{Api, done, not_found};
+use super::{done, not_found};
 use crate::clock::unix_ms;
-use crate::core::Change;
-use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, UnnamedChecks};
+use crate::director_handle::{Change, DirectorHandle};
+use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, ServiceState, UnnamedChecks};
 use crate::errors::ended;
+use crate::health::events::EventLog;
+use crate::packet_path::PacketPath;
+use crate::requests::ask::Prober;
+use crate::settings::Settings;
 
 /// The most instances of one container, and reasons told about one.
 const MAX_ATTACHED: usize = 16;
@@ -42,31 +46,50 @@ impl From<RegistryError> for ApiError {
     }
 }
 
-impl Api {
+/// Answers requests about services.
+#[derive(Debug)]
+pub(crate) struct ServiceRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// Events.
+    pub(super) events: EventLog,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// Services.
+    pub(super) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Asks members and measures the paths to them.
+    pub(super) prober: Arc<Prober>,
+}
+
+impl ServiceRequests {
     pub(super) async fn service(&self, request: ServiceRequest) -> Result<Response, ApiError> {
         let services = |list| Ok(Response::Service(Box::new(ServiceResponse::Services(list))));
         match request {
             ServiceRequest::List => {
-                let watched = self.core.catalogue.load();
+                let watched = self.service_state.catalogue.load();
                 return services(
                     watched.catalogue.services.values().map(|service| self.service_info(service)).collect(),
                 );
             }
             ServiceRequest::Show { name } => {
-                let watched = self.core.catalogue.load();
+                let watched = self.service_state.catalogue.load();
                 let service = watched.catalogue.services.get(name.as_str());
                 let service = service.ok_or_else(|| not_found("service", &name, "overlayctl service list"))?;
                 return services(vec![self.service_info(service)]);
             }
             ServiceRequest::Checks => {
-                return Ok(Response::Service(Box::new(ServiceResponse::Checks(self.core.registry.checks()))));
+                return Ok(Response::Service(Box::new(ServiceResponse::Checks(self.service_state.registry.checks()))));
             }
             ServiceRequest::Explain { name, client } => {
                 return Ok(Response::Service(Box::new(ServiceResponse::Choice(self.explain(&name, client)?))));
             }
             ServiceRequest::Define { name, definition } => self.define(&name, Some(*definition)).await?,
             ServiceRequest::Remove { name } => {
-                let watched = self.core.catalogue.load();
+                let watched = self.service_state.catalogue.load();
                 if watched.catalogue.services.get(name.as_str()).is_none_or(|service| service.author.is_none()) {
                     return Err(not_found("defined service", &name, "overlayctl service list"));
                 }
@@ -96,10 +119,10 @@ impl Api {
                 self.in_registry(move |registry| registry.set_maintenance(Actor::Host, id.as_deref(), reason)).await?;
             }
             ServiceRequest::TellCheck { id, health, note } => {
-                self.core.registry.tell_check(Actor::Host, &id, health, note)?;
+                self.service_state.registry.tell_check(Actor::Host, &id, health, note)?;
             }
         }
-        self.services_in_force().await?;
+        self.director.call(Change::Services).await?;
         Ok(done(true, Vec::new()))
     }
 
@@ -108,15 +131,14 @@ impl Api {
         &self,
         change: impl FnOnce(&Registry) -> Result<T, RegistryError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let registry = Arc::clone(&self.core.registry);
+        let registry = Arc::clone(&self.service_state.registry);
         let changed = tokio::task::spawn_blocking(move || change(&registry)).await;
         Ok(changed.map_err(|_| ended("registry of services"))??)
     }
 
     /// Says what a service is, above every word that is known of it.
     pub(crate) async fn define(&self, name: &str, mut definition: Option<Definition>) -> Result<(), ApiError> {
-        let core = &self.core;
-        if !core.may_define.load(Relaxed) {
+        if !self.service_state.may_define.load(Relaxed) {
             return Err(ApiError::new(
                 Code::Permission,
                 "the service was not changed",
@@ -124,11 +146,11 @@ impl Api {
                 "run this on a host with the right `policy`: `overlayctl cert list` shows them",
             ));
         }
-        check_clocks(&self.ask_clocks().await)?;
-        let watched = core.catalogue.load();
+        check_clocks(&self.prober.ask_clocks().await)?;
+        let watched = self.service_state.catalogue.load();
         let known = watched.catalogue.services.get(name).filter(|service| service.author.is_some());
         if let Some(definition) = &mut definition {
-            let ranges = &core.config.load().services.cidr;
+            let ranges = &self.settings.config.load().services.cidr;
             let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
             // Who changes something else repeats an address that was asked for when the ranges were others.
             let is_old = |ip: &IpAddr| known.is_some_and(|known| known.definition.vip.contains(ip));
@@ -144,10 +166,10 @@ impl Api {
         }
         let definition = definition.map(|definition| match known {
             Some(known) if known.definition == definition => definition,
-            _ => watched.catalogue.keeping_vips(name, definition, &core.config.load().services.cidr),
+            _ => watched.catalogue.keeping_vips(name, definition, &self.settings.config.load().services.cidr),
         });
         let is_same = known.map(|known| &known.definition) == definition.as_ref();
-        let own = core.registry.definitions().0.remove(name);
+        let own = self.service_state.registry.definitions().0.remove(name);
         if is_same && own.is_none_or(|own| own.definition == definition) {
             return Ok(());
         }
@@ -164,8 +186,7 @@ impl Api {
     /// the container.
     async fn attach_services(&self, services: EndpointServices) -> Result<Response, ApiError> {
         let EndpointServices { endpoint, engine, instances, mut refused } = services;
-        let core = &self.core;
-        let lease = core.plumbing.residents().borrow().get(&endpoint).map(|resident| resident.lease);
+        let lease = self.plumbing.residents().borrow().get(&endpoint).map(|resident| resident.lease);
         let lease = lease.ok_or_else(|| not_found("endpoint", &endpoint, "overlayctl endpoint list"))?;
         let mut allowed = Vec::new();
         for instance in instances {
@@ -185,21 +206,20 @@ impl Api {
         refused.truncate(MAX_ATTACHED);
         for why in &mut refused {
             *why = why.chars().take(MAX_REASON).collect();
-            core.events.warn("service-refused", Some(&attachment.endpoint), why.as_str());
+            self.events.warn("service-refused", Some(&attachment.endpoint), why.as_str());
         }
         // It may have ended meanwhile, and nobody would ask again.
-        let residents = core.plumbing.residents().borrow().clone();
-        core.registry.keep_attached(&residents);
-        self.services_in_force().await?;
+        let residents = self.plumbing.residents().borrow().clone();
+        self.service_state.registry.keep_attached(&residents);
+        self.director.call(Change::Services).await?;
         Ok(done(true, refused))
     }
 
     /// Whether this host may speak for an instance.
     pub(crate) fn may_register(&self, registration: &Registration) -> Result<(), ApiError> {
-        let core = &self.core;
         let refuse =
             |why: String, next: &str| Err(ApiError::new(Code::Invalid, "the instance was not registered", why, next));
-        let prefixes = &core.config.load().node.prefixes;
+        let prefixes = &self.settings.config.load().node.prefixes;
         if !registration.external && !prefixes.iter().any(|prefix| prefix.contains(registration.address)) {
             let why = format!("address: {} is outside this host's prefixes", registration.address);
             return refuse(why, "register it on its own host, or as external");
@@ -208,7 +228,7 @@ impl Api {
         if let Some(bad) = characters.find(|character| overlay_services::eureka::is_forbidden(*character)) {
             return refuse(format!("meta: a value holds U+{:04X}, which XML forbids", u32::from(bad)), "leave it out");
         }
-        let granted = core.service_grant.load();
+        let granted = self.service_state.grant.load();
         let granted = granted.as_deref().map(String::as_str);
         if let Some(name) = overlay_routing::gossip::ungranted_name(granted, &registration.service, &registration.meta)
         {
@@ -223,15 +243,8 @@ impl Api {
         Ok(())
     }
 
-    /// Waits until this host goes by what is registered.
-    pub(crate) async fn services_in_force(&self) -> Result<(), ApiError> {
-        let (told, answer) = oneshot::channel();
-        self.core.changes.send(Change::Services(told)).await.map_err(|_| ended("director"))?;
-        answer.await.map_err(|_| ended("director"))
-    }
-
     fn service_info(&self, service: &Arc<Service>) -> ServiceInfo {
-        let shared = &self.core.shared;
+        let shared = &self.packet_path.shared;
         let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
         let frontends = frontends(&table, service);
         // Its ports share what only grows.
@@ -268,8 +281,8 @@ impl Api {
 
     /// Which instance of a service a client would get.
     pub(crate) fn explain(&self, name: &str, client: IpAddr) -> Result<Vec<Choice>, ApiError> {
-        let shared = &self.core.shared;
-        let watched = self.core.catalogue.load();
+        let shared = &self.packet_path.shared;
+        let watched = self.service_state.catalogue.load();
         let service = watched.catalogue.services.get(name);
         let service = service.ok_or_else(|| not_found("service", name, "overlayctl service list"))?;
         let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));

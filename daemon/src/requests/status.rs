@@ -1,31 +1,40 @@
 //! Status: this host, its peers with control and data apart, and every problem with why and next.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::{PublicKey, Role};
 use overlay_control::Code;
 use overlay_control::api::{
-    ControlState, DataState, FlowUse, Health, HostInfo, PeerKind as ShownKind, PeerStatus, Problem, Response, Status,
-    VersionInfo,
+    ControlState, DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_dataplane::Counters;
 use overlay_forwarder::device::Offload;
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe;
-use overlay_forwarder::shared::WorkerReport;
-use overlay_forwarder::snapshot::PathPeer;
+use overlay_plumbing::PlumbingHandle;
+use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_routing::gossip::MemberState;
-use overlay_routing::ownership::Owner;
-use overlay_wire::{Mtu, Prefix};
+use overlay_wire::Mtu;
 
-use super::no_path::{self, OwnSide};
-use super::problems::Here;
-use super::{Api, fallbacks, networks, problems};
+use super::no_path;
+use super::{fallbacks, networks};
 use crate::clock::{EARLIEST_UNIX, unix_ms};
-use crate::core::Core;
+use crate::discovery::names::NameState;
+use crate::gossip_view::GossipView;
+use crate::host_facts::HostFacts;
+use crate::membership::MembershipState;
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::problem_board::{ProblemBoard, Reporter};
+use crate::requests::cluster_policy::ClusterPolicyRequests;
+use crate::requests::membership::MembershipRequests;
+use crate::requests::peers::PeerReport;
+use crate::settings::Settings;
+use crate::storage::flows::SaveFigures;
 
 /// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
 /// and a rekey.
@@ -38,12 +47,55 @@ const NO_BACKUP: &str = "NO_BACKUP";
 /// The problem of a foreign peer whose preshared key cannot be read.
 pub(super) const PRESHARED_KEY: &str = "PRESHARED_KEY";
 
-impl Api {
+/// Says how this host is.
+#[derive(Debug)]
+pub(crate) struct StatusReport {
+    /// What saving the flow table did.
+    pub(super) flow_saves: Arc<SaveFigures>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The membership.
+    pub(super) member_state: Arc<MembershipState>,
+    /// Names.
+    pub(super) name_state: Arc<NameState>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// What is wrong.
+    pub(super) problem_board: Arc<ProblemBoard>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Answers requests about the policy of the whole cluster.
+    pub(super) cluster_requests: Arc<ClusterPolicyRequests>,
+    /// Answers requests about membership and grants.
+    pub(super) member_requests: Arc<MembershipRequests>,
+    /// Says how peers are.
+    pub(super) peer_report: Arc<PeerReport>,
+    /// Whether start-up was complete once.
+    pub(super) was_ready: std::sync::atomic::AtomicBool,
+}
+
+impl StatusReport {
+    /// What the plumbing found. A closed UDP port counts only while a member does not answer.
+    pub(super) fn plumbing_problems(&self) -> Vec<Problem> {
+        let mut problems = self.plumbing.problems();
+        if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
+            problems.retain(|problem| problem.code != INPUT_DROPPED);
+        }
+        problems
+    }
+
     /// What is wrong with the membership and its files.
     pub(super) fn state_problems(&self) -> Vec<Problem> {
-        let core = &self.core;
         let mut problems = Vec::new();
-        if core.issuer.load().as_ref().is_some_and(|issuer| issuer.exports == 0) && !self.other_issuer() {
+        if self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.exports == 0)
+            && !self.member_requests.other_issuer()
+        {
             problems.push(Problem {
                 code: NO_BACKUP.to_owned(),
                 what: "the authority's key is on this host alone".to_owned(),
@@ -54,16 +106,8 @@ impl Api {
                         .to_owned(),
             });
         }
-        let unsaved = [&core.issuer_problem, &core.keep_problem, &core.epoch_problem];
-        for error in unsaved.into_iter().filter_map(|problem| problem.lock().clone()) {
-            problems.push(Problem {
-                code: "STATE_NOT_SAVED".to_owned(),
-                what: "state cannot be stored; packets flow, and hosts cannot be admitted".to_owned(),
-                why: error.why,
-                next: error.next,
-            });
-        }
-        for damage in core.store.damage() {
+        problems.extend(self.problem_board.of(&[Reporter::Issuer, Reporter::Keeper, Reporter::Epoch]));
+        for damage in self.member_state.store.damage() {
             problems.push(Problem {
                 code: "STATE_DAMAGED".to_owned(),
                 what: "a copy of a state file was damaged and is written anew from the other".to_owned(),
@@ -71,22 +115,22 @@ impl Api {
                 next: "look at the disk; the message goes away with a restart".to_owned(),
             });
         }
-        problems.extend(core.issuer.load().iter().flat_map(|issuer| issuer.problems.clone()));
-        problems.extend(self.grant_problems());
-        problems.extend(self.policy_problems());
-        problems.extend(networks::problems(&self.core));
-        problems.extend(core.services_refused.lock().iter().cloned());
-        if core.revoked.load().contains(&core.host) {
+        problems.extend(self.member_state.issuer.load().iter().flat_map(|issuer| issuer.problems.clone()));
+        problems.extend(self.member_requests.grant_problems());
+        problems.extend(self.cluster_requests.policy_problems());
+        problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
+        problems.extend(self.problem_board.of(&[Reporter::Services]));
+        if self.member_state.revoked.load().contains(&self.host_facts.id) {
             problems.push(Problem {
                 code: "REVOKED".to_owned(),
                 what: "this host is revoked".to_owned(),
                 why: "an authority cut it off for good: no member talks to it".to_owned(),
                 next: "`overlayctl leave`, then `overlayctl join` with a new token".to_owned(),
             });
-        } else if core.config.load().role == Role::Certified {
-            problems.extend(no_path::alone(&core.view.load().members, Instant::now()));
+        } else if self.settings.config.load().role == Role::Certified {
+            problems.extend(no_path::alone(&self.gossip_view.view.load().members, Instant::now()));
         }
-        if core.is_clock_suspect.load(Relaxed) {
+        if self.member_state.is_clock_suspect.load(Relaxed) {
             problems.push(Problem {
                 code: "CLOCK".to_owned(),
                 what: "this host's clock must be wrong, or all certificates have ended".to_owned(),
@@ -96,7 +140,12 @@ impl Api {
                     .to_owned(),
             });
         }
-        if self.certificates().iter().any(|certificate| certificate.own && certificate.state == "expired") {
+        if self
+            .member_requests
+            .certificates()
+            .iter()
+            .any(|certificate| certificate.own && certificate.state == "expired")
+        {
             problems.push(Problem {
                 code: "CERTIFICATE_EXPIRED".to_owned(),
                 what: "this host's certificate has expired".to_owned(),
@@ -113,7 +162,7 @@ impl Api {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             protocol: PROTOCOL_VERSION,
             pid: std::process::id(),
-            started: self.core.started.into(),
+            started: self.host_facts.started.into(),
         }
     }
 
@@ -125,22 +174,22 @@ impl Api {
     /// What start-up still waits for; nothing once it was complete.
     pub(super) fn missing(&self) -> Vec<String> {
         let missing = self.missing_now();
-        if self.core.was_ready.load(Relaxed) {
+        if self.was_ready.load(Relaxed) {
             return Vec::new();
         }
         if missing.is_empty() {
-            self.core.was_ready.store(true, Relaxed);
+            self.was_ready.store(true, Relaxed);
         }
         missing
     }
 
     fn missing_now(&self) -> Vec<String> {
         let now = Instant::now();
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let mut missing = Vec::new();
-        let tried = now.saturating_duration_since(self.core.shared.start) >= READY_WITHOUT_MEMBERS;
+        let tried = now.saturating_duration_since(self.packet_path.shared.start) >= READY_WITHOUT_MEMBERS;
         for member in &view.members {
-            let peer = self.core.find_peer(&PeerKind::Member(member.host));
+            let peer = self.peer_table.find_peer(&PeerKind::Member(member.host));
             let up = peer.is_some_and(|peer| peer.probes.lock().state() == probe::DataState::Up);
             if !up && (!tried || member.state.is_reachable()) {
                 missing.push(format!("no packet has come back from {} yet", member.name));
@@ -150,10 +199,9 @@ impl Api {
     }
 
     pub(super) async fn status(&self) -> Status {
-        let core = &self.core;
-        let config = core.config.load();
-        let counters = self.report().await.unwrap_or_default().engine;
-        let peers = self.peers();
+        let config = self.settings.config.load();
+        let counters = self.packet_path.workers.report().await.unwrap_or_default().engine;
+        let peers = self.peer_report.peers();
         let problems = self.all_problems();
         let down = peers.iter().filter(|peer| peer.data == DataState::Down).count();
         let health = if !peers.is_empty() && down == peers.len() {
@@ -166,30 +214,33 @@ impl Api {
         } else {
             Health::Healthy
         };
-        let endpoints = core.plumbing.endpoints().await.map_or(0, |leases| leases.len() as u32);
+        let endpoints = self.plumbing.endpoints().await.map_or(0, |leases| leases.len() as u32);
         Status {
             health,
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {
                 name: config.node.name.clone(),
-                id: core.host,
-                identity: PublicKey(*core.identity.as_bytes()),
+                id: self.host_facts.id,
+                identity: PublicKey(*self.host_facts.identity.as_bytes()),
                 cluster: config.overlay.cluster.clone(),
-                addresses: core.host_addresses.clone(),
+                addresses: self.host_facts.addresses.clone(),
                 prefixes: config.node.prefixes.clone(),
                 announce: config.node.announce.clone(),
                 interface: config.overlay.interface.clone(),
-                mtu: core.mtu.get(),
+                mtu: self.host_facts.mtu.get(),
                 listen_port: config.overlay.listen_port,
                 encapsulation: config.overlay.encapsulation,
                 endpoints,
             },
-            flows: FlowUse { count: core.conntrack.len() as u64, limit: u64::from(config.limits.conntrack_entries) },
+            flows: FlowUse {
+                count: self.packet_path.conntrack.len() as u64,
+                limit: u64::from(config.limits.conntrack_entries),
+            },
             drops: self.drops(&counters),
             peers,
             problems,
-            fallbacks: fallbacks::all(core),
+            fallbacks: fallbacks::all(&self.packet_path),
         }
     }
 
@@ -204,26 +255,20 @@ impl Api {
         plumbing.chain(self.host_problems()).chain(self.state_problems()).collect()
     }
 
-    /// What the workers did; `None` when one does not answer.
-    pub(super) async fn report(&self) -> Option<WorkerReport> {
-        self.core.workers.report().await
-    }
-
     fn drops(&self, counters: &Counters) -> BTreeMap<String, u64> {
         let filter = counters.drops().map(|(reason, count)| (reason.name().to_owned(), count));
-        let path = self.core.shared.counters.all().map(|(reason, count)| (reason.name().to_owned(), count));
+        let path = self.packet_path.shared.counters.all().map(|(reason, count)| (reason.name().to_owned(), count));
         filter.chain(path).filter(|(_, count)| *count > 0).collect()
     }
 
     pub(super) fn host_problems(&self) -> Vec<Problem> {
-        let core = &self.core;
-        let config = core.config.load();
-        let problems = [&core.uapi_problem, &core.metrics_problem, &core.names_problem, &core.http_problem];
-        let mut problems: Vec<Problem> = problems.iter().filter_map(|problem| problem.get().cloned()).collect();
+        let config = self.settings.config.load();
+        let mut problems =
+            self.problem_board.of(&[Reporter::WgTools, Reporter::Metrics, Reporter::Names, Reporter::Http]);
         problems.extend(crate::uapi::exposure());
-        problems.extend(fallbacks::problem(core));
-        problems.extend(super::next_start::problem(core));
-        if let Some(why) = core.flow_saves.problem.lock().clone() {
+        problems.extend(fallbacks::problem(&self.packet_path));
+        problems.extend(super::next_start::problem(&self.settings));
+        if let Some(why) = self.flow_saves.problem.lock().clone() {
             problems.push(Problem {
                 code: "FLOWS_NOT_SAVED".to_owned(),
                 what: "tracked flows cannot be saved for a restart".to_owned(),
@@ -234,7 +279,7 @@ impl Api {
                 ),
             });
         }
-        if config.overlay.offload && core.offload == Offload::None {
+        if config.overlay.offload && self.host_facts.offload == Offload::None {
             problems.push(Problem {
                 code: "NO_OFFLOAD".to_owned(),
                 what: "the TUN device takes no super-packets".to_owned(),
@@ -250,15 +295,15 @@ impl Api {
                 next: "set the clock: timedatectl set-ntp true".to_owned(),
             });
         }
-        if core.mtu < Mtu::IPV6_MIN && config.node.prefixes.iter().any(|prefix| !prefix.is_ipv4()) {
+        if self.host_facts.mtu < Mtu::IPV6_MIN && config.node.prefixes.iter().any(|prefix| !prefix.is_ipv4()) {
             problems.push(Problem {
                 code: "MTU_IPV6".to_owned(),
-                what: format!("the overlay's MTU of {} is too small for IPv6", core.mtu),
+                what: format!("the overlay's MTU of {} is too small for IPv6", self.host_facts.mtu),
                 why: "the kernel turns IPv6 off on a device of less than 1280 bytes (RFC 8200, section 5)".to_owned(),
                 next: "set overlay.mtu to 1280 or more, or leave it out; or use IPv4 prefixes only".to_owned(),
             });
         }
-        for refused in core.view.load().rib.refused() {
+        for refused in self.gossip_view.view.load().rib.refused() {
             problems.push(Problem {
                 code: "CLAIM_REFUSED".to_owned(),
                 what: format!("{} claims {}, which changes nothing", refused.claim.name, refused.claim.prefix),
@@ -272,7 +317,7 @@ impl Api {
                 },
             });
         }
-        for warning in core.shared.snapshot.load().tables.policy.warnings() {
+        for warning in self.packet_path.shared.snapshot.load().tables.policy.warnings() {
             problems.push(Problem {
                 code: "POLICY_RULE".to_owned(),
                 what: "a policy rule does not do what it seems to".to_owned(),
@@ -282,116 +327,10 @@ impl Api {
         }
         problems
     }
-
-    /// Every peer of the configuration, members first, each group by name.
-    pub(super) fn peers(&self) -> Vec<PeerStatus> {
-        let core = &self.core;
-        let (view, snapshot, config) = (core.view.load(), core.shared.snapshot.load(), core.config.load());
-        let now = Instant::now();
-        let subnets = |owner: Owner| -> Vec<Prefix> {
-            view.rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect()
-        };
-        let mut shown = Vec::new();
-        for member in &view.members {
-            let Some(peer) = core.find_peer(&PeerKind::Member(member.host)) else { continue };
-            let Some(path) = snapshot.peer(peer.index) else { continue };
-            let mut status = self.peer_status(&peer, path, now);
-            status.name.clone_from(&member.name);
-            status.id = Some(member.host);
-            status.public_key = Some(PublicKey(*member.identity.as_bytes()));
-            status.subnets = subnets(Owner::Member(member.host));
-            status.version = member.host_record.as_ref().map(|record| record.software.clone());
-            status.control = control_state(member.state);
-            self.add_probes(&mut status, &peer, now);
-            status.arriving = match (self.data_heard(Some(member.host)), status.data) {
-                (true, _) => DataState::Up,
-                (false, DataState::Idle) => DataState::Idle,
-                (false, DataState::Up | DataState::Down) => DataState::Down,
-            };
-            let asked = config.encapsulation_with(&member.name);
-            status.endpoints = member.candidates.iter().map(ToString::to_string).collect();
-            let trusted = &config.overlay.trusted_underlay;
-            let here = Here {
-                port: config.overlay.listen_port,
-                mark: config.plumbing.mark_socket,
-                side: OwnSide::of(view.is_behind_nat),
-                is_trusted: member.endpoint.is_some_and(|at| trusted.iter().any(|prefix| prefix.contains(at.ip()))),
-            };
-            status.problems = problems::of_member(member, &status, asked, here);
-            let theirs = member.host_record.as_ref().map(|record| record.mtu);
-            status.problems.extend(problems::of_sizes(core, path, &status, theirs));
-            shown.push(status);
-        }
-        shown.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut foreign: Vec<PeerStatus> = Vec::new();
-        for (place, configured) in config.peers.iter().enumerate() {
-            let kind = PeerKind::foreign(&configured.kind);
-            let Some(peer) = core.find_peer(&kind) else { continue };
-            let Some(path) = snapshot.peer(peer.index) else { continue };
-            let mut status = self.peer_status(&peer, path, now);
-            status.name.clone_from(&configured.name);
-            status.kind = ShownKind::Foreign;
-            if let PeerKind::ForeignWireguard(key) = &kind {
-                status.public_key = Some(PublicKey(*key));
-            }
-            status.subnets = subnets(Owner::Foreign(place as u32));
-            status.data = foreign_state(core, &peer, now);
-            status.arriving = status.data;
-            status.problems = problems::of_sizes(core, path, &status, None).into_iter().collect();
-            status.problems.extend(preshared_problem(&peer, &configured.name));
-            foreign.push(status);
-        }
-        foreign.sort_by(|a, b| a.name.cmp(&b.name));
-        shown.extend(foreign);
-        shown
-    }
-
-    fn peer_status(&self, peer: &Peer, path: &PathPeer, now: Instant) -> PeerStatus {
-        let state = peer.state.lock();
-        let endpoint = match path.plain {
-            Some(plain) => Some(plain.to.ip().to_string()),
-            None => state.path.map(|path| path.to.to_string()),
-        };
-        let handshake = state.tunnel.as_ref().and_then(|tunnel| tunnel.last_handshake());
-        let snapshot = self.core.shared.snapshot.load();
-        PeerStatus {
-            name: peer.name.clone(),
-            kind: ShownKind::Member,
-            id: None,
-            public_key: None,
-            subnets: Vec::new(),
-            encapsulation: path.encapsulation,
-            authenticated: path.encapsulation.is_encrypted(),
-            endpoint,
-            endpoints: Vec::new(),
-            control: ControlState::None,
-            data: DataState::Idle,
-            arriving: DataState::Idle,
-            rtt_us: None,
-            loss_percent: None,
-            handshake_age_ms: handshake.map(|at| now.saturating_duration_since(at).as_millis() as u64),
-            tx_bytes: peer.counters.tx_bytes.load(Relaxed),
-            rx_bytes: peer.counters.rx_bytes.load(Relaxed),
-            tx_packets: peer.counters.tx_packets.load(Relaxed),
-            rx_packets: peer.counters.rx_packets.load(Relaxed),
-            mtu: snapshot.tables.peer(peer.index).map(|info| info.inner_mtu.get()),
-            version: None,
-            problems: Vec::new(),
-        }
-    }
-
-    fn add_probes(&self, status: &mut PeerStatus, peer: &Peer, now: Instant) {
-        let probes = peer.probes.lock();
-        status.data = data_state(probes.state());
-        status.rtt_us = probes.round_trip().map(|rtt| rtt.as_micros() as u64);
-        if probes.state() != probe::DataState::Unknown {
-            status.loss_percent = Some((probes.loss(now) * 1000.0).round() / 10.0);
-        }
-    }
 }
 
 /// What is wrong with the preshared key of a foreign peer.
-fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
+pub(super) fn preshared_problem(peer: &Peer, name: &str) -> Option<Problem> {
     let state = peer.state.lock();
     let why = state.preshared_problem.clone()?;
     let outcome = if state.tunnel.is_some() { "its tunnel ends with the next restart" } else { "it has no tunnel" };
@@ -414,8 +353,8 @@ pub(super) fn data_state(state: probe::DataState) -> DataState {
 }
 
 /// What the last packet of a foreign peer says.
-pub(super) fn foreign_state(core: &Core, peer: &Peer, now: Instant) -> DataState {
-    match core.age_of(peer.counters.last_rx_ms.load(Relaxed), now) {
+pub(super) fn foreign_state(packet_path: &PacketPath, peer: &Peer, now: Instant) -> DataState {
+    match packet_path.age_of(peer.counters.last_rx_ms.load(Relaxed), now) {
         Some(age) if age < FOREIGN_IDLE => DataState::Up,
         _ => DataState::Idle,
     }

@@ -1,6 +1,7 @@
 //! `overlayctl trace`: what becomes of a packet on this host, by the packet path itself, and on the other one, by asking it.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{
@@ -14,15 +15,22 @@ use overlay_dataplane::{
 };
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::underlay::route::route_to;
+use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::Owner;
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, gossip};
 
-use super::{Api, not_found};
-use crate::core::Change;
-use crate::host_facts::host_address;
+use super::not_found;
+use crate::director_handle::{Change, DirectorHandle};
+use crate::gossip_view::GossipView;
+use crate::host_facts::{HostFacts, host_address};
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::requests::ServiceRequests;
+use crate::requests::peers::PeerReport;
+use crate::settings::Settings;
 
 /// How long the other host's answer is waited for, and how often it is asked: a datagram may be lost.
 const ANSWER: Duration = Duration::from_millis(700);
@@ -37,9 +45,32 @@ enum Part {
     Destination(PeerIndex),
 }
 
-impl Api {
+/// Traces packets.
+#[derive(Debug)]
+pub(crate) struct Tracer {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Says how peers are.
+    pub(super) peer_report: Arc<PeerReport>,
+    /// Answers requests about services.
+    pub(super) service_requests: Arc<ServiceRequests>,
+}
+
+impl Tracer {
     pub(super) async fn trace(&self, request: &TraceRequest) -> Result<Response, ApiError> {
-        let leases = self.core.plumbing.endpoints().await.unwrap_or_default();
+        let leases = self.plumbing.endpoints().await.unwrap_or_default();
         let (from, to) = self.ends(request, &leases)?;
         let echo = if from.is_ipv4() { 1 } else { 58 };
         let protocol = match request.protocol {
@@ -102,10 +133,10 @@ impl Api {
         if let Some(lease) = lease {
             return Ok(lease.addresses.clone());
         }
-        if word == self.core.config.load().node.name {
-            return Ok(self.core.host_addresses.clone());
+        if word == self.settings.config.load().node.name {
+            return Ok(self.host_facts.addresses.clone());
         }
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let named =
             view.members.iter().find(|member| member.name == word).and_then(|member| member.host_record.as_ref());
         let mut addresses: Vec<IpAddr> = named.iter().flat_map(|record| &record.prefixes).map(host_address).collect();
@@ -133,14 +164,16 @@ impl Api {
             (Some(Owner::Member(host)), Some(Owner::Local)) => {
                 let (mut path, missing) = self.ask_part(host, packet).await;
                 if path.last().is_none_or(|step| step.outcome == TraceOutcome::Pass) {
-                    let peer =
-                        self.core.find_peer(&PeerKind::Member(host)).map_or(PeerIndex(u32::MAX), |peer| peer.index);
+                    let peer = self
+                        .peer_table
+                        .find_peer(&PeerKind::Member(host))
+                        .map_or(PeerIndex(u32::MAX), |peer| peer.index);
                     path.extend(self.part(packet, Part::Destination(peer), leases));
                 }
                 Ok((path, missing))
             }
             (Some(Owner::Foreign(_)), Some(Owner::Local)) => {
-                let snapshot = self.core.shared.snapshot.load();
+                let snapshot = self.packet_path.shared.snapshot.load();
                 let Some(Route::Peer(peer)) = snapshot.tables.owner(packet.src) else {
                     return Ok((self.part(packet, Part::Source, leases), None));
                 };
@@ -153,7 +186,7 @@ impl Api {
                 Code::Invalid,
                 format!("{} and {} are both not on this host", packet.src, packet.dst),
                 "a host tells only those whose packets it is about",
-                format!("run `overlayctl trace` on {}", self.core.name_of(host)),
+                format!("run `overlayctl trace` on {}", self.gossip_view.name_of(host, &self.peer_table)),
             )),
             (_, target) => {
                 let mut path = self.part(packet, Part::Source, leases);
@@ -178,17 +211,18 @@ impl Api {
     }
 
     fn owner(&self, address: IpAddr) -> Option<Owner> {
-        let claimed = self.core.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
-        claimed.filter(|owner| *owner == Owner::Local || !self.core.shared.snapshot.load().tables.is_kept(address))
+        let claimed = self.gossip_view.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
+        claimed
+            .filter(|owner| *owner == Owner::Local || !self.packet_path.shared.snapshot.load().tables.is_kept(address))
     }
 
     /// What this host does with a packet.
     fn part(&self, packet: &gossip::TracedPacket, part: Part, leases: &[Lease]) -> Vec<TraceStep> {
-        let snapshot = self.core.shared.snapshot.load();
+        let snapshot = self.packet_path.shared.snapshot.load();
         let tables = &snapshot.tables;
         let gossip::TracedPacket { src, dst, protocol, src_port, dst_port, .. } = *packet;
         let tuple = Tuple { src, dst, protocol, src_port, dst_port };
-        let host = self.core.config.load().node.name.clone();
+        let host = self.settings.config.load().node.name.clone();
         let step = |name: &str, outcome, text: String| TraceStep {
             host: host.clone(),
             step: name.to_owned(),
@@ -196,7 +230,7 @@ impl Api {
             text,
             permit: None,
         };
-        let mark = self.core.config.load().plumbing.mark_socket;
+        let mark = self.settings.config.load().plumbing.mark_socket;
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
         let mut path = Vec::new();
         let found = if direct(tables, &tuple, is_own).is_some() {
@@ -209,7 +243,7 @@ impl Api {
                 Part::Destination(peer) => (Origin::Peer(peer), 0),
             };
             let question = Question { origin, headers: &headers, segment_len, segments: 1 };
-            let (verdict, notes) = rehearse(&self.core.conntrack, tables, &question, &mut bytes, Instant::now());
+            let (verdict, notes) = rehearse(&self.packet_path.conntrack, tables, &question, &mut bytes, Instant::now());
             steps(tables, &tuple, origin, &notes, verdict)
         };
         let mut goes_to = None;
@@ -241,7 +275,7 @@ impl Api {
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
-        let why = self.core.view.load().rib.why_ip(dst);
+        let why = self.gossip_view.view.load().rib.why_ip(dst);
         let lost = why.covering.iter().map(|claim| format!("{} of {} is shorter", claim.prefix, shown(&claim.name)));
         let refused = why.refused.iter().map(|claim| {
             format!("{} of {}: {}", claim.prefix, shown(&claim.name), claim.refusal_reason().unwrap_or_default())
@@ -262,7 +296,7 @@ impl Api {
             Some(Route::Peer(_)) => true,
             None => false,
         };
-        let text = match (is_inside, self.core.config.load().plumbing.masquerade) {
+        let text = match (is_inside, self.settings.config.load().plumbing.masquerade) {
             (true, _) => "none inside the overlay",
             (false, true) => "the source becomes the host's own address on its way out (masquerade)",
             (false, false) => {
@@ -278,7 +312,7 @@ impl Api {
 
     /// What carries it to a peer.
     fn path_step(&self, name: &str, step: &impl Fn(&str, TraceOutcome, String) -> TraceStep) -> TraceStep {
-        let Some(peer) = self.peers().into_iter().find(|peer| peer.name == name) else {
+        let Some(peer) = self.peer_report.peers().into_iter().find(|peer| peer.name == name) else {
             return step("encapsulation", TraceOutcome::PathDown, format!("{name} is not known any more"));
         };
         let PeerStatus { encapsulation, endpoint, control, data, .. } = peer;
@@ -319,7 +353,7 @@ impl Api {
         }
         if tables.local.announced.iter().any(|prefix| prefix.contains(dst)) {
             // Another host may have asked, and it takes 112 characters.
-            let plumbing = &self.core.config.load().plumbing;
+            let plumbing = &self.settings.config.load().plumbing;
             let text = if plumbing.masquerade && (plumbing.masquerade_remote || tables.owner(src) == Some(Route::Local))
             {
                 "into the network behind this host, whose machines see this host's address there"
@@ -400,10 +434,10 @@ impl Api {
 
     /// Asks the other host for its half.
     async fn ask_part(&self, host: HostId, packet: &gossip::TracedPacket) -> (Vec<TraceStep>, Option<String>) {
-        let name = self.core.name_of(host);
+        let name = self.gossip_view.name_of(host, &self.peer_table);
         for _ in 0..TRIES {
             let (told, answer) = tokio::sync::oneshot::channel();
-            if self.core.changes.send(Change::AskTrace(host, Box::new(*packet), told)).await.is_err() {
+            if self.director.changes.send(Change::AskTrace(host, Box::new(*packet), told)).await.is_err() {
                 break;
             }
             match tokio::time::timeout(ANSWER, answer).await {
@@ -431,14 +465,14 @@ impl Api {
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
         let part = match (source, target) {
             (Some(Owner::Member(host)), Some(Owner::Local)) if host == asker => {
-                let peer = self.core.find_peer(&PeerKind::Member(host));
+                let peer = self.peer_table.find_peer(&PeerKind::Member(host));
                 peer.map(|peer| Part::Destination(peer.index))
             }
             (Some(Owner::Local), Some(Owner::Member(host))) if host == asker => Some(Part::Source),
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };
-        let leases = self.core.plumbing.endpoints().await.unwrap_or_default();
+        let leases = self.plumbing.endpoints().await.unwrap_or_default();
         let mut path = self.part(packet, part, &leases);
         // The last step decides, so it is kept whatever else has to go.
         while path.len() > gossip::trace::MAX_STEPS {
@@ -457,7 +491,7 @@ impl Api {
         }
         let tuple = Tuple { src, dst, protocol, src_port: 0, dst_port: 0 };
         let bytes = sample(&tuple, packet.size, packet.may_fragment)?;
-        let sent = self.core.workers.inject(bytes);
+        let sent = self.packet_path.workers.inject(bytes);
         sent.then(|| "one echo request was sent as this packet".to_owned())
     }
 }

@@ -7,15 +7,15 @@ use overlay_control::api::{Candidate, TraceOutcome, TraceStep};
 use overlay_dataplane::service::Scene;
 use overlay_wire::gossip::TracedPacket;
 
-use super::Api;
+use crate::requests::trace::Tracer;
 
 /// Ends of flows that a filter has room for.
 const MAX_ENDS: usize = 24;
 
-impl Api {
+impl Tracer {
     /// The addresses of a service.
     pub(super) fn service_addresses(&self, name: &str) -> Vec<IpAddr> {
-        let table = self.core.shared.services.load();
+        let table = self.packet_path.shared.services.load();
         let mut found: Vec<IpAddr> =
             table.frontends().filter(|it| *it.service == *name).map(|it| it.vip.ip()).collect();
         found.sort_unstable();
@@ -25,12 +25,12 @@ impl Api {
 
     /// Where a packet to a service's address is led, in words, and as an address if anywhere; `None`: it is to none.
     pub(super) fn lead(&self, packet: &TracedPacket) -> Option<(TraceStep, Option<SocketAddr>)> {
-        let table = self.core.shared.services.load();
+        let table = self.packet_path.shared.services.load();
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
         if !table.is_virtual(vip.ip()) {
             return None;
         }
-        let host = self.core.config.load().node.name.clone();
+        let host = self.settings.config.load().node.name.clone();
         let step = |outcome, text, permit| TraceStep { host, step: "service".to_owned(), outcome, text, permit };
         if matches!(packet.protocol, 1 | 58) && table.has_address(vip.ip()) {
             let text = "this host answers an echo request for a service that has an instance".to_owned();
@@ -57,7 +57,7 @@ impl Api {
             return Some((step(TraceOutcome::NoRoute, text, Some(permit)), None));
         };
         let service = &frontend.service;
-        let choices = self.explain(service, packet.src).unwrap_or_default();
+        let choices = self.service_requests.explain(service, packet.src).unwrap_or_default();
         let choice = choices.into_iter().find(|choice| choice.vip == vip);
         let usable = |candidate: &&Candidate| candidate.share > 0 && candidate.note.is_empty();
         let found = choice.as_ref().and_then(|choice| {
@@ -84,9 +84,9 @@ impl Api {
     /// The filter of a capture that sees what goes between a client and a service. Packets are seen on their way to an instance, this
     /// one or another, and under the address that stands for the client where one does; what is refused before, as it came.
     pub(super) fn service_filter(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<String> {
-        let shared = &self.core.shared;
+        let shared = &self.packet_path.shared;
         let (services, snapshot) = (shared.services.load(), shared.snapshot.load());
-        let scene = Scene { tables: &snapshot.tables, services: &services, conntrack: &self.core.conntrack };
+        let scene = Scene { tables: &snapshot.tables, services: &services, conntrack: &self.packet_path.conntrack };
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
         let client = SocketAddr::new(packet.src, packet.src_port);
         let backends = services.find(vip, packet.protocol)?.backends();

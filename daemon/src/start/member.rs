@@ -34,29 +34,35 @@ use overlay_wire::{Encapsulation, Mtu};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::parts::{Ingredients, assemble};
 use super::signals::{Asked, Signals, monotonic, notify};
 use super::sockets::{Sockets, open_sockets};
 use super::{Next, Process};
 use crate::asking::Listeners;
 use crate::clock::unix_ms;
 use crate::cluster_policy::PolicyState;
-use crate::core::{Change, Core, CoreParts};
 use crate::director::rebuild::{Remembered, first_host_policy};
 use crate::director::{
-    ANYWHERE, Director, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints, own_host,
-    publish, static_members,
+    ANYWHERE, Director, DirectorParts, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints,
+    own_host, publish, static_members,
 };
+use crate::director_handle::Change;
 use crate::discovery::names::{self, Enclosed, NameParts};
+use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, KeptFlows, Registry};
 use crate::errors::{device_error, internal, plumbing_error};
 use crate::health::events::EventLog;
 use crate::health::metrics;
 use crate::host_facts::{host_addresses, plumbing_config};
+use crate::http::HttpParts;
 use crate::limits::Limits;
 use crate::membership::{IssuerTask, Kept, Work, keep, keep_epoch};
-use crate::requests::Api;
+use crate::packet_path::PacketPath;
+use crate::problem_board::Reporter;
+use crate::requests::{Api, Parts};
 use crate::settings::check_identities;
 use crate::storage::flows::{FlowSaver, FlowStore};
+use crate::uapi::WgDevice;
 use crate::{http, storage};
 
 /// Handshake messages between worker and handshake thread, at most.
@@ -248,33 +254,33 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     if let Err(error) = registry.apply(&config.services, &Catalogue::default(), unix_ms()) {
         events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
     }
-    let core = Arc::new(Core::new(CoreParts {
-        registry: Arc::new(registry),
-        shared: Arc::clone(&shared),
-        config_path: process.config_path.clone(),
-        workers: workers.clone(),
-        conntrack: Arc::clone(&conntrack),
-        limits,
-        plumbing: plumbing.clone(),
-        keys: keys.clone(),
+    let ingredients = Ingredients {
+        packet_path: PacketPath {
+            shared: Arc::clone(&shared),
+            workers: workers.clone(),
+            conntrack: Arc::clone(&conntrack),
+            revision: Default::default(),
+        },
         identity: identity.public(),
+        keys: keys.clone(),
         mtu,
-        host_addresses: host_addresses(&config.node.prefixes),
-        changes: change.clone(),
         kernel_tunnels,
         offload,
-        events,
-        file_text: process.text.clone(),
-        layer: process.layer(),
-        leave,
         work: work.clone(),
-        store: process.store.clone(),
-        cluster_policy: policy,
-        config: Arc::new(config),
-    }));
-    let parts = DirectorParts { boot_epoch: boot_epoch.value, datagrams, worker_events, changes, work, keeper };
-    let started = issuer(&core, &identity, &sockets, works)
-        .and_then(|issuer| Ok((director(&core, identity, &sockets, parts, issuer.issuer.is_some())?, issuer)));
+        leave,
+        policy,
+        registry: Arc::new(registry),
+        changes: change.clone(),
+        limits,
+        events,
+        plumbing: plumbing.clone(),
+    };
+    let parts = assemble(process, config, ingredients);
+    let backend = Arc::new(Api::new(&parts));
+    let inputs = DirectorInputs { boot_epoch: boot_epoch.value, datagrams, worker_events, changes, work, keeper };
+    let started = issuer(&parts, &identity, &sockets, works).and_then(|issuer| {
+        Ok((director(&parts, &backend, identity, &sockets, inputs, issuer.issuer.is_some())?, issuer))
+    });
     let (mut director, issuer) = match started {
         Ok(started) => started,
         Err(error) => {
@@ -283,11 +289,11 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         }
     };
     // Before the first packet.
-    let flows = restored_flows(&core);
+    let flows = restored_flows(&parts);
     director.begin();
     let mut worker_threads = Vec::new();
     for (index, (queue, (_, commands, wake))) in queues.into_iter().zip(channels).enumerate() {
-        let parts = WorkerParts {
+        let worker = WorkerParts {
             device: device.clone(),
             queue,
             engine: Engine::for_worker(&conntrack, start),
@@ -295,10 +301,10 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             wake,
             receive: sockets.receive(index),
             send: sockets.send(index),
-            listen_port: core.config.load().overlay.listen_port,
+            listen_port: parts.settings.config.load().overlay.listen_port,
         };
         let thread = std::thread::Builder::new().name(format!("worker-{index}"));
-        let thread = Worker::new(Arc::clone(&shared), parts).and_then(|worker| thread.spawn(move || worker.run()));
+        let thread = Worker::new(Arc::clone(&shared), worker).and_then(|worker| thread.spawn(move || worker.run()));
         worker_threads.push(thread.map_err(|error| internal("a worker thread cannot start", error))?);
     }
     let handshake_thread = {
@@ -307,36 +313,58 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     }
     .map_err(|error| internal("the handshake thread cannot start", error))?;
 
-    let saver = FlowSaver::start(flows, conntrack, Arc::clone(&core.flow_saves), core.events.clone())
+    let saver = FlowSaver::start(flows, conntrack, Arc::clone(&parts.flow_saves), parts.events.clone())
         .map_err(|error| internal("the thread that saves flows cannot start", error))?;
 
     let (stop, stopped) = watch::channel(false);
     let director = tokio::spawn(director.run(stopped.clone()));
     let issuer = tokio::spawn(issuer.run(stopped.clone()));
-    let epoch = keep_epoch(Arc::clone(&core), boot_epoch, stopped.clone());
-    let keeper = keep(Arc::clone(&core), process.store.clone(), kept, stopped.clone());
+    let epoch = keep_epoch(
+        parts.events.clone(),
+        parts.problem_board.clone(),
+        parts.settings.clone(),
+        boot_epoch,
+        stopped.clone(),
+    );
+    let keeper = keep(parts.events.clone(), parts.problem_board.clone(), process.store.clone(), kept, stopped.clone());
     let keeper = tokio::spawn(async move { tokio::join!(keeper, epoch) });
-    let backend = Arc::new(Api::new(Arc::clone(&core)));
     let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(&backend), stopped.clone()));
-    let uapi = uapi(&core).map(|server| tokio::spawn(server.run(Arc::clone(&backend), stopped.clone())));
+    let wg = Arc::new(WgDevice {
+        events: parts.events.clone(),
+        gossip_view: parts.gossip_view.clone(),
+        host_facts: parts.host_facts.clone(),
+        peer_table: parts.peer_table.clone(),
+        settings: parts.settings.clone(),
+        layer_editor: Arc::clone(&backend.layer_editor),
+    });
+    let uapi = uapi(&parts).map(|server| tokio::spawn(server.run(wg, stopped.clone())));
     let mut servers = Vec::new();
-    let http = serve_http(&core, &backend, stopped.clone(), &mut servers);
-    let figures = figures(&core).await.map(|server| tokio::spawn(server.run(backend, stopped.clone())));
-    let names = serve_names(&core, stopped.clone(), &mut servers);
-    if core.plumbing.set_servers(servers).await.is_err() {
+    let http = serve_http(&parts, &backend, stopped.clone(), &mut servers);
+    let figures = figures(&parts)
+        .await
+        .map(|server| tokio::spawn(server.run(Arc::clone(&backend.metrics_page), stopped.clone())));
+    let names = serve_names(&parts, stopped.clone(), &mut servers);
+    if parts.plumbing.set_servers(servers).await.is_err() {
         tracing::warn!("questions of containers are not led to this host's servers: the host plumbing has stopped");
     }
-    let checks = tokio::spawn(services::checks::run(Arc::clone(&core), kept_flows, stopped.clone()));
-    core.events.info("started", None, format!("overlayd {} is up", env!("CARGO_PKG_VERSION")));
+    let check_parts = Arc::new(CheckParts {
+        gossip_view: parts.gossip_view.clone(),
+        packet_path: parts.packet_path.clone(),
+
+        service_state: parts.service_state.clone(),
+        settings: parts.settings.clone(),
+    });
+    let checks = tokio::spawn(services::checks::run(check_parts, kept_flows, stopped.clone()));
+    parts.events.info("started", None, format!("overlayd {} is up", env!("CARGO_PKG_VERSION")));
     notify(&[sd_notify::NotifyState::Ready]);
 
-    let end = supervise(&mut process.signals, &core, &change, left, (&worker_threads, &handshake_thread)).await;
+    let end = supervise(&mut process.signals, &parts, &change, left, (&worker_threads, &handshake_thread)).await;
     let why = match &end {
         End::Asked => "asked to stop",
         End::Left => "this host leaves the cluster",
         End::Failed(cause) => cause,
     };
-    core.events.info("stopping", None, why);
+    parts.events.info("stopping", None, why);
     if end != End::Left {
         notify(&[sd_notify::NotifyState::Stopping]);
     }
@@ -371,7 +399,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     } else if tokio::time::timeout(STOP_WITHIN, plumbing.settled()).await.is_err() {
         tracing::info!("the host plumbing was busy at the end; the next start goes on with it");
     }
-    process.text.clone_from(&core.file_text.lock());
+    process.text.clone_from(&parts.settings.file_text.lock());
     match end {
         End::Asked => Ok(Next::Stop),
         End::Left => Ok(Next::Standby(None)),
@@ -406,33 +434,36 @@ fn remove_device(queue: &Queue, found: Found) {
 }
 
 /// The socket of the wg tools; without it everything else works.
-fn uapi(core: &Core) -> Option<crate::uapi::Server> {
-    let path = crate::uapi::socket_path(&core.config.load().overlay.interface);
+fn uapi(parts: &Parts) -> Option<crate::uapi::Server> {
+    let path = crate::uapi::socket_path(&parts.settings.config.load().overlay.interface);
     match crate::uapi::Server::bind(&path) {
         Ok(server) => Some(server),
         Err(problem) => {
-            tracing::warn!(why = %problem.why, next = %problem.next, "{}", problem.what);
-            let _ = core.uapi_problem.set(problem);
+            parts.problem_board.not_started(Reporter::WgTools, problem);
             None
         }
     }
 }
 
 /// The server of names, and where containers are to be led to it; without it everything else works.
-fn serve_names(core: &Arc<Core>, stop: watch::Receiver<bool>, asked: &mut Vec<OwnServer>) -> Option<JoinHandle<()>> {
-    if !core.config.load().dns.enabled {
+fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnServer>) -> Option<JoinHandle<()>> {
+    if !parts.settings.config.load().dns.enabled {
         return None;
     }
-    let parts = NameParts {
-        zone: Arc::clone(&core.zone),
-        counters: Arc::clone(&core.name_counters),
-        upstreams: Arc::clone(&core.upstreams),
-        addresses: core.host_addresses.clone(),
-        enclosed: Enclosed::new(Arc::clone(core)),
+    let name_parts = NameParts {
+        zone: Arc::clone(&parts.name_state.zone),
+        counters: Arc::clone(&parts.name_state.counters),
+        upstreams: Arc::clone(&parts.name_state.upstreams),
+        addresses: parts.host_facts.addresses.clone(),
+        enclosed: Enclosed {
+            gossip_view: parts.gossip_view.clone(),
+            packet_path: parts.packet_path.clone(),
+            plumbing: parts.plumbing.clone(),
+        },
     };
-    match names::start(parts, &core.config.load(), stop) {
+    match names::start(name_parts, &parts.settings.config.load(), stop) {
         Ok((servers, thread)) => {
-            let _ = core.names_at.set(servers.iter().map(|server| server.address.ip()).collect());
+            let _ = parts.name_state.served_at.set(servers.iter().map(|server| server.address.ip()).collect());
             asked.extend(servers);
             Some(thread)
         }
@@ -443,8 +474,7 @@ fn serve_names(core: &Arc<Core>, stop: watch::Receiver<bool>, asked: &mut Vec<Ow
                 why: error.to_string(),
                 next: "restart overlayd; `dns.enabled = false` turns the server off".into(),
             };
-            tracing::warn!(why = %problem.why, next = %problem.next, "{}", problem.what);
-            let _ = core.names_problem.set(problem);
+            parts.problem_board.not_started(Reporter::Names, problem);
             None
         }
     }
@@ -452,33 +482,44 @@ fn serve_names(core: &Arc<Core>, stop: watch::Receiver<bool>, asked: &mut Vec<Ow
 
 /// Services by HTTP, and where containers are to be led to them; without it everything else works.
 fn serve_http(
-    core: &Core,
+    parts: &Parts,
     backend: &Arc<Api>,
     stop: watch::Receiver<bool>,
     asked: &mut Vec<OwnServer>,
 ) -> Option<JoinHandle<()>> {
-    let address = core.config.load().services.http?;
-    match http::start(backend, address, stop) {
+    let address = parts.settings.config.load().services.http?;
+    let http_parts = Arc::new(HttpParts {
+        director: parts.director.clone(),
+        gossip_view: parts.gossip_view.clone(),
+        host_facts: parts.host_facts.clone(),
+        http_figures: parts.http_figures.clone(),
+        packet_path: parts.packet_path.clone(),
+        plumbing: parts.plumbing.clone(),
+        service_state: parts.service_state.clone(),
+        settings: parts.settings.clone(),
+        api: Arc::clone(backend),
+        service_requests: Arc::clone(&backend.service_requests),
+        metrics_page: Arc::clone(&backend.metrics_page),
+    });
+    match http::start(&http_parts, address, stop) {
         Ok((servers, thread)) => {
             asked.extend(servers);
             Some(thread)
         }
         Err(problem) => {
-            tracing::warn!(why = %problem.why, next = %problem.next, "{}", problem.what);
-            let _ = core.http_problem.set(problem);
+            parts.problem_board.not_started(Reporter::Http, problem);
             None
         }
     }
 }
 
 /// The page of figures; without it everything else works.
-async fn figures(core: &Core) -> Option<metrics::Server> {
-    let address = core.config.load().metrics.listen?;
+async fn figures(parts: &Parts) -> Option<metrics::Server> {
+    let address = parts.settings.config.load().metrics.listen?;
     match metrics::Server::bind(address, metrics::Deadlines::default()).await {
         Ok(server) => Some(server),
         Err(problem) => {
-            tracing::warn!(why = %problem.why, next = %problem.next, "{}", problem.what);
-            let _ = core.metrics_problem.set(problem);
+            parts.problem_board.not_started(Reporter::Metrics, problem);
             None
         }
     }
@@ -500,12 +541,16 @@ fn kept_services(process: &Process, config: &Config, kept: Option<&Kept>) -> (Ca
 }
 
 /// Takes up the flows of the last run; where they are kept.
-fn restored_flows(core: &Core) -> FlowStore {
-    let store = FlowStore::new(&core.config.load().paths.state_dir, core.host, overlay_forwarder::device::own_uid());
-    match store.restore(&core.conntrack) {
+fn restored_flows(parts: &Parts) -> FlowStore {
+    let store = FlowStore::new(
+        &parts.settings.config.load().paths.state_dir,
+        parts.host_facts.id,
+        overlay_forwarder::device::own_uid(),
+    );
+    match store.restore(&parts.packet_path.conntrack) {
         Ok(None) => {}
-        Ok(Some(told)) => core.events.info("flows-restored", None, told),
-        Err(why) => core.events.warn("flows-not-restored", None, why),
+        Ok(Some(told)) => parts.events.info("flows-restored", None, told),
+        Err(why) => parts.events.warn("flows-not-restored", None, why),
     }
     store
 }
@@ -538,15 +583,22 @@ fn refuse_kernel_tunnels(
 
 /// The issuer's task, also where this host is no issuer yet.
 fn issuer(
-    core: &Arc<Core>,
+    parts: &Parts,
     identity: &IdentityKey,
     sockets: &Sockets,
     work: mpsc::Receiver<Work>,
 ) -> Result<IssuerTask, ApiError> {
     Ok(IssuerTask {
-        core: Arc::clone(core),
-        store: core.store.clone(),
-        issuer: core.store.issuer().map_err(|error| error.to_api())?,
+        director: parts.director.clone(),
+        events: parts.events.clone(),
+        gossip_view: parts.gossip_view.clone(),
+        host_facts: parts.host_facts.clone(),
+        member_state: parts.member_state.clone(),
+        peer_table: parts.peer_table.clone(),
+        problem_board: parts.problem_board.clone(),
+        settings: parts.settings.clone(),
+        store: parts.member_state.store.clone(),
+        issuer: parts.member_state.store.issuer().map_err(|error| error.to_api())?,
         identity: IdentityKey::from_bytes(&identity.to_bytes()),
         sockets: sockets.gossip()?,
         work,
@@ -555,8 +607,8 @@ fn issuer(
     })
 }
 
-/// What the director is made of beside the core.
-struct DirectorParts {
+/// What the director is made of beside the shared parts.
+struct DirectorInputs {
     boot_epoch: u64,
     datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
@@ -566,19 +618,20 @@ struct DirectorParts {
 }
 
 fn director(
-    core: &Arc<Core>,
+    parts: &Parts,
+    api: &Api,
     identity: IdentityKey,
     sockets: &Sockets,
-    parts: DirectorParts,
+    inputs: DirectorInputs,
     is_issuer: bool,
 ) -> Result<Director, ApiError> {
-    let config = core.config.load_full();
+    let config = parts.settings.config.load_full();
     let endpoints = own_endpoints(&config, &[], &BTreeSet::new());
-    core.own_endpoints.store(Arc::new(endpoints.clone()));
+    parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
     let gossip_config = GossipConfig {
         identity,
         cluster: cluster_id(&config.overlay.cluster),
-        own: own_host(core, &config, &endpoints),
+        own: own_host(&parts.host_facts, &config, &endpoints),
         members: static_members(&config),
         foreign: foreign_prefixes(&config),
     };
@@ -588,26 +641,50 @@ fn director(
         ApiError::new(Code::Config, "gossip cannot start", error.to_string(), "shorten the list in the configuration")
     };
     let now = Instant::now();
-    let mut gossip = Gossip::new(gossip_config, seed, now, parts.boot_epoch).map_err(refused)?;
-    if let Some(kept) = parts.keeper.borrow().as_ref() {
+    let mut gossip = Gossip::new(gossip_config, seed, now, inputs.boot_epoch).map_err(refused)?;
+    if let Some(kept) = inputs.keeper.borrow().as_ref() {
         enter(&mut gossip, kept, is_issuer, now)?;
-        publish(core, &gossip);
+        publish(&parts.member_state, &gossip);
     }
     gossip.announce(announcements(&config), now).map_err(refused)?;
-    if let Err(error) = gossip.publish_networks(&core.plumbing.own_networks(), now) {
+    if let Err(error) = gossip.publish_networks(&parts.plumbing.own_networks(), now) {
         tracing::error!(cause = %error, "the networks of this host cannot be announced");
     }
-    let labels_published = core.plumbing.identities().borrow().clone();
+    let labels_published = parts.plumbing.identities().borrow().clone();
     gossip.await_identities(&labels_published.awaited);
     gossip.publish_identities(&labels_published.known, now);
+    let parts = Arc::new(DirectorParts {
+        director: parts.director.clone(),
+        events: parts.events.clone(),
+        gossip_view: parts.gossip_view.clone(),
+        host_facts: parts.host_facts.clone(),
+        limits: parts.limits.clone(),
+        member_state: parts.member_state.clone(),
+        name_state: parts.name_state.clone(),
+        packet_path: parts.packet_path.clone(),
+        peer_table: parts.peer_table.clone(),
+        plumbing: parts.plumbing.clone(),
+        policy_state: parts.policy_state.clone(),
+        problem_board: parts.problem_board.clone(),
+        service_state: parts.service_state.clone(),
+        settings: parts.settings.clone(),
+    });
+    let tracer = Arc::clone(&api.tracer);
+    let answer_trace: crate::director::AnswerTrace = Box::new(move |host, packet| {
+        let tracer = Arc::clone(&tracer);
+        Box::pin(async move { tracer.answer_trace(host, &packet).await })
+    });
     Ok(Director {
         services: crate::director::ServiceDesk::default(),
-        core: Arc::clone(core),
+        labels_left_out: 0,
+        answer_trace,
+        policy: PolicyDriver::new(&parts),
+        parts,
         gossip,
         sockets: sockets.gossip()?,
-        datagrams: parts.datagrams,
-        worker_events: parts.worker_events,
-        changes: parts.changes,
+        datagrams: inputs.datagrams,
+        worker_events: inputs.worker_events,
+        changes: inputs.changes,
         underlay: Underlay::default(),
         endpoints,
         learned: None,
@@ -620,11 +697,10 @@ fn director(
         stale: crate::director::Stale::default(),
         listeners: Listeners::default(),
         traces: crate::director::TraceDesk::default(),
-        work: parts.work,
-        keeper: parts.keeper,
+        work: inputs.work,
+        keeper: inputs.keeper,
         is_unkept: false,
         must_keep: false,
-        policy: PolicyDriver::new(core),
     })
 }
 
@@ -642,7 +718,7 @@ enum End {
 /// Waits for a signal to stop, for this host to leave, or for a part to end on its own. Feeds the watchdog.
 async fn supervise(
     signals: &mut Signals,
-    core: &Arc<Core>,
+    parts: &Parts,
     change: &mpsc::Sender<Change>,
     mut left: watch::Receiver<bool>,
     (workers, handshakes): (&[JoinHandle<()>], &JoinHandle<()>),
@@ -662,7 +738,7 @@ async fn supervise(
                     notify(&[sd_notify::NotifyState::Ready]);
                 }
             },
-            // The sender lives in the core, which outlives this.
+            // The sender lives in the parts, which outlive this.
             Ok(_) = left.wait_for(|left| *left) => return End::Left,
             _ = check.tick() => {
                 if workers.iter().any(JoinHandle::is_finished) {
@@ -672,7 +748,7 @@ async fn supervise(
                     return End::Failed("the handshake thread ended".to_owned());
                 }
                 // Only a daemon whose every loop turns feeds the watchdog.
-                if core.workers.report().await.is_some() {
+                if parts.packet_path.workers.report().await.is_some() {
                     notify(&[sd_notify::NotifyState::Watchdog]);
                 }
             }

@@ -15,6 +15,7 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 pub(crate) use server::Server;
+pub(crate) use state::WgDevice;
 
 use overlay_control::api::Problem;
 

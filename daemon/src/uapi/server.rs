@@ -1,11 +1,10 @@
 //! The socket and its connections.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use overlay_control::api::Problem;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,8 +13,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
+use super::WgDevice;
 use super::request::Request;
-use crate::requests::Api;
 
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 16;
@@ -84,7 +83,7 @@ impl Server {
     }
 
     /// Serves until `stop` turns true or its sender goes away; open connections are closed then.
-    pub(crate) async fn run(self, api: Arc<Api>, mut stop: watch::Receiver<bool>) {
+    pub(crate) async fn run(self, api: Arc<WgDevice>, mut stop: watch::Receiver<bool>) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut connections = tokio::task::JoinSet::new();
         loop {
@@ -135,7 +134,7 @@ pub(super) fn exposure(directory: &Path, readers: Option<u32>) -> Option<Problem
 }
 
 /// Answers requests until the caller closes.
-async fn serve(mut stream: UnixStream, api: Arc<Api>) -> io::Result<()> {
+async fn serve(mut stream: UnixStream, api: Arc<WgDevice>) -> io::Result<()> {
     let root = stream.peer_cred()?.uid() == 0;
     loop {
         let request = match timeout(DEADLINE, receive(&mut stream)).await {

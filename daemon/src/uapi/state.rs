@@ -4,11 +4,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use overlay_config::{Config, ForeignKind, secret};
 use overlay_control::{ApiError, Code};
+use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore};
@@ -17,8 +19,12 @@ use zeroize::Zeroizing;
 use super::plan::{Fixed, Plan, Present, Refusal, plan};
 use super::request::{Secret, Set};
 use super::show::{Device, Preshared, Shown};
-use crate::requests::Api;
-use overlay_forwarder::peers::{Peer, PeerKind};
+use crate::gossip_view::GossipView;
+use crate::health::events::EventLog;
+use crate::host_facts::HostFacts;
+use crate::layer_editor::LayerEditor;
+use crate::peer_table::PeerTable;
+use crate::settings::Settings;
 
 /// Where preshared keys are kept, below the state directory.
 const SECRETS: &str = "uapi";
@@ -36,11 +42,27 @@ fn whereabouts(peer: Option<&Peer>) -> Option<SocketAddr> {
     peer?.state.lock().path.map(|path| path.to)
 }
 
-impl Api {
+/// The device as the wg tools see it.
+#[derive(Debug)]
+pub(crate) struct WgDevice {
+    /// Events.
+    pub(crate) events: EventLog,
+    /// What gossip last reported.
+    pub(crate) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(crate) host_facts: Arc<HostFacts>,
+    /// The peers.
+    pub(crate) peer_table: Arc<PeerTable>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
+    /// Edits the command line's layer.
+    pub(crate) layer_editor: Arc<LayerEditor>,
+}
+
+impl WgDevice {
     /// What `get=1` shows; secrets for root alone.
     pub(super) fn uapi_device(&self, root: bool) -> Device {
-        let core = self.core();
-        let config = core.config.load();
+        let config = self.settings.config.load();
         let mut device = Device {
             private_key: config.overlay.private_key_file.as_deref().filter(|_| root).and_then(read),
             listen_port: config.overlay.listen_port,
@@ -56,7 +78,7 @@ impl Api {
             else {
                 continue;
             };
-            let peer = core.find_peer(&PeerKind::ForeignWireguard(public_key.0));
+            let peer = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
             let fixed = Fixed {
                 public_key: public_key.0,
                 endpoint: whereabouts(peer.as_deref()).or(*endpoint),
@@ -90,11 +112,11 @@ impl Api {
 
     /// The members whose WireGuard key is known, by name.
     fn members(&self) -> Vec<(Fixed, Option<std::sync::Arc<Peer>>)> {
-        let view = self.core().view.load();
+        let view = self.gossip_view.view.load();
         let mut members = Vec::new();
         for member in &view.members {
             let Some(record) = &member.host_record else { continue };
-            let peer = self.core().find_peer(&PeerKind::Member(member.host));
+            let peer = self.peer_table.find_peer(&PeerKind::Member(member.host));
             let owned = view.rib.best().filter(|claim| claim.owner == Owner::Member(member.host));
             let subnets: Vec<Prefix> = owned.map(|claim| claim.prefix).collect();
             let fixed = Fixed {
@@ -119,7 +141,7 @@ impl Api {
             else {
                 continue;
             };
-            let running = self.core().find_peer(&PeerKind::ForeignWireguard(public_key.0));
+            let running = self.peer_table.find_peer(&PeerKind::ForeignWireguard(public_key.0));
             fixed.push(Fixed {
                 name: peer.name.clone(),
                 public_key: public_key.0,
@@ -133,7 +155,7 @@ impl Api {
         }
         let names = config.members.iter().map(|member| &member.name).chain(config.peers.iter().map(|peer| &peer.name));
         Present {
-            public_key: self.core().keys.public(),
+            public_key: self.host_facts.keys.public(),
             listen_port: config.overlay.listen_port,
             fwmark: config.plumbing.mark_socket,
             has_key_file: config.overlay.private_key_file.is_some(),
@@ -148,6 +170,7 @@ impl Api {
         let mut refused: Option<Refusal> = None;
         let mut written = Vec::new();
         let outcome = self
+            .layer_editor
             .change_layer(|layer, config| {
                 let present = self.present(config, layer);
                 let plan = plan(set, &present, &layer.peers, &read, OsRng.next_u32()).map_err(|refusal| {
@@ -170,7 +193,7 @@ impl Api {
         let number = match &outcome {
             Ok(false) => 0,
             Ok(true) => {
-                self.core().events.info("peers-changed", None, "the wg tools changed the foreign peers");
+                self.events.info("peers-changed", None, "the wg tools changed the foreign peers");
                 0
             }
             Err(error) => {
@@ -190,8 +213,8 @@ impl Api {
 
     /// Removes preshared keys that no peer uses any more. Nobody changes the peers meanwhile: a key is written before its peer counts.
     async fn forget_secrets(&self) {
-        let _no_change = self.core().layer_lock.lock().await;
-        let config = self.core().config.load();
+        let _no_change = self.settings.layer_lock.lock().await;
+        let config = self.settings.config.load();
         let used = |path: &Path| {
             config.peers.iter().any(|peer| {
                 matches!(&peer.kind, ForeignKind::Wireguard { preshared_key_file: Some(file), .. } if file == path)

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_config::{Config, HostName, Whose};
+use overlay_forwarder::peers::PeerKind;
 use tokio::sync::{Notify, mpsc};
 
-use crate::core::Core;
 use crate::director::{Director, static_members};
-use overlay_forwarder::peers::PeerKind;
+use crate::gossip_view::GossipView;
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
 
 /// Questions under way at most.
 const AT_ONCE: usize = 8;
@@ -62,6 +64,7 @@ impl Lookups {
     }
 
     /// Names without an address, and why.
+    #[cfg(test)]
     fn problems(&self) -> BTreeMap<String, String> {
         let lost = self.names.iter().filter(|(_, known)| known.address.is_none());
         lost.filter_map(|(name, known)| Some((name.to_string(), known.problem.clone()?))).collect()
@@ -129,27 +132,26 @@ impl Lookups {
 impl Director {
     /// Puts in force what was found about names, and asks again about those where nobody answers.
     pub(in crate::director) fn look_up_names(&mut self, now: Instant) {
-        let config = self.core.config.load_full();
+        let config = self.parts.settings.config.load_full();
         let lookups = &mut self.underlay.lookups;
         while let Some(found) = lookups.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
             lookups.take(found, |address| config.is_underlay(address.ip()), now);
         }
-        let wanted = standings(&self.core, &config, now);
+        let wanted = standings(&self.parts.gossip_view, &self.parts.packet_path, &self.parts.peer_table, &config, now);
         if wanted.is_empty() && lookups.names.is_empty() {
             return;
         }
         let due = lookups.due(&wanted, now);
         let (answer, _) = lookups.answers.get_or_insert_with(|| mpsc::channel(2 * AT_ONCE));
         for name in due {
-            ask(name, answer.clone(), Arc::clone(&self.core.underlay_changed));
+            ask(name, answer.clone(), Arc::clone(&self.parts.director.underlay_changed));
         }
-        self.core.names_lost.store(Arc::new(lookups.problems()));
         let mut settled = (*config).clone();
         if self.settle_names(&mut settled) {
             if let Err(error) = self.gossip.set_members(static_members(&settled), now) {
                 tracing::warn!(cause = %error, "members keep the addresses they had");
             }
-            self.core.config.store(Arc::new(settled));
+            self.parts.settings.config.store(Arc::new(settled));
         }
     }
 
@@ -160,20 +162,26 @@ impl Director {
 
     /// Tells gossip where the command line says that members by certificate are reached.
     pub(in crate::director) fn point_to_members(&mut self, now: Instant) {
-        let config = self.core.config.load();
+        let config = self.parts.settings.config.load();
         let given = |name: &String| match config.given.get(name)? {
             overlay_config::Endpoint::Address(address) => Some(*address),
             overlay_config::Endpoint::Name(name) => self.underlay.lookups.address(name),
         };
-        let view = self.core.view.load();
+        let view = self.parts.gossip_view.view.load();
         let given = view.members.iter().filter_map(|member| Some((member.host, given(&member.name)?))).collect();
         self.gossip.set_endpoints(&given, now);
     }
 }
 
 /// How those are doing whose endpoints are written as names.
-fn standings(core: &Core, config: &Config, now: Instant) -> BTreeMap<HostName, Standing> {
-    let view = core.view.load();
+fn standings(
+    gossip_view: &GossipView,
+    packet_path: &PacketPath,
+    peer_table: &PeerTable,
+    config: &Config,
+    now: Instant,
+) -> BTreeMap<HostName, Standing> {
+    let view = gossip_view.view.load();
     let mut wanted = BTreeMap::new();
     for (whose, name) in config.names() {
         let standing = match whose {
@@ -184,9 +192,9 @@ fn standings(core: &Core, config: &Config, now: Instant) -> BTreeMap<HostName, S
             Whose::Peer(peer) => {
                 let kind =
                     config.peers.iter().find(|other| other.name == peer).map(|peer| PeerKind::foreign(&peer.kind));
-                let peer = kind.and_then(|kind| core.find_peer(&kind));
+                let peer = kind.and_then(|kind| peer_table.find_peer(&kind));
                 let heard = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
-                let is_heard = core.age_of(heard, now).is_some_and(|age| age < FOREIGN_SILENCE);
+                let is_heard = packet_path.age_of(heard, now).is_some_and(|age| age < FOREIGN_SILENCE);
                 if is_heard { Standing::Answers } else { Standing::Idle }
             }
         };

@@ -4,28 +4,34 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::core::Core;
 use overlay_forwarder::shared::Shared;
+use overlay_plumbing::PlumbingHandle;
+
+use crate::gossip_view::GossipView;
+use crate::packet_path::PacketPath;
 
 /// The containers of internal networks.
 #[derive(Debug, Clone)]
-pub(crate) struct Enclosed(Arc<Core>);
+pub(crate) struct Enclosed {
+    /// What gossip last reported.
+    pub(crate) gossip_view: Arc<GossipView>,
+    /// The packet path.
+    pub(crate) packet_path: Arc<PacketPath>,
+    /// The host plumbing.
+    pub(crate) plumbing: PlumbingHandle,
+}
 
 impl Enclosed {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
-        Self(core)
-    }
-
     /// What the packet path knows of this host.
     pub(super) fn shared(&self) -> &Shared {
-        &self.0.shared
+        &self.packet_path.shared
     }
 
     /// Whether a client is one of them: by the network whose block it is in, or by its own lease, as an engine asked.
     pub(super) fn contains(&self, client: IpAddr) -> bool {
-        let view = self.0.view.load();
+        let view = self.gossip_view.view.load();
         let mut internal = view.networks.iter().filter(|(_, network)| network.options.internal);
         internal.any(|(_, network)| network.blocks().any(|block| block.contains(client)))
-            || self.0.plumbing.enclosed().contains(&client)
+            || self.plumbing.enclosed().contains(&client)
     }
 }

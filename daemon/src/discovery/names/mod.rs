@@ -10,6 +10,7 @@ mod limit;
 mod server;
 mod settling;
 mod sockets;
+mod state;
 mod stock;
 mod upstream;
 
@@ -28,6 +29,7 @@ use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use enclosed::Enclosed;
 pub(crate) use settling::has_settled;
+pub use state::NameState;
 pub(crate) use stock::{Share, Stock};
 pub(crate) use upstream::Upstreams;
 

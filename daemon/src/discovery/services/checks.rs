@@ -14,34 +14,53 @@ use super::kept_flows::Saving;
 use super::places::Places;
 use super::registry::Due;
 use super::{KeptFlows, flow_log, probe};
-use crate::core::Core;
+use crate::discovery::services::ServiceState;
+use crate::gossip_view::GossipView;
+use crate::packet_path::PacketPath;
+use crate::settings::Settings;
 
 /// How often results are kept on disk.
 const KEEP_EVERY: Duration = Duration::from_secs(2);
 
-/// Runs until it is told to stop.
-pub(crate) async fn run(core: Arc<Core>, flows: KeptFlows, stop: watch::Receiver<bool>) {
-    // Side by side: no check waits for the disk.
-    tokio::join!(check(&core, stop.clone()), keep(&core, &flows, stop));
+/// The parts that checks work with.
+#[derive(Debug)]
+pub(crate) struct CheckParts {
+    /// What gossip last reported.
+    pub(crate) gossip_view: Arc<GossipView>,
+    /// The packet path.
+    pub(crate) packet_path: Arc<PacketPath>,
+    /// Services.
+    pub(crate) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
 }
 
-async fn check(core: &Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let registry = Arc::clone(&core.registry);
+/// Runs until it is told to stop.
+pub(crate) async fn run(parts: Arc<CheckParts>, flows: KeptFlows, stop: watch::Receiver<bool>) {
+    // Side by side: no check waits for the disk.
+    tokio::join!(check(&parts, stop.clone()), keep(&parts, &flows, stop));
+}
+
+async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
+    let registry = Arc::clone(&parts.service_state.registry);
     let places = Arc::new(Places::new());
     let mut changed = registry.subscribe();
     loop {
         let (due, next) = registry.handle_timeout(Instant::now(), || f64::from(OsRng.next_u32()) / f64::from(u32::MAX));
         for due in due {
-            let (core, places) = (Arc::clone(core), Arc::clone(&places));
+            let (parts, places) = (Arc::clone(parts), Arc::clone(&places));
             tokio::spawn(async move {
                 let Some((health, mut output)) = places.run(&due, probe::run(&due.probe, due.timeout)).await else {
                     return;
                 };
                 if health == Health::Critical {
                     // First, because lists show the beginning.
-                    output.insert_str(0, &refusal(&core.shared.snapshot.load().tables, &due).unwrap_or_default());
+                    output.insert_str(
+                        0,
+                        &refusal(&parts.packet_path.shared.snapshot.load().tables, &due).unwrap_or_default(),
+                    );
                 }
-                core.registry.handle_result(&due, health, output);
+                parts.service_state.registry.handle_result(&due, health, output);
             });
         }
         tokio::select! {
@@ -53,7 +72,7 @@ async fn check(core: &Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Writes every now and then, and once more at the end.
-async fn keep(core: &Arc<Core>, flows: &KeptFlows, mut stop: watch::Receiver<bool>) {
+async fn keep(parts: &Arc<CheckParts>, flows: &KeptFlows, mut stop: watch::Receiver<bool>) {
     let mut saving = Saving::default();
     let mut turn = tokio::time::interval(KEEP_EVERY);
     turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -65,9 +84,9 @@ async fn keep(core: &Arc<Core>, flows: &KeptFlows, mut stop: watch::Receiver<boo
         if is_last {
             saving = saving.without_rest();
         }
-        let (core, flows, mut next) = (Arc::clone(core), flows.clone(), saving);
+        let (parts, flows, mut next) = (Arc::clone(parts), flows.clone(), saving);
         let kept = tokio::task::spawn_blocking(move || {
-            keep_all(&core, &flows, &mut next);
+            keep_all(&parts, &flows, &mut next);
             next
         });
         saving = kept.await.unwrap_or(saving);
@@ -91,12 +110,12 @@ fn refusal(tables: &Tables, due: &Due) -> Option<String> {
 }
 
 /// Writes what a restart is to find.
-fn keep_all(core: &Core, flows: &KeptFlows, saving: &mut Saving) {
-    core.registry.find_listeners();
-    core.registry.settle();
-    flows.save(&core.shared.translator, saving);
-    if let Some(path) = &core.config.load().services.flow_log {
-        flow_log::write(core, path);
+fn keep_all(parts: &CheckParts, flows: &KeptFlows, saving: &mut Saving) {
+    parts.service_state.registry.find_listeners();
+    parts.service_state.registry.settle();
+    flows.save(&parts.packet_path.shared.translator, saving);
+    if let Some(path) = &parts.settings.config.load().services.flow_log {
+        flow_log::write(&parts.gossip_view, &parts.packet_path, path);
     }
 }
 

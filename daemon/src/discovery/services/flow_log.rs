@@ -11,7 +11,8 @@ use overlay_dataplane::service::{EndedFlow, Frontend};
 use overlay_routing::identities::Identities;
 use serde::Serialize;
 
-use crate::core::Core;
+use crate::gossip_view::GossipView;
+use crate::packet_path::PacketPath;
 
 /// The most lines in a second; how many more there were is told in a line of its own.
 const MOST: usize = 1000;
@@ -35,9 +36,9 @@ struct Line<'a> {
 }
 
 /// Appends what ended since the last call. The file is opened anew each time, so that it can be moved away.
-pub(super) fn write(core: &Core, path: &Path) {
-    let table = core.shared.services.load();
-    let identities = Arc::clone(&core.view.load().identities);
+pub(super) fn write(gossip_view: &GossipView, packet_path: &PacketPath, path: &Path) {
+    let table = packet_path.shared.services.load();
+    let identities = Arc::clone(&gossip_view.view.load().identities);
     let (mut text, mut left, mut lost) = (Vec::new(), MOST, 0);
     for frontend in table.frontends() {
         let (ended, dropped) = frontend.state.log.take();

@@ -11,6 +11,7 @@ mod listener;
 mod places;
 mod probe;
 mod registry;
+mod state;
 mod table;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ pub use entry::Origin;
 pub(crate) use kept_flows::KeptFlows;
 pub use registry::{Actor, Attachment, Registry, RegistryError, UnnamedChecks};
 pub(crate) use registry::{Homeless, Unreachable};
+pub use state::ServiceState;
 pub(crate) use table::{TableBuilder, TableInput};
 
 /// The catalogue as it is now, and a way to wait for the next one.

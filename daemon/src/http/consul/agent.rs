@@ -21,6 +21,7 @@ use super::super::Face;
 use super::super::asked::{Pairs, Question};
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
+use crate::director_handle::Change;
 use crate::discovery::services::{RegistryError, UnnamedChecks};
 
 type Answer = Result<Response, Refusal>;
@@ -29,11 +30,11 @@ type Answer = Result<Response, Refusal>;
 const API_VERSION: &str = "1.19.0";
 
 pub(super) async fn own(State(face): State<Arc<Face>>, question: Question) -> Answer {
-    let core = face.api.core();
-    let config = core.config.load_full();
-    let (name, id, dns) = (&config.node.name, core.host.to_string(), config.services.consul_dns);
+    let parts = &face.parts;
+    let config = parts.settings.config.load_full();
+    let (name, id, dns) = (&config.node.name, parts.host_facts.id.to_string(), config.services.consul_dns);
     let told = |reader: &Reader<'_>| {
-        let address = core.host_addresses.first().map(IpAddr::to_string).unwrap_or_default();
+        let address = parts.host_facts.addresses.first().map(IpAddr::to_string).unwrap_or_default();
         let body = json!({
             "Config": {
                 "Datacenter": reader.datacenter,
@@ -77,7 +78,7 @@ fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> 
 }
 
 pub(super) async fn members(State(face): State<Arc<Face>>, question: Question) -> Answer {
-    let view = face.api.core().view.load_full();
+    let view = face.parts.gossip_view.view.load_full();
     let has_left = |name: &str| {
         let member = view.members.iter().find(|member| member.name == name);
         member.is_some_and(|member| member.down_reason == Some(DownReason::Left))
@@ -105,7 +106,7 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
 
 pub(super) async fn services(State(face): State<Arc<Face>>, question: Question) -> Answer {
     let told = |reader: &Reader<'_>| {
-        let own = face.api.core().registry.instances();
+        let own = face.parts.service_state.registry.instances();
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
         let all: BTreeMap<&String, consul::Service<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
         answer(StatusCode::OK, &all)
@@ -114,7 +115,7 @@ pub(super) async fn services(State(face): State<Arc<Face>>, question: Question) 
 }
 
 pub(super) async fn service(State(face): State<Arc<Face>>, Path(id): Path<String>, question: Question) -> Answer {
-    let told = |reader: &Reader<'_>| match face.api.core().registry.instances().get(&id) {
+    let told = |reader: &Reader<'_>| match face.parts.service_state.registry.instances().get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
             answer(StatusCode::OK, &service_of(own, port, reader.datacenter, reader.index))
@@ -133,7 +134,7 @@ struct Known {
 
 impl Known {
     fn new(face: &Face, by: &By) -> Self {
-        let registry = &face.api.core().registry;
+        let registry = &face.parts.service_state.registry;
         let checks = registry.checks_for(by.actor()).into_iter().map(|check| (check.id.clone(), check)).collect();
         Self { checks, reasons: registry.reasons_for(by.actor()) }
     }
@@ -157,9 +158,9 @@ impl Known {
 }
 
 pub(super) async fn checks(State(face): State<Arc<Face>>, by: By, question: Question) -> Answer {
-    let node = face.api.core().config.load().node.name.clone();
+    let node = face.parts.settings.config.load().node.name.clone();
     let told = |reader: &Reader<'_>| {
-        let registry = &face.api.core().registry;
+        let registry = &face.parts.service_state.registry;
         let (own, of_host, known) = (registry.instances(), registry.host_checks(), Known::new(&face, &by));
         // The host has its checks even without an instance.
         let of_host = of_host.iter().map(|check| {
@@ -198,9 +199,9 @@ async fn health_of(
     is_asked: impl Fn(&Instance) -> bool,
     as_list: bool,
 ) -> Answer {
-    let node = face.api.core().config.load().node.name.clone();
+    let node = face.parts.settings.config.load().node.name.clone();
     let told = |reader: &Reader<'_>| {
-        let (own, known) = (face.api.core().registry.instances(), Known::new(face, by));
+        let (own, known) = (face.parts.service_state.registry.instances(), Known::new(face, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
         let status = match worst {
@@ -245,11 +246,11 @@ impl Face {
     /// Takes an instance of this host away.
     pub(in super::super) async fn deregister(&self, by: &By, id: &str) -> Result<(), Refusal> {
         let (by, own) = (by.actor(), id.to_owned());
-        match self.api.in_registry(move |registry| Ok(registry.deregister(by, &own))).await? {
+        match self.parts.service_requests.in_registry(move |registry| Ok(registry.deregister(by, &own))).await? {
             Err(RegistryError::Unknown { .. }) => return Err(unknown_service(id)),
             outcome => outcome.map_err(ApiError::from)?,
         }
-        Ok(self.api.services_in_force().await?)
+        Ok(self.parts.director.call(Change::Services).await?)
     }
 
     /// Puts an instance, or the whole host, in maintenance, or back.
@@ -260,11 +261,16 @@ impl Face {
         reason: Option<String>,
     ) -> Result<(), Refusal> {
         let (by, own) = (by.actor(), id.map(str::to_owned));
-        match self.api.in_registry(move |registry| Ok(registry.set_maintenance(by, own.as_deref(), reason))).await? {
+        match self
+            .parts
+            .service_requests
+            .in_registry(move |registry| Ok(registry.set_maintenance(by, own.as_deref(), reason)))
+            .await?
+        {
             Err(RegistryError::Unknown { name, .. }) => return Err(unknown_service(&name)),
             outcome => outcome.map_err(ApiError::from)?,
         }
-        Ok(self.api.services_in_force().await?)
+        Ok(self.parts.director.call(Change::Services).await?)
     }
 }
 

@@ -95,7 +95,7 @@ pub(super) async fn state(State(face): State<Arc<Face>>, Path(state): Path<Strin
 
 /// There is no leader: each host answers for itself.
 fn own_server(face: &Face) -> String {
-    let address = face.api.core().host_addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
+    let address = face.parts.host_facts.addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
     SocketAddr::new(address, SERVER_PORT).to_string()
 }
 
@@ -118,7 +118,7 @@ pub(super) async fn key(State(face): State<Arc<Face>>, question: Question) -> An
 
 /// Refuses what is meant for another host: each speaks for itself.
 fn check_node(face: &Face, node: &str) -> Result<(), Refusal> {
-    let own = &face.api.core().config.load().node.name;
+    let own = &face.parts.settings.config.load().node.name;
     if node == own {
         return Ok(());
     }
@@ -140,7 +140,7 @@ pub(super) async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes)
 pub(super) async fn deregister(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
     let (node, id) = consul::catalog_end(&body)?;
     check_node(&face, &node)?;
-    let registry = &face.api.core().registry;
+    let registry = &face.parts.service_state.registry;
     let known = registry.registrations().into_iter().find(|(known, _)| known.id == id);
     match known {
         // As Consul, which takes it for done.

@@ -14,6 +14,7 @@ use super::super::Face;
 use super::super::asked::Pairs;
 use super::super::guest::By;
 use super::super::refusal::Refusal;
+use crate::director_handle::Change;
 use crate::discovery::services::RegistryError;
 
 type Answer = Result<Response, Refusal>;
@@ -40,8 +41,8 @@ impl Face {
         health: Health,
         output: String,
     ) -> Result<(), Refusal> {
-        if self.api.core().registry.tell_check(by.actor(), id, health, output).map_err(refused)? {
-            self.api.services_in_force().await?;
+        if self.parts.service_state.registry.tell_check(by.actor(), id, health, output).map_err(refused)? {
+            self.parts.director.call(Change::Services).await?;
         }
         Ok(())
     }
@@ -77,17 +78,21 @@ pub(super) async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes)
         let told = "ServiceID: a check without it counts for every instance of the host; name one of your container";
         return Err(Refusal::new(StatusCode::FORBIDDEN, told));
     }
-    let set = face.api.in_registry(move |registry| match instance {
+    let set = face.parts.service_requests.in_registry(move |registry| match instance {
         Some(instance) => Ok(registry.set_check(by.actor(), &instance, check)),
         None => Ok(registry.set_host_check(check)),
     });
     set.await?.map_err(refused)?;
-    face.api.services_in_force().await?;
+    face.parts.director.call(Change::Services).await?;
     Ok(StatusCode::OK.into_response())
 }
 
 pub(super) async fn deregister(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>) -> Answer {
-    face.api.in_registry(move |registry| Ok(registry.remove_check(by.actor(), &id))).await?.map_err(refused)?;
-    face.api.services_in_force().await?;
+    face.parts
+        .service_requests
+        .in_registry(move |registry| Ok(registry.remove_check(by.actor(), &id)))
+        .await?
+        .map_err(refused)?;
+    face.parts.director.call(Change::Services).await?;
     Ok(StatusCode::OK.into_response())
 }

@@ -127,7 +127,7 @@ impl Face {
         answer: impl FnOnce(&Reader<'_>) -> Response,
     ) -> Result<Response, Refusal> {
         let watched = self.after(&part, question.index, question.wait).await?;
-        let config = self.api.core().config.load();
+        let config = self.parts.settings.config.load();
         let (index, datacenter) = (watched.index(&part), config.services.datacenter.as_str());
         let reader = Reader { catalogue: &watched.catalogue, datacenter, index, filter: &question.filter };
         Ok(with_index(answer(&reader), index))

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::IssuerTask;
 use super::refusals::{refused, retired};
-use crate::core::MembershipChange;
+use crate::director_handle::MembershipChange;
 
 impl IssuerTask {
     /// Asks gossip what members hold. Everything that the director was told before is in force by then.
@@ -52,7 +52,7 @@ impl IssuerTask {
         if noticed.is_behind {
             self.was_restored = true;
             let cause = format!("members know a later state of this issuer; tokens withdrawn: {}", noticed.withdrawn);
-            self.core.events.warn("issuer-restored", None, cause);
+            self.events.warn("issuer-restored", None, cause);
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl IssuerTask {
             });
         }
         if let Some(twin) = issuer.twin() {
-            let name = self.core.name_of(twin);
+            let name = self.gossip_view.name_of(twin, &self.peer_table);
             problems.push(Problem {
                 code: "ISSUER_TWICE".to_owned(),
                 what: format!("this host and {name} have imported the same backup"),
@@ -89,7 +89,7 @@ impl IssuerTask {
         }
         if self.trusted_issuer().is_err() {
             let ApiError { what, mut why, next, .. } = retired();
-            let trusted: Vec<CaId> = self.core.trusted.load().iter().map(ca_id).collect();
+            let trusted: Vec<CaId> = self.member_state.trusted.load().iter().map(ca_id).collect();
             let lost = issuer.lost_revocations(&trusted);
             if let Some(host) = lost.first() {
                 why +=

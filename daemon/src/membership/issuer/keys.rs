@@ -18,7 +18,7 @@ use super::refusals::{export_refused, followed, imported_by, issuer_silent, not_
 use super::{IssuerTask, Unrenewed, done, not_committed};
 use crate::asking::{Question, Told};
 use crate::clock::unix_now;
-use crate::core::{Change, MembershipChange};
+use crate::director_handle::{Change, MembershipChange};
 
 /// How often another issuer is asked whether it is there, and how long each answer may take.
 const ROLL_CALL: (u32, Duration) = (3, Duration::from_secs(1));
@@ -44,11 +44,7 @@ impl IssuerTask {
         self.issuer = Some(issuer);
         let pending = exported.map_err(|error| export_refused(&error))?;
         let file = self.commit(pending).await?;
-        self.core.events.info(
-            "authority-exported",
-            None,
-            "its key and half of what is left of the pool went into a file",
-        );
+        self.events.info("authority-exported", None, "its key and half of what is left of the pool went into a file");
         let (file, room) = (SecretText::new(STANDARD.encode(file)), self.issuer()?.room());
         Ok(Response::Membership(MembershipResponse::Export(Export { file, room })))
     }
@@ -72,13 +68,13 @@ impl IssuerTask {
                 return Err(ApiError::new(Code::Internal, "nothing was imported", "the thread ended", next));
             }
         };
-        let own = self.core.certificate().ok_or_else(not_issuer)?;
+        let own = self.member_state.certificate().ok_or_else(not_issuer)?;
         let trusted = issuer.trusted();
-        if issuer.cluster() != self.core.cluster() || !trusted.iter().any(|key| self.core.trusts(key)) {
+        if issuer.cluster() != self.settings.cluster() || !trusted.iter().any(|key| self.member_state.trusts(key)) {
             return Err(ApiError::new(
                 Code::Conflict,
                 "this is the authority of another cluster",
-                format!("this host is a member of {}", self.core.config.load().overlay.cluster),
+                format!("this host is a member of {}", self.settings.config.load().overlay.cluster),
                 "import it on a member of that cluster",
             ));
         }
@@ -89,7 +85,7 @@ impl IssuerTask {
         // An importer that is silent may be lost for good, and then this file is all that is left.
         let importers: BTreeSet<HostId> = issuer.importers().into_iter().collect();
         if let Some(host) = importers.difference(&self.silent_among(importers.clone()).await).next() {
-            return Err(imported_by(&self.core.name_of(*host)));
+            return Err(imported_by(&self.gossip_view.name_of(*host, &self.peer_table)));
         }
         if let Some(old) = &self.issuer {
             // What was revoked here with the old key stays revoked. The next change writes it to disk.
@@ -104,7 +100,7 @@ impl IssuerTask {
         self.tell(MembershipChange::OwnCertificate(Box::new(certificate))).await;
         self.tell(MembershipChange::BecomeIssuer).await;
         self.follow().await;
-        self.core.events.info("issuer", None, "this host holds the authority's key now");
+        self.events.info("issuer", None, "this host holds the authority's key now");
         Ok(done("this host is an issuer now; `overlayctl invite` works here"))
     }
 
@@ -138,22 +134,22 @@ impl IssuerTask {
 
     /// Refuses while hosts rest on the key before alone.
     fn all_renewed(&self) -> Result<(), ApiError> {
-        let view = self.core.view.load();
+        let view = self.gossip_view.view.load();
         let members = view.members.iter().filter_map(|member| match &member.authority {
             Authority::Certificate(held) => Some((member.host, &held.certificate)),
             Authority::Static => None,
         });
-        let revoked = self.core.revoked.load();
+        let revoked = self.member_state.revoked.load();
         let names = self.issuer()?.not_renewed(members, &revoked);
         if names.is_empty() { Ok(()) } else { Err(not_renewed(&names)) }
     }
 
     /// Refuses while another issuer could be signing things that this one does not hear of.
     async fn all_issuers_answer(&self) -> Result<(), ApiError> {
-        let view = self.core.view.load_full();
+        let view = self.gossip_view.view.load_full();
         let issuers = view.members.iter().filter(|member| member.authority.has(Rights::ISSUER));
         let silent = self.silent_among(issuers.map(|member| member.host).collect()).await;
-        silent.first().map_or(Ok(()), |host| Err(issuer_silent(&self.core.name_of(*host))))
+        silent.first().map_or(Ok(()), |host| Err(issuer_silent(&self.gossip_view.name_of(*host, &self.peer_table))))
     }
 
     /// Asks these members now, and returns those that do not answer: gossip takes seconds to notice that one is gone.
@@ -164,8 +160,11 @@ impl IssuerTask {
             }
             let (listener, mut told) = mpsc::channel(2 * hosts.len() + 16);
             // The director ends only with the daemon.
-            let _ =
-                self.core.changes.send(Change::Ask(hosts.iter().copied().collect(), Question::Reach, listener)).await;
+            let _ = self
+                .director
+                .changes
+                .send(Change::Ask(hosts.iter().copied().collect(), Question::Reach, listener))
+                .await;
             let deadline = tokio::time::Instant::now() + ROLL_CALL.1;
             while !hosts.is_empty()
                 && let Ok(Some(answer)) = tokio::time::timeout_at(deadline, told.recv()).await

@@ -1,29 +1,30 @@
 //! Flows, and a look at the host.
 
-use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_config::Role;
 use overlay_control::api::{
-    ControlState, DataState, DoctorMode, Finding, FindingStatus, Flow, FlowSelector as Asked, PeerStatus, Problem,
-    Response,
+    ControlState, DataState, DoctorMode, Finding, FindingStatus, PeerStatus, Problem, Response,
 };
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::{FlowSelector, FlowSnapshot};
 use overlay_forwarder::sizes;
 use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_plumbing::foreign_rules::RULE_CONFLICT;
 use overlay_wire::Encapsulation;
-use overlay_wire::packet::protocol;
 
 use super::status::PRESHARED_KEY;
-use super::{Api, ask, fallbacks, not_found};
+use super::{ask, fallbacks, not_found};
 use crate::director::rebuild::foreign_address;
+use crate::gossip_view::GossipView;
 use crate::health::doctor::{self, Reach};
-use crate::host_facts::plumbing_config;
-
-/// Flows listed at most with one request; an answer stays far below one frame.
-const MOST: usize = 2000;
+use crate::host_facts::{HostFacts, plumbing_config};
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::requests::ask::Prober;
+use crate::requests::peers::PeerReport;
+use crate::requests::status::StatusReport;
+use crate::settings::Settings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are as somebody wants them.
 const ASKED_FOR: [&str; 10] = [
@@ -39,70 +40,53 @@ const ASKED_FOR: [&str; 10] = [
     "NO_OFFLOAD",
 ];
 
-impl Api {
-    /// What the plumbing found. A closed UDP port counts only while a member does not answer.
-    pub(super) fn plumbing_problems(&self) -> Vec<Problem> {
-        let mut problems = self.core.plumbing.problems();
-        if self.core.view.load().members.iter().all(|member| member.state.is_reachable()) {
-            problems.retain(|problem| problem.code != INPUT_DROPPED);
-        }
-        problems
-    }
+/// Runs `doctor`.
+#[derive(Debug)]
+pub(crate) struct Examiner {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Says how peers are.
+    pub(super) peer_report: Arc<PeerReport>,
+    /// Asks members and measures the paths to them.
+    pub(super) prober: Arc<Prober>,
+    /// Says how this host is.
+    pub(super) status_report: Arc<StatusReport>,
+}
 
+impl Examiner {
     fn reach_of_all(&self) -> Vec<Reach> {
-        let port = self.core.config.load().overlay.listen_port;
-        self.peers().iter().flat_map(|peer| reached(peer, port)).collect()
-    }
-
-    fn selector(&self, asked: &Asked) -> Result<FlowSelector, ApiError> {
-        let peer = asked.peer.as_deref().map(|name| self.peer_named(name)).transpose()?;
-        Ok(FlowSelector {
-            protocol: asked.protocol,
-            src: asked.from,
-            dst: asked.to,
-            src_port: None,
-            dst_port: asked.port,
-            peer,
-        })
-    }
-
-    pub(super) fn flow_list(&self, asked: &Asked, limit: u32) -> Result<Response, ApiError> {
-        let selector = self.selector(asked)?;
-        let limit = (limit as usize).min(MOST);
-        let mut flows = self.core.conntrack.flows(&selector, limit + 1, Instant::now());
-        let more = flows.len() > limit;
-        flows.truncate(limit);
-        let snapshot = self.core.shared.snapshot.load();
-        let name =
-            |flow: &FlowSnapshot| flow.peer.and_then(|peer| snapshot.tables.peer(peer)).map(|peer| peer.name.clone());
-        Ok(Response::Flows { flows: flows.iter().map(|flow| shown(flow, name(flow))).collect(), more })
-    }
-
-    pub(super) fn flow_kill(&self, asked: &Asked) -> Result<Response, ApiError> {
-        let selector = self.selector(asked)?;
-        Ok(Response::Killed { count: self.core.conntrack.kill(&selector) as u64 })
+        let port = self.settings.config.load().overlay.listen_port;
+        self.peer_report.peers().iter().flat_map(|peer| reached(peer, port)).collect()
     }
 
     pub(super) async fn doctor(&self, mode: DoctorMode, peer: Option<String>) -> Result<Response, ApiError> {
         let named = match &peer {
             Some(name) => {
-                let found = self.peers().into_iter().find(|known| &known.name == name);
+                let found = self.peer_report.peers().into_iter().find(|known| &known.name == name);
                 Some(found.ok_or_else(|| not_found("peer", name, "overlayctl peer list"))?)
             }
             None => None,
         };
-        let config = self.core.config.load_full();
+        let config = self.settings.config.load_full();
         let plain = |kind: Encapsulation| !kind.is_encrypted();
         let mut inputs = doctor::Inputs {
             endpoints: {
-                let view = self.core.view.load();
+                let view = self.gossip_view.view.load();
                 let certified = view.members.iter().filter_map(|member| member.endpoint);
                 let mut all: Vec<IpAddr> = config
                     .members
                     .iter()
                     .filter_map(|member| member.endpoint)
                     .chain(certified)
-                    .chain(config.peers.iter().filter_map(|peer| foreign_address(&self.core, peer)))
+                    .chain(config.peers.iter().filter_map(|peer| foreign_address(&self.peer_table, peer)))
                     .map(|to| to.ip())
                     .collect();
                 all.sort_unstable();
@@ -114,18 +98,18 @@ impl Api {
                 || config.peers.iter().any(|peer| plain(peer.kind.encapsulation())),
             overhead: self.largest_overhead(),
             reach: self.reach_of_all(),
-            twin: self.core.twin.lock().clone(),
-            identity: Some(self.core.host),
+            twin: self.gossip_view.twin.lock().clone(),
+            identity: Some(self.host_facts.id),
             identity_file: (config.role == Role::Static).then(|| config.node.identity_file.clone()),
             ..doctor::Inputs::default()
         };
         if mode != DoctorMode::Undo {
             self.ask(named.as_ref(), &mut inputs).await?;
         }
-        let plumbing = plumbing_config(&config, self.core.mtu);
+        let plumbing = plumbing_config(&config, self.host_facts.mtu);
         let mut findings = doctor::run(mode, &plumbing, inputs).await;
         if mode != DoctorMode::Undo {
-            findings.extend(fallbacks::findings(&self.core));
+            findings.extend(fallbacks::findings(&self.packet_path));
             findings.extend(self.known_problems());
         }
         Ok(Response::Findings(findings))
@@ -134,9 +118,9 @@ impl Api {
     /// What `status` says of this host beside what `doctor` looks at itself.
     fn known_problems(&self) -> Vec<Finding> {
         let is_news = |problem: &Problem| !ASKED_FOR.contains(&problem.code.as_str());
-        let of_peers = self.peers().into_iter().flat_map(|peer| peer.problems);
+        let of_peers = self.peer_report.peers().into_iter().flat_map(|peer| peer.problems);
         let keys = of_peers.filter(|problem| problem.code == PRESHARED_KEY);
-        let problems = self.all_problems().into_iter().filter(is_news).chain(keys);
+        let problems = self.status_report.all_problems().into_iter().filter(is_news).chain(keys);
         let finding = |problem: Problem| Finding {
             check: "status".to_owned(),
             status: FindingStatus::Bad,
@@ -149,7 +133,7 @@ impl Api {
 
     /// What the largest encapsulation in use adds to a packet, by the peers whose addresses are known.
     fn largest_overhead(&self) -> u32 {
-        let snapshot = self.core.shared.snapshot.load();
+        let snapshot = self.packet_path.shared.snapshot.load();
         let added = snapshot.peers.iter().filter_map(|path| {
             let to = path.plain.or(path.peer.state.lock().path)?.to.ip();
             Some(u32::from(sizes::overhead(path.encapsulation, to, &path.gre)))
@@ -161,7 +145,7 @@ impl Api {
     async fn ask(&self, named: Option<&PeerStatus>, inputs: &mut doctor::Inputs) -> Result<(), ApiError> {
         match named {
             Some(peer) => {
-                let answers = tokio::time::timeout(ask::LIMIT, self.ask_peer(peer)).await.map_err(|_| {
+                let answers = tokio::time::timeout(ask::LIMIT, self.prober.ask_peer(peer)).await.map_err(|_| {
                     ApiError::new(
                         Code::Timeout,
                         format!("{} could not be asked within {} s", peer.name, ask::LIMIT.as_secs()),
@@ -172,7 +156,9 @@ impl Api {
                 inputs.clock_offsets = answers.clock.map(|ahead| (peer.name.clone(), ahead)).into_iter().collect();
                 inputs.asked = Some(answers.asked);
             }
-            None => (inputs.clock_offsets, inputs.paths) = tokio::join!(self.ask_clocks(), self.ask_sizes()),
+            None => {
+                (inputs.clock_offsets, inputs.paths) = tokio::join!(self.prober.ask_clocks(), self.prober.ask_sizes())
+            }
         }
         Ok(())
     }
@@ -199,30 +185,4 @@ fn reached(peer: &PeerStatus, port: u16) -> Vec<Reach> {
         _ => {}
     }
     found
-}
-
-fn shown(flow: &FlowSnapshot, peer: Option<String>) -> Flow {
-    let tuple = &flow.tuple;
-    let has_ports = matches!(tuple.protocol, protocol::TCP | protocol::UDP);
-    let end = |address: IpAddr, port: u16| {
-        if has_ports { SocketAddr::new(address, port).to_string() } else { address.to_string() }
-    };
-    Flow {
-        protocol: match tuple.protocol {
-            protocol::TCP => "tcp".to_owned(),
-            protocol::UDP => "udp".to_owned(),
-            protocol::ICMP => "icmp".to_owned(),
-            protocol::ICMPV6 => "icmpv6".to_owned(),
-            other => other.to_string(),
-        },
-        source: end(tuple.src, tuple.src_port),
-        destination: end(tuple.dst, tuple.dst_port),
-        state: flow.state.name().to_owned(),
-        peer,
-        packets: flow.original.packets,
-        reply_packets: flow.reply.packets,
-        bytes: flow.original.bytes,
-        reply_bytes: flow.reply.bytes,
-        idle_ms: flow.idle.as_millis() as u64,
-    }
 }

@@ -1,0 +1,99 @@
+//! What other tasks ask of the director, and how.
+
+use std::sync::Arc;
+
+use overlay_config::Config;
+use overlay_control::ApiError;
+use overlay_routing::gossip::MemberView;
+use overlay_wire::HostId;
+use overlay_wire::gossip::{Record, TraceAnswer, TracedPacket};
+use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
+use tokio::sync::{Notify, mpsc, oneshot};
+
+use crate::asking::{Question, Told};
+use crate::cluster_policy::PolicyChange;
+use crate::errors::ended;
+
+/// What the API asks of the director, the one task that may change things.
+#[derive(Debug)]
+pub enum Change {
+    /// Read file and CLI layer again and apply the result.
+    Reload(oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
+    /// Apply this configuration, read already.
+    Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
+    /// Ask members something by gossip; what they say is told until the receiver is dropped. Changes nothing.
+    Ask(Vec<HostId>, Question, mpsc::Sender<Told>),
+    /// What is known of a member at this moment. Changes nothing.
+    Look(HostId, oneshot::Sender<Option<MemberView>>),
+    /// Ask a member what it would do with a packet; `None` when it cannot be asked. Changes nothing.
+    AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
+    /// What a member that asked is told.
+    TellTrace(HostId, u64, TraceAnswer),
+    /// Build what the packet path works with anew, from limits and from what the plumbing has told.
+    Rebuild(oneshot::Sender<()>),
+    /// Something about membership.
+    Membership(MembershipChange),
+    /// Something about the policy of the whole cluster.
+    Policy(PolicyChange),
+    /// Announce the networks that the plumbing has now.
+    Networks(oneshot::Sender<Result<(), ApiError>>),
+    /// Publish the services registered here; told when this host goes by them.
+    Services(oneshot::Sender<()>),
+    /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
+    Identities(oneshot::Sender<Option<u64>>),
+}
+
+/// What the issuer and the API ask of the director about membership.
+#[derive(Debug)]
+pub enum MembershipChange {
+    /// Publish records of the authority.
+    PublishAuthority(Vec<Record>),
+    /// Give a member the certificate it asked for.
+    AnswerCertificate {
+        /// The member.
+        host: HostId,
+        /// From its request.
+        nonce: u64,
+        /// The certificate.
+        certificate: Box<SignedCertificate>,
+    },
+    /// This host has a new certificate.
+    OwnCertificate(Box<SignedCertificate>),
+    /// This host holds the authority's key now.
+    BecomeIssuer,
+    /// Ask an issuer for a new certificate now.
+    RenewNow,
+    /// Say what members hold that an issuer has to go by. Changes nothing.
+    Hear(oneshot::Sender<overlay_routing::membership::Heard>),
+    /// Publish the version and state of this host's ledger.
+    PublishIssuer(u64, IssuerBody),
+    /// Put a member's changed certificate in force.
+    Reissued(Box<SignedCertificate>),
+    /// Ask another issuer to change a member's grants.
+    RequestRegrant {
+        /// The change.
+        request: Regrant,
+        /// How often it was asked for before.
+        attempt: usize,
+        /// Told whether there was an issuer to ask.
+        sent: oneshot::Sender<bool>,
+    },
+}
+
+/// The way to the director.
+#[derive(Debug)]
+pub struct DirectorHandle {
+    /// To the director.
+    pub(crate) changes: mpsc::Sender<Change>,
+    /// Told when the underlay is to be looked at again.
+    pub(crate) underlay_changed: Arc<Notify>,
+}
+
+impl DirectorHandle {
+    /// Asks for a change and waits for its outcome.
+    pub(crate) async fn call<T>(&self, change: impl FnOnce(oneshot::Sender<T>) -> Change) -> Result<T, ApiError> {
+        let (done, outcome) = oneshot::channel();
+        self.changes.send(change(done)).await.map_err(|_| ended("director"))?;
+        outcome.await.map_err(|_| ended("director"))
+    }
+}

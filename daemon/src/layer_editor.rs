@@ -1,0 +1,114 @@
+//! Changes of the command line's layer of the configuration.
+
+use std::sync::Arc;
+
+use overlay_config::{Config, Layer, Problems};
+use overlay_control::{ApiError, Code};
+use tokio::sync::oneshot;
+
+use crate::director_handle::{Change, DirectorHandle};
+use crate::errors::ended;
+use crate::settings::Settings;
+
+/// Edits the command line's layer.
+#[derive(Debug)]
+pub(crate) struct LayerEditor {
+    /// The way to the director.
+    pub(crate) director: Arc<DirectorHandle>,
+    /// The configuration.
+    pub(crate) settings: Arc<Settings>,
+}
+
+impl LayerEditor {
+    /// Applies `edit` to the CLI layer; whether anything changed.
+    pub(crate) async fn change_layer(
+        &self,
+        edit: impl FnOnce(&mut Layer, &Config) -> Result<bool, ApiError>,
+    ) -> Result<bool, ApiError> {
+        let _one_at_a_time = self.settings.layer_lock.lock().await;
+        let current = self.settings.config.load_full();
+        let path = current.paths.cli_layer();
+        let old = Layer::load(&path).map_err(|problems| config_error(&problems))?;
+        let mut new = old.clone();
+        if !edit(&mut new, &current)? {
+            return Ok(false);
+        }
+        new.store(&path).map_err(|error| io_error(&error))?;
+        // Over the text in force: edits of the file that nobody reloaded stay out.
+        let file = self.settings.file_text.lock().clone();
+        let (file_name, layer_name) = (self.settings.path.display().to_string(), path.display().to_string());
+        let outcome = match Config::parse_all(
+            &file,
+            &file_name,
+            self.settings.layer.as_ref(),
+            Some((&new.to_toml(), &layer_name)),
+        ) {
+            Ok(config) => {
+                let (done, outcome) = oneshot::channel();
+                let sent = self.director.changes.send(Change::Apply(Box::new(config), done)).await;
+                match sent {
+                    Ok(()) => outcome.await.unwrap_or_else(|_| Err(ended("director"))),
+                    Err(_) => Err(ended("director")),
+                }
+            }
+            Err(problems) => Err(refused(&problems)),
+        };
+        if let Err(error) = outcome {
+            old.store(&path).map_err(|error| io_error(&error))?;
+            return Err(error);
+        }
+        // Endpoints given by hand, and names, are seen to with the next look at the underlay.
+        self.director.underlay_changed.notify_one();
+        Ok(true)
+    }
+}
+
+fn io_error(error: &std::io::Error) -> ApiError {
+    ApiError::new(
+        Code::Io,
+        "the change cannot be stored",
+        error.to_string(),
+        "make room, or make the state directory writable; nothing was changed",
+    )
+}
+
+/// Why a change of the command line is not in force.
+fn refused(problems: &Problems) -> ApiError {
+    let what = "the change was refused and nothing was changed";
+    // There is nothing to drop: the change was never kept.
+    if let Some((key, place)) = problems.0.iter().find_map(|problem| Some((&problem.key, problem.in_file.as_ref()?))) {
+        let next = format!("take {key} out of {} and run `overlayctl config reload`, then try again", place.file);
+        return ApiError::new(Code::Conflict, what, format!("{key} is set by the file, at {place}"), next);
+    }
+    let whys: Vec<String> = problems.0.iter().map(|problem| format!("{}: {}", problem.key, problem.what)).collect();
+    let next = problems.0.first().map(|problem| format!("give {}", problem.expected)).unwrap_or_default();
+    ApiError::new(Code::Config, what, whys.join("; "), next)
+}
+
+pub(crate) fn config_error(problems: &Problems) -> ApiError {
+    ApiError::new(Code::Config, "the configuration has problems", problems.to_string(), "correct the lines named")
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::policy::PolicySet;
+
+    use super::*;
+
+    #[test]
+    fn change_of_what_the_file_sets_says_what_to_take_out_of_the_file() {
+        let file = "[node]\nname = \"h1\"\nprefixes = [\"10.42.1.0/24\"]\n[overlay]\npool = [\"10.42.0.0/16\"]\n\
+                    [policy]\ndefault = \"deny\"\n";
+        let change = Layer { policy: Some(PolicySet::default()), ..Layer::default() }.to_toml();
+        let problems = Config::parse_layers(file, "/etc/h1.toml", Some((&change, "layer"))).expect_err("both set it");
+        let error = refused(&problems);
+        assert_eq!(
+            (error.code.as_str(), error.why.as_str()),
+            ("CONFLICT", "policy is set by the file, at /etc/h1.toml:7")
+        );
+        assert!(
+            error.next.starts_with("take policy out of /etc/h1.toml and run `overlayctl config reload`"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,61 @@
+//! The state of the membership that tasks share.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use overlay_routing::identity::IdentityPublic;
+use overlay_wire::HostId;
+use overlay_wire::membership::SignedCertificate;
+use tokio::sync::{mpsc, watch};
+
+use super::{IssuerView, Store, Work};
+use crate::gossip_view::GossipView;
+
+/// What this host holds and believes as a member.
+#[derive(Debug)]
+pub(crate) struct MembershipState {
+    /// The own certificate, where there is one.
+    pub(crate) own_certificate: ArcSwapOption<SignedCertificate>,
+    /// The authorities that are trusted.
+    pub(crate) trusted: ArcSwap<Vec<IdentityPublic>>,
+    /// Every host known to be revoked.
+    pub(crate) revoked: ArcSwap<BTreeSet<HostId>>,
+    /// Whether this host's clock must be wrong.
+    pub(crate) is_clock_suspect: AtomicBool,
+    /// The issuer, where this host is one.
+    pub(crate) issuer: ArcSwapOption<IssuerView>,
+    /// Whether gossip has caught up with the members; marked as changed whenever it has news for an issuer.
+    pub(crate) issuer_news: watch::Sender<bool>,
+    /// To the issuer's task.
+    pub(crate) work: mpsc::Sender<Work>,
+    /// The state files of the membership.
+    pub(crate) store: Store,
+    /// Told when this host leaves the cluster.
+    pub(crate) leave: watch::Sender<bool>,
+    /// This host.
+    pub(crate) host: HostId,
+}
+
+impl MembershipState {
+    /// The own certificate, where there is one.
+    #[must_use]
+    pub(crate) fn certificate(&self) -> Option<SignedCertificate> {
+        self.own_certificate.load().as_deref().cloned()
+    }
+
+    /// The certificate in force for a member, which may be this host.
+    #[must_use]
+    pub(crate) fn certificate_of(&self, host: HostId, gossip_view: &GossipView) -> Option<SignedCertificate> {
+        if host == self.host {
+            return self.certificate();
+        }
+        gossip_view.view.load().member(host)?.authority.certificate().cloned()
+    }
+
+    /// Whether an authority of this key is trusted.
+    #[must_use]
+    pub(crate) fn trusts(&self, key: &IdentityPublic) -> bool {
+        self.trusted.load().contains(key)
+    }
+}

@@ -1,0 +1,56 @@
+//! Every peer that this run has known, each with its place in the packet path.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use dashmap::DashMap;
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_wire::PeerIndex;
+use parking_lot::Mutex;
+
+/// The peers, by kind and by place.
+#[derive(Debug, Default)]
+pub struct PeerTable {
+    peers: DashMap<PeerKind, Arc<Peer>>,
+    order: Mutex<PeerOrder>,
+}
+
+#[derive(Debug, Default)]
+struct PeerOrder {
+    all: Vec<Arc<Peer>>,
+    receivers: HashMap<u32, PeerIndex>,
+}
+
+impl PeerTable {
+    /// The peer of this kind, made when it is new.
+    pub fn peer(&self, kind: &PeerKind, name: &str) -> Arc<Peer> {
+        if let Some(peer) = self.peers.get(kind) {
+            return Arc::clone(peer.value());
+        }
+        let mut order = self.order.lock();
+        let index = PeerIndex(order.all.len() as u32);
+        let receiver = loop {
+            let candidate = rand_core::RngCore::next_u32(&mut rand_core::OsRng) >> 8;
+            if !order.receivers.contains_key(&candidate) {
+                break candidate;
+            }
+        };
+        let peer = Arc::new(Peer::new(index, kind.clone(), name.to_owned(), receiver));
+        order.receivers.insert(receiver, index);
+        order.all.push(Arc::clone(&peer));
+        self.peers.insert(kind.clone(), Arc::clone(&peer));
+        peer
+    }
+
+    /// The peer of this kind, if there ever was one.
+    #[must_use]
+    pub fn find_peer(&self, kind: &PeerKind) -> Option<Arc<Peer>> {
+        self.peers.get(kind).map(|peer| Arc::clone(peer.value()))
+    }
+
+    /// Every peer that ever was, by place.
+    #[must_use]
+    pub fn all_peers(&self) -> Vec<Arc<Peer>> {
+        self.order.lock().all.clone()
+    }
+}

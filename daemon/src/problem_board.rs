@@ -1,0 +1,63 @@
+//! Where tasks leave what is wrong with them, for `status` to show.
+
+use std::collections::BTreeMap;
+
+use overlay_control::ApiError;
+use overlay_control::api::Problem;
+use parking_lot::Mutex;
+
+/// Who reports. `status` shows problems in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reporter {
+    /// The socket for the wg tools.
+    WgTools,
+    /// The page of metrics.
+    Metrics,
+    /// The server of names.
+    Names,
+    /// The HTTP server.
+    Http,
+    /// Saving the issuer's state.
+    Issuer,
+    /// Saving the membership.
+    Keeper,
+    /// Saving the boot epoch.
+    Epoch,
+    /// The services of this host.
+    Services,
+}
+
+/// The problems that each reporter has now.
+#[derive(Debug, Default)]
+pub(crate) struct ProblemBoard(Mutex<BTreeMap<Reporter, Vec<Problem>>>);
+
+impl ProblemBoard {
+    /// Replaces a reporter's problems, and returns those it had before.
+    pub(crate) fn set(&self, reporter: Reporter, problems: impl IntoIterator<Item = Problem>) -> Vec<Problem> {
+        let problems = problems.into_iter().collect();
+        self.0.lock().insert(reporter, problems).unwrap_or_default()
+    }
+
+    /// Logs and records why a server could not start.
+    pub(crate) fn not_started(&self, reporter: Reporter, problem: Problem) {
+        tracing::warn!(why = %problem.why, next = %problem.next, "{}", problem.what);
+        self.set(reporter, [problem]);
+    }
+
+    /// Records why state was not saved, or that it was; returns the problems of before.
+    pub(crate) fn set_unsaved(&self, reporter: Reporter, error: Option<&ApiError>) -> Vec<Problem> {
+        let problem = |error: &ApiError| Problem {
+            code: "STATE_NOT_SAVED".to_owned(),
+            what: "state cannot be stored; packets flow, and hosts cannot be admitted".to_owned(),
+            why: error.why.clone(),
+            next: error.next.clone(),
+        };
+        self.set(reporter, error.map(problem))
+    }
+
+    /// The problems of these reporters.
+    pub(crate) fn of(&self, reporters: &[Reporter]) -> Vec<Problem> {
+        let all = self.0.lock();
+        reporters.iter().filter_map(|reporter| all.get(reporter)).flatten().cloned().collect()
+    }
+}

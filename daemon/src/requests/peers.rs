@@ -1,0 +1,154 @@
+//! What is shown of peers.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use overlay_config::PublicKey;
+use overlay_control::api::{ControlState, DataState, PeerKind as ShownKind, PeerStatus};
+use overlay_forwarder::peers::{Peer, PeerKind};
+use overlay_forwarder::probe;
+use overlay_forwarder::snapshot::PathPeer;
+use overlay_routing::ownership::Owner;
+use overlay_wire::{HostId, Prefix};
+
+use super::no_path::OwnSide;
+use super::problems;
+use super::problems::Here;
+use super::status::{control_state, data_state, foreign_state, preshared_problem};
+use crate::gossip_view::GossipView;
+use crate::host_facts::HostFacts;
+use crate::packet_path::PacketPath;
+use crate::peer_table::PeerTable;
+use crate::settings::Settings;
+
+/// Says how peers are.
+#[derive(Debug)]
+pub(crate) struct PeerReport {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// This host.
+    pub(super) host_facts: Arc<HostFacts>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The peers.
+    pub(super) peer_table: Arc<PeerTable>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+}
+
+impl PeerReport {
+    /// Whether packets that a peer sends on its own arrived lately.
+    pub(super) fn data_heard(&self, member: Option<HostId>) -> bool {
+        let peer = member.and_then(|host| self.peer_table.find_peer(&PeerKind::Member(host)));
+        let last = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
+        self.packet_path.age_of(last, Instant::now()).is_some_and(|age| age < super::ask::DATA_HEARD_WITHIN)
+    }
+
+    /// Every peer of the configuration, members first, each group by name.
+    pub(super) fn peers(&self) -> Vec<PeerStatus> {
+        let (view, snapshot, config) =
+            (self.gossip_view.view.load(), self.packet_path.shared.snapshot.load(), self.settings.config.load());
+        let now = Instant::now();
+        let subnets = |owner: Owner| -> Vec<Prefix> {
+            view.rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect()
+        };
+        let mut shown = Vec::new();
+        for member in &view.members {
+            let Some(peer) = self.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
+            let Some(path) = snapshot.peer(peer.index) else { continue };
+            let mut status = self.peer_status(&peer, path, now);
+            status.name.clone_from(&member.name);
+            status.id = Some(member.host);
+            status.public_key = Some(PublicKey(*member.identity.as_bytes()));
+            status.subnets = subnets(Owner::Member(member.host));
+            status.version = member.host_record.as_ref().map(|record| record.software.clone());
+            status.control = control_state(member.state);
+            self.add_probes(&mut status, &peer, now);
+            status.arriving = match (self.data_heard(Some(member.host)), status.data) {
+                (true, _) => DataState::Up,
+                (false, DataState::Idle) => DataState::Idle,
+                (false, DataState::Up | DataState::Down) => DataState::Down,
+            };
+            let asked = config.encapsulation_with(&member.name);
+            status.endpoints = member.candidates.iter().map(ToString::to_string).collect();
+            let trusted = &config.overlay.trusted_underlay;
+            let here = Here {
+                port: config.overlay.listen_port,
+                mark: config.plumbing.mark_socket,
+                side: OwnSide::of(view.is_behind_nat),
+                is_trusted: member.endpoint.is_some_and(|at| trusted.iter().any(|prefix| prefix.contains(at.ip()))),
+            };
+            status.problems = problems::of_member(member, &status, asked, here);
+            let theirs = member.host_record.as_ref().map(|record| record.mtu);
+            status.problems.extend(problems::of_sizes(&self.host_facts, &self.settings, path, &status, theirs));
+            shown.push(status);
+        }
+        shown.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut foreign: Vec<PeerStatus> = Vec::new();
+        for (place, configured) in config.peers.iter().enumerate() {
+            let kind = PeerKind::foreign(&configured.kind);
+            let Some(peer) = self.peer_table.find_peer(&kind) else { continue };
+            let Some(path) = snapshot.peer(peer.index) else { continue };
+            let mut status = self.peer_status(&peer, path, now);
+            status.name.clone_from(&configured.name);
+            status.kind = ShownKind::Foreign;
+            if let PeerKind::ForeignWireguard(key) = &kind {
+                status.public_key = Some(PublicKey(*key));
+            }
+            status.subnets = subnets(Owner::Foreign(place as u32));
+            status.data = foreign_state(&self.packet_path, &peer, now);
+            status.arriving = status.data;
+            status.problems =
+                problems::of_sizes(&self.host_facts, &self.settings, path, &status, None).into_iter().collect();
+            status.problems.extend(preshared_problem(&peer, &configured.name));
+            foreign.push(status);
+        }
+        foreign.sort_by(|a, b| a.name.cmp(&b.name));
+        shown.extend(foreign);
+        shown
+    }
+
+    fn peer_status(&self, peer: &Peer, path: &PathPeer, now: Instant) -> PeerStatus {
+        let state = peer.state.lock();
+        let endpoint = match path.plain {
+            Some(plain) => Some(plain.to.ip().to_string()),
+            None => state.path.map(|path| path.to.to_string()),
+        };
+        let handshake = state.tunnel.as_ref().and_then(|tunnel| tunnel.last_handshake());
+        let snapshot = self.packet_path.shared.snapshot.load();
+        PeerStatus {
+            name: peer.name.clone(),
+            kind: ShownKind::Member,
+            id: None,
+            public_key: None,
+            subnets: Vec::new(),
+            encapsulation: path.encapsulation,
+            authenticated: path.encapsulation.is_encrypted(),
+            endpoint,
+            endpoints: Vec::new(),
+            control: ControlState::None,
+            data: DataState::Idle,
+            arriving: DataState::Idle,
+            rtt_us: None,
+            loss_percent: None,
+            handshake_age_ms: handshake.map(|at| now.saturating_duration_since(at).as_millis() as u64),
+            tx_bytes: peer.counters.tx_bytes.load(Relaxed),
+            rx_bytes: peer.counters.rx_bytes.load(Relaxed),
+            tx_packets: peer.counters.tx_packets.load(Relaxed),
+            rx_packets: peer.counters.rx_packets.load(Relaxed),
+            mtu: snapshot.tables.peer(peer.index).map(|info| info.inner_mtu.get()),
+            version: None,
+            problems: Vec::new(),
+        }
+    }
+
+    fn add_probes(&self, status: &mut PeerStatus, peer: &Peer, now: Instant) {
+        let probes = peer.probes.lock();
+        status.data = data_state(probes.state());
+        status.rtt_us = probes.round_trip().map(|rtt| rtt.as_micros() as u64);
+        if probes.state() != probe::DataState::Unknown {
+            status.loss_percent = Some((probes.loss(now) * 1000.0).round() / 10.0);
+        }
+    }
+}

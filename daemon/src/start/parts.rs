@@ -1,0 +1,131 @@
+//! Puts the shared parts of a member together.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::SystemTime;
+
+use arc_swap::ArcSwap;
+use overlay_config::Config;
+use overlay_forwarder::wireguard::Keys;
+use overlay_plumbing::PlumbingHandle;
+use overlay_routing::identity::IdentityPublic;
+use overlay_services::{Watched, Zone};
+use overlay_wire::Mtu;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use super::Process;
+use crate::clock::unix_now;
+use crate::cluster_policy::{ClusterPolicy, PolicyState};
+use crate::director_handle::{Change, DirectorHandle};
+use crate::discovery::names::{NameState, Upstreams};
+use crate::discovery::services::{self, Registry, ServiceState};
+use crate::gossip_view::GossipView;
+use crate::health::events::EventLog;
+use crate::host_facts::{HostFacts, host_addresses};
+use crate::limits::Limits;
+use crate::membership::{MembershipState, Work};
+use crate::packet_path::PacketPath;
+use crate::requests::Parts;
+use crate::settings::Settings;
+
+/// What has been opened or started before the parts are made.
+pub(super) struct Ingredients {
+    pub(super) packet_path: PacketPath,
+    pub(super) identity: IdentityPublic,
+    pub(super) keys: Keys,
+    pub(super) mtu: Mtu,
+    pub(super) kernel_tunnels: BTreeMap<String, String>,
+    pub(super) offload: overlay_forwarder::device::Offload,
+    pub(super) work: mpsc::Sender<Work>,
+    pub(super) leave: watch::Sender<bool>,
+    pub(super) policy: PolicyState,
+    pub(super) registry: Arc<Registry>,
+    pub(super) changes: mpsc::Sender<Change>,
+    pub(super) limits: Limits,
+    pub(super) events: EventLog,
+    pub(super) plumbing: PlumbingHandle,
+}
+
+/// The parts as they are before the director has published anything.
+pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredients) -> Parts {
+    let Ingredients {
+        packet_path,
+        identity,
+        keys,
+        mtu,
+        kernel_tunnels,
+        offload,
+        work,
+        leave,
+        policy,
+        registry,
+        changes,
+        limits,
+        events,
+        plumbing,
+    } = ingredients;
+    let addresses = host_addresses(&config.node.prefixes);
+    let zone = Zone::new(&config.dns.domain, &[], &[], 1).expect("the configured domain was checked");
+    let upstreams = Upstreams::new(config.dns.forward.clone(), &addresses);
+    Parts {
+        settings: Arc::new(Settings {
+            config: ArcSwap::from_pointee(config),
+            path: process.config_path.clone(),
+            file_text: Mutex::new(process.text.clone()),
+            layer: process.layer(),
+            layer_lock: Default::default(),
+            reloads: Default::default(),
+        }),
+        host_facts: Arc::new(HostFacts {
+            id: identity.host_id(),
+            identity,
+            keys,
+            mtu,
+            addresses,
+            started: SystemTime::now(),
+            kernel_tunnels,
+            offload,
+        }),
+        gossip_view: Arc::new(GossipView {
+            view: Default::default(),
+            own_endpoints: Default::default(),
+            twin: Default::default(),
+        }),
+        packet_path: Arc::new(packet_path),
+        member_state: Arc::new(MembershipState {
+            own_certificate: Default::default(),
+            trusted: Default::default(),
+            revoked: Default::default(),
+            is_clock_suspect: Default::default(),
+            issuer: Default::default(),
+            issuer_news: watch::Sender::new(false),
+            work,
+            store: process.store.clone(),
+            leave,
+            host: identity.host_id(),
+        }),
+        policy_state: Arc::new(ClusterPolicy { state: ArcSwap::from_pointee(policy), heard: Default::default() }),
+        service_state: Arc::new(ServiceState {
+            catalogue: services::View::new(Watched::new(registry.index(), unix_now())),
+            registry,
+            may_define: AtomicBool::new(true),
+            grant: Default::default(),
+        }),
+        name_state: Arc::new(NameState {
+            zone: Arc::new(ArcSwap::from_pointee(zone)),
+            counters: Arc::default(),
+            upstreams: Arc::new(upstreams),
+            served_at: Default::default(),
+        }),
+        director: Arc::new(DirectorHandle { changes, underlay_changed: Arc::default() }),
+        peer_table: Arc::default(),
+        problem_board: Arc::default(),
+        limits: Arc::new(limits),
+        http_figures: Arc::default(),
+        flow_saves: Arc::default(),
+        events,
+        plumbing,
+    }
+}
