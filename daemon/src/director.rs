@@ -32,7 +32,7 @@ use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::linked;
-use overlay_plumbing::{LearnedRoutes, PlumbingHandle};
+use overlay_plumbing::{Desired, LearnedRoutes, PlumbingHandle};
 use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, OwnHost, StaticMember};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::gossip::RouteAnnouncement;
@@ -143,10 +143,8 @@ pub struct Director {
     pub underlay: Underlay,
     /// Own endpoints as last published.
     pub endpoints: Vec<SocketAddr>,
-    /// The routes the plumbing was last given.
-    pub learned: Option<LearnedRoutes>,
-    /// The policy between containers and this host that the plumbing was last given.
-    pub host_policy: Option<Arc<HostPolicy>>,
+    /// What the plumbing was last given.
+    pub desired: Option<Desired>,
     /// Labels of this host's containers as last published.
     pub labels_published: OwnLabels,
     /// Whether the plumbing was given what the last rebuilding found.
@@ -467,18 +465,24 @@ impl Director {
         // The kernel leads to virtual addresses only while there are some.
         let virtuals =
             if parts.packet_path.shared.services.load().is_empty() { Vec::new() } else { config.services.cidr.clone() };
-        let learned = LearnedRoutes { announced, networks: options, virtuals, ..rebuilt.learned };
-        if self.learned.as_ref() != Some(&learned) && parts.plumbing.try_set_routes(learned.clone()) {
-            self.learned = Some(learned);
+        let routes = LearnedRoutes { announced, networks: options, virtuals, ..rebuilt.learned };
+        self.apply_to_host(routes, rebuilt.host_policy);
+    }
+
+    /// Hands the plumbing what is wanted of the host, where that has changed.
+    fn apply_to_host(&mut self, routes: LearnedRoutes, policy: HostPolicy) {
+        let unchanged = self.desired.as_ref().map(|desired| &desired.host_policy).filter(|given| ***given == policy);
+        let is_new_policy = unchanged.is_none();
+        let host_policy = unchanged.cloned().unwrap_or_else(|| Arc::new(policy));
+        self.host_policy_taken = !is_new_policy;
+        if !is_new_policy && self.desired.as_ref().is_some_and(|desired| desired.routes == routes) {
+            return;
         }
-        self.host_policy_taken = true;
-        if self.host_policy.as_deref() != Some(&rebuilt.host_policy) {
-            let policy = Arc::new(rebuilt.host_policy);
-            self.host_policy_taken = parts.plumbing.try_set_host_policy(Arc::clone(&policy));
-            if self.host_policy_taken {
-                self.host_policy = Some(policy);
-                self.host_policies_given += 1;
-            }
+        let desired = Desired { routes, host_policy };
+        if self.parts.plumbing.try_apply(desired.clone()) {
+            self.desired = Some(desired);
+            self.host_policy_taken = true;
+            self.host_policies_given += u64::from(is_new_policy);
         }
     }
 

@@ -6,25 +6,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use overlay_control::api::{
-    AddressBook, AddressHold, EndpointRequest, HeldAddress, IpamAddress, IpamFinding, IpamUsage, LabelChange,
-    PortSelector, Problem, PublishRequest, PublishedPort,
-};
+use overlay_control::api::{EndpointRequest, Problem};
 use overlay_dataplane::{HostPolicy, Published};
+use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::gossip::names::ContainerNames;
-use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 use tokio::sync::{mpsc, oneshot, watch as watched};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use super::ipam::Holder;
 use super::kept::KeptNetworks;
 use super::lease::{Lease, OwnLabels};
 use super::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
-use super::ports::table::OwnServer;
 use super::resident::Residents;
 use super::watch::{self, Change};
 use super::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
@@ -32,13 +28,13 @@ use super::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
 /// How often everything is checked without a cause.
 const FULL_CHECK: Duration = Duration::from_secs(30);
 
-/// How long notifications are gathered before a look.
+/// How long notifications are gathered before a reconcile.
 const GATHER: Duration = Duration::from_millis(50);
 
-/// Least time between two looks caused by notifications.
+/// Least time between two reconciles caused by notifications.
 const LEAST_GAP: Duration = Duration::from_secs(1);
 
-/// Least time between two looks caused by rules of a firewall that is in the way. Some programs change theirs all the time.
+/// Least time between two reconciles caused by rules of a firewall that is in the way. Some programs change theirs all the time.
 const FOREIGN_GAP: Duration = Duration::from_secs(3);
 
 /// Commands that may wait for the thread.
@@ -57,35 +53,24 @@ const MOST_TOGETHER: usize = 16;
 
 type Reply<T> = oneshot::Sender<T>;
 
+/// Work for the thread, which answers its caller itself.
+type Job = Box<dyn for<'a> FnOnce(&'a mut Plumber, &'a Outputs) -> Pin<Box<dyn Future<Output = ()> + 'a>> + Send>;
+
 enum Command {
-    SetRoutes(LearnedRoutes),
-    SetHostPolicy(Arc<HostPolicy>),
-    TryHostPolicy(Arc<HostPolicy>, Reply<Result<(), PlumbingError>>),
-    Settled(Reply<()>),
-    Reconcile(Reply<Reconciled>),
+    Apply(Desired),
+    /// Apart from other jobs, because those that wait are made together.
     Prepare(EndpointRequest, Reply<Result<Lease, PlumbingError>>),
-    Commit(u64, Reply<Result<Lease, PlumbingError>>),
-    Abort(u64, Reply<Result<(), PlumbingError>>),
-    Remove(String, Reply<Result<Lease, PlumbingError>>),
-    List(Reply<Vec<Lease>>),
-    Hold(AddressHold, Reply<Result<HeldAddress, PlumbingError>>),
-    ReleaseHeld(IpAddr, String, Reply<Result<bool, PlumbingError>>),
-    AddressBook(Reply<AddressBook>),
-    Publish(Vec<PublishRequest>, Vec<u64>, Reply<Result<Vec<(PublishedPort, bool)>, PlumbingError>>),
-    Unpublish(PortSelector, Reply<Result<Vec<PublishedPort>, PlumbingError>>),
-    Published(Reply<Vec<PublishedPort>>),
-    SetNames(String, Vec<String>, Reply<Result<bool, PlumbingError>>),
-    SetServers(Vec<OwnServer>, Reply<()>),
-    ChangeLabels(LabelChange, Reply<Result<bool, PlumbingError>>),
-    JoinNetwork(String, NetworkOptions, Reply<Result<bool, PlumbingError>>),
-    LeaveNetwork(String, Reply<Result<bool, PlumbingError>>),
-    Usage(Reply<Vec<IpamUsage>>),
-    Addresses(Reply<Vec<IpamAddress>>),
-    CheckAddresses(bool, Reply<Result<Vec<IpamFinding>, PlumbingError>>),
-    Reserve(IpAddr, Reply<Result<bool, PlumbingError>>),
-    Release(IpAddr, Reply<Result<Holder, PlumbingError>>),
-    KernelTunnels(Reply<Result<BTreeMap<String, String>, PlumbingError>>),
+    Run(Job),
     Stop(Reply<Result<(), TeardownErrors>>),
+}
+
+/// What the daemon wants of the host beside its endpoints.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Desired {
+    /// What the overlay reaches.
+    pub routes: LearnedRoutes,
+    /// The policy between containers and this host.
+    pub host_policy: Arc<HostPolicy>,
 }
 
 /// The ways between containers and the outside of this host, as the packet path must know them.
@@ -110,12 +95,12 @@ pub struct PlumbingHandle {
     own_networks: OwnNetworks,
 }
 
-/// What the thread tells to those who hold a handle.
-struct Told {
+/// What the thread publishes to those who hold a handle.
+struct Outputs {
     problems: Arc<Mutex<Vec<Problem>>>,
     openings: watched::Sender<Openings>,
     names: watched::Sender<ContainerNames>,
-    identities: watched::Sender<OwnLabels>,
+    labels: watched::Sender<OwnLabels>,
     residents: watched::Sender<Residents>,
     enclosed: watched::Sender<BTreeSet<IpAddr>>,
 }
@@ -132,23 +117,23 @@ pub async fn start(
     let (commands, inbox) = mpsc::channel(QUEUE);
     let (ready, opened) = oneshot::channel();
     let problems = Arc::new(Mutex::new(Vec::new()));
-    let (tell, openings) = watched::channel(Openings::default());
-    let (tell_names, names) = watched::channel(ContainerNames::new());
-    let (tell_enclosed, enclosed) = watched::channel(BTreeSet::new());
-    let (tell_identities, identities) = watched::channel(OwnLabels::default());
-    let (tell_residents, residents) = watched::channel(Residents::default());
-    let told = Told {
+    let (send_openings, openings) = watched::channel(Openings::default());
+    let (send_names, names) = watched::channel(ContainerNames::new());
+    let (send_enclosed, enclosed) = watched::channel(BTreeSet::new());
+    let (send_labels, identities) = watched::channel(OwnLabels::default());
+    let (send_residents, residents) = watched::channel(Residents::default());
+    let outputs = Outputs {
         problems: Arc::clone(&problems),
-        openings: tell,
-        names: tell_names,
-        identities: tell_identities,
-        residents: tell_residents,
-        enclosed: tell_enclosed,
+        openings: send_openings,
+        names: send_names,
+        labels: send_labels,
+        residents: send_residents,
+        enclosed: send_enclosed,
     };
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(serve(config, &policy, inbox, ready, &told)),
+            Ok(runtime) => runtime.block_on(serve(config, &policy, inbox, ready, &outputs)),
             Err(error) => drop(ready.send(Err(PlumbingError::NetlinkSocket(error)))),
         }
     };
@@ -160,32 +145,51 @@ pub async fn start(
 }
 
 impl PlumbingHandle {
-    /// Sets what the overlay reaches; the kernel's routes follow shortly.
+    /// Hands over what is wanted, without waiting; false when the thread has ended or is behind. The kernel follows shortly, and
+    /// before any later call is answered.
+    #[must_use]
+    pub fn try_apply(&self, desired: Desired) -> bool {
+        self.commands.try_send(Command::Apply(desired)).is_ok()
+    }
+
+    /// Runs `work` on the plumbing thread, after everything asked for so far. Watchers see its effects before it returns.
+    ///
+    /// # Errors
+    /// As `work`, or when the thread has ended.
+    pub async fn change<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&mut Plumber) -> Result<T, PlumbingError> + Send + 'static,
+    ) -> Result<T, PlumbingError> {
+        self.send(|reply| {
+            Command::Run(Box::new(move |plumber, outputs| {
+                Box::pin(async move {
+                    let outcome = work(plumber).await;
+                    outputs.publish(plumber);
+                    // A caller that stopped waiting is no error here: the work is done and journalled.
+                    drop(reply.send(outcome));
+                })
+            }))
+        })
+        .await?
+    }
+
+    /// Reads from the plumber, after everything asked for so far.
     ///
     /// # Errors
     /// When the thread has ended.
-    pub async fn set_routes(&self, learned: LearnedRoutes) -> Result<(), PlumbingError> {
-        self.commands.send(Command::SetRoutes(learned)).await.map_err(|_| PlumbingError::Stopped)
-    }
-
-    /// As [`Self::set_routes`], without waiting; false when the thread has ended or is behind.
-    #[must_use]
-    pub fn try_set_routes(&self, learned: LearnedRoutes) -> bool {
-        self.commands.try_send(Command::SetRoutes(learned)).is_ok()
-    }
-
-    /// Sets the policy between containers and this host, without waiting; false when the thread has ended or is behind.
-    #[must_use]
-    pub fn try_set_host_policy(&self, policy: Arc<HostPolicy>) -> bool {
-        self.commands.try_send(Command::SetHostPolicy(policy)).is_ok()
-    }
-
-    /// Puts a policy between containers and this host in force now, or leaves the one before.
-    ///
-    /// # Errors
-    /// When the kernel refuses it, or the thread has ended.
-    pub async fn try_host_policy(&self, policy: Arc<HostPolicy>) -> Result<(), PlumbingError> {
-        self.call(|reply| Command::TryHostPolicy(policy, reply)).await?
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Plumber) -> T + Send + 'static,
+    ) -> Result<T, PlumbingError> {
+        self.send(|reply| {
+            Command::Run(Box::new(move |plumber, outputs| {
+                Box::pin(async move {
+                    drop(reply.send(read(plumber)));
+                    outputs.publish(plumber);
+                })
+            }))
+        })
+        .await
     }
 
     /// Waits until everything asked for so far is done.
@@ -193,15 +197,22 @@ impl PlumbingHandle {
     /// # Errors
     /// When the thread has ended.
     pub async fn settled(&self) -> Result<(), PlumbingError> {
-        self.call(Command::Settled).await
+        self.read(|_| ()).await
     }
 
-    /// Looks at everything now.
+    /// Reconciles everything now.
     ///
     /// # Errors
     /// When the thread has ended.
     pub async fn reconcile(&self) -> Result<Reconciled, PlumbingError> {
-        self.call(Command::Reconcile).await
+        self.send(|reply| {
+            Command::Run(Box::new(move |plumber, outputs| {
+                Box::pin(async move {
+                    drop(reply.send(reconcile(plumber, Scope::Everything, outputs).await));
+                })
+            }))
+        })
+        .await
     }
 
     /// See [`Plumber::prepare`].
@@ -209,91 +220,7 @@ impl PlumbingHandle {
     /// # Errors
     /// As there, or when the thread has ended.
     pub async fn prepare(&self, request: EndpointRequest) -> Result<Lease, PlumbingError> {
-        self.call(|reply| Command::Prepare(request, reply)).await?
-    }
-
-    /// See [`Plumber::commit`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn commit(&self, lease: u64) -> Result<Lease, PlumbingError> {
-        self.call(|reply| Command::Commit(lease, reply)).await?
-    }
-
-    /// See [`Plumber::abort`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn abort(&self, lease: u64) -> Result<(), PlumbingError> {
-        self.call(|reply| Command::Abort(lease, reply)).await?
-    }
-
-    /// See [`Plumber::remove`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn remove(&self, name: String) -> Result<Lease, PlumbingError> {
-        self.call(|reply| Command::Remove(name, reply)).await?
-    }
-
-    /// Every endpoint, prepared and committed.
-    ///
-    /// # Errors
-    /// When the thread has ended.
-    pub async fn endpoints(&self) -> Result<Vec<Lease>, PlumbingError> {
-        self.call(Command::List).await
-    }
-
-    /// See [`Plumber::hold`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn hold(&self, wanted: AddressHold) -> Result<HeldAddress, PlumbingError> {
-        self.call(|reply| Command::Hold(wanted, reply)).await?
-    }
-
-    /// See [`Plumber::release_held`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn release_held(&self, address: IpAddr, owner: String) -> Result<bool, PlumbingError> {
-        self.call(|reply| Command::ReleaseHeld(address, owner, reply)).await?
-    }
-
-    /// See [`Plumber::address_book`].
-    ///
-    /// # Errors
-    /// When the thread has ended.
-    pub async fn address_book(&self) -> Result<AddressBook, PlumbingError> {
-        self.call(Command::AddressBook).await
-    }
-
-    /// See [`Plumber::publish`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn publish(
-        &self,
-        requests: Vec<PublishRequest>,
-        beside: Vec<u64>,
-    ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
-        self.call(|reply| Command::Publish(requests, beside, reply)).await?
-    }
-
-    /// See [`Plumber::unpublish`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn unpublish(&self, selector: PortSelector) -> Result<Vec<PublishedPort>, PlumbingError> {
-        self.call(|reply| Command::Unpublish(selector, reply)).await?
-    }
-
-    /// Every published port.
-    ///
-    /// # Errors
-    /// When the thread has ended.
-    pub async fn published(&self) -> Result<Vec<PublishedPort>, PlumbingError> {
-        self.call(Command::Published).await
+        self.send(|reply| Command::Prepare(request, reply)).await?
     }
 
     /// What the packet path must know of published ports and the host's own networks; told anew when it changes.
@@ -314,14 +241,6 @@ impl PlumbingHandle {
         self.enclosed.borrow()
     }
 
-    /// See [`Plumber::set_names`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn set_names(&self, endpoint: String, names: Vec<String>) -> Result<bool, PlumbingError> {
-        self.call(|reply| Command::SetNames(endpoint, names, reply)).await?
-    }
-
     /// The labels of this host's containers; told anew when they change.
     #[must_use]
     pub fn identities(&self) -> watched::Receiver<OwnLabels> {
@@ -334,93 +253,13 @@ impl PlumbingHandle {
         self.residents.clone()
     }
 
-    /// See [`Plumber::change_labels`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn change_labels(&self, change: LabelChange) -> Result<bool, PlumbingError> {
-        self.call(|reply| Command::ChangeLabels(change, reply)).await?
-    }
-
-    /// See [`Plumber::set_servers`].
-    ///
-    /// # Errors
-    /// When the thread has ended.
-    pub async fn set_servers(&self, servers: Vec<OwnServer>) -> Result<(), PlumbingError> {
-        self.call(|reply| Command::SetServers(servers, reply)).await
-    }
-
     /// The networks this host takes part in, with its blocks of them.
     #[must_use]
     pub fn own_networks(&self) -> Arc<BTreeMap<String, NetworkEntry>> {
         self.own_networks.load_full()
     }
 
-    /// See [`Plumber::join_network`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn join_network(&self, name: String, options: NetworkOptions) -> Result<bool, PlumbingError> {
-        self.call(|reply| Command::JoinNetwork(name, options, reply)).await?
-    }
-
-    /// See [`Plumber::leave_network`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn leave_network(&self, name: String) -> Result<bool, PlumbingError> {
-        self.call(|reply| Command::LeaveNetwork(name, reply)).await?
-    }
-
-    /// See [`Plumber::usage`].
-    ///
-    /// # Errors
-    /// When the thread has ended.
-    pub async fn usage(&self) -> Result<Vec<IpamUsage>, PlumbingError> {
-        self.call(Command::Usage).await
-    }
-
-    /// See [`Plumber::addresses`].
-    ///
-    /// # Errors
-    /// When the thread has ended.
-    pub async fn addresses(&self) -> Result<Vec<IpamAddress>, PlumbingError> {
-        self.call(Command::Addresses).await
-    }
-
-    /// See [`Plumber::check`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn check_addresses(&self, fix: bool) -> Result<Vec<IpamFinding>, PlumbingError> {
-        self.call(|reply| Command::CheckAddresses(fix, reply)).await?
-    }
-
-    /// See [`Plumber::reserve`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn reserve(&self, address: IpAddr) -> Result<bool, PlumbingError> {
-        self.call(|reply| Command::Reserve(address, reply)).await?
-    }
-
-    /// See [`Plumber::release`].
-    ///
-    /// # Errors
-    /// As there, or when the thread has ended.
-    pub async fn release(&self, address: IpAddr) -> Result<Holder, PlumbingError> {
-        self.call(|reply| Command::Release(address, reply)).await?
-    }
-
-    /// Kernel tunnel devices that are up, with their kinds.
-    ///
-    /// # Errors
-    /// When links cannot be listed, or the thread has ended.
-    pub async fn kernel_tunnels(&self) -> Result<BTreeMap<String, String>, PlumbingError> {
-        self.call(Command::KernelTunnels).await?
-    }
-
-    /// The problems found by the latest look.
+    /// The problems found by the latest reconcile.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -431,10 +270,10 @@ impl PlumbingHandle {
     /// # Errors
     /// Every step that failed.
     pub async fn stop(&self) -> Result<(), TeardownErrors> {
-        self.call(Command::Stop).await.map_err(|error| TeardownErrors(vec![error]))?
+        self.send(Command::Stop).await.map_err(|error| TeardownErrors(vec![error]))?
     }
 
-    async fn call<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, PlumbingError> {
+    async fn send<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, PlumbingError> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(command(reply)).await.map_err(|_| PlumbingError::Stopped)?;
         answer.await.map_err(|_| PlumbingError::Stopped)
@@ -446,7 +285,7 @@ async fn serve(
     policy: &HostPolicy,
     mut inbox: mpsc::Receiver<Command>,
     ready: Reply<Result<(Reconciled, OwnNetworks), PlumbingError>>,
-    told: &Told,
+    outputs: &Outputs,
 ) {
     // One slot per kind of change is enough: a waiting change says everything that a second one would.
     let (changes, mut changed) = mpsc::channel(4);
@@ -456,11 +295,12 @@ async fn serve(
     };
     plumber.set_host_policy(policy);
     plumber.adopt_routes().await;
-    let first = look(&mut plumber, Scope::Everything, told).await;
+    let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
     plumber.remember_tables();
     if ready.send(Ok((first, plumber.own_networks()))).is_err() {
         return;
     }
+    let mut applied = None;
     let mut full = interval(FULL_CHECK);
     full.set_missed_tick_behavior(MissedTickBehavior::Delay);
     full.reset();
@@ -470,9 +310,9 @@ async fn serve(
     // When an endpoint was made last.
     let mut made = last;
     let mut pending: Option<(Instant, Scope)> = None;
-    // So long after a look the next one is due while links wait for their tables: `nft` may fail just at the start. It doubles
+    // So long after a reconcile the next one is due while links wait for their tables: `nft` may fail just at the start. It doubles
     // until the full check is sooner.
-    let mut patience = LEAST_GAP;
+    let mut retry_after = LEAST_GAP;
     // When to see whether changed rules of another firewall have ended a problem.
     let mut recheck: Option<Instant> = None;
     loop {
@@ -504,18 +344,18 @@ async fn serve(
                             Err(_) => break,
                         }
                     }
-                    prepare(&mut plumber, waiting, told).await;
+                    prepare(&mut plumber, waiting, outputs).await;
                     made = Instant::now();
                     match next {
                         Some(Command::Stop(reply)) => {
                             drop(reply.send(plumber.remove_all().await));
                             return;
                         }
-                        Some(command) => obey(&mut plumber, command, told).await,
+                        Some(command) => handle(&mut plumber, command, &mut applied, outputs).await,
                         None => {}
                     }
                 }
-                Some(command) => obey(&mut plumber, command, told).await,
+                Some(command) => handle(&mut plumber, command, &mut applied, outputs).await,
             }}
             Some(change) = changed.recv() => {
                 if change == Change::HostRoutes && !plumber.minds_host_routes() {
@@ -538,13 +378,13 @@ async fn serve(
                 if scope == Scope::Everything {
                     plumber.remember_tables();
                 }
-                look(&mut plumber, scope, told).await;
+                reconcile(&mut plumber, scope, outputs).await;
                 last = Instant::now();
             }
-            () = sleep_until(last + patience), if plumber.has_unguarded() => {
-                look(&mut plumber, Scope::Routing, told).await;
+            () = sleep_until(last + retry_after), if plumber.has_unguarded() => {
+                reconcile(&mut plumber, Scope::Routing, outputs).await;
                 last = Instant::now();
-                patience *= 2;
+                retry_after *= 2;
             }
             () = sleep_until(recheck.unwrap_or(due)), if recheck.is_some() => {
                 recheck = None;
@@ -553,7 +393,7 @@ async fn serve(
             _ = full.tick() => {
                 pending = None;
                 plumber.do_chores();
-                look(&mut plumber, Scope::Everything, told).await;
+                reconcile(&mut plumber, Scope::Everything, outputs).await;
                 last = Instant::now();
             }
         }
@@ -564,118 +404,68 @@ async fn serve(
 async fn prepare(
     plumber: &mut Plumber,
     waiting: Vec<(EndpointRequest, Reply<Result<Lease, PlumbingError>>)>,
-    told: &Told,
+    outputs: &Outputs,
 ) {
     let (requests, replies): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
     let outcomes = plumber.prepare_all(&requests).await;
-    tell_state(plumber, told);
+    outputs.publish(plumber);
     for (outcome, reply) in outcomes.into_iter().zip(replies) {
         drop(reply.send(outcome));
     }
 }
 
-async fn obey(plumber: &mut Plumber, command: Command, told: &Told) {
-    // A caller that stopped waiting is no error here: the work is done and journalled.
-    match command {
-        Command::SetRoutes(learned) => {
-            plumber.set_routes(learned);
-            look(plumber, Scope::Routing, told).await;
-        }
-        Command::SetHostPolicy(policy) => {
-            plumber.set_host_policy(&policy);
-            look(plumber, Scope::Routing, told).await;
-        }
-        Command::TryHostPolicy(policy, reply) => drop(reply.send(plumber.try_host_policy(&policy))),
-        Command::Settled(reply) => drop(reply.send(())),
-        Command::Reconcile(reply) => drop(reply.send(look(plumber, Scope::Everything, told).await)),
-        Command::Prepare(request, reply) => drop(reply.send(tell(plumber.prepare(&request).await, plumber, told))),
-        Command::Commit(lease, reply) => drop(reply.send(plumber.commit(lease))),
-        Command::Abort(lease, reply) => drop(reply.send(plumber.abort(lease).await)),
-        Command::Remove(name, reply) => drop(reply.send(tell(plumber.remove(&name).await, plumber, told))),
-        Command::Publish(requests, beside, reply) => {
-            drop(reply.send(tell(plumber.publish(&requests, &beside).await, plumber, told)))
-        }
-        Command::Unpublish(selector, reply) => {
-            drop(reply.send(tell(plumber.unpublish(&selector).await, plumber, told)))
-        }
-        Command::Published(reply) => drop(reply.send(plumber.published())),
-        Command::SetNames(endpoint, names, reply) => {
-            drop(reply.send(tell(plumber.set_names(&endpoint, &names), plumber, told)))
-        }
-        Command::SetServers(servers, reply) => {
-            plumber.set_servers(servers).await;
-            let _ = reply.send(());
-        }
-        Command::ChangeLabels(change, reply) => drop(reply.send(tell(plumber.change_labels(&change), plumber, told))),
-        Command::KernelTunnels(reply) => drop(reply.send(plumber.kernel_tunnels().await)),
-        Command::List(reply) => drop(reply.send(plumber.endpoints())),
-        Command::Hold(wanted, reply) => drop(reply.send(plumber.hold(&wanted))),
-        Command::ReleaseHeld(address, owner, reply) => drop(reply.send(plumber.release_held(address, &owner))),
-        Command::AddressBook(reply) => drop(reply.send(plumber.address_book())),
-        Command::JoinNetwork(name, options, reply) => drop(reply.send(plumber.join_network(&name, options))),
-        Command::LeaveNetwork(name, reply) => drop(reply.send(plumber.leave_network(&name))),
-        Command::Usage(reply) => drop(reply.send(plumber.usage())),
-        Command::Addresses(reply) => drop(reply.send(plumber.addresses())),
-        Command::CheckAddresses(fix, reply) => drop(reply.send(plumber.check(fix).await)),
-        Command::Reserve(address, reply) => drop(reply.send(plumber.reserve(address))),
-        Command::Release(address, reply) => drop(reply.send(plumber.release(address))),
-        Command::Stop(_) => {}
-    }
-    tell_state(plumber, told);
-}
-
-/// Tells who works with it which ports are published and which names there are, before the caller hears the outcome.
-fn tell<T>(outcome: T, plumber: &Plumber, told: &Told) -> T {
-    tell_state(plumber, told);
-    outcome
-}
-
-fn tell_state(plumber: &Plumber, told: &Told) {
-    let openings = Openings { published: plumber.openings(), kept: plumber.kept().clone() };
-    told.openings.send_if_modified(|known| {
-        let changed = *known != openings;
-        *known = openings;
-        changed
-    });
-    let enclosed = plumber.enclosed();
-    told.enclosed.send_if_modified(|known| {
-        let changed = *known != enclosed;
-        *known = enclosed;
-        changed
-    });
-    let identities = plumber.identities();
-    told.identities.send_if_modified(|known| {
-        let changed = *known != identities;
-        *known = identities;
-        changed
-    });
-    let residents = plumber.residents();
-    told.residents.send_if_modified(|known| {
-        let changed = **known != residents;
-        if changed {
-            *known = Arc::new(residents);
-        }
-        changed
-    });
-    let names = plumber.names();
-    told.names.send_if_modified(|known| {
-        let changed = *known != names;
-        *known = names;
-        changed
-    });
-}
-
-async fn look(plumber: &mut Plumber, scope: Scope, told: &Told) -> Reconciled {
+async fn reconcile(plumber: &mut Plumber, scope: Scope, outputs: &Outputs) -> Reconciled {
     let outcome = plumber.reconcile(scope).await;
     if !outcome.changes.is_empty() {
         tracing::info!(changes = outcome.changes.join("; "), "host plumbing brought up to date");
     }
-    let mut known = told.problems.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = outputs.problems.lock().unwrap_or_else(PoisonError::into_inner);
     for problem in outcome.problems.iter().filter(|problem| !known.contains(problem)) {
         tracing::warn!(code = %problem.code, what = %problem.what, next = %problem.next, "host plumbing problem");
     }
     known.clone_from(&outcome.problems);
     drop(known);
-    tell_state(plumber, told);
+    outputs.publish(plumber);
     outcome
+}
+
+async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<Desired>, outputs: &Outputs) {
+    match command {
+        Command::Apply(desired) => {
+            // Only what changed is set: new routes must not take back a policy that is being tried meanwhile.
+            if applied.as_ref().is_none_or(|applied| applied.routes != desired.routes) {
+                plumber.set_routes(desired.routes.clone());
+            }
+            if applied.as_ref().is_none_or(|applied| !Arc::ptr_eq(&applied.host_policy, &desired.host_policy)) {
+                plumber.set_host_policy(&desired.host_policy);
+            }
+            *applied = Some(desired);
+            reconcile(plumber, Scope::Routing, outputs).await;
+        }
+        Command::Prepare(request, reply) => prepare(plumber, vec![(request, reply)], outputs).await,
+        Command::Run(job) => job(plumber, outputs).await,
+        // The loop ends on it.
+        Command::Stop(_) => {}
+    }
+}
+
+impl Outputs {
+    /// Wakes the watchers of whatever has changed.
+    fn publish(&self, plumber: &Plumber) {
+        send_if_changed(&self.openings, Openings { published: plumber.openings(), kept: plumber.kept().clone() });
+        send_if_changed(&self.enclosed, plumber.enclosed());
+        send_if_changed(&self.labels, plumber.identities());
+        send_if_changed(&self.residents, Arc::new(plumber.residents()));
+        send_if_changed(&self.names, plumber.names());
+    }
+}
+
+fn send_if_changed<T: PartialEq>(sender: &watched::Sender<T>, value: T) {
+    sender.send_if_modified(|known| {
+        let changed = *known != value;
+        if changed {
+            *known = value;
+        }
+        changed
+    });
 }

@@ -158,7 +158,7 @@ impl Director {
         self.policy.is_trying = true;
         let (plumbing, changes) = (self.parts.plumbing.clone(), self.parts.director.changes.clone());
         tokio::spawn(async move {
-            let outcome = plumbing.try_host_policy(wanted).await;
+            let outcome = plumbing.change(async move |plumber| plumber.try_host_policy(&wanted)).await;
             let outcome = outcome.map_err(|error| PolicyRefusal::System(error.to_string()));
             // The director may have ended meanwhile.
             let _ = changes.send(Change::Policy(PolicyChange::Tried { rules, read, outcome })).await;
@@ -195,7 +195,7 @@ impl Director {
                     let tracker = self.policy.tracker.clone();
                     self.parts.policy_state.state.store(Arc::new(PolicyState { tracker, rules: read }));
                     // A rebuild in between may have given the kernel the old one again.
-                    self.host_policy = None;
+                    self.desired = None;
                     self.rebuild();
                 }
                 self.policy.has_moved = true;

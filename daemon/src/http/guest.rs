@@ -141,7 +141,7 @@ impl Face {
 
     /// The endpoint that has an address.
     async fn attachment_at(&self, address: IpAddr) -> Result<Attachment, Refusal> {
-        let leases = self.parts.plumbing.endpoints().await;
+        let leases = self.parts.plumbing.read(|plumber| plumber.endpoints()).await;
         let leases = leases.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         let lease = leases.into_iter().find(|lease| lease.addresses.contains(&address));
         let lease = lease.ok_or_else(|| forbidden("this container is no longer attached to the overlay"))?;

@@ -53,7 +53,7 @@ impl CaptureRequests {
         let addresses = match &request.container {
             None => None,
             Some(name) => {
-                let leases = self.plumbing.endpoints().await.unwrap_or_default();
+                let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
                 let found = leases.into_iter().find(|lease| lease.name == *name);
                 Some(found.ok_or_else(|| not_found("endpoint", name, "overlayctl endpoint list"))?.addresses)
             }

@@ -34,7 +34,11 @@ impl DnsRequests {
         match request {
             DnsRequest::Status => Ok(Response::Dns(self.dns_status())),
             DnsRequest::SetNames { endpoint, names } => {
-                let changed = self.plumbing.set_names(endpoint, names).await.map_err(ApiError::from)?;
+                let changed = self
+                    .plumbing
+                    .change(async move |plumber| plumber.set_names(&endpoint, &names))
+                    .await
+                    .map_err(ApiError::from)?;
                 Ok(done(changed, Vec::new()))
             }
         }

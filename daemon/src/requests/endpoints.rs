@@ -75,7 +75,7 @@ impl EndpointRequests {
         // Before the caller can let the container send anything.
         if let Err(error) = self.labels_in_force().await {
             // What cannot be undone now expires by itself.
-            let _ = self.plumbing.abort(lease.id).await;
+            let _ = self.plumbing.change(async move |plumber| plumber.abort(lease.id).await).await;
             return Err(error);
         }
         self.rates.prune_limits().await;
@@ -99,21 +99,26 @@ impl EndpointRequests {
     }
 
     pub(super) async fn endpoint_commit(&self, lease: u64) -> Result<Response, ApiError> {
-        let lease = self.plumbing.commit(lease).await.map_err(|error| refused(&error))?;
+        let lease =
+            self.plumbing.change(async move |plumber| plumber.commit(lease)).await.map_err(|error| refused(&error))?;
         let addresses = lease.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         self.events.info("endpoint-attached", Some(&lease.name), format!("it has {addresses}"));
         Ok(done(true, Vec::new()))
     }
 
     pub(super) async fn endpoint_abort(&self, lease: u64) -> Result<Response, ApiError> {
-        self.plumbing.abort(lease).await.map_err(|error| refused(&error))?;
+        self.plumbing.change(async move |plumber| plumber.abort(lease).await).await.map_err(|error| refused(&error))?;
         Ok(done(true, Vec::new()))
     }
 
     pub(super) async fn endpoint_remove(&self, name: &str) -> Result<Response, ApiError> {
         // The director ends them too, and may be first.
+        let endpoint = name.to_owned();
         let is_serving = self.service_state.registry.is_attached(name);
-        self.plumbing.remove(name.to_owned()).await.map_err(|error| refused(&error))?;
+        self.plumbing
+            .change(async move |plumber| plumber.remove(&endpoint).await)
+            .await
+            .map_err(|error| refused(&error))?;
         if is_serving {
             let residents = self.plumbing.residents().borrow().clone();
             self.service_state.registry.keep_attached(&residents);
@@ -127,7 +132,12 @@ impl EndpointRequests {
 
     pub(super) async fn endpoint_label(&self, change: LabelChange) -> Result<Response, ApiError> {
         let name = change.endpoint.clone();
-        if !self.plumbing.change_labels(change).await.map_err(|error| refused(&error))? {
+        if !self
+            .plumbing
+            .change(async move |plumber| plumber.change_labels(&change))
+            .await
+            .map_err(|error| refused(&error))?
+        {
             return Ok(done(false, Vec::new()));
         }
         self.labels_in_force().await?;
@@ -156,7 +166,7 @@ impl EndpointRequests {
     }
 
     pub(super) async fn endpoint_list(&self) -> Result<Response, ApiError> {
-        let leases = self.plumbing.endpoints().await.map_err(|error| refused(&error))?;
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.map_err(|error| refused(&error))?;
         let shown = leases.iter().filter(|lease| lease.state != LeaseState::Cooling).map(Lease::to_info);
         Ok(Response::Endpoints(shown.collect()))
     }

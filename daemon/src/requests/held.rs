@@ -12,18 +12,22 @@ use crate::requests::endpoints::EndpointRequests;
 impl EndpointRequests {
     pub(super) async fn address_hold(&self, wanted: AddressHold) -> Result<Response, ApiError> {
         let before = self.plumbing.own_networks();
-        let held = self.plumbing.hold(wanted).await;
+        let held = self.plumbing.change(async move |plumber| plumber.hold(&wanted)).await;
         self.tell_of_blocks(&before).await?;
         Ok(Response::Held(held.map_err(|error| refused(&self.with_owner(error)))?))
     }
 
     pub(super) async fn address_release(&self, owner: String, address: IpAddr) -> Result<Response, ApiError> {
-        let had = self.plumbing.release_held(address, owner).await.map_err(|error| refused(&error))?;
+        let had = self
+            .plumbing
+            .change(async move |plumber| plumber.release_held(address, &owner))
+            .await
+            .map_err(|error| refused(&error))?;
         Ok(done(had, Vec::new()))
     }
 
     pub(super) async fn address_list(&self) -> Result<Response, ApiError> {
-        let book = self.plumbing.address_book().await.map_err(|error| refused(&error))?;
+        let book = self.plumbing.read(|plumber| plumber.address_book()).await.map_err(|error| refused(&error))?;
         let services = self.settings.config.load().services.cidr.clone();
         Ok(Response::Addresses(AddressBook { services, ..book }))
     }

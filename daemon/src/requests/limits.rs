@@ -87,7 +87,7 @@ impl LimitRequests {
         if let Some(prefix) = address.ok().or_else(|| selector.parse::<Prefix>().ok()) {
             return Ok(Target::Prefix(prefix));
         }
-        let leases = self.plumbing.endpoints().await.unwrap_or_default();
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let lease = leases.into_iter().find(|lease| lease.name == selector && lease.state != LeaseState::Cooling);
         let lease = lease.ok_or_else(|| not_found("endpoint", selector, "overlayctl endpoint list"))?;
         let prefixes = lease.addresses.iter().copied().map(Prefix::host).collect();
@@ -96,7 +96,7 @@ impl LimitRequests {
 
     /// Takes away the limits of containers that are gone: their addresses may be given to others.
     pub(super) async fn prune_limits(&self) {
-        let Ok(leases) = self.plumbing.endpoints().await else { return };
+        let Ok(leases) = self.plumbing.read(|plumber| plumber.endpoints()).await else { return };
         match self.limits.prune(&leases) {
             Ok(false) => {}
             Ok(true) => self.rebuild().await,

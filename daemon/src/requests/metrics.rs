@@ -120,7 +120,7 @@ impl MetricsPage {
         let (hosts, containers) = self.name_state.zone.load().count();
         page.count(Metric::DnsNames, &["host"], hosts as u64);
         page.count(Metric::DnsNames, &["container"], containers as u64);
-        let ports = self.plumbing.published().await.map_or(0, |ports| ports.len());
+        let ports = self.plumbing.read(|plumber| plumber.published()).await.map_or(0, |ports| ports.len());
         page.count(Metric::PortsPublished, &[], ports as u64);
         for (code, count) in self.http_figures.answered() {
             page.count(Metric::HttpRequests, &[code], count);

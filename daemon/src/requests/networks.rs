@@ -91,7 +91,11 @@ impl NetworkRequests {
             pool,
         });
         let plumbing = &self.plumbing;
-        let changed = plumbing.join_network(name.clone(), options).await.map_err(ApiError::from)?;
+        let network = name.clone();
+        let changed = plumbing
+            .change(async move |plumber| plumber.join_network(&network, options))
+            .await
+            .map_err(ApiError::from)?;
         if changed {
             self.announce_networks().await?;
             self.events.info("network-created", Some(&name), "asked for");
@@ -150,7 +154,9 @@ impl NetworkRequests {
                 "leave it alone",
             ));
         }
-        let left = self.plumbing.leave_network(name.clone()).await.map_err(ApiError::from)?;
+        let network = name.clone();
+        let left =
+            self.plumbing.change(async move |plumber| plumber.leave_network(&network)).await.map_err(ApiError::from)?;
         let others = self.other_hosts(&name);
         if !left {
             if others.is_empty() {
@@ -192,7 +198,7 @@ impl NetworkRequests {
     }
 
     async fn networks(&self, wanted: impl Fn(&str) -> bool) -> Result<Vec<NetworkInfo>, ApiError> {
-        let leases = self.plumbing.endpoints().await.map_err(ApiError::from)?;
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.map_err(ApiError::from)?;
         let endpoints = |name: &str| {
             let of_network = leases.iter().filter(|lease| lease.network_name() == name);
             of_network.map(|lease| lease.name.clone()).collect::<Vec<_>>()

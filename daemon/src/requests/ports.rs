@@ -29,7 +29,10 @@ impl PortRequests {
             NatRequest::PublishAll(requests) => self.publish(requests, Vec::new()).await,
             NatRequest::PublishBeside { ports, sockets } => self.publish(ports, sockets).await,
             NatRequest::Unpublish(selector) => {
-                let gone = plumbing.unpublish(selector).await.map_err(ApiError::from)?;
+                let gone = plumbing
+                    .change(async move |plumber| plumber.unpublish(&selector).await)
+                    .await
+                    .map_err(ApiError::from)?;
                 if !gone.is_empty() {
                     self.in_force().await?;
                 }
@@ -41,12 +44,18 @@ impl PortRequests {
                     gone.iter().map(|port| format!("{port} is not published any more")).collect(),
                 ))
             }
-            NatRequest::List => Ok(Response::PublishedPorts(plumbing.published().await.map_err(ApiError::from)?)),
+            NatRequest::List => Ok(Response::PublishedPorts(
+                plumbing.read(|plumber| plumber.published()).await.map_err(ApiError::from)?,
+            )),
         }
     }
 
     async fn publish(&self, requests: Vec<PublishRequest>, beside: Vec<u64>) -> Result<Response, ApiError> {
-        let ports = self.plumbing.publish(requests, beside).await.map_err(ApiError::from)?;
+        let ports = self
+            .plumbing
+            .change(async move |plumber| plumber.publish(&requests, &beside).await)
+            .await
+            .map_err(ApiError::from)?;
         // Also when none is new: a caller that asks again may not have waited for the first answer.
         self.in_force().await?;
         for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {

@@ -214,7 +214,7 @@ impl StatusReport {
         } else {
             Health::Healthy
         };
-        let endpoints = self.plumbing.endpoints().await.map_or(0, |leases| leases.len() as u32);
+        let endpoints = self.plumbing.read(|plumber| plumber.endpoints()).await.map_or(0, |leases| leases.len() as u32);
         Status {
             health,
             ready: self.missing().is_empty(),

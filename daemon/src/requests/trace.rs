@@ -70,7 +70,7 @@ pub(crate) struct Tracer {
 
 impl Tracer {
     pub(super) async fn trace(&self, request: &TraceRequest) -> Result<Response, ApiError> {
-        let leases = self.plumbing.endpoints().await.unwrap_or_default();
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let (from, to) = self.ends(request, &leases)?;
         let echo = if from.is_ipv4() { 1 } else { 58 };
         let protocol = match request.protocol {
@@ -472,7 +472,7 @@ impl Tracer {
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };
-        let leases = self.plumbing.endpoints().await.unwrap_or_default();
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let mut path = self.part(packet, part, &leases);
         // The last step decides, so it is kept whatever else has to go.
         while path.len() > gossip::trace::MAX_STEPS {

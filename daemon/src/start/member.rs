@@ -205,7 +205,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     for problem in &first.problems {
         tracing::warn!(code = problem.code, why = %problem.why, next = %problem.next, "{}", problem.what);
     }
-    let kernel_tunnels = plumbing.kernel_tunnels().await.unwrap_or_default();
+    let kernel_tunnels = plumbing.change(async move |plumber| plumber.kernel_tunnels().await).await.unwrap_or_default();
     if !kernel_tunnels.is_empty()
         && let Err(error) = refuse_kernel_tunnels(&config, &kernel_tunnels)
     {
@@ -344,7 +344,11 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         .await
         .map(|server| tokio::spawn(server.run(Arc::clone(&backend.metrics_page), stopped.clone())));
     let names = serve_names(&parts, stopped.clone(), &mut servers);
-    if parts.plumbing.set_servers(servers).await.is_err() {
+    let led = parts.plumbing.change(async move |plumber| {
+        plumber.set_servers(servers).await;
+        Ok(())
+    });
+    if led.await.is_err() {
         tracing::warn!("questions of containers are not led to this host's servers: the host plumbing has stopped");
     }
     let check_parts = Arc::new(CheckParts {
@@ -687,8 +691,7 @@ fn director(
         changes: inputs.changes,
         underlay: Underlay::default(),
         endpoints,
-        learned: None,
-        host_policy: None,
+        desired: None,
         labels_published,
         host_policy_taken: true,
         host_policies_given: 0,
