@@ -9,9 +9,11 @@ pub mod api;
 pub mod client;
 pub mod codes;
 pub mod frame;
+pub mod problem_codes;
 pub mod time;
 
 pub use api::{ApiError, Event, Request, Response};
 pub use client::{Client, ControlError};
 pub use codes::Code;
+pub use problem_codes::ProblemCode;
 pub use time::Timestamp;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_control::ApiError;
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use parking_lot::Mutex;
 
@@ -47,7 +48,7 @@ impl ProblemBoard {
     /// Records why state was not saved, or that it was; returns the problems of before.
     pub(crate) fn set_unsaved(&self, reporter: Reporter, error: Option<&ApiError>) -> Vec<Problem> {
         let problem = |error: &ApiError| Problem {
-            code: "STATE_NOT_SAVED".to_owned(),
+            code: ProblemCode::StateNotSaved.into(),
             what: "state cannot be stored; packets flow, and hosts cannot be admitted".to_owned(),
             why: error.why.clone(),
             next: error.next.clone(),

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::Services;
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
@@ -323,7 +324,7 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
     let mut problems = Vec::new();
     if !defined.is_empty() {
         problems.push(Problem {
-            code: "SERVICE_REFUSED".to_owned(),
+            code: ProblemCode::ServiceRefused.into(),
             what: format!("what the file says of these services does not count: {}", defined.join(", ")),
             why: "this host's certificate does not give it the right to write for the whole cluster".to_owned(),
             next: "define them on a host with the right `policy` (`overlayctl cert list` shows them), and take [service.NAME] \
@@ -333,7 +334,7 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
     }
     if !instances.is_empty() {
         problems.push(Problem {
-            code: "INSTANCE_REFUSED".to_owned(),
+            code: ProblemCode::InstanceRefused.into(),
             what: format!("nobody is told of these instances of the file: {}", instances.join(", ")),
             why: format!("this host's certificate grants it only services like {}", granted.unwrap_or_default()),
             next: "run them on a host that may, or invite this one anew with another label `services`".to_owned(),
@@ -342,7 +343,7 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
     problems
 }
 
-const WITHOUT_CONTAINER: &str = "INSTANCE_WITHOUT_CONTAINER";
+const WITHOUT_CONTAINER: &str = ProblemCode::InstanceWithoutContainer.name();
 
 /// An instance gets no clients because its container has gone.
 fn without_container(homeless: &Homeless) -> Problem {
@@ -358,7 +359,7 @@ fn without_container(homeless: &Homeless) -> Problem {
     }
 }
 
-const UNREACHABLE: &str = "INSTANCE_UNREACHABLE";
+const UNREACHABLE: &str = ProblemCode::InstanceUnreachable.name();
 
 /// An instance gets no clients because none could connect to it.
 fn unreachable(id: &str, cause: Unreachable) -> Problem {

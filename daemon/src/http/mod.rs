@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use axum::Router;
 use overlay_config::ContainerAccess;
+use overlay_control::ProblemCode;
 use overlay_control::api::{PortProtocol, Problem};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::ports::table::{OwnServer, SERVICES_PORT};
@@ -174,7 +175,7 @@ pub(crate) fn start(
     stop: watch::Receiver<bool>,
 ) -> Result<(Vec<OwnServer>, JoinHandle<()>), Problem> {
     let problem = |error: std::io::Error| Problem {
-        code: "HTTP_LISTEN".to_owned(),
+        code: ProblemCode::HttpListen.into(),
         what: format!("services cannot be had by HTTP at {address}"),
         why: error.to_string(),
         next: "free the address, or set services.http to another one or to \"off\", and restart overlayd".to_owned(),

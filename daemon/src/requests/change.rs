@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::{Config, Endpoint, ForeignPeer, OriginLayer, Problems};
+use overlay_control::ProblemCode;
 use overlay_control::api::{ConfigText, EncapsulationSetting, Response};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
@@ -198,7 +199,10 @@ impl ConfigRequests {
         match tokio::time::timeout(PLUMBING_WAIT, self.plumbing.settled()).await {
             Ok(Ok(())) => {
                 let problems = self.plumbing.problems();
-                problems.into_iter().find(|problem| problem.code == "PLUMBING").map(|problem| problem.what)
+                problems
+                    .into_iter()
+                    .find(|problem| problem.code == ProblemCode::Plumbing.name())
+                    .map(|problem| problem.what)
             }
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some("the kernel is still loading the rules between containers and this host".to_owned()),

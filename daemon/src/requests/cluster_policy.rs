@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use overlay_config::Role;
+use overlay_control::ProblemCode;
 use overlay_control::api::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
     PolicyWritten, Problem, Response,
@@ -222,7 +223,7 @@ impl ClusterPolicyRequests {
                 None => "this host's own policy stays in force".to_owned(),
             };
             problems.push(Problem {
-                code: "POLICY_REFUSED".to_owned(),
+                code: ProblemCode::PolicyRefused.into(),
                 what: format!("revision {} of the cluster's policy is not in force here: {in_force}", newest.revision),
                 why: refusal.to_string(),
                 next: "bring overlayd here to the release of the host that published it, or publish rules that all \
@@ -241,7 +242,7 @@ impl ClusterPolicyRequests {
             refusing.sort();
             if !refusing.is_empty() {
                 problems.push(Problem {
-                    code: "POLICY_NOT_EVERYWHERE".to_owned(),
+                    code: ProblemCode::PolicyNotEverywhere.into(),
                     what: format!(
                         "revision {} of the cluster's policy is not in force on {}",
                         newest.revision,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::ApiError;
+use overlay_control::ProblemCode;
 use overlay_control::api::{DnsRequest, DnsStatus, Problem, Response};
 use overlay_plumbing::PlumbingHandle;
 
@@ -70,7 +71,7 @@ impl DnsRequests {
 pub(super) fn problem(name_state: &NameState, settings: &Settings) -> Option<Problem> {
     let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
     Some(Problem {
-        code: "DNS_FORWARD".to_owned(),
+        code: ProblemCode::DnsForward.into(),
         what: "containers get no names of the outside".to_owned(),
         why: format!("/etc/resolv.conf names no server that this host can ask: {}", servers.join(", ")),
         next:

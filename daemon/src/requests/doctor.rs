@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_config::Role;
+use overlay_control::ProblemCode;
 use overlay_control::api::{
     ControlState, DataState, DoctorMode, Finding, FindingStatus, PeerStatus, Problem, Response,
 };
@@ -28,16 +29,16 @@ use crate::settings::Settings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are as somebody wants them.
 const ASKED_FOR: [&str; 10] = [
-    "ALONE",
-    "BRIDGE_UNFILTERED",
-    "CLOCK",
-    "FORWARD_DROPPED",
+    ProblemCode::Alone.name(),
+    ProblemCode::BridgeUnfiltered.name(),
+    ProblemCode::Clock.name(),
+    ProblemCode::ForwardDropped.name(),
     INPUT_DROPPED,
     RULE_CONFLICT,
-    "SYSCTL",
-    "MTU_IPV6",
-    "NO_BACKUP",
-    "NO_OFFLOAD",
+    ProblemCode::Sysctl.name(),
+    ProblemCode::MtuIpv6.name(),
+    ProblemCode::NoBackup.name(),
+    ProblemCode::NoOffload.name(),
 ];
 
 /// Runs `doctor`.

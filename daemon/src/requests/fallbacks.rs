@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use overlay_control::ProblemCode;
 use overlay_control::api::{Finding, FindingStatus, Problem};
 use overlay_dataplane::probing::Runs;
 use overlay_forwarder::kernel::Release;
@@ -13,7 +14,7 @@ use crate::packet_path::PacketPath;
 
 /// Peers that a message names; the rest are counted.
 const NAMED: usize = 3;
-const PATH_MTU: &str = "PATH_MTU";
+const PATH_MTU: &str = ProblemCode::PathMtu.name();
 
 /// Every fault that is worked around right now.
 pub(super) fn all(packet_path: &PacketPath) -> Vec<Problem> {
@@ -34,7 +35,7 @@ pub(super) fn all(packet_path: &PacketPath) -> Vec<Problem> {
     let faults = &packet_path.shared.offload_faults;
     if faults.refused.is_recent(packet_path.shared.millis(Instant::now())) {
         all.push(Problem {
-            code: "JOINING_REFUSED".to_owned(),
+            code: ProblemCode::JoiningRefused.into(),
             what: "packets are delivered to containers one by one, which is slower".to_owned(),
             why: "the kernel refuses joined packets at the TUN device, as some releases of mid-2024 do".to_owned(),
             next: "update the kernel".to_owned(),
@@ -42,7 +43,7 @@ pub(super) fn all(packet_path: &PacketPath) -> Vec<Problem> {
     }
     if faults.tunnels_lose_joined_udp {
         all.push(Problem {
-            code: "UDP_JOINING_OFF".to_owned(),
+            code: ProblemCode::UdpJoiningOff.into(),
             what: "UDP datagrams are delivered to containers one by one, which is slower".to_owned(),
             why: "this kernel drops joined datagrams that are meant for a tunnel device, such as VXLAN".to_owned(),
             next: "update the kernel to Linux 6.8.5 or later".to_owned(),
@@ -54,7 +55,7 @@ pub(super) fn all(packet_path: &PacketPath) -> Vec<Problem> {
 /// The one such fault that loses packets.
 pub(super) fn problem(packet_path: &PacketPath) -> Option<Problem> {
     packet_path.shared.offload_faults.inseparable.is_recent(packet_path.shared.millis(Instant::now())).then(|| Problem {
-        code: "UDP_JOINED".to_owned(),
+        code: ProblemCode::UdpJoined.into(),
         what: "bursts of UDP that arrive in GRE or IPIP are dropped".to_owned(),
         why: "their checksums are wrong, as when a network interface has joined them, and without eBPF they cannot be \
               separated again"
@@ -118,7 +119,7 @@ fn path_mtu(mtu: u16, names: Vec<&str>) -> Problem {
 
 fn runs_spoiled(names: Vec<&str>) -> Problem {
     Problem {
-        code: "SEGMENTATION_OFF".to_owned(),
+        code: ProblemCode::SegmentationOff.into(),
         what: format!("datagrams to {} are sent one by one, which is slower", list(names)),
         why: "they are lost when the kernel or the network card cuts them from one buffer (UDP segmentation offload)"
             .to_owned(),

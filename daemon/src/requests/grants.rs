@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use overlay_control::ProblemCode;
 use overlay_control::api::{CertificateInfo, Problem, Response};
 use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{GrantRefusal, Taken, grants_after};
@@ -76,10 +77,10 @@ impl MembershipRequests {
                 Err(why) => (why.to_string(), withdraw),
             };
             let what = format!("this host announces {prefix} without a grant, so members ignore it");
-            Some(Problem { code: "ROUTE_NOT_GRANTED".to_owned(), what, why, next })
+            Some(Problem { code: ProblemCode::RouteNotGranted.into(), what, why, next })
         });
         let shadowed = view.shadowed.iter().map(|host| Problem {
-            code: "CERTIFICATE_HIDDEN".to_owned(),
+            code: ProblemCode::CertificateHidden.into(),
             what: format!("the [[member]] entry of {} hides its certificate", self.gossip_view.name_of(*host, &self.peer_table)),
             why: "this host goes by the entry alone: it ignores the member's grants and rights, and cannot renew it".to_owned(),
             next: "remove the entry and reload; use `overlayctl route grant` for networks and `overlayctl peer set` for an address"

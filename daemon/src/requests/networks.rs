@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_control::ProblemCode;
 use overlay_control::api::{NetworkCreate, NetworkHost, NetworkInfo, NetworkRequest, Problem, Response};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
@@ -242,13 +243,13 @@ pub(super) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
     let unfiltered =
         view.networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge && is_here(network));
     let unfiltered = unfiltered.map(|(name, _)| Problem {
-        code: "BRIDGE_UNFILTERED".to_owned(),
+        code: ProblemCode::BridgeUnfiltered.into(),
         what: format!("containers of network {name} on this host are not filtered from each other"),
         why: "the network is of mode bridge, as it was made".to_owned(),
         next: "make it anew without --mode bridge where its containers do not trust each other".to_owned(),
     });
     let disputed = disputed.map(|(name, network)| Problem {
-        code: "NETWORK_CONFLICT".to_owned(),
+        code: ProblemCode::NetworkConflict.into(),
         what: format!("hosts want different things of network {name}; it is {}", words(&network.options)),
         why: said(network).join("; "),
         next: format!(

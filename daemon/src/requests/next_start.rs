@@ -2,6 +2,7 @@
 //! only at the next boot or upgrade.
 
 use overlay_config::{Config, Role, secret};
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 
 use crate::errors::{config_error, on_one_line};
@@ -37,7 +38,7 @@ fn unusable_key(config: &Config) -> Option<Problem> {
 
 fn stopped_by(path: &std::path::Path, why: String, next: &str) -> Problem {
     Problem {
-        code: "NEXT_START".to_owned(),
+        code: ProblemCode::NextStart.into(),
         what: format!("{} would keep this host out of the overlay after a restart", path.display()),
         why,
         next: next.to_owned(),

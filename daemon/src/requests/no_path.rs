@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::gossip::body::FEATURE_NAT;
@@ -91,7 +92,7 @@ pub(super) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
     let has_left = |member: &MemberView| member.down_reason == Some(DownReason::Left);
     let is_alone = members.iter().all(is_silent) && !members.iter().all(has_left);
     is_alone.then(|| Problem {
-        code: "ALONE".to_owned(),
+        code: ProblemCode::Alone.into(),
         what: "no member answers this host".to_owned(),
         why: "all are down or have other addresses than before, the network between fails, or this host was revoked or \
               forgotten while it was away"

@@ -1,5 +1,6 @@
 //! What is wrong with a peer, why, and what to do about it.
 
+use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::PathPeer;
@@ -34,7 +35,7 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
     if is_known_by_others || member.state == MemberState::Degraded {
         let NoPath { why, next, .. } = explain();
         problems.push(Problem {
-            code: "NO_DIRECT_PATH".to_owned(),
+            code: ProblemCode::NoDirectPath.into(),
             what: format!("{} is known through other members and does not answer this host", member.name),
             why,
             next,
@@ -54,7 +55,7 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
                 Authority::Certificate(_) => ("or its address has changed", String::new()),
             };
             problems.push(Problem {
-                code: "MEMBER_UNHEARD".to_owned(),
+                code: ProblemCode::MemberUnheard.into(),
                 what: format!("{} has not answered since overlayd started here", member.name),
                 why: format!("{why}: it does not run, UDP {port} is closed on the way, {or}"),
                 next: format!("{next}{and}"),
@@ -63,7 +64,7 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
         ControlState::Down => {
             let NoPath { why, next, .. } = explain();
             problems.push(Problem {
-                code: "MEMBER_DOWN".to_owned(),
+                code: ProblemCode::MemberDown.into(),
                 what: format!("{} does not answer", member.name),
                 why: match member.down_reason {
                     Some(DownReason::Left) => DownReason::Left.name().to_owned(),
@@ -76,7 +77,7 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
     }
     if status.control == ControlState::Up && status.data == DataState::Down {
         problems.push(Problem {
-            code: "DATA_DOWN".to_owned(),
+            code: ProblemCode::DataDown.into(),
             what: format!("gossip reaches {} and packets do not come back", member.name),
             why: match (status.encapsulation, status.arriving == DataState::Up) {
                 (Encapsulation::Wireguard, false) => {
@@ -98,7 +99,7 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
         && status.control == ControlState::Up
     {
         problems.push(Problem {
-            code: "PLAIN_REFUSED".to_owned(),
+            code: ProblemCode::PlainRefused.into(),
             what: format!("{asked} is asked for with {} and WireGuard is used", member.name),
             why: if is_trusted {
                 "the stronger of what both ends allow is used, and a plain kind needs both underlay addresses inside trusted_underlay on both hosts".to_owned()
@@ -114,7 +115,7 @@ pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsu
     }
     if !status.encapsulation.is_encrypted() {
         problems.push(Problem {
-            code: "UNAUTHENTICATED_UNDERLAY".to_owned(),
+            code: ProblemCode::UnauthenticatedUnderlay.into(),
             what: format!("packets to {} are neither encrypted nor authenticated", member.name),
             why: format!("{} is in use, as the configuration asks", status.encapsulation),
             next: format!(
@@ -144,7 +145,7 @@ pub(super) fn of_sizes(
     let name = &status.name;
     if let Some(theirs) = theirs.filter(|theirs| *theirs < Mtu::IPV6_MIN) {
         return Some(Problem {
-            code: "PEER_MTU_IPV6".to_owned(),
+            code: ProblemCode::PeerMtuIpv6.into(),
             what: format!("the overlay's MTU of {theirs} on {name} is too small for IPv6"),
             why: "the kernel there turns IPv6 off on a device of less than 1280 bytes".to_owned(),
             next: format!("set overlay.mtu to 1280 or more on {name}, or leave it out there"),
@@ -155,7 +156,7 @@ pub(super) fn of_sizes(
     if path.probed.is_some_and(|probed| inner.get() < probed.ceiling) {
         let mtu = inner.get() + overhead;
         return Some(Problem {
-            code: "IPV6_FRAGMENTED".to_owned(),
+            code: ProblemCode::Ipv6Fragmented.into(),
             what: format!(
                 "IPv6 packets of {} to 1280 bytes to {name} need fragments, and may be lost",
                 inner.get() + 1
@@ -167,7 +168,7 @@ pub(super) fn of_sizes(
         });
     }
     Some(Problem {
-        code: "IPV6_FRAGMENTED".to_owned(),
+        code: ProblemCode::Ipv6Fragmented.into(),
         what: format!("IPv6 packets of {} to 1280 bytes travel to {name} in two fragments", inner.get() + 1),
         why: format!(
             "the way there leaves {inner} bytes inside {}, and IPv6 needs 1280 (RFC 8200, section 5)",

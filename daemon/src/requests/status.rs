@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::{PublicKey, Role};
-use overlay_control::Code;
+use overlay_control::ProblemCode;
 use overlay_control::api::{
     ControlState, DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo,
 };
@@ -20,8 +20,7 @@ use overlay_plumbing::firewall::input::INPUT_DROPPED;
 use overlay_routing::gossip::MemberState;
 use overlay_wire::Mtu;
 
-use super::no_path;
-use super::{fallbacks, networks};
+use super::{fallbacks, networks, no_path};
 use crate::clock::{EARLIEST_UNIX, unix_ms};
 use crate::discovery::names::NameState;
 use crate::gossip_view::GossipView;
@@ -43,9 +42,9 @@ const FOREIGN_IDLE: Duration = Duration::from_secs(180);
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
 
 /// The problem of a cluster whose authority is on one disk only: worth a word, and packets flow as they should.
-const NO_BACKUP: &str = "NO_BACKUP";
+const NO_BACKUP: &str = ProblemCode::NoBackup.name();
 /// The problem of a foreign peer whose preshared key cannot be read.
-pub(super) const PRESHARED_KEY: &str = "PRESHARED_KEY";
+pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 
 /// Says how this host is.
 #[derive(Debug)]
@@ -109,7 +108,7 @@ impl StatusReport {
         problems.extend(self.problem_board.of(&[Reporter::Issuer, Reporter::Keeper, Reporter::Epoch]));
         for damage in self.member_state.store.damage() {
             problems.push(Problem {
-                code: "STATE_DAMAGED".to_owned(),
+                code: ProblemCode::StateDamaged.into(),
                 what: "a copy of a state file was damaged and is written anew from the other".to_owned(),
                 why: damage.clone(),
                 next: "look at the disk; the message goes away with a restart".to_owned(),
@@ -122,7 +121,7 @@ impl StatusReport {
         problems.extend(self.problem_board.of(&[Reporter::Services]));
         if self.member_state.revoked.load().contains(&self.host_facts.id) {
             problems.push(Problem {
-                code: "REVOKED".to_owned(),
+                code: ProblemCode::Revoked.into(),
                 what: "this host is revoked".to_owned(),
                 why: "an authority cut it off for good: no member talks to it".to_owned(),
                 next: "`overlayctl leave`, then `overlayctl join` with a new token".to_owned(),
@@ -132,7 +131,7 @@ impl StatusReport {
         }
         if self.member_state.is_clock_suspect.load(Relaxed) {
             problems.push(Problem {
-                code: "CLOCK".to_owned(),
+                code: ProblemCode::Clock.into(),
                 what: "this host's clock must be wrong, or all certificates have ended".to_owned(),
                 why: "most certificates are out of their time at once; they all count for now".to_owned(),
                 next: "set the clock: `timedatectl set-ntp true`; where it is right, as after a month switched off, renew the \
@@ -147,7 +146,7 @@ impl StatusReport {
             .any(|certificate| certificate.own && certificate.state == "expired")
         {
             problems.push(Problem {
-                code: "CERTIFICATE_EXPIRED".to_owned(),
+                code: ProblemCode::CertificateExpired.into(),
                 what: "this host's certificate has expired".to_owned(),
                 why: "no issuer renewed it; packets flow, and nothing new can be announced".to_owned(),
                 next: "bring an issuer up, or `overlayctl ca import FILE` on a member, then `overlayctl cert renew`"
@@ -270,7 +269,7 @@ impl StatusReport {
         problems.extend(super::next_start::problem(&self.settings));
         if let Some(why) = self.flow_saves.problem.lock().clone() {
             problems.push(Problem {
-                code: "FLOWS_NOT_SAVED".to_owned(),
+                code: ProblemCode::FlowsNotSaved.into(),
                 what: "tracked flows cannot be saved for a restart".to_owned(),
                 why,
                 next: format!(
@@ -281,7 +280,7 @@ impl StatusReport {
         }
         if config.overlay.offload && self.host_facts.offload == Offload::None {
             problems.push(Problem {
-                code: "NO_OFFLOAD".to_owned(),
+                code: ProblemCode::NoOffload.into(),
                 what: "the TUN device takes no super-packets".to_owned(),
                 why: "the kernel refused virtio-net headers; throughput is several times lower".to_owned(),
                 next: "use a kernel from Linux 4.x on with TUN offloads, or set overlay.offload = false".to_owned(),
@@ -289,7 +288,7 @@ impl StatusReport {
         }
         if unix_ms() < EARLIEST_UNIX * 1000 {
             problems.push(Problem {
-                code: Code::Clock.name().to_owned(),
+                code: ProblemCode::Clock.into(),
                 what: "the clock of this host is years behind".to_owned(),
                 why: "logs are wrong, and were its state lost, the next start would be refused".to_owned(),
                 next: "set the clock: timedatectl set-ntp true".to_owned(),
@@ -297,7 +296,7 @@ impl StatusReport {
         }
         if self.host_facts.mtu < Mtu::IPV6_MIN && config.node.prefixes.iter().any(|prefix| !prefix.is_ipv4()) {
             problems.push(Problem {
-                code: "MTU_IPV6".to_owned(),
+                code: ProblemCode::MtuIpv6.into(),
                 what: format!("the overlay's MTU of {} is too small for IPv6", self.host_facts.mtu),
                 why: "the kernel turns IPv6 off on a device of less than 1280 bytes (RFC 8200, section 5)".to_owned(),
                 next: "set overlay.mtu to 1280 or more, or leave it out; or use IPv4 prefixes only".to_owned(),
@@ -305,7 +304,7 @@ impl StatusReport {
         }
         for refused in self.gossip_view.view.load().rib.refused() {
             problems.push(Problem {
-                code: "CLAIM_REFUSED".to_owned(),
+                code: ProblemCode::ClaimRefused.into(),
                 what: format!("{} claims {}, which changes nothing", refused.claim.name, refused.claim.prefix),
                 why: refused.claim.refusal_reason().unwrap_or_default(),
                 next: match (refused.missing_line, super::grants::grant_for(&refused.claim)) {
@@ -319,7 +318,7 @@ impl StatusReport {
         }
         for warning in self.packet_path.shared.snapshot.load().tables.policy.warnings() {
             problems.push(Problem {
-                code: "POLICY_RULE".to_owned(),
+                code: ProblemCode::PolicyRule.into(),
                 what: "a policy rule does not do what it seems to".to_owned(),
                 why: warning.to_string(),
                 next: "correct or remove the rule; `overlayctl policy show` lists them".to_owned(),

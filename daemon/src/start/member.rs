@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use overlay_config::{Config, secret};
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{Conntrack, Engine, SavedWhile};
@@ -473,7 +474,7 @@ fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnSe
         }
         Err(error) => {
             let problem = Problem {
-                code: "DNS".into(),
+                code: ProblemCode::Dns.into(),
                 what: "names are not answered on this host".into(),
                 why: error.to_string(),
                 next: "restart overlayd; `dns.enabled = false` turns the server off".into(),

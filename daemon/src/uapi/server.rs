@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -46,7 +47,7 @@ impl Server {
     /// With the problem to show: the daemon works without this socket.
     pub(crate) fn bind(path: &Path) -> Result<Self, Problem> {
         Self::open(path).map_err(|error| Problem {
-            code: "UAPI_SOCKET".to_owned(),
+            code: ProblemCode::UapiSocket.into(),
             what: format!("the socket {} for the wg tools cannot be opened", path.display()),
             why: error.to_string(),
             next: "see that no other program uses it and that overlayd may write there, then restart overlayd; \
@@ -124,7 +125,7 @@ pub(super) fn exposure(directory: &Path, readers: Option<u32>) -> Option<Problem
     };
     let directory = directory.display();
     Some(Problem {
-        code: "UAPI_EXPOSED".to_owned(),
+        code: ProblemCode::UapiExposed.into(),
         what: format!("others may read the keys that `wg` sets: {directory} is open to them"),
         why: format!("{who} may write there, and so listen in the place of a WireGuard program"),
         next: format!(

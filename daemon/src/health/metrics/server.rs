@@ -17,6 +17,7 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -72,7 +73,7 @@ impl Server {
     /// With the problem to show: the daemon works without the page.
     pub(crate) async fn bind(address: SocketAddr, deadlines: Deadlines) -> Result<Self, Problem> {
         let problem = |error: std::io::Error| Problem {
-            code: "METRICS_LISTEN".to_owned(),
+            code: ProblemCode::MetricsListen.into(),
             what: format!("the page of figures cannot be served at {address}"),
             why: error.to_string(),
             next: "free the address, or set metrics.listen to another one or to \"off\", and restart overlayd"

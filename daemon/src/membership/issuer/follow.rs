@@ -1,6 +1,7 @@
 //! Keeps the ledger in step with what members hold, and reports where the two disagree.
 
 use overlay_control::ApiError;
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_routing::membership::{Heard, Issuer, ca_id};
 use overlay_wire::membership::CaId;
@@ -69,7 +70,7 @@ impl IssuerTask {
         let mut problems = Vec::new();
         if self.was_restored {
             problems.push(Problem {
-                code: "ISSUER_RESTORED".to_owned(),
+                code: ProblemCode::IssuerRestored.into(),
                 what: "this issuer was restored to an earlier state, so all its tokens are withdrawn".to_owned(),
                 why: "it has learned subnets and revocations from the members, but they cannot tell which tokens were used"
                     .to_owned(),
@@ -79,7 +80,7 @@ impl IssuerTask {
         if let Some(twin) = issuer.twin() {
             let name = self.gossip_view.name_of(twin, &self.peer_table);
             problems.push(Problem {
-                code: "ISSUER_TWICE".to_owned(),
+                code: ProblemCode::IssuerTwice.into(),
                 what: format!("this host and {name} have imported the same backup"),
                 why: "they could give out the same subnet while they cannot reach each other".to_owned(),
                 next: format!(
@@ -95,7 +96,7 @@ impl IssuerTask {
                 why +=
                     &format!("; revocations made here that need the new key: {}, such as that of {host}", lost.len());
             }
-            problems.push(Problem { code: "ISSUER_RETIRED".to_owned(), what, why, next });
+            problems.push(Problem { code: ProblemCode::IssuerRetired.into(), what, why, next });
         }
         problems
     }
