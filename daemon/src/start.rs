@@ -8,6 +8,7 @@ mod removal;
 pub(crate) mod signals;
 mod sockets;
 pub(crate) mod standby;
+mod tasks;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

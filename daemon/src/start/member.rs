@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use overlay_config::{Config, secret};
-use overlay_control::ProblemCode;
-use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{Conntrack, Engine, SavedWhile};
 use overlay_forwarder::capture::Captures;
@@ -26,7 +24,6 @@ use overlay_forwarder::wireguard::Keys;
 use overlay_forwarder::worker::{Worker, WorkerHandle, WorkerParts, Workers};
 use overlay_plumbing::lease::Journal;
 use overlay_plumbing::ledger::Ledger;
-use overlay_plumbing::ports::table::OwnServer;
 use overlay_plumbing::{self, PlumbingHandle};
 use overlay_routing::gossip::{Gossip, GossipConfig, SERVICES_LABEL, cluster_id};
 use overlay_routing::identity::IdentityKey;
@@ -38,6 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::parts::{Ingredients, assemble};
 use super::signals::{Asked, Signals, monotonic, notify};
 use super::sockets::{Sockets, open_sockets};
+use super::tasks::{Starting, Tasks};
 use super::{Next, Process};
 use crate::asking::Listeners;
 use crate::clock::unix_ms;
@@ -48,23 +46,17 @@ use crate::director::{
     own_host, publish, static_members,
 };
 use crate::director_handle::Change;
-use crate::discovery::names::{self, Enclosed, NameParts};
-use crate::discovery::services::checks::CheckParts;
-use crate::discovery::services::{self, KeptFlows, Registry};
+use crate::discovery::services::{KeptFlows, Registry};
 use crate::errors::{device_error, internal, plumbing_error};
 use crate::health::events::EventLog;
-use crate::health::metrics;
 use crate::host_facts::{host_addresses, plumbing_config};
-use crate::http::HttpParts;
 use crate::limits::Limits;
-use crate::membership::{IssuerTask, Kept, Work, keep, keep_epoch};
+use crate::membership::{IssuerTask, Kept, Work};
 use crate::packet_path::PacketPath;
-use crate::problem_board::Reporter;
 use crate::requests::{Api, Parts};
 use crate::settings::check_identities;
+use crate::storage;
 use crate::storage::flows::{FlowSaver, FlowStore};
-use crate::uapi::WgDevice;
-use crate::{http, storage};
 
 /// Handshake messages between worker and handshake thread, at most.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -153,51 +145,12 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let kept = process.store.kept();
     let seen = kept.iter().flat_map(|kept| &kept.peers).filter_map(|peer| peer.endpoints.first().copied());
     let mtu = tun_mtu(&config, seen);
-    let credits = Credits::new().inspect_err(|error| {
-        tracing::info!(cause = %error, "no eBPF: a container that floods the overlay costs this host more");
-    });
-    let device = DeviceConfig {
-        name: config.overlay.interface.clone(),
-        offload: config.overlay.offload,
-        mtu,
-        credits: credits.ok().map(Arc::new),
-    };
-    if overlay_forwarder::device::has_carrier(&device.name) {
-        return Err(device_error(DeviceError::Busy { name: device.name }));
-    }
-    // Containers may be attached already: what an earlier run left stays whatever becomes of this start.
-    let found = if overlay_forwarder::device::exists(&device.name) { Found::Plumbed } else { Found::Bare };
-    let mut queues = vec![Queue::open(&device, QueueIndex(0)).map_err(device_error)?];
+    let (device, queues, found) = open_device(&config, mtu, workers, &mut sockets)?;
     let offload = queues[0].offload();
-    if offload == Offload::None {
-        // The plain device has one queue.
-        sockets.keep_first();
-    } else {
-        for index in 1..workers {
-            match Queue::open(&device, QueueIndex(index)) {
-                Ok(queue) => queues.push(queue),
-                Err(error) => {
-                    remove_device(&queues[0], found);
-                    return Err(device_error(error));
-                }
-            }
-        }
-    }
 
     let saved_policy = kept.as_ref().map(|kept| kept.cluster_policy.clone()).unwrap_or_default();
     let policy = PolicyState::restored(saved_policy, Instant::now());
-    let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let mut labels = journal.identities();
-    drop(journal);
-    if let Some(own) = kept.as_ref().and_then(Kept::certificate) {
-        labels.known.extend(
-            host_addresses(&config.node.prefixes).into_iter().map(|address| (address, own.certificate.labels.clone())),
-        );
-    }
-    let (services, served) = kept_services(process, &config, kept.as_ref());
-    let remembered = Remembered { networks: ledger.networks(), labels, services, served };
-    let first_policy = first_host_policy(&config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
+    let first_policy = remembered_host_policy(process, &config, kept.as_ref(), &policy)?;
     let started = overlay_plumbing::start(plumbing_config(&config, mtu), first_policy).await;
     let (plumbing, first, plumbing_thread) = started.map_err(|error| {
         remove_device(&queues[0], found);
@@ -214,9 +167,6 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         return Err(error);
     }
 
-    let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
-    let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
-    let (worker_event, worker_events) = mpsc::channel(64);
     let (change, changes) = mpsc::channel(64);
     let (leave, left) = watch::channel(false);
     let (work, works) = mpsc::channel(WORK_QUEUE);
@@ -224,24 +174,8 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     // Time begins here: the plumbing may have taken long, and others could not be heard meanwhile.
     let start = Instant::now();
     let kept_flows = KeptFlows::new(process.store.directory());
-    let mut translator_seed = [0; 16];
-    OsRng.fill_bytes(&mut translator_seed);
-    let shared = Arc::new(Shared {
-        snapshot: ArcSwap::from_pointee(Snapshot::default()),
-        services: ArcSwap::default(),
-        translator: kept_flows.restore(config.limits.conntrack_entries as usize / 4, translator_seed, start),
-        counters: PathCounters::default(),
-        offload_faults: OffloadFaults::probe(queues[0].joining()),
-        start,
-        probe_id: (OsRng.next_u32() >> 16) as u16,
-        waits_for_labels: AtomicU32::new(0),
-        lock_waits: LockWaits::default(),
-        pings: overlay_forwarder::ping::Pings::default(),
-        captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
-        handshakes,
-        gossip: gossip_datagrams,
-        events: worker_event,
-    });
+    let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
+        shared_state(&config, &queues[0], &kept_flows, start);
     let mut seed = [0; 16];
     OsRng.fill_bytes(&mut seed);
     let conntrack = Arc::new(Conntrack::new(config.limits.conntrack_entries as usize, seed, start));
@@ -317,49 +251,8 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let saver = FlowSaver::start(flows, conntrack, Arc::clone(&parts.flow_saves), parts.events.clone())
         .map_err(|error| internal("the thread that saves flows cannot start", error))?;
 
-    let (stop, stopped) = watch::channel(false);
-    let director = tokio::spawn(director.run(stopped.clone()));
-    let issuer = tokio::spawn(issuer.run(stopped.clone()));
-    let epoch = keep_epoch(
-        parts.events.clone(),
-        parts.problem_board.clone(),
-        parts.settings.clone(),
-        boot_epoch,
-        stopped.clone(),
-    );
-    let keeper = keep(parts.events.clone(), parts.problem_board.clone(), process.store.clone(), kept, stopped.clone());
-    let keeper = tokio::spawn(async move { tokio::join!(keeper, epoch) });
-    let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(&backend), stopped.clone()));
-    let wg = Arc::new(WgDevice {
-        events: parts.events.clone(),
-        gossip_view: parts.gossip_view.clone(),
-        host_facts: parts.host_facts.clone(),
-        peer_table: parts.peer_table.clone(),
-        settings: parts.settings.clone(),
-        layer_editor: Arc::clone(&backend.layer_editor),
-    });
-    let uapi = uapi(&parts).map(|server| tokio::spawn(server.run(wg, stopped.clone())));
-    let mut servers = Vec::new();
-    let http = serve_http(&parts, &backend, stopped.clone(), &mut servers);
-    let figures = figures(&parts)
-        .await
-        .map(|server| tokio::spawn(server.run(Arc::clone(&backend.metrics_page), stopped.clone())));
-    let names = serve_names(&parts, stopped.clone(), &mut servers);
-    let led = parts.plumbing.change(async move |plumber| {
-        plumber.set_servers(servers).await;
-        Ok(())
-    });
-    if led.await.is_err() {
-        tracing::warn!("questions of containers are not led to this host's servers: the host plumbing has stopped");
-    }
-    let check_parts = Arc::new(CheckParts {
-        gossip_view: parts.gossip_view.clone(),
-        packet_path: parts.packet_path.clone(),
-
-        service_state: parts.service_state.clone(),
-        settings: parts.settings.clone(),
-    });
-    let checks = tokio::spawn(services::checks::run(check_parts, kept_flows, stopped.clone()));
+    let tasks =
+        Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, kept, kept_flows }).await;
     parts.events.info("started", None, format!("overlayd {} is up", env!("CARGO_PKG_VERSION")));
     notify(&[sd_notify::NotifyState::Ready]);
 
@@ -373,18 +266,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     if end != End::Left {
         notify(&[sd_notify::NotifyState::Stopping]);
     }
-    let _ = stop.send(true);
-    let _ = director.await;
-    for thread in [names, http].into_iter().flatten() {
-        let _ = tokio::task::spawn_blocking(move || thread.join()).await;
-    }
-    let _ = checks.await;
-    let _ = issuer.await;
-    let _ = keeper.await;
-    let _ = api.await;
-    for server in [uapi, figures].into_iter().flatten() {
-        let _ = server.await;
-    }
+    tasks.stop().await;
     // Containers outlive the daemon: tables, links and routes stay, and the next start finds everything in place.
     let leaves = end == End::Left;
     workers.stop(leaves);
@@ -412,6 +294,101 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     }
 }
 
+/// Opens the TUN device with a queue for each worker, as far as it has queues.
+fn open_device(
+    config: &Config,
+    mtu: Mtu,
+    workers: u16,
+    sockets: &mut Sockets,
+) -> Result<(DeviceConfig, Vec<Queue>, Found), ApiError> {
+    let credits = Credits::new().inspect_err(|error| {
+        tracing::info!(cause = %error, "no eBPF: a container that floods the overlay costs this host more");
+    });
+    let device = DeviceConfig {
+        name: config.overlay.interface.clone(),
+        offload: config.overlay.offload,
+        mtu,
+        credits: credits.ok().map(Arc::new),
+    };
+    if overlay_forwarder::device::has_carrier(&device.name) {
+        return Err(device_error(DeviceError::Busy { name: device.name }));
+    }
+    // Containers may be attached already: what an earlier run left stays whatever becomes of this start.
+    let found = if overlay_forwarder::device::exists(&device.name) { Found::Plumbed } else { Found::Bare };
+    let mut queues = vec![Queue::open(&device, QueueIndex(0)).map_err(device_error)?];
+    let offload = queues[0].offload();
+    if offload == Offload::None {
+        // The plain device has one queue.
+        sockets.keep_first();
+    } else {
+        for index in 1..workers {
+            match Queue::open(&device, QueueIndex(index)) {
+                Ok(queue) => queues.push(queue),
+                Err(error) => {
+                    remove_device(&queues[0], found);
+                    return Err(device_error(error));
+                }
+            }
+        }
+    }
+
+    Ok((device, queues, found))
+}
+
+/// The policy between containers and this host by what the last run left on disk.
+fn remembered_host_policy(
+    process: &Process,
+    config: &Config,
+    kept: Option<&Kept>,
+    policy: &PolicyState,
+) -> Result<overlay_dataplane::HostPolicy, ApiError> {
+    let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
+    let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
+    let mut labels = journal.identities();
+    drop(journal);
+    if let Some(own) = kept.and_then(Kept::certificate) {
+        labels.known.extend(
+            host_addresses(&config.node.prefixes).into_iter().map(|address| (address, own.certificate.labels.clone())),
+        );
+    }
+    let (services, served) = kept_services(process, config, kept);
+    let remembered = Remembered { networks: ledger.networks(), labels, services, served };
+    Ok(first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered))
+}
+
+/// Where what the workers hand on arrives.
+struct Inboxes {
+    handshake_messages: crossbeam_channel::Receiver<HandshakeMessage>,
+    datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
+    worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
+}
+
+/// What the threads of the packet path share.
+fn shared_state(config: &Config, queue: &Queue, kept_flows: &KeptFlows, start: Instant) -> (Arc<Shared>, Inboxes) {
+    let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
+    let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
+    let (worker_event, worker_events) = mpsc::channel(64);
+    let mut translator_seed = [0; 16];
+    OsRng.fill_bytes(&mut translator_seed);
+    let shared = Arc::new(Shared {
+        snapshot: ArcSwap::from_pointee(Snapshot::default()),
+        services: ArcSwap::default(),
+        translator: kept_flows.restore(config.limits.conntrack_entries as usize / 4, translator_seed, start),
+        counters: PathCounters::default(),
+        offload_faults: OffloadFaults::probe(queue.joining()),
+        start,
+        probe_id: (OsRng.next_u32() >> 16) as u16,
+        waits_for_labels: AtomicU32::new(0),
+        lock_waits: LockWaits::default(),
+        pings: overlay_forwarder::ping::Pings::default(),
+        captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
+        handshakes,
+        gossip: gossip_datagrams,
+        events: worker_event,
+    });
+    (shared, Inboxes { handshake_messages, datagrams, worker_events })
+}
+
 /// What a start finds on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Found {
@@ -435,98 +412,6 @@ fn remove_device(queue: &Queue, found: Found) {
         && let Err(error) = overlay_forwarder::device::clear_persistence(queue)
     {
         tracing::warn!(cause = %error, "the TUN device stays");
-    }
-}
-
-/// The socket of the wg tools; without it everything else works.
-fn uapi(parts: &Parts) -> Option<crate::uapi::Server> {
-    let path = crate::uapi::socket_path(&parts.settings.config.load().overlay.interface);
-    match crate::uapi::Server::bind(&path) {
-        Ok(server) => Some(server),
-        Err(problem) => {
-            parts.problem_board.not_started(Reporter::WgTools, problem);
-            None
-        }
-    }
-}
-
-/// The server of names, and where containers are to be led to it; without it everything else works.
-fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnServer>) -> Option<JoinHandle<()>> {
-    if !parts.settings.config.load().dns.enabled {
-        return None;
-    }
-    let name_parts = NameParts {
-        zone: Arc::clone(&parts.name_state.zone),
-        counters: Arc::clone(&parts.name_state.counters),
-        upstreams: Arc::clone(&parts.name_state.upstreams),
-        addresses: parts.host_facts.addresses.clone(),
-        enclosed: Enclosed {
-            gossip_view: parts.gossip_view.clone(),
-            packet_path: parts.packet_path.clone(),
-            plumbing: parts.plumbing.clone(),
-        },
-    };
-    match names::start(name_parts, &parts.settings.config.load(), stop) {
-        Ok((servers, thread)) => {
-            let _ = parts.name_state.served_at.set(servers.iter().map(|server| server.address.ip()).collect());
-            asked.extend(servers);
-            Some(thread)
-        }
-        Err(error) => {
-            let problem = Problem {
-                code: ProblemCode::Dns.into(),
-                what: "names are not answered on this host".into(),
-                why: error.to_string(),
-                next: "restart overlayd; `dns.enabled = false` turns the server off".into(),
-            };
-            parts.problem_board.not_started(Reporter::Names, problem);
-            None
-        }
-    }
-}
-
-/// Services by HTTP, and where containers are to be led to them; without it everything else works.
-fn serve_http(
-    parts: &Parts,
-    backend: &Arc<Api>,
-    stop: watch::Receiver<bool>,
-    asked: &mut Vec<OwnServer>,
-) -> Option<JoinHandle<()>> {
-    let address = parts.settings.config.load().services.http?;
-    let http_parts = Arc::new(HttpParts {
-        director: parts.director.clone(),
-        gossip_view: parts.gossip_view.clone(),
-        host_facts: parts.host_facts.clone(),
-        http_figures: parts.http_figures.clone(),
-        packet_path: parts.packet_path.clone(),
-        plumbing: parts.plumbing.clone(),
-        service_state: parts.service_state.clone(),
-        settings: parts.settings.clone(),
-        api: Arc::clone(backend),
-        service_requests: Arc::clone(&backend.service_requests),
-        metrics_page: Arc::clone(&backend.metrics_page),
-    });
-    match http::start(&http_parts, address, stop) {
-        Ok((servers, thread)) => {
-            asked.extend(servers);
-            Some(thread)
-        }
-        Err(problem) => {
-            parts.problem_board.not_started(Reporter::Http, problem);
-            None
-        }
-    }
-}
-
-/// The page of figures; without it everything else works.
-async fn figures(parts: &Parts) -> Option<metrics::Server> {
-    let address = parts.settings.config.load().metrics.listen?;
-    match metrics::Server::bind(address, metrics::Deadlines::default()).await {
-        Ok(server) => Some(server),
-        Err(problem) => {
-            parts.problem_board.not_started(Reporter::Metrics, problem);
-            None
-        }
     }
 }
 
