@@ -19,7 +19,7 @@ pub enum Question {
 
 /// What a member said.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
+pub enum MemberAnswer {
     /// It answers.
     Reached {
         /// The member.
@@ -43,11 +43,11 @@ pub enum Told {
 
 /// Those who wait for what members say.
 #[derive(Debug, Default)]
-pub struct Listeners(Vec<mpsc::Sender<Told>>);
+pub struct Listeners(Vec<mpsc::Sender<MemberAnswer>>);
 
 impl Listeners {
     /// Adds one; it listens until its receiver is dropped.
-    pub fn add(&mut self, listener: mpsc::Sender<Told>) {
+    pub fn add(&mut self, listener: mpsc::Sender<MemberAnswer>) {
         self.0.retain(|listener| !listener.is_closed());
         self.0.push(listener);
     }
@@ -56,11 +56,11 @@ impl Listeners {
     pub fn tell(&mut self, event: &GossipEvent) {
         let told = match event {
             GossipEvent::CheckAnswered { host, round_trip } => {
-                Told::Reached { host: *host, round_trip: Some(*round_trip) }
+                MemberAnswer::Reached { host: *host, round_trip: Some(*round_trip) }
             }
-            GossipEvent::MemberUp { host } => Told::Reached { host: *host, round_trip: None },
+            GossipEvent::MemberUp { host } => MemberAnswer::Reached { host: *host, round_trip: None },
             GossipEvent::ClockTold { host, unix_ms: theirs, round_trip } => {
-                Told::Clock { host: *host, ahead_ms: ahead_ms(*theirs, unix_ms(), *round_trip) }
+                MemberAnswer::Clock { host: *host, ahead_ms: ahead_ms(*theirs, unix_ms(), *round_trip) }
             }
             _ => return,
         };
@@ -95,7 +95,7 @@ mod tests {
         let host = HostId([7; 16]);
         listeners.tell(&GossipEvent::RoutesChanged);
         listeners.tell(&GossipEvent::MemberUp { host });
-        assert_eq!(receiver.try_recv().ok(), Some(Told::Reached { host, round_trip: None }));
+        assert_eq!(receiver.try_recv().ok(), Some(MemberAnswer::Reached { host, round_trip: None }));
         assert!(receiver.try_recv().is_err(), "other events are nobody's answer");
         drop(receiver);
         listeners.tell(&GossipEvent::MemberUp { host });

@@ -2,9 +2,9 @@
 //! applies configuration changes whole, rebuilds the packet path's snapshot, and sends data-path probes.
 
 mod endpoints;
-mod identities;
 mod journal;
 pub(crate) mod key_holders;
+mod labels;
 mod membership;
 mod names;
 mod networks;
@@ -40,7 +40,7 @@ use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_COPIES, FEATURE_ON_FAIL,
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::mpsc;
 
-use crate::asking::{Listeners, Question, Told};
+use crate::asking::{Listeners, MemberAnswer, Question};
 use crate::clock::unix_ms;
 use crate::cluster_policy::ClusterPolicy;
 use crate::director::rebuild::{Known, MemberInput, rebuild};
@@ -52,7 +52,7 @@ use crate::gossip_view::{GossipView, View, announced_in_use};
 use crate::health::events::EventLog;
 use crate::host_facts::HostFacts;
 use crate::limits::Limits;
-use crate::membership::{Kept, MembershipState, Work};
+use crate::membership::{MembershipState, SavedMembership, Work};
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
 use crate::problem_board::ProblemBoard;
@@ -61,9 +61,9 @@ use path_mtus::PathMtus;
 use path_probes::{PathProbes, echo_ends};
 
 pub(crate) use journal::Journal;
-pub(crate) use services::ServiceDesk;
+pub(crate) use services::ServiceDriver;
 pub(crate) use stale::Stale;
-pub(crate) use traces::{AnswerTrace, TraceDesk};
+pub(crate) use traces::{AnswerTrace, Traces};
 
 /// How often a peer is probed whose data path is up.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -160,11 +160,11 @@ pub struct Director {
     /// Who waits for what members say.
     pub listeners: Listeners,
     /// Questions about packets, asked and to be answered.
-    pub(crate) traces: TraceDesk,
+    pub(crate) traces: Traces,
     /// To the issuer's task.
     pub(crate) work: mpsc::Sender<Work>,
     /// To the keeper; holds what it was last given.
-    pub(crate) keeper: tokio::sync::watch::Sender<Option<Kept>>,
+    pub(crate) keeper: tokio::sync::watch::Sender<Option<SavedMembership>>,
     /// Whether gossip learned something worth keeping.
     pub(crate) is_unkept: bool,
     /// Whether it is to be kept at once.
@@ -176,7 +176,7 @@ pub struct Director {
     /// Works out what a member that asks about a packet is told.
     pub(crate) answer_trace: AnswerTrace,
     /// Services.
-    pub(crate) services: ServiceDesk,
+    pub(crate) services: ServiceDriver,
 }
 
 impl Director {
@@ -391,14 +391,14 @@ impl Director {
         self.transmit();
     }
 
-    fn ask(&mut self, members: &[HostId], question: Question, listener: mpsc::Sender<Told>) {
+    fn ask(&mut self, members: &[HostId], question: Question, listener: mpsc::Sender<MemberAnswer>) {
         let now = Instant::now();
         for host in members {
             match question {
                 Question::Reach => self.gossip.check(*host, now),
                 Question::Clock => {
                     if !self.gossip.ask_clock(*host, now) {
-                        let _ = listener.try_send(Told::NoClock { host: *host });
+                        let _ = listener.try_send(MemberAnswer::NoClock { host: *host });
                     }
                 }
             }
@@ -492,7 +492,7 @@ impl Director {
                 let _ = done.send(self.apply(*config));
             }
             Change::Ask(members, question, listener) => self.ask(&members, question, listener),
-            Change::Look(host, answer) => {
+            Change::Member(host, answer) => {
                 let _ = answer.send(self.gossip.member(host));
             }
             Change::AskTrace(host, packet, answer) => self.ask_trace(host, *packet, answer),
@@ -512,8 +512,8 @@ impl Director {
             Change::Networks(done) => {
                 let _ = done.send(self.publish_networks());
             }
-            Change::Identities(done) => {
-                let _ = done.send(self.publish_identities());
+            Change::Labels(done) => {
+                let _ = done.send(self.publish_labels());
             }
             Change::Reload(done) => {
                 let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());

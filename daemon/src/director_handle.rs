@@ -10,7 +10,7 @@ use overlay_wire::gossip::{Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::asking::{Question, Told};
+use crate::asking::{MemberAnswer, Question};
 use crate::cluster_policy::PolicyChange;
 use crate::errors::ended;
 
@@ -22,9 +22,9 @@ pub enum Change {
     /// Apply this configuration, read already.
     Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
     /// Ask members something by gossip; what they say is told until the receiver is dropped. Changes nothing.
-    Ask(Vec<HostId>, Question, mpsc::Sender<Told>),
+    Ask(Vec<HostId>, Question, mpsc::Sender<MemberAnswer>),
     /// What is known of a member at this moment. Changes nothing.
-    Look(HostId, oneshot::Sender<Option<MemberView>>),
+    Member(HostId, oneshot::Sender<Option<MemberView>>),
     /// Ask a member what it would do with a packet; `None` when it cannot be asked. Changes nothing.
     AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
     /// What a member that asked is told.
@@ -40,7 +40,7 @@ pub enum Change {
     /// Publish the services registered here; told when this host goes by them.
     Services(oneshot::Sender<()>),
     /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
-    Identities(oneshot::Sender<Option<u64>>),
+    Labels(oneshot::Sender<Option<u64>>),
 }
 
 /// What the issuer and the API ask of the director about membership.

@@ -19,7 +19,7 @@ use overlay_wire::membership::SignedCertificate;
 use super::Director;
 use crate::clock::unix_now;
 use crate::director_handle::MembershipChange;
-use crate::membership::{Bytes, Kept, MembershipState, Work};
+use crate::membership::{Bytes, MembershipState, SavedMembership, Work};
 
 /// The kinds of records that an issuer goes by.
 const FOR_ISSUERS: [RecordKind; 4] =
@@ -48,7 +48,7 @@ fn records_to_keep(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
 }
 
 /// What gossip is told of a membership that was kept.
-fn membership(kept: &Kept, is_issuer: bool) -> Membership {
+fn membership(kept: &SavedMembership, is_issuer: bool) -> Membership {
     let introductions = kept.peers.iter().filter_map(|peer| {
         let certificate = SignedCertificate::decode(&peer.certificate.0).ok()?;
         Some(Introduction { certificate, endpoints: peer.endpoints.clone() })
@@ -68,7 +68,12 @@ fn membership(kept: &Kept, is_issuer: bool) -> Membership {
 ///
 /// # Errors
 /// When the certificate is not this host's, or this host is revoked.
-pub(crate) fn enter(gossip: &mut Gossip, kept: &Kept, is_issuer: bool, now: Instant) -> Result<(), ApiError> {
+pub(crate) fn enter(
+    gossip: &mut Gossip,
+    kept: &SavedMembership,
+    is_issuer: bool,
+    now: Instant,
+) -> Result<(), ApiError> {
     gossip.set_membership(membership(kept, is_issuer), now).map_err(|error| {
         ApiError::new(
             Code::Identity,
@@ -190,7 +195,7 @@ impl Director {
     }
 
     /// What is to be kept now; nothing on a host without a certificate.
-    fn kept(&self) -> Option<Kept> {
+    fn kept(&self) -> Option<SavedMembership> {
         let mut kept = self.keeper.borrow().clone()?;
         kept.authorities = self.gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
         if let Some(certificate) = self.gossip.certificate() {
@@ -242,7 +247,7 @@ mod tests {
     }
 
     /// A host that starts with what it kept.
-    fn start(host: u8, kept: &Kept, endpoints: Vec<SocketAddr>, epoch: u64) -> Gossip {
+    fn start(host: u8, kept: &SavedMembership, endpoints: Vec<SocketAddr>, epoch: u64) -> Gossip {
         let now = Instant::now();
         let own = OwnHost {
             name: format!("h{host}"),
@@ -285,7 +290,7 @@ mod tests {
         let pending = issuer.admit(&key(2).public(), "h2", &invitation, unix_now()).expect("there is room");
         let certificate = issuer.commit(pending).expect("nothing came between");
         let address = SocketAddr::from(([192, 0, 2, 2], 51821));
-        let other = Kept { certificate: Bytes(certificate.to_bytes()), ..kept.clone() };
+        let other = SavedMembership { certificate: Bytes(certificate.to_bytes()), ..kept.clone() };
         kept.records = records_to_keep(&start(2, &other, vec![address], 1), &[]);
         for epoch in 1..=3 {
             let gossip = start(1, &kept, Vec::new(), epoch);

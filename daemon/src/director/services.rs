@@ -37,7 +37,7 @@ pub(super) const MAX_LOST: usize = 64;
 
 /// What the director keeps about services.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceDesk {
+pub(crate) struct ServiceDriver {
     tables: TableBuilder,
     guard: overlay_services::Guard,
     resting: overlay_services::Resting,
@@ -50,7 +50,7 @@ pub(crate) struct ServiceDesk {
     is_on_fail_hidden: bool,
 }
 
-impl ServiceDesk {
+impl ServiceDriver {
     /// Has the catalogue put together at a time, if not before.
     fn wake_at(&mut self, at: Instant) {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));

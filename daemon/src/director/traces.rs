@@ -19,13 +19,13 @@ const ASKED: usize = 64;
 
 /// Questions about packets.
 #[derive(Debug, Default)]
-pub(crate) struct TraceDesk {
+pub(crate) struct Traces {
     asked: Vec<(u64, oneshot::Sender<Option<TraceAnswer>>)>,
     /// Whose questions are worked on; whoever works on one holds it.
     taken: Vec<Weak<HostId>>,
 }
 
-impl TraceDesk {
+impl Traces {
     /// A place for a member's question, until it is dropped.
     fn take(&mut self, member: HostId) -> Option<Arc<HostId>> {
         self.taken.retain(|taken| taken.strong_count() > 0);
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn member_that_asks_all_the_time_leaves_others_their_answers() {
-        let mut desk = TraceDesk::default();
+        let mut desk = Traces::default();
         let host = |at: u8| HostId([at; 16]);
         let mut held: Vec<_> = (0..20).filter_map(|_| desk.take(host(1))).collect();
         assert_eq!(held.len(), AT_ONCE_OF_ONE);

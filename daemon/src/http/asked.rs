@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use overlay_services::consul::{Filter, duration};
 use rand_core::RngCore as _;
 
-use super::Face;
+use super::HttpState;
 use super::refusal::Refusal;
 
 /// How long a change is waited for when nothing else is said, and at most.
@@ -111,11 +111,11 @@ fn owned((key, value): (&str, &str)) -> (String, String) {
     (key.to_owned(), value.to_owned())
 }
 
-impl FromRequestParts<Arc<Face>> for Question {
+impl FromRequestParts<Arc<HttpState>> for Question {
     type Rejection = Refusal;
 
-    async fn from_request_parts(parts: &mut Parts, face: &Arc<Face>) -> Result<Self, Refusal> {
-        let config = face.parts.settings.config.load();
+    async fn from_request_parts(parts: &mut Parts, http: &Arc<HttpState>) -> Result<Self, Refusal> {
+        let config = http.parts.settings.config.load();
         let pairs = Pairs::new(parts.uri.query().unwrap_or_default());
         let mut question = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
         // Whoever asks is on this host.

@@ -15,7 +15,7 @@ use overlay_services::{Catalogue, Part};
 use overlay_wire::service::Health;
 use serde_json::Value;
 
-use super::Face;
+use super::HttpState;
 use super::asked::Pairs;
 use super::consul::text;
 use super::guest::By;
@@ -26,8 +26,8 @@ use crate::discovery::services::UnnamedChecks;
 
 type Answer = Result<Response, Refusal>;
 
-pub(super) fn routes() -> Router<Arc<Face>> {
-    let below = |router: Router<Arc<Face>>, base: &str| {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
+    let below = |router: Router<Arc<HttpState>>, base: &str| {
         router
             .route(&format!("{base}/apps"), get(apps))
             .route(&format!("{base}/apps/"), get(apps))
@@ -69,45 +69,50 @@ fn missing() -> Refusal {
 
 /// The instances that `find` chooses, in the form that is asked for.
 async fn list(
-    face: &Face,
+    http: &HttpState,
     uri: &Uri,
     headers: &HeaderMap,
     forms: Forms,
     find: impl FnOnce(&Catalogue) -> Option<Vec<Found<'_>>>,
 ) -> Answer {
-    face.settled().await;
-    let watched = face.parts.service_state.catalogue.load();
+    http.settled().await;
+    let watched = http.parts.service_state.catalogue.load();
     let found = find(&watched.catalogue).ok_or_else(missing)?;
     let kind = if wants_json(headers) { "application/json" } else { "application/xml" };
     let path = format!("{kind} {}", uri.path());
     let key = Key { path, filter: Filter::default(), index: watched.index(&Part::All) };
-    let body = face.rendered.get(key, || match kind {
+    let body = http.rendered.get(key, || match kind {
         "application/json" => text(&(forms.json)(&found)),
         _ => (forms.xml)(&found).into_bytes(),
     });
     Ok(([(header::CONTENT_TYPE, kind)], body).into_response())
 }
 
-async fn apps(State(face): State<Arc<Face>>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, APPS, |all| Some(eureka::instances(all, None))).await
+async fn apps(State(http): State<Arc<HttpState>>, uri: Uri, headers: HeaderMap) -> Answer {
+    list(&http, &uri, &headers, APPS, |all| Some(eureka::instances(all, None))).await
 }
 
-async fn app(State(face): State<Arc<Face>>, Path(app): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, APP, |all| Some(eureka::instances(all, Some(&app))).filter(|found| !found.is_empty()))
+async fn app(State(http): State<Arc<HttpState>>, Path(app): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
+    list(&http, &uri, &headers, APP, |all| Some(eureka::instances(all, Some(&app))).filter(|found| !found.is_empty()))
         .await
 }
 
-async fn vip(State(face): State<Arc<Face>>, Path(vip): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Plain, &vip))).await
+async fn vip(State(http): State<Arc<HttpState>>, Path(vip): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
+    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Plain, &vip))).await
 }
 
-async fn secure_vip(State(face): State<Arc<Face>>, Path(vip): Path<String>, uri: Uri, headers: HeaderMap) -> Answer {
-    list(&face, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Secure, &vip))).await
+async fn secure_vip(
+    State(http): State<Arc<HttpState>>,
+    Path(vip): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Answer {
+    list(&http, &uri, &headers, APPS, |all| Some(eureka::at_vip(all, Vip::Secure, &vip))).await
 }
 
-async fn one(face: &Face, headers: &HeaderMap, app: Option<&str>, id: &str) -> Answer {
-    face.settled().await;
-    let watched = face.parts.service_state.catalogue.load();
+async fn one(http: &HttpState, headers: &HeaderMap, app: Option<&str>, id: &str) -> Answer {
+    http.settled().await;
+    let watched = http.parts.service_state.catalogue.load();
     let all = eureka::instances(&watched.catalogue, app);
     let found: &Found<'_> = all.iter().find(|it| it.id() == id).ok_or_else(missing)?;
     if wants_json(headers) {
@@ -117,19 +122,19 @@ async fn one(face: &Face, headers: &HeaderMap, app: Option<&str>, id: &str) -> A
 }
 
 async fn instance(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     Path((app, id)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Answer {
-    one(&face, &headers, Some(&app), &id).await
+    one(&http, &headers, Some(&app), &id).await
 }
 
-async fn instance_by_id(State(face): State<Arc<Face>>, Path(id): Path<String>, headers: HeaderMap) -> Answer {
-    one(&face, &headers, None, &id).await
+async fn instance_by_id(State(http): State<Arc<HttpState>>, Path(id): Path<String>, headers: HeaderMap) -> Answer {
+    one(&http, &headers, None, &id).await
 }
 
 async fn register(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     by: By,
     Path(app): Path<String>,
     headers: HeaderMap,
@@ -140,45 +145,50 @@ async fn register(
         let told = "registrations are taken as JSON: tell the client to encode them so";
         return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, told));
     }
-    let registration = face.read_body(&by, move |by| eureka::registration(&app, &body, by)).await?;
-    face.register_client(&by, registration, UnnamedChecks::Stay).await?;
+    let registration = http.read_body(&by, move |by| eureka::registration(&app, &body, by)).await?;
+    http.register_client(&by, registration, UnnamedChecks::Stay).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// A heartbeat; one that is not known is to register anew, and 404 tells it so.
-async fn renew(State(face): State<Arc<Face>>, by: By, Path((_, id)): Path<(String, String)>, pairs: Pairs) -> Answer {
+async fn renew(
+    State(http): State<Arc<HttpState>>,
+    by: By,
+    Path((_, id)): Path<(String, String)>,
+    pairs: Pairs,
+) -> Answer {
     let health =
         if pairs.get("status").is_none_or(|status| status == "UP") { Health::Passing } else { Health::Critical };
-    face.tell(&by, &eureka::heartbeat(&id), health, String::new()).await?;
+    http.tell(&by, &eureka::heartbeat(&id), health, String::new()).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-async fn cancel(State(face): State<Arc<Face>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
-    face.deregister(&by, &id).await?;
+async fn cancel(State(http): State<Arc<HttpState>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
+    http.deregister(&by, &id).await?;
     Ok(StatusCode::OK.into_response())
 }
 
 /// Anything but up takes the instance out until it is put back.
 async fn set_status(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     by: By,
     Path((_, id)): Path<(String, String)>,
     pairs: Pairs,
 ) -> Answer {
     let value = pairs.get("value").ok_or_else(|| Refusal::field("value", "name a status"))?;
     let reason = (value != "UP").then(|| format!("status {}", value.chars().take(32).collect::<String>()));
-    face.maintain(&by, Some(&id), reason).await?;
+    http.maintain(&by, Some(&id), reason).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-async fn reset_status(State(face): State<Arc<Face>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
-    face.maintain(&by, Some(&id), None).await?;
+async fn reset_status(State(http): State<Arc<HttpState>>, by: By, Path((_, id)): Path<(String, String)>) -> Answer {
+    http.maintain(&by, Some(&id), None).await?;
     Ok(StatusCode::OK.into_response())
 }
 
 /// Sets the pairs of the query as metadata; others stay.
 async fn add_metadata(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     by: By,
     Path((_, id)): Path<(String, String)>,
     pairs: Pairs,
@@ -187,7 +197,7 @@ async fn add_metadata(
     if pairs.values().any(|value| value.contains(eureka::is_forbidden)) {
         return Err(Refusal::field("metadata", "a value holds a character that XML forbids: leave it out"));
     }
-    face.parts.service_requests.in_registry(move |registry| registry.add_meta(by.actor(), &id, pairs)).await?;
-    face.parts.director.call(Change::Services).await?;
+    http.parts.service_requests.in_registry(move |registry| registry.add_meta(by.actor(), &id, pairs)).await?;
+    http.parts.director.call(Change::Services).await?;
     Ok(StatusCode::OK.into_response())
 }

@@ -10,7 +10,7 @@ use axum::http::{Method, StatusCode, Uri};
 use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE};
 use overlay_wire::service::{CheckSpec, Probe, Registration};
 
-use super::Face;
+use super::HttpState;
 use super::caller::Client;
 use super::refusal::Refusal;
 use crate::director_handle::Change;
@@ -108,7 +108,7 @@ impl By {
     }
 }
 
-impl Face {
+impl HttpState {
     /// Registers an instance; a container's ends with the container.
     pub(super) async fn register(
         &self,

@@ -14,7 +14,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::runtime::Handle;
 
-use super::Face;
+use super::HttpState;
 use super::guest::By;
 use super::refusal::Refusal;
 use crate::director_handle::Change;
@@ -79,7 +79,7 @@ fn is_local(address: IpAddr) -> bool {
     matches!(answer, Ok(Some(RouteNetlinkMessage::NewRoute(route))) if route.header.kind == RouteType::Local)
 }
 
-impl Face {
+impl HttpState {
     /// Reads a body whose addresses depend on who sent it. For the host that may wait for the resolver, on another thread.
     pub(super) async fn read_body<T: Send + 'static>(
         &self,

@@ -24,13 +24,13 @@ pub(super) struct Memory {
 }
 
 /// A large answer.
-struct Kept {
+struct SavedMembership {
     // Given back first: what lies at the same place later is something else.
     _share: Arc<Share>,
     bytes: Bytes,
 }
 
-impl AsRef<[u8]> for Kept {
+impl AsRef<[u8]> for SavedMembership {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -65,7 +65,7 @@ impl Memory {
                 share
             }
         };
-        Some(Bytes::from_owner(Kept { _share: share, bytes }))
+        Some(Bytes::from_owner(SavedMembership { _share: share, bytes }))
     }
 }
 

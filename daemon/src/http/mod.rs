@@ -98,7 +98,7 @@ pub(crate) struct HttpParts {
 
 /// What every answer is made from.
 #[derive(Debug)]
-struct Face {
+struct HttpState {
     parts: Arc<HttpParts>,
     waiters: Waiters,
     places: Arc<Semaphore>,
@@ -119,7 +119,7 @@ impl Drop for Place {
     }
 }
 
-impl Face {
+impl HttpState {
     fn new(parts: Arc<HttpParts>, places: usize) -> Self {
         Self {
             parts,
@@ -187,12 +187,12 @@ pub(crate) fn start(
         );
         return Err(Problem { next, ..problem(error) });
     }
-    let doors = Doors::open(parts, address).map_err(problem)?;
-    let servers = doors.servers().map_err(problem)?;
+    let sockets = Sockets::open(parts, address).map_err(problem)?;
+    let servers = sockets.servers().map_err(problem)?;
     let parts = Arc::clone(parts);
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(doors, parts, MAX_WAITING, stop));
+        let serve = |runtime: tokio::runtime::Runtime| runtime.block_on(serve(sockets, parts, MAX_WAITING, stop));
         if let Err(error) = runtime.and_then(serve) {
             tracing::error!(cause = %error, "the HTTP server ended; services are not served by it until a restart");
         }
@@ -201,13 +201,13 @@ pub(crate) fn start(
 }
 
 /// The sockets before the server runs.
-struct Doors {
+struct Sockets {
     loopback: TcpListener,
     file: Option<(UnixListener, SocketFile)>,
     overlay: Vec<TcpListener>,
 }
 
-impl Doors {
+impl Sockets {
     fn open(parts: &HttpParts, address: SocketAddr) -> std::io::Result<Self> {
         let bind = |address: SocketAddr| {
             let listener = TcpListener::bind(address)?;
@@ -256,9 +256,14 @@ impl Doors {
     }
 }
 
-async fn serve(doors: Doors, parts: Arc<HttpParts>, places: usize, stop: watch::Receiver<bool>) -> std::io::Result<()> {
-    let face = Arc::new(Face::new(parts, places));
-    let parts = Arc::clone(&face.parts);
+async fn serve(
+    sockets: Sockets,
+    parts: Arc<HttpParts>,
+    places: usize,
+    stop: watch::Receiver<bool>,
+) -> std::io::Result<()> {
+    let http = Arc::new(HttpState::new(parts, places));
+    let parts = Arc::clone(&http.parts);
     let router = Router::new()
         .merge(consul::routes())
         .merge(native::routes())
@@ -267,16 +272,16 @@ async fn serve(doors: Doors, parts: Arc<HttpParts>, places: usize, stop: watch::
         .merge(eureka::routes())
         .merge(scrape::routes())
         .fallback(consul::unknown)
-        .with_state(Arc::clone(&face));
+        .with_state(Arc::clone(&http));
     let (memory, mut running) = (Memory::default(), tokio::task::JoinSet::new());
-    for entrance in doors.entrances(&parts)? {
+    for entrance in sockets.entrances(&parts)? {
         let router = server::guarded(router.clone(), entrance.local()?, memory.clone());
         let limits = if matches!(entrance, Entrance::Loopback(..)) { Limits::default() } else { Limits::few() };
         let server = server::Server { entrance, limits, figures: Arc::clone(&parts.http_figures) };
         running.spawn(server.run(router, stop.clone()));
     }
     let telling = async {
-        tokio::join!(face.settle(), face.waiters.run(&parts.service_state.catalogue));
+        tokio::join!(http.settle(), http.waiters.run(&parts.service_state.catalogue));
         Ok(())
     };
     tokio::select! {

@@ -10,7 +10,9 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use overlay_control::api::{Event, FlowSelector, Request, Response as Told, ServiceRequest, ServiceResponse};
+use overlay_control::api::{
+    Event, FlowSelector, Request, Response as ControlResponse, ServiceRequest, ServiceResponse,
+};
 use overlay_services::catalogue::Presence;
 use overlay_wire::service::{Definition, Registration};
 use serde::Deserialize;
@@ -21,7 +23,7 @@ use tokio::sync::broadcast::error::RecvError;
 use super::asked::Pairs;
 use super::guest::By;
 use super::refusal::{Native, Refusal, json as answer};
-use super::{Face, Place};
+use super::{HttpState, Place};
 use crate::control_socket::{Backend as _, Caller};
 use crate::discovery::services::UnnamedChecks;
 
@@ -34,7 +36,7 @@ const SIGN_EVERY: Duration = Duration::from_secs(15);
 
 pub(super) type Answer = Result<Response, Native>;
 
-pub(super) fn routes() -> Router<Arc<Face>> {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
         .route("/v1/overlay/status", get(status))
         .route("/v1/overlay/nodes", get(nodes))
@@ -51,20 +53,20 @@ pub(super) fn routes() -> Router<Arc<Face>> {
         .route("/v1/overlay/instances/{id}/weight", put(weigh))
 }
 
-impl Face {
+impl HttpState {
     /// Asks as the command line does.
-    pub(super) async fn ask(&self, request: Request) -> Result<Told, Refusal> {
+    pub(super) async fn ask(&self, request: Request) -> Result<ControlResponse, Refusal> {
         Ok(self.parts.api.handle(CALLER, request).await?)
     }
 
-    async fn ask_services(&self, request: ServiceRequest) -> Result<Told, Refusal> {
+    async fn ask_services(&self, request: ServiceRequest) -> Result<ControlResponse, Refusal> {
         self.ask(Request::Service(request)).await
     }
 
     async fn services(&self, name: Option<String>) -> Result<Vec<overlay_control::api::ServiceInfo>, Refusal> {
         let request = name.map_or(ServiceRequest::List, |name| ServiceRequest::Show { name });
         match self.ask_services(request).await? {
-            Told::Service(told) => match *told {
+            ControlResponse::Service(told) => match *told {
                 ServiceResponse::Services(services) => Ok(services),
                 _ => Err(unexpected()),
             },
@@ -93,15 +95,15 @@ pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     Ok(value)
 }
 
-async fn status(State(face): State<Arc<Face>>) -> Answer {
-    match face.ask(Request::Status).await? {
-        Told::Status(status) => Ok(answer(StatusCode::OK, &status)),
+async fn status(State(http): State<Arc<HttpState>>) -> Answer {
+    match http.ask(Request::Status).await? {
+        ControlResponse::Status(status) => Ok(answer(StatusCode::OK, &status)),
         _ => Err(unexpected().into()),
     }
 }
 
-async fn nodes(State(face): State<Arc<Face>>) -> Response {
-    let watched = face.parts.service_state.catalogue.load();
+async fn nodes(State(http): State<Arc<HttpState>>) -> Response {
+    let watched = http.parts.service_state.catalogue.load();
     let one = |node: &Arc<overlay_services::catalogue::Node>| {
         let state = match node.presence {
             Presence::Here => "up",
@@ -126,7 +128,7 @@ pub(super) fn value<T: std::str::FromStr>(pairs: &Pairs, name: &str) -> Result<O
     pairs.get(name).map(|text| text.parse().map_err(|_| refuse(text))).transpose()
 }
 
-async fn flows(State(face): State<Arc<Face>>, pairs: Pairs) -> Answer {
+async fn flows(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
     let selector = FlowSelector {
         from: value(&pairs, "from")?,
         to: value(&pairs, "to")?,
@@ -135,16 +137,16 @@ async fn flows(State(face): State<Arc<Face>>, pairs: Pairs) -> Answer {
         peer: value(&pairs, "peer")?,
     };
     let limit = value(&pairs, "limit")?.unwrap_or(USUAL_FLOWS);
-    match face.ask(Request::FlowList { selector, limit }).await? {
-        Told::Flows { flows, more } => Ok(answer(StatusCode::OK, &json!({ "flows": flows, "more": more }))),
+    match http.ask(Request::FlowList { selector, limit }).await? {
+        ControlResponse::Flows { flows, more } => Ok(answer(StatusCode::OK, &json!({ "flows": flows, "more": more }))),
         _ => Err(unexpected().into()),
     }
 }
 
-async fn explain(State(face): State<Arc<Face>>, Path(name): Path<String>, pairs: Pairs) -> Answer {
+async fn explain(State(http): State<Arc<HttpState>>, Path(name): Path<String>, pairs: Pairs) -> Answer {
     let client = value(&pairs, "client")?.ok_or_else(|| Refusal::field("client", "name the address of a client"))?;
-    match face.ask_services(ServiceRequest::Explain { name, client }).await? {
-        Told::Service(told) => match *told {
+    match http.ask_services(ServiceRequest::Explain { name, client }).await? {
+        ControlResponse::Service(told) => match *told {
             ServiceResponse::Choice(choices) => Ok(answer(StatusCode::OK, &choices)),
             _ => Err(unexpected().into()),
         },
@@ -152,59 +154,59 @@ async fn explain(State(face): State<Arc<Face>>, Path(name): Path<String>, pairs:
     }
 }
 
-async fn checks(State(face): State<Arc<Face>>) -> Response {
-    answer(StatusCode::OK, &face.parts.service_state.registry.checks())
+async fn checks(State(http): State<Arc<HttpState>>) -> Response {
+    answer(StatusCode::OK, &http.parts.service_state.registry.checks())
 }
 
-async fn services(State(face): State<Arc<Face>>) -> Answer {
-    Ok(answer(StatusCode::OK, &face.services(None).await?))
+async fn services(State(http): State<Arc<HttpState>>) -> Answer {
+    Ok(answer(StatusCode::OK, &http.services(None).await?))
 }
 
-async fn service(State(face): State<Arc<Face>>, Path(name): Path<String>) -> Answer {
-    Ok(answer(StatusCode::OK, &face.services(Some(name)).await?.first()))
+async fn service(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+    Ok(answer(StatusCode::OK, &http.services(Some(name)).await?.first()))
 }
 
-async fn define(State(face): State<Arc<Face>>, Path(name): Path<String>, body: Bytes) -> Answer {
+async fn define(State(http): State<Arc<HttpState>>, Path(name): Path<String>, body: Bytes) -> Answer {
     let definition: Definition = read(&body)?;
     definition.check().map_err(Refusal::from)?;
-    face.change(ServiceRequest::Define { name, definition: Box::new(definition) }).await
+    http.change(ServiceRequest::Define { name, definition: Box::new(definition) }).await
 }
 
-async fn remove(State(face): State<Arc<Face>>, Path(name): Path<String>) -> Answer {
-    face.change(ServiceRequest::Remove { name }).await
+async fn remove(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+    http.change(ServiceRequest::Remove { name }).await
 }
 
-async fn instances_of(State(face): State<Arc<Face>>, Path(name): Path<String>) -> Answer {
-    let services = face.services(Some(name)).await?;
+async fn instances_of(State(http): State<Arc<HttpState>>, Path(name): Path<String>) -> Answer {
+    let services = http.services(Some(name)).await?;
     Ok(answer(StatusCode::OK, &services.iter().flat_map(|service| &service.instances).collect::<Vec<_>>()))
 }
 
-async fn instances(State(face): State<Arc<Face>>) -> Answer {
-    let services = face.services(None).await?;
+async fn instances(State(http): State<Arc<HttpState>>) -> Answer {
+    let services = http.services(None).await?;
     Ok(answer(StatusCode::OK, &services.iter().flat_map(|service| &service.instances).collect::<Vec<_>>()))
 }
 
 /// An instance of this host as it was registered. A container is shown only its own checks.
-async fn instance(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>) -> Answer {
-    let own = face.parts.service_state.registry.registrations();
+async fn instance(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>) -> Answer {
+    let own = http.parts.service_state.registry.registrations();
     let found = own.into_iter().find(|(registration, _)| registration.id == id);
     let (mut registration, origin) = found.ok_or_else(|| {
         Refusal::new(StatusCode::NOT_FOUND, "there is no such instance on this host; see /v1/overlay/instances")
     })?;
-    let open = face.parts.service_state.registry.checks_for(by.actor());
+    let open = http.parts.service_state.registry.checks_for(by.actor());
     registration.checks.retain(|check| open.iter().any(|known| known.spec == *check));
     Ok(answer(StatusCode::OK, &json!({ "registration": registration, "origin": origin })))
 }
 
-async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
+async fn register(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
     let registration = read::<Registration>(&body)?.complete().map_err(Refusal::from)?;
     let id = registration.id.clone();
-    face.register(&by, registration, UnnamedChecks::Go).await?;
+    http.register(&by, registration, UnnamedChecks::Go).await?;
     Ok(answer(StatusCode::OK, &json!({ "changed": true, "id": id })))
 }
 
-async fn deregister(State(face): State<Arc<Face>>, Path(id): Path<String>) -> Answer {
-    face.change(ServiceRequest::Deregister { id }).await
+async fn deregister(State(http): State<Arc<HttpState>>, Path(id): Path<String>) -> Answer {
+    http.change(ServiceRequest::Deregister { id }).await
 }
 
 #[derive(Deserialize)]
@@ -214,9 +216,9 @@ struct Drain {
 }
 
 /// Without a body it is to drain.
-async fn drain(State(face): State<Arc<Face>>, Path(id): Path<String>, body: Bytes) -> Answer {
+async fn drain(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> Answer {
     let Drain { draining } = if body.is_empty() { Drain { draining: true } } else { read(&body)? };
-    face.change(ServiceRequest::Drain { id, draining }).await
+    http.change(ServiceRequest::Drain { id, draining }).await
 }
 
 #[derive(Deserialize)]
@@ -225,9 +227,9 @@ struct Weight {
     weight: u16,
 }
 
-async fn weigh(State(face): State<Arc<Face>>, Path(id): Path<String>, body: Bytes) -> Answer {
+async fn weigh(State(http): State<Arc<HttpState>>, Path(id): Path<String>, body: Bytes) -> Answer {
     let Weight { weight } = read(&body)?;
-    face.change(ServiceRequest::Weight { id, weight }).await
+    http.change(ServiceRequest::Weight { id, weight }).await
 }
 
 /// A stream of events under way.
@@ -238,9 +240,9 @@ struct Stream {
 }
 
 /// Events as they come (server-sent events), until the client goes.
-async fn events(State(face): State<Arc<Face>>) -> Answer {
+async fn events(State(http): State<Arc<HttpState>>) -> Answer {
     let hello = Bytes::from_static(b": events of this host follow\n\n");
-    let stream = Stream { events: face.parts.api.events(), ready: [hello].into(), _place: face.place()? };
+    let stream = Stream { events: http.parts.api.events(), ready: [hello].into(), _place: http.place()? };
     let next = async |mut stream: Stream| {
         let text = match stream.ready.pop_front() {
             Some(text) => text,

@@ -10,7 +10,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
 
-use super::Face;
+use super::HttpState;
 
 /// What a browser may do with the page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
@@ -23,7 +23,7 @@ const FILES: [(&str, &str, &str); 3] = [
     ("/ui/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
 ];
 
-pub(super) fn routes() -> Router<Arc<Face>> {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
     let there = || async { Redirect::temporary("/ui/") };
     let router = Router::new().route("/", get(there)).route("/ui", get(there));
     FILES.into_iter().fold(router, |router, (path, kind, text)| router.route(path, get(move || file(kind, text))))

@@ -7,15 +7,15 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::{get, post, put};
-use overlay_control::api::{PolicyRequest, Request, Response as Told};
+use overlay_control::api::{PolicyRequest, Request, Response as ControlResponse};
 use serde_json::json;
 
-use super::Face;
+use super::HttpState;
 use super::asked::Pairs;
 use super::native::{Answer, read, unexpected, value};
 use super::refusal::{Refusal, json as answer};
 
-pub(super) fn routes() -> Router<Arc<Face>> {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
         .route("/v1/overlay/policies", get(in_force).put(apply).delete(drop_all))
         .route("/v1/overlay/policies/cluster", get(cluster))
@@ -24,47 +24,49 @@ pub(super) fn routes() -> Router<Arc<Face>> {
 }
 
 /// The rules that count on this host.
-async fn in_force(State(face): State<Arc<Face>>) -> Answer {
-    match face.ask(Request::PolicyShow).await? {
-        Told::Policy(policy) => Ok(answer(StatusCode::OK, &policy)),
+async fn in_force(State(http): State<Arc<HttpState>>) -> Answer {
+    match http.ask(Request::PolicyShow).await? {
+        ControlResponse::Policy(policy) => Ok(answer(StatusCode::OK, &policy)),
         _ => Err(unexpected().into()),
     }
 }
 
 /// The cluster's newest revision, who has it, and those before it.
-async fn cluster(State(face): State<Arc<Face>>) -> Answer {
-    match face.ask(Request::ClusterPolicy(PolicyRequest::Status)).await? {
-        Told::ClusterPolicy(status) => Ok(answer(StatusCode::OK, &status)),
+async fn cluster(State(http): State<Arc<HttpState>>) -> Answer {
+    match http.ask(Request::ClusterPolicy(PolicyRequest::Status)).await? {
+        ControlResponse::ClusterPolicy(status) => Ok(answer(StatusCode::OK, &status)),
         _ => Err(unexpected().into()),
     }
 }
 
-async fn change(face: &Face, request: PolicyRequest) -> Answer {
-    match face.ask(Request::ClusterPolicy(request)).await? {
-        Told::PolicyWritten(written) => Ok(answer(StatusCode::OK, &written)),
-        Told::Done { changed, notes } => Ok(answer(StatusCode::OK, &json!({ "changed": changed, "notes": notes }))),
+async fn change(http: &HttpState, request: PolicyRequest) -> Answer {
+    match http.ask(Request::ClusterPolicy(request)).await? {
+        ControlResponse::PolicyWritten(written) => Ok(answer(StatusCode::OK, &written)),
+        ControlResponse::Done { changed, notes } => {
+            Ok(answer(StatusCode::OK, &json!({ "changed": changed, "notes": notes })))
+        }
         _ => Err(unexpected().into()),
     }
 }
 
 /// Publishes rules as they are written in a file. `confirm`: seconds until they go again unless they are confirmed.
-async fn apply(State(face): State<Arc<Face>>, pairs: Pairs, body: Bytes) -> Answer {
+async fn apply(State(http): State<Arc<HttpState>>, pairs: Pairs, body: Bytes) -> Answer {
     let text = String::from_utf8(body.into()).map_err(|_| Refusal::field("body", "rules are text, one on a line"))?;
-    change(&face, PolicyRequest::Apply { text, confirm_s: value(&pairs, "confirm")? }).await
+    change(&http, PolicyRequest::Apply { text, confirm_s: value(&pairs, "confirm")? }).await
 }
 
-async fn confirm(State(face): State<Arc<Face>>) -> Answer {
-    change(&face, PolicyRequest::Confirm).await
+async fn confirm(State(http): State<Arc<HttpState>>) -> Answer {
+    change(&http, PolicyRequest::Confirm).await
 }
 
 /// Takes the cluster's policy back: each host's own counts.
-async fn drop_all(State(face): State<Arc<Face>>, pairs: Pairs) -> Answer {
-    change(&face, PolicyRequest::Rollback { revision: 0, confirm_s: value(&pairs, "confirm")? }).await
+async fn drop_all(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
+    change(&http, PolicyRequest::Rollback { revision: 0, confirm_s: value(&pairs, "confirm")? }).await
 }
 
-async fn test(State(face): State<Arc<Face>>, body: Bytes) -> Answer {
-    match face.ask(Request::PolicyTest(read(&body)?)).await? {
-        Told::Verdict(judgement) => Ok(answer(StatusCode::OK, &judgement)),
+async fn test(State(http): State<Arc<HttpState>>, body: Bytes) -> Answer {
+    match http.ask(Request::PolicyTest(read(&body)?)).await? {
+        ControlResponse::Verdict(judgement) => Ok(answer(StatusCode::OK, &judgement)),
         _ => Err(unexpected().into()),
     }
 }

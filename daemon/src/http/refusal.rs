@@ -88,7 +88,7 @@ impl<T: Into<Refusal>> From<T> for Native {
 }
 
 #[derive(Serialize)]
-struct Told<'a> {
+struct ErrorBody<'a> {
     error: Body<'a>,
 }
 
@@ -102,7 +102,7 @@ struct Body<'a> {
 impl IntoResponse for Native {
     fn into_response(self) -> Response {
         let Refusal { status, code, message, field } = &self.0;
-        json(*status, &Told { error: Body { code, message, field: field.as_deref() } })
+        json(*status, &ErrorBody { error: Body { code, message, field: field.as_deref() } })
     }
 }
 

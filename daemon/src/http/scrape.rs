@@ -8,13 +8,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use overlay_control::api::{Request, Response as Told};
+use overlay_control::api::{Request, Response as Answer};
 use overlay_services::Part;
 use overlay_services::consul::Filter;
 use overlay_services::prometheus::{Wanted, targets};
 use serde_json::json;
 
-use super::Face;
+use super::HttpState;
 use super::asked::Pairs;
 use super::consul::text;
 use super::refusal::{Native, json as answer};
@@ -24,7 +24,7 @@ use crate::health::metrics::{CONTENT_TYPE, Source as _};
 /// What the older text is.
 const OLDER_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-pub(super) fn routes() -> Router<Arc<Face>> {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
         .route("/v1/sd/prometheus", get(discover))
         .route("/metrics", get(figures))
@@ -33,18 +33,18 @@ pub(super) fn routes() -> Router<Arc<Face>> {
         .route("/readyz", get(ready))
 }
 
-async fn discover(State(face): State<Arc<Face>>, uri: Uri, pairs: Pairs) -> Response {
-    face.settled().await;
+async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) -> Response {
+    http.settled().await;
     let wanted = Wanted { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
-    let watched = face.parts.service_state.catalogue.load();
+    let watched = http.parts.service_state.catalogue.load();
     let key = Key { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
-    let body = face.rendered.get(key, || text(&targets(&watched.catalogue, &wanted)));
+    let body = http.rendered.get(key, || text(&targets(&watched.catalogue, &wanted)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 /// OpenMetrics for those who ask for it, as Prometheus does; the older text for everybody else.
-async fn figures(State(face): State<Arc<Face>>, headers: HeaderMap) -> Response {
-    let Some(page) = face.parts.metrics_page.page().await else {
+async fn figures(State(http): State<Arc<HttpState>>, headers: HeaderMap) -> Response {
+    let Some(page) = http.parts.metrics_page.page().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -72,12 +72,12 @@ fn older(page: &str) -> String {
     text
 }
 
-async fn ready(State(face): State<Arc<Face>>) -> Result<Response, Native> {
-    let mut missing = match face.ask(Request::WaitReady).await? {
-        Told::Ready { missing, .. } => missing,
+async fn ready(State(http): State<Arc<HttpState>>) -> Result<Response, Native> {
+    let mut missing = match http.ask(Request::WaitReady).await? {
+        Answer::Ready { missing, .. } => missing,
         _ => Vec::new(),
     };
-    if !*face.settled.borrow() {
+    if !*http.settled.borrow() {
         missing.push("other hosts may have services that this one has not heard of yet".to_owned());
     }
     let ready = missing.is_empty();

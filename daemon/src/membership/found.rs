@@ -9,7 +9,7 @@ use overlay_wire::Prefix;
 use overlay_wire::membership::{ClusterSettings, Labels, Rights};
 use rand_core::OsRng;
 
-use super::kept::Kept;
+use super::saved::SavedMembership;
 use crate::clock::unix_now;
 
 /// The length of a host's IPv4 subnet.
@@ -26,7 +26,7 @@ pub(crate) fn found(
     identity: &IdentityKey,
     name: &str,
     listen_port: u16,
-) -> Result<(Kept, Issuer), ApiError> {
+) -> Result<(SavedMembership, Issuer), ApiError> {
     let invalid = |why: String| {
         ApiError::new(
             Code::Invalid,
@@ -69,7 +69,7 @@ pub(crate) fn found(
         issuer.admit(&identity.public(), name, &own, unix_now()).map_err(|error| invalid(error.to_string()))?;
     let certificate = issuer.commit(pending).map_err(|error| invalid(error.to_string()))?;
     let authorities = issuer.trusted().iter().map(|key| PublicKey(*key.as_bytes())).collect();
-    let mut kept = Kept::new(&settings, authorities, &certificate);
+    let mut kept = SavedMembership::new(&settings, authorities, &certificate);
     kept.trusted_underlay.clone_from(&request.trusted_underlay);
     Ok((kept, issuer))
 }

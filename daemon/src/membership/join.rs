@@ -12,7 +12,7 @@ use overlay_wire::membership::{Admission, JoinRefusal};
 use rand_core::{OsRng, RngCore};
 use tokio::net::UdpSocket;
 
-use super::kept::{Bytes, Kept, SavedPeer};
+use super::saved::{Bytes, SavedMembership, SavedPeer};
 use crate::errors::{internal, socket_error};
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
@@ -41,7 +41,12 @@ fn parse(text: &str) -> Result<Token, ApiError> {
 ///
 /// # Errors
 /// When the token is none, the issuer refuses, or nobody answers.
-pub(crate) async fn join(text: &str, identity: &IdentityKey, name: &str, config: &Config) -> Result<Kept, ApiError> {
+pub(crate) async fn join(
+    text: &str,
+    identity: &IdentityKey,
+    name: &str,
+    config: &Config,
+) -> Result<SavedMembership, ApiError> {
     let token = parse(text)?;
     let endpoints = token.endpoints.clone();
     let mut seed = [0; 32];
@@ -115,9 +120,9 @@ fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buf
     }
 }
 
-fn kept(admission: &Admission) -> Kept {
+fn kept(admission: &Admission) -> SavedMembership {
     let authorities = std::iter::once(admission.ca).chain(admission.other_ca).map(PublicKey).collect();
-    let mut kept = Kept::new(&admission.settings, authorities, &admission.certificate);
+    let mut kept = SavedMembership::new(&admission.settings, authorities, &admission.certificate);
     kept.peers
         .push(SavedPeer { certificate: Bytes(admission.issuer.to_bytes()), endpoints: admission.endpoints.clone() });
     kept

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::kept::Kept;
+use super::saved::SavedMembership;
 use super::store::Store;
 use crate::health::events::EventLog;
 use crate::problem_board::{ProblemBoard, Reporter};
@@ -21,7 +21,7 @@ pub(crate) async fn keep(
     events: EventLog,
     problem_board: Arc<ProblemBoard>,
     store: Store,
-    mut kept: watch::Receiver<Option<Kept>>,
+    mut kept: watch::Receiver<Option<SavedMembership>>,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut is_unwritten = false;

@@ -8,7 +8,7 @@ use overlay_config::MembershipLayer;
 use overlay_routing::membership::Issuer;
 use parking_lot::Mutex;
 
-use super::kept::Kept;
+use super::saved::SavedMembership;
 use crate::storage::{Loaded, Slots, StateDir, StateError};
 
 /// The version of the member's file.
@@ -21,7 +21,7 @@ const ISSUER: &str = "issuer";
 #[derive(Debug)]
 struct Inner {
     directory: Arc<StateDir>,
-    membership: Mutex<(Slots, Option<Kept>)>,
+    membership: Mutex<(Slots, Option<SavedMembership>)>,
     issuer: Mutex<Slots>,
     /// What was found damaged and put right at the start.
     damage: Vec<String>,
@@ -68,7 +68,7 @@ impl Store {
     }
 
     /// What is kept of the membership.
-    pub(crate) fn kept(&self) -> Option<Kept> {
+    pub(crate) fn kept(&self) -> Option<SavedMembership> {
         self.0.membership.lock().1.clone()
     }
 
@@ -85,7 +85,7 @@ impl Store {
     }
 
     /// The configuration layer that this would be.
-    pub(crate) fn layer_of(&self, kept: &Kept) -> Option<MembershipLayer> {
+    pub(crate) fn layer_of(&self, kept: &SavedMembership) -> Option<MembershipLayer> {
         kept.layer(self.0.directory.path().join(MEMBERSHIP).display().to_string())
     }
 
@@ -128,7 +128,7 @@ impl Store {
     ///
     /// # Errors
     /// When it cannot be written; what was kept before stays.
-    pub(crate) fn save(&self, kept: Kept) -> Result<(), StateError> {
+    pub(crate) fn save(&self, kept: SavedMembership) -> Result<(), StateError> {
         let mut membership = self.0.membership.lock();
         if self.is_closed() || membership.1.as_ref() == Some(&kept) {
             return Ok(());
@@ -165,9 +165,9 @@ impl Store {
     }
 }
 
-fn decode(directory: &StateDir, loaded: &Loaded) -> Result<Kept, StateError> {
+fn decode(directory: &StateDir, loaded: &Loaded) -> Result<SavedMembership, StateError> {
     let damaged = |why: String| StateError::Damaged { path: directory.path().join(MEMBERSHIP), why };
-    let kept: Kept = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
+    let kept: SavedMembership = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
     if kept.certificate().is_none() {
         return Err(damaged("its certificate is none".to_owned()));
     }

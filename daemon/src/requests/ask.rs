@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::no_path;
 use super::no_path::OwnSide;
-use crate::asking::{Question, Told};
+use crate::asking::{MemberAnswer, Question};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
 use crate::health::doctor::{self, Asked, Carrier, Data, Sizes, Udp};
@@ -97,7 +97,7 @@ impl Prober {
     pub(super) async fn ask_peer(&self, status: &PeerStatus) -> Answers {
         let member = status.id;
         let view = match member {
-            Some(host) => self.look(host).await,
+            Some(host) => self.member(host).await,
             None => None,
         };
         let endpoint = view.as_ref().and_then(|view| view.endpoint);
@@ -152,9 +152,9 @@ impl Prober {
         while !waiting.is_empty() {
             let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.recv()).await else { break };
             let (host, ahead) = match answer {
-                Told::Clock { host, ahead_ms } => (host, Some(ahead_ms)),
-                Told::NoClock { host } => (host, None),
-                Told::Reached { .. } => continue,
+                MemberAnswer::Clock { host, ahead_ms } => (host, Some(ahead_ms)),
+                MemberAnswer::NoClock { host } => (host, None),
+                MemberAnswer::Reached { .. } => continue,
             };
             if let Some(at) = waiting.iter().position(|(asked, _)| *asked == host) {
                 let (_, name) = waiting.swap_remove(at);
@@ -189,14 +189,14 @@ impl Prober {
         Some((member.name.clone(), self.find_size(Some(member.host), target).await?))
     }
 
-    async fn question(&self, members: Vec<HostId>, question: Question) -> Option<mpsc::Receiver<Told>> {
+    async fn question(&self, members: Vec<HostId>, question: Question) -> Option<mpsc::Receiver<MemberAnswer>> {
         let (told, answers) = mpsc::channel(64);
         self.director.changes.send(Change::Ask(members, question, told)).await.ok().map(|()| answers)
     }
 
-    async fn look(&self, host: HostId) -> Option<MemberView> {
+    async fn member(&self, host: HostId) -> Option<MemberView> {
         let (answer, answered) = oneshot::channel();
-        self.director.changes.send(Change::Look(host, answer)).await.ok()?;
+        self.director.changes.send(Change::Member(host, answer)).await.ok()?;
         answered.await.ok().flatten()
     }
 
@@ -221,7 +221,7 @@ impl Prober {
         if refused {
             return Some(Udp::Refused);
         }
-        let last = self.look(member).await.and_then(|view| view.last_heard);
+        let last = self.member(member).await.and_then(|view| view.last_heard);
         Some(Udp::Silent { heard: last.is_some_and(|last| last.elapsed() < HEARD_WITHIN) })
     }
 
@@ -233,7 +233,7 @@ impl Prober {
             let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
             let answer = tokio::time::timeout(wait, async {
                 while let Some(told) = answers.recv().await {
-                    if let Told::Reached { host, round_trip } = told
+                    if let MemberAnswer::Reached { host, round_trip } = told
                         && host == member
                     {
                         return Some(round_trip.unwrap_or_else(|| begun.elapsed()));
@@ -257,9 +257,9 @@ impl Prober {
             let answer = tokio::time::timeout(wait, async {
                 while let Some(told) = answers.recv().await {
                     match told {
-                        Told::Clock { host, ahead_ms } if host == member => return Some(ahead_ms),
+                        MemberAnswer::Clock { host, ahead_ms } if host == member => return Some(ahead_ms),
                         // It may be about to come up: asked again below.
-                        Told::NoClock { host } if host == member => std::future::pending().await,
+                        MemberAnswer::NoClock { host } if host == member => std::future::pending().await,
                         _ => {}
                     }
                 }

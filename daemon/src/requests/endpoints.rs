@@ -148,7 +148,7 @@ impl EndpointRequests {
     /// Publishes the labels of this host's containers and waits until the packet path and the kernel go by them.
     async fn labels_in_force(&self) -> Result<(), ApiError> {
         for _ in 0..PLUMBING_TRIES {
-            let given = self.director.call(Change::Identities).await?;
+            let given = self.director.call(Change::Labels).await?;
             // The worker may be in a turn that began before: once it answers, the next packet meets what is new.
             let _ = self.packet_path.workers.report().await;
             let settled = &self.host_policy_settled;

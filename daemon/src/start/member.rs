@@ -51,7 +51,7 @@ use crate::errors::{device_error, internal, plumbing_error};
 use crate::health::events::EventLog;
 use crate::host_facts::{host_addresses, plumbing_config};
 use crate::limits::Limits;
-use crate::membership::{IssuerTask, Kept, Work};
+use crate::membership::{IssuerTask, SavedMembership, Work};
 use crate::packet_path::PacketPath;
 use crate::requests::{Api, Parts};
 use crate::settings::check_identities;
@@ -339,14 +339,14 @@ fn open_device(
 fn remembered_host_policy(
     process: &Process,
     config: &Config,
-    kept: Option<&Kept>,
+    kept: Option<&SavedMembership>,
     policy: &PolicyState,
 ) -> Result<overlay_dataplane::HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let mut labels = journal.identities();
     drop(journal);
-    if let Some(own) = kept.and_then(Kept::certificate) {
+    if let Some(own) = kept.and_then(SavedMembership::certificate) {
         labels.known.extend(
             host_addresses(&config.node.prefixes).into_iter().map(|address| (address, own.certificate.labels.clone())),
         );
@@ -416,14 +416,18 @@ fn remove_device(queue: &Queue, found: Found) {
 }
 
 /// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
-fn kept_services(process: &Process, config: &Config, kept: Option<&Kept>) -> (Catalogue, BTreeSet<SocketAddr>) {
+fn kept_services(
+    process: &Process,
+    config: &Config,
+    kept: Option<&SavedMembership>,
+) -> (Catalogue, BTreeSet<SocketAddr>) {
     // The registry is opened for good when the time of its checks begins, and an error is reported then.
     let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
         return Default::default();
     };
     let (name, prefixes) = (&config.node.name, &config.node.prefixes);
     registry.follow_host(&host_addresses(prefixes), prefixes);
-    let certificate = kept.and_then(Kept::certificate);
+    let certificate = kept.and_then(SavedMembership::certificate);
     let granted = certificate.as_ref().and_then(|own| own.certificate.labels.get(SERVICES_LABEL));
     let catalogue = registry.first_catalogue(name, granted.map(String::as_str));
     let served = registry.served(&catalogue, name);
@@ -504,7 +508,7 @@ struct DirectorInputs {
     worker_events: mpsc::Receiver<overlay_forwarder::shared::WorkerEvent>,
     changes: mpsc::Receiver<Change>,
     work: mpsc::Sender<Work>,
-    keeper: watch::Sender<Option<Kept>>,
+    keeper: watch::Sender<Option<SavedMembership>>,
 }
 
 fn director(
@@ -565,7 +569,7 @@ fn director(
         Box::pin(async move { tracer.answer_trace(host, &packet).await })
     });
     Ok(Director {
-        services: crate::director::ServiceDesk::default(),
+        services: crate::director::ServiceDriver::default(),
         labels_left_out: 0,
         answer_trace,
         policy: PolicyDriver::new(&parts),
@@ -585,7 +589,7 @@ fn director(
         journal: crate::director::Journal::default(),
         stale: crate::director::Stale::default(),
         listeners: Listeners::default(),
-        traces: crate::director::TraceDesk::default(),
+        traces: crate::director::Traces::default(),
         work: inputs.work,
         keeper: inputs.keeper,
         is_unkept: false,

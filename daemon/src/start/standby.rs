@@ -22,7 +22,7 @@ use tokio::sync::{Mutex, broadcast, mpsc, watch};
 use crate::control_socket::{Backend, Caller, NoBatches};
 use crate::errors::{config_error, on_one_line};
 use crate::health::events::EventLog;
-use crate::membership::{Kept, Store, found, host_name, identity_or_new, join, leave};
+use crate::membership::{SavedMembership, Store, found, host_name, identity_or_new, join, leave};
 use crate::settings::load_text;
 use crate::start::signals::{Asked, notify};
 use crate::start::{Next, Process};
@@ -283,7 +283,7 @@ impl Standby {
     }
 
     /// Refuses a membership that does not fit the file.
-    fn check(&self, text: &str, kept: &Kept) -> Result<Config, ApiError> {
+    fn check(&self, text: &str, kept: &SavedMembership) -> Result<Config, ApiError> {
         load_text(text, &self.config_path, self.store.layer_of(kept).as_ref())
     }
 
@@ -296,7 +296,7 @@ impl Standby {
         written.unwrap_or(Ok(())).map_err(|error| error.to_api())
     }
 
-    async fn become_member(&self, kept: Kept, identity: &IdentityKey) -> Result<Response, ApiError> {
+    async fn become_member(&self, kept: SavedMembership, identity: &IdentityKey) -> Result<Response, ApiError> {
         let joined = joined(&kept, identity);
         self.on_disk(move |store| store.save(kept)).await?;
         let _ = self.ready.try_send(());
@@ -341,7 +341,7 @@ async fn leaves_host_networks(config: &Config, next: &str) -> Result<(), ApiErro
 }
 
 /// What a host is told that became a member.
-fn joined(kept: &Kept, identity: &IdentityKey) -> Result<Joined, ApiError> {
+fn joined(kept: &SavedMembership, identity: &IdentityKey) -> Result<Joined, ApiError> {
     let certificate = kept.certificate().ok_or_else(|| {
         ApiError::new(Code::Internal, "the certificate cannot be read", "it was made here", "report this")
     })?;

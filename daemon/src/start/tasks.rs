@@ -16,7 +16,7 @@ use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, KeptFlows};
 use crate::health::metrics;
 use crate::http::HttpParts;
-use crate::membership::{IssuerTask, Kept, keep, keep_epoch};
+use crate::membership::{IssuerTask, SavedMembership, keep, keep_epoch};
 use crate::problem_board::Reporter;
 use crate::requests::{Api, Parts};
 use crate::uapi::WgDevice;
@@ -27,7 +27,7 @@ pub(super) struct Starting {
     pub(super) director: Director,
     pub(super) issuer: IssuerTask,
     pub(super) boot_epoch: storage::BootEpoch,
-    pub(super) kept: watch::Receiver<Option<Kept>>,
+    pub(super) kept: watch::Receiver<Option<SavedMembership>>,
     pub(super) kept_flows: KeptFlows,
 }
 

@@ -26,7 +26,7 @@ const PAUSE_PER_WORK: u32 = 50;
 const PAUSE_PER_SAVE: u32 = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct SavedMembership {
     version: u16,
     /// Containers of an earlier boot are gone, and their addresses may be others' by now.
     boot: [u8; 16],
@@ -96,7 +96,7 @@ impl KeptFlows {
         translator
     }
 
-    fn load(&self, capacity: usize) -> Result<Option<Kept>, String> {
+    fn load(&self, capacity: usize) -> Result<Option<SavedMembership>, String> {
         let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(USUAL_BYTES);
         let read = self.0.read(FILE, most).map_err(|error| error.to_string())?;
         read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
@@ -116,7 +116,7 @@ impl KeptFlows {
         let Ok(clock) = BootTime::now() else { return };
         let flow = |it: SavedFlow| (it.protocol, it.client, it.vip, it.backend, it.mask, it.idle_ms, it.expects);
         let flows = flows.into_iter().map(flow).collect();
-        let kept = Kept { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
+        let kept = SavedMembership { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
         let written = serde_json::to_vec(&kept).map_err(|error| error.to_string());
         let worked = start.elapsed();
         if let Err(error) = written.and_then(|bytes| self.0.replace(FILE, &bytes).map_err(|error| error.to_string())) {

@@ -41,7 +41,7 @@ pub(crate) struct TableInput<'a> {
 
 /// A backend that was there before.
 #[derive(Debug)]
-struct Kept {
+struct SavedMembership {
     state: Arc<BackendState>,
     /// Since when it is draining.
     draining: Option<u64>,
@@ -55,7 +55,7 @@ const AWAY_MS: u64 = 10_000;
 /// Makes one table after the other.
 #[derive(Debug, Default)]
 pub(crate) struct TableBuilder {
-    backends: HashMap<(Arc<str>, Arc<str>, String), Kept>,
+    backends: HashMap<(Arc<str>, Arc<str>, String), SavedMembership>,
     frontends: BTreeMap<Key, Arc<Frontend>>,
     /// What each service has counted, whatever ports it had.
     counts: HashMap<Arc<str>, Arc<ServiceCounts>>,
@@ -107,14 +107,19 @@ impl TableBuilder {
     }
 
     /// Carries over what is known of a service's backends.
-    fn keep(&mut self, service: &Service, now_ms: u64, to: &mut HashMap<(Arc<str>, Arc<str>, String), Kept>) {
+    fn keep(
+        &mut self,
+        service: &Service,
+        now_ms: u64,
+        to: &mut HashMap<(Arc<str>, Arc<str>, String), SavedMembership>,
+    ) {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
             let is_draining = member.instance.draining;
             let mut kept = self.backends.remove(&key).unwrap_or_else(|| {
                 let state = BackendState::default();
                 state.since_ms.store(now_ms, Relaxed);
-                Kept { state: Arc::new(state), draining: None, away: None }
+                SavedMembership { state: Arc::new(state), draining: None, away: None }
             });
             if !member.is_usable() {
                 // It begins anew when it is back.
@@ -131,7 +136,7 @@ impl TableBuilder {
         service: &Service,
         key: Key,
         members: &[(&Member, u16, u16)],
-        known: &HashMap<(Arc<str>, Arc<str>, String), Kept>,
+        known: &HashMap<(Arc<str>, Arc<str>, String), SavedMembership>,
         counts: &Arc<ServiceCounts>,
         input: &TableInput<'_>,
     ) -> Arc<Frontend> {

@@ -17,7 +17,7 @@ use overlay_services::{Catalogue, Part};
 use overlay_wire::service::{Health, Instance, Probe};
 use serde_json::{Value, json};
 
-use super::super::Face;
+use super::super::HttpState;
 use super::super::asked::{Pairs, Question};
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
@@ -29,8 +29,8 @@ type Answer = Result<Response, Refusal>;
 /// The release of Consul whose API is spoken. Clients compare it: Nomad places no service where it is below 1.8.0.
 const API_VERSION: &str = "1.19.0";
 
-pub(super) async fn own(State(face): State<Arc<Face>>, question: Question) -> Answer {
-    let parts = &face.parts;
+pub(super) async fn own(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+    let parts = &http.parts;
     let config = parts.settings.config.load_full();
     let (name, id, dns) = (&config.node.name, parts.host_facts.id.to_string(), config.services.consul_dns);
     let told = |reader: &Reader<'_>| {
@@ -58,7 +58,7 @@ pub(super) async fn own(State(face): State<Arc<Face>>, question: Question) -> An
         });
         answer(StatusCode::OK, &body)
     };
-    face.read_own(&question, Part::Nodes, told).await
+    http.read_own(&question, Part::Nodes, told).await
 }
 
 fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> Value {
@@ -77,8 +77,8 @@ fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> 
     })
 }
 
-pub(super) async fn members(State(face): State<Arc<Face>>, question: Question) -> Answer {
-    let view = face.parts.gossip_view.view.load_full();
+pub(super) async fn members(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+    let view = http.parts.gossip_view.view.load_full();
     let has_left = |name: &str| {
         let member = view.members.iter().find(|member| member.name == name);
         member.is_some_and(|member| member.down_reason == Some(DownReason::Left))
@@ -95,7 +95,7 @@ pub(super) async fn members(State(face): State<Arc<Face>>, question: Question) -
         };
         answer(StatusCode::OK, &reader.catalogue.nodes.values().map(one).collect::<Vec<_>>())
     };
-    face.read_own(&question, Part::Nodes, told).await
+    http.read_own(&question, Part::Nodes, told).await
 }
 
 /// The port of an instance, as the rest of the cluster sees it.
@@ -104,25 +104,25 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
     Some(instance.port).filter(|port| *port != 0).or_else(defined).unwrap_or(0)
 }
 
-pub(super) async fn services(State(face): State<Arc<Face>>, question: Question) -> Answer {
+pub(super) async fn services(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     let told = |reader: &Reader<'_>| {
-        let own = face.parts.service_state.registry.instances();
+        let own = http.parts.service_state.registry.instances();
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
         let all: BTreeMap<&String, consul::Service<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
         answer(StatusCode::OK, &all)
     };
-    face.read_own(&question, Part::All, told).await
+    http.read_own(&question, Part::All, told).await
 }
 
-pub(super) async fn service(State(face): State<Arc<Face>>, Path(id): Path<String>, question: Question) -> Answer {
-    let told = |reader: &Reader<'_>| match face.parts.service_state.registry.instances().get(&id) {
+pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<String>, question: Question) -> Answer {
+    let told = |reader: &Reader<'_>| match http.parts.service_state.registry.instances().get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
             answer(StatusCode::OK, &service_of(own, port, reader.datacenter, reader.index))
         }
         None => unknown_service(&id).into_response(),
     };
-    face.read_own(&question, Part::All, told).await
+    http.read_own(&question, Part::All, told).await
 }
 
 /// What only this host knows of its checks, as far as the caller may know it.
@@ -133,8 +133,8 @@ struct Known {
 }
 
 impl Known {
-    fn new(face: &Face, by: &By) -> Self {
-        let registry = &face.parts.service_state.registry;
+    fn new(http: &HttpState, by: &By) -> Self {
+        let registry = &http.parts.service_state.registry;
         let checks = registry.checks_for(by.actor()).into_iter().map(|check| (check.id.clone(), check)).collect();
         Self { checks, reasons: registry.reasons_for(by.actor()) }
     }
@@ -157,11 +157,11 @@ impl Known {
     }
 }
 
-pub(super) async fn checks(State(face): State<Arc<Face>>, by: By, question: Question) -> Answer {
-    let node = face.parts.settings.config.load().node.name.clone();
+pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, question: Question) -> Answer {
+    let node = http.parts.settings.config.load().node.name.clone();
     let told = |reader: &Reader<'_>| {
-        let registry = &face.parts.service_state.registry;
-        let (own, of_host, known) = (registry.instances(), registry.host_checks(), Known::new(&face, &by));
+        let registry = &http.parts.service_state.registry;
+        let (own, of_host, known) = (registry.instances(), registry.host_checks(), Known::new(&http, &by));
         // The host has its checks even without an instance.
         let of_host = of_host.iter().map(|check| {
             let id = check.id.strip_prefix(HOST_CHECK).unwrap_or(&check.id).to_owned();
@@ -170,38 +170,38 @@ pub(super) async fn checks(State(face): State<Arc<Face>>, by: By, question: Ques
         let all = own.values().flat_map(|instance| known.checks_of(&node, instance, reader.index)).chain(of_host);
         answer(StatusCode::OK, &all.map(|check| (check.id().to_owned(), check)).collect::<BTreeMap<_, _>>())
     };
-    face.read_own(&question, Part::All, told).await
+    http.read_own(&question, Part::All, told).await
 }
 
 pub(super) async fn health_by_name(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     by: By,
     Path(name): Path<String>,
     question: Question,
 ) -> Answer {
-    health_of(&face, &by, &question, |instance| instance.service == name, true).await
+    health_of(&http, &by, &question, |instance| instance.service == name, true).await
 }
 
 pub(super) async fn health_by_id(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     by: By,
     Path(id): Path<String>,
     question: Question,
 ) -> Answer {
-    health_of(&face, &by, &question, |instance| instance.id == id, false).await
+    health_of(&http, &by, &question, |instance| instance.id == id, false).await
 }
 
 /// How instances of this host are, said by the code too.
 async fn health_of(
-    face: &Face,
+    http: &HttpState,
     by: &By,
     question: &Question,
     is_asked: impl Fn(&Instance) -> bool,
     as_list: bool,
 ) -> Answer {
-    let node = face.parts.settings.config.load().node.name.clone();
+    let node = http.parts.settings.config.load().node.name.clone();
     let told = |reader: &Reader<'_>| {
-        let (own, known) = (face.parts.service_state.registry.instances(), Known::new(face, by));
+        let (own, known) = (http.parts.service_state.registry.instances(), Known::new(http, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
         let status = match worst {
@@ -225,14 +225,14 @@ async fn health_of(
         let mut all: Vec<Value> = asked.iter().map(one).collect();
         if as_list { answer(status, &all) } else { answer(status, &all.pop()) }
     };
-    face.read_own(question, Part::All, told).await
+    http.read_own(question, Part::All, told).await
 }
 
-pub(super) async fn register(State(face): State<Arc<Face>>, by: By, pairs: Pairs, body: Bytes) -> Answer {
-    let registration = face.read_body(&by, move |by| consul::service(&body, by)).await?;
+pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, pairs: Pairs, body: Bytes) -> Answer {
+    let registration = http.read_body(&by, move |by| consul::service(&body, by)).await?;
     let replaces = pairs.is_set("replace-existing-checks");
     let unnamed = if replaces { UnnamedChecks::Go } else { UnnamedChecks::Stay };
-    face.register_client(&by, registration, unnamed).await?;
+    http.register_client(&by, registration, unnamed).await?;
     Ok(StatusCode::OK.into_response())
 }
 
@@ -242,7 +242,7 @@ fn unknown_service(id: &str) -> Refusal {
     Refusal::new(StatusCode::NOT_FOUND, told)
 }
 
-impl Face {
+impl HttpState {
     /// Takes an instance of this host away.
     pub(in super::super) async fn deregister(&self, by: &By, id: &str) -> Result<(), Refusal> {
         let (by, own) = (by.actor(), id.to_owned());
@@ -274,8 +274,8 @@ impl Face {
     }
 }
 
-pub(super) async fn deregister(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>) -> Answer {
-    face.deregister(&by, &id).await?;
+pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>) -> Answer {
+    http.deregister(&by, &id).await?;
     Ok(StatusCode::OK.into_response())
 }
 
@@ -293,16 +293,16 @@ fn reason(pairs: &Pairs) -> Result<Option<String>, Refusal> {
 }
 
 pub(super) async fn service_maintenance(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     by: By,
     Path(id): Path<String>,
     pairs: Pairs,
 ) -> Answer {
-    face.maintain(&by, Some(&id), reason(&pairs)?).await?;
+    http.maintain(&by, Some(&id), reason(&pairs)?).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-pub(super) async fn node_maintenance(State(face): State<Arc<Face>>, by: By, pairs: Pairs) -> Answer {
-    face.maintain(&by, None, reason(&pairs)?).await?;
+pub(super) async fn node_maintenance(State(http): State<Arc<HttpState>>, by: By, pairs: Pairs) -> Answer {
+    http.maintain(&by, None, reason(&pairs)?).await?;
     Ok(StatusCode::OK.into_response())
 }

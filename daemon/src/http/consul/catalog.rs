@@ -12,7 +12,7 @@ use overlay_services::{Part, consul};
 use overlay_wire::service::Health;
 use serde_json::json;
 
-use super::super::Face;
+use super::super::HttpState;
 use super::super::asked::Question;
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
@@ -24,35 +24,39 @@ const SERVER_PORT: u16 = 8300;
 
 type Answer = Result<Response, Refusal>;
 
-pub(super) async fn datacenters(State(face): State<Arc<Face>>, question: Question) -> Answer {
+pub(super) async fn datacenters(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     let question = Question { index: None, ..question };
-    face.read(&question, Part::Nodes, |reader| text(&[reader.datacenter])).await
+    http.read(&question, Part::Nodes, |reader| text(&[reader.datacenter])).await
 }
 
-pub(super) async fn nodes(State(face): State<Arc<Face>>, question: Question) -> Answer {
-    face.read(&question, Part::Nodes, |reader| text(&reader.nodes())).await
+pub(super) async fn nodes(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+    http.read(&question, Part::Nodes, |reader| text(&reader.nodes())).await
 }
 
-pub(super) async fn services(State(face): State<Arc<Face>>, question: Question) -> Answer {
+pub(super) async fn services(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     // Which services some hosts have changes with their instances, not with the list.
     let part = if question.filter.node_meta.is_empty() { Part::Services } else { Part::All };
-    face.read(&question, part, |reader| text(&reader.services())).await
+    http.read(&question, part, |reader| text(&reader.services())).await
 }
 
-pub(super) async fn service(State(face): State<Arc<Face>>, Path(name): Path<String>, question: Question) -> Answer {
-    face.read(&question, Part::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
+pub(super) async fn service(
+    State(http): State<Arc<HttpState>>,
+    Path(name): Path<String>,
+    question: Question,
+) -> Answer {
+    http.read(&question, Part::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
 }
 
-pub(super) async fn health(State(face): State<Arc<Face>>, Path(name): Path<String>, question: Question) -> Answer {
-    face.read(&question, Part::Service(name.clone()), |reader| text(&reader.health(&name))).await
+pub(super) async fn health(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
+    http.read(&question, Part::Service(name.clone()), |reader| text(&reader.health(&name))).await
 }
 
-pub(super) async fn checks(State(face): State<Arc<Face>>, Path(name): Path<String>, question: Question) -> Answer {
-    face.read(&question, Part::Service(name.clone()), |reader| text(&reader.checks(&name))).await
+pub(super) async fn checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
+    http.read(&question, Part::Service(name.clone()), |reader| text(&reader.checks(&name))).await
 }
 
 /// A host with a map of its instances; `null` when there is none, as Consul has it.
-pub(super) async fn node(State(face): State<Arc<Face>>, Path(name): Path<String>, question: Question) -> Answer {
+pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
     let told = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| {
             let services: BTreeMap<String, consul::Service<'_>> =
@@ -61,12 +65,12 @@ pub(super) async fn node(State(face): State<Arc<Face>>, Path(name): Path<String>
         });
         text(&found)
     };
-    face.read(&question, Part::All, told).await
+    http.read(&question, Part::All, told).await
 }
 
 /// The same with a list.
 pub(super) async fn node_services(
-    State(face): State<Arc<Face>>,
+    State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
     question: Question,
 ) -> Answer {
@@ -74,15 +78,19 @@ pub(super) async fn node_services(
         let found = reader.node(&name).map(|(node, services)| json!({ "Node": node, "Services": services }));
         text(&found)
     };
-    face.read(&question, Part::All, told).await
+    http.read(&question, Part::All, told).await
 }
 
-pub(super) async fn node_health(State(face): State<Arc<Face>>, Path(name): Path<String>, question: Question) -> Answer {
+pub(super) async fn node_health(
+    State(http): State<Arc<HttpState>>,
+    Path(name): Path<String>,
+    question: Question,
+) -> Answer {
     let told = |reader: &consul::Reader<'_>| text(&reader.node_health(&name).unwrap_or_default());
-    face.read(&question, Part::All, told).await
+    http.read(&question, Part::All, told).await
 }
 
-pub(super) async fn state(State(face): State<Arc<Face>>, Path(state): Path<String>, question: Question) -> Answer {
+pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<String>, question: Question) -> Answer {
     let health = match state.as_str() {
         "any" => None,
         "passing" => Some(Health::Passing),
@@ -90,35 +98,35 @@ pub(super) async fn state(State(face): State<Arc<Face>>, Path(state): Path<Strin
         "critical" => Some(Health::Critical),
         _ => return Err(Refusal::field("state", "the state is any, passing, warning or critical")),
     };
-    face.read(&question, Part::All, |reader| text(&reader.state(health))).await
+    http.read(&question, Part::All, |reader| text(&reader.state(health))).await
 }
 
 /// There is no leader: each host answers for itself.
-fn own_server(face: &Face) -> String {
-    let address = face.parts.host_facts.addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
+fn own_server(http: &HttpState) -> String {
+    let address = http.parts.host_facts.addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
     SocketAddr::new(address, SERVER_PORT).to_string()
 }
 
-pub(super) async fn leader(State(face): State<Arc<Face>>) -> Response {
-    with_index(answer(StatusCode::OK, &own_server(&face)), KV_INDEX)
+pub(super) async fn leader(State(http): State<Arc<HttpState>>) -> Response {
+    with_index(answer(StatusCode::OK, &own_server(&http)), KV_INDEX)
 }
 
-pub(super) async fn peers(State(face): State<Arc<Face>>) -> Response {
-    with_index(answer(StatusCode::OK, &[own_server(&face)]), KV_INDEX)
+pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
+    with_index(answer(StatusCode::OK, &[own_server(&http)]), KV_INDEX)
 }
 
 /// No key is there, and none ever will be: who waits for one waits in peace.
-pub(super) async fn key(State(face): State<Arc<Face>>, question: Question) -> Answer {
+pub(super) async fn key(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     if question.index == Some(KV_INDEX) {
-        let _place = face.place()?;
+        let _place = http.place()?;
         tokio::time::sleep(question.wait).await;
     }
     Ok(with_index(StatusCode::NOT_FOUND.into_response(), KV_INDEX))
 }
 
 /// Refuses what is meant for another host: each speaks for itself.
-fn check_node(face: &Face, node: &str) -> Result<(), Refusal> {
-    let own = &face.parts.settings.config.load().node.name;
+fn check_node(http: &HttpState, node: &str) -> Result<(), Refusal> {
+    let own = &http.parts.settings.config.load().node.name;
     if node == own {
         return Ok(());
     }
@@ -127,20 +135,20 @@ fn check_node(face: &Face, node: &str) -> Result<(), Refusal> {
 }
 
 /// Registers an instance outside of the overlay.
-pub(super) async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
-    let (node, registration) = face.read_body(&by, move |by| consul::catalog(&body, by)).await?;
-    check_node(&face, &node)?;
+pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
+    let (node, registration) = http.read_body(&by, move |by| consul::catalog(&body, by)).await?;
+    check_node(&http, &node)?;
     if let Some(registration) = registration {
-        face.register(&by, registration, UnnamedChecks::Stay).await?;
+        http.register(&by, registration, UnnamedChecks::Stay).await?;
     }
     Ok(answer(StatusCode::OK, &true))
 }
 
 /// Takes such an instance away.
-pub(super) async fn deregister(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
+pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
     let (node, id) = consul::catalog_end(&body)?;
-    check_node(&face, &node)?;
-    let registry = &face.parts.service_state.registry;
+    check_node(&http, &node)?;
+    let registry = &http.parts.service_state.registry;
     let known = registry.registrations().into_iter().find(|(known, _)| known.id == id);
     match known {
         // As Consul, which takes it for done.
@@ -149,7 +157,7 @@ pub(super) async fn deregister(State(face): State<Arc<Face>>, by: By, body: Byte
             let told = "ServiceID: this instance is inside the overlay; use /v1/agent/service/deregister";
             return Err(Refusal::new(StatusCode::FORBIDDEN, told));
         }
-        Some(_) => face.deregister(&by, &id).await?,
+        Some(_) => http.deregister(&by, &id).await?,
     }
     Ok(answer(StatusCode::OK, &true))
 }

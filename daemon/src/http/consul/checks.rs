@@ -10,7 +10,7 @@ use overlay_control::ApiError;
 use overlay_services::consul;
 use overlay_wire::service::Health;
 
-use super::super::Face;
+use super::super::HttpState;
 use super::super::asked::Pairs;
 use super::super::guest::By;
 use super::super::refusal::Refusal;
@@ -32,7 +32,7 @@ fn refused(error: RegistryError) -> Refusal {
     }
 }
 
-impl Face {
+impl HttpState {
     /// Tells a check how it is. Who only says again what is known waits for nobody.
     pub(in super::super) async fn tell(
         &self,
@@ -48,51 +48,51 @@ impl Face {
     }
 }
 
-async fn note(face: &Face, by: &By, id: &str, pairs: &Pairs, health: Health) -> Answer {
-    face.tell(by, id, health, pairs.get("note").unwrap_or_default().to_owned()).await?;
+async fn note(http: &HttpState, by: &By, id: &str, pairs: &Pairs, health: Health) -> Answer {
+    http.tell(by, id, health, pairs.get("note").unwrap_or_default().to_owned()).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-pub(super) async fn pass(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>, pairs: Pairs) -> Answer {
-    note(&face, &by, &id, &pairs, Health::Passing).await
+pub(super) async fn pass(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>, pairs: Pairs) -> Answer {
+    note(&http, &by, &id, &pairs, Health::Passing).await
 }
 
-pub(super) async fn warn(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>, pairs: Pairs) -> Answer {
-    note(&face, &by, &id, &pairs, Health::Warning).await
+pub(super) async fn warn(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>, pairs: Pairs) -> Answer {
+    note(&http, &by, &id, &pairs, Health::Warning).await
 }
 
-pub(super) async fn fail(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>, pairs: Pairs) -> Answer {
-    note(&face, &by, &id, &pairs, Health::Critical).await
+pub(super) async fn fail(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>, pairs: Pairs) -> Answer {
+    note(&http, &by, &id, &pairs, Health::Critical).await
 }
 
-pub(super) async fn update(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>, body: Bytes) -> Answer {
+pub(super) async fn update(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>, body: Bytes) -> Answer {
     let told = consul::told(&body)?;
-    face.tell(&by, &id, told.health, told.output).await?;
+    http.tell(&by, &id, told.health, told.output).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-pub(super) async fn register(State(face): State<Arc<Face>>, by: By, body: Bytes) -> Answer {
-    let (instance, check) = face.read_body(&by, move |by| consul::check(&body, by)).await?;
+pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, body: Bytes) -> Answer {
+    let (instance, check) = http.read_body(&by, move |by| consul::check(&body, by)).await?;
     by.check_target(&check)?;
     if instance.is_none() && by.container().is_some() {
         let told = "ServiceID: a check without it counts for every instance of the host; name one of your container";
         return Err(Refusal::new(StatusCode::FORBIDDEN, told));
     }
-    let set = face.parts.service_requests.in_registry(move |registry| match instance {
+    let set = http.parts.service_requests.in_registry(move |registry| match instance {
         Some(instance) => Ok(registry.set_check(by.actor(), &instance, check)),
         None => Ok(registry.set_host_check(check)),
     });
     set.await?.map_err(refused)?;
-    face.parts.director.call(Change::Services).await?;
+    http.parts.director.call(Change::Services).await?;
     Ok(StatusCode::OK.into_response())
 }
 
-pub(super) async fn deregister(State(face): State<Arc<Face>>, by: By, Path(id): Path<String>) -> Answer {
-    face.parts
+pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>) -> Answer {
+    http.parts
         .service_requests
         .in_registry(move |registry| Ok(registry.remove_check(by.actor(), &id)))
         .await?
         .map_err(refused)?;
-    face.parts.director.call(Change::Services).await?;
+    http.parts.director.call(Change::Services).await?;
     Ok(StatusCode::OK.into_response())
 }

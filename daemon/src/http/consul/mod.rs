@@ -16,7 +16,7 @@ use axum::routing::{MethodRouter, get, put};
 use overlay_services::Part;
 use overlay_services::consul::Reader;
 
-use super::Face;
+use super::HttpState;
 use super::asked::Question;
 use super::caller::may_change;
 use super::refusal::Refusal;
@@ -42,7 +42,7 @@ pub(super) fn is_missing(path: &str) -> bool {
     MISSING.iter().any(|(prefix, _)| path.starts_with(prefix))
 }
 
-pub(super) fn routes() -> Router<Arc<Face>> {
+pub(super) fn routes() -> Router<Arc<HttpState>> {
     Router::new()
         .route("/v1/agent/self", get(agent::own))
         .route("/v1/agent/members", get(agent::members))
@@ -81,7 +81,7 @@ pub(super) fn routes() -> Router<Arc<Face>> {
 
 /// Older clients write by `GET`, as python-consul 0.7 does. A page of any server can make a browser do that too, so these
 /// requests are taken from other programs alone.
-fn by_get(method: MethodRouter<Arc<Face>>) -> MethodRouter<Arc<Face>> {
+fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     method.layer(middleware::from_fn(async |request: Request, next: Next| {
         if is_of_a_browser(request.headers()) {
             return Refusal::new(StatusCode::FORBIDDEN, "a browser changes nothing here").into_response();
@@ -102,7 +102,7 @@ pub(super) async fn unknown(method: Method, uri: Uri) -> Response {
     }
 }
 
-impl Face {
+impl HttpState {
     /// Answers a read from one state of the catalogue and from nothing else, when there is another than is known.
     async fn read(
         &self,

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::refusals::{export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused};
 use super::{IssuerTask, Unrenewed, done, not_committed};
-use crate::asking::{Question, Told};
+use crate::asking::{MemberAnswer, Question};
 use crate::clock::unix_now;
 use crate::director_handle::{Change, MembershipChange};
 
@@ -169,7 +169,7 @@ impl IssuerTask {
             while !hosts.is_empty()
                 && let Ok(Some(answer)) = tokio::time::timeout_at(deadline, told.recv()).await
             {
-                if let Told::Reached { host, .. } = answer {
+                if let MemberAnswer::Reached { host, .. } = answer {
                     hosts.remove(&host);
                 }
             }

@@ -43,7 +43,7 @@ pub(crate) struct SavedPeer {
 /// What a member keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Kept {
+pub(crate) struct SavedMembership {
     /// The cluster's name.
     pub(crate) cluster: String,
     /// The cluster's pool.
@@ -73,7 +73,7 @@ pub(crate) struct Kept {
     pub(crate) cluster_policy: SavedPolicy,
 }
 
-impl Kept {
+impl SavedMembership {
     /// What a host keeps once it has its certificate.
     pub(crate) fn new(
         settings: &ClusterSettings,

@@ -12,7 +12,7 @@ use overlay_forwarder::peers::PeerKind;
 impl Director {
     /// Publishes the labels that the plumbing has; in force on this host when it returns, but for what the kernel filters:
     /// which policy of those that the plumbing was given has them, unless it could not be given.
-    pub(super) fn publish_identities(&mut self) -> Option<u64> {
+    pub(super) fn publish_labels(&mut self) -> Option<u64> {
         self.labels_published = self.parts.plumbing.identities().borrow().clone();
         self.gossip.await_identities(&self.labels_published.awaited);
         let left_out = self.gossip.publish_identities(&self.labels_published.known, Instant::now());
@@ -29,7 +29,7 @@ impl Director {
     /// Publishes them where that was not done yet.
     pub(super) fn settle_labels(&mut self) {
         if *self.parts.plumbing.identities().borrow() != self.labels_published {
-            self.publish_identities();
+            self.publish_labels();
         }
     }
 
