@@ -6,12 +6,13 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use overlay_config::durable::Replacement;
 use overlay_control::{ApiError, Code};
-use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use zeroize::Zeroizing;
 
 /// Why state cannot be read or written.
@@ -201,26 +202,10 @@ impl StateDir {
     /// # Errors
     /// When it cannot be written; the old file is still in place then, unless only the last fsync failed.
     pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StateError> {
-        let fresh = format!("{name}.new");
-        let write = || -> io::Result<()> {
-            // A leftover of a crash, or something put there by another hand: never written through.
-            match unlinkat(&self.fd, &fresh, AtFlags::empty()) {
-                Ok(()) | Err(rustix::io::Errno::NOENT) => {}
-                Err(error) => return Err(error.into()),
-            }
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let mut file = File::from(openat(&self.fd, &fresh, flags, Mode::RUSR | Mode::WUSR)?);
-            file.write_all(bytes)?;
-            file.sync_all()?;
-            renameat(&self.fd, &fresh, &self.fd, name)?;
-            Ok(fsync(&self.fd)?)
-        };
-        let written = write();
-        if written.is_err() {
-            // The half-written file may be absent; its removal is a courtesy that makes room.
-            let _ = unlinkat(&self.fd, &fresh, AtFlags::empty());
-        }
-        written.map_err(self.io(name))
+        let temporary = format!("{name}.new");
+        let file =
+            Replacement { directory: self.fd.as_fd(), name: name.as_ref(), temporary: temporary.as_ref(), mode: 0o600 };
+        file.write(|file| file.write_all(bytes)).map_err(self.io(name))
     }
 
     /// Removes a file; one that is not there is no error.

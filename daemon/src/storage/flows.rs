@@ -192,25 +192,12 @@ impl FlowStore {
     /// # Errors
     /// When the file cannot be written; the one before it stays.
     pub fn save(&self, table: &Conntrack, saved: SavedWhile) -> std::io::Result<usize> {
-        let next = self.path().with_extension("new");
-        let written = self.write(&next, table, saved);
-        if written.is_err() {
-            // What did not get whole is in nobody's way; where it cannot be removed either, the next attempt writes over it.
-            let _ = std::fs::remove_file(&next);
-        }
-        written
+        overlay_config::durable::replace(&self.path(), "new", 0o600, |file| self.write(file, table, saved))
     }
 
-    fn write(&self, next: &Path, table: &Conntrack, saved: SavedWhile) -> std::io::Result<usize> {
+    fn write(&self, file: &mut File, table: &Conntrack, saved: SavedWhile) -> std::io::Result<usize> {
         let clock = BootTime::now()?;
         let now = Instant::now();
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-            .open(next)?;
         // Whether all flows fit is known at the end, and the table is not counted twice for it.
         let fits = table.len() <= MAX_FLOWS;
         let marks = if saved == SavedWhile::Stopped && fits { 0 } else { MARK_RUNNING };
@@ -235,9 +222,6 @@ impl FlowStore {
             }
         }
         file.write_all(&hash.finalize())?;
-        file.sync_all()?;
-        std::fs::rename(next, self.path())?;
-        File::open(&self.directory)?.sync_all()?;
         Ok(MAX_FLOWS - left)
     }
 
