@@ -6,6 +6,7 @@ mod demo;
 mod dist;
 mod machine;
 mod manage;
+mod measurement;
 mod packages;
 mod programs;
 mod record;

@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::soak::{Measurement, measured};
+use crate::measurement::{Measurement, measured};
 
 /// Flows in the tables of both hosts while it is measured.
 const FLOWS: u16 = 60_000;

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use crate::soak::Measurement;
+use crate::measurement::Measurement;
 
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]

@@ -14,6 +14,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use crate::machine::Machine;
+use crate::measurement::{Measurement, measured};
 use crate::{packages, rows, saving, signals, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
@@ -90,35 +91,6 @@ struct Report {
     size_percent: u64,
     measurements: Vec<Measurement>,
     held: bool,
-}
-
-/// One line of a result.
-#[derive(Debug, Serialize)]
-pub(crate) struct Measurement {
-    what: String,
-    pub(crate) value: f64,
-    unit: String,
-    error: Option<String>,
-}
-
-impl Measurement {
-    /// A value that may not exceed its limit.
-    pub(crate) fn limited(what: String, value: f64, unit: String, limit: Option<f64>) -> Self {
-        let error = limit.filter(|limit| value > *limit).map(|limit| format!("at most {limit} {unit}"));
-        Self { what, value, unit, error }
-    }
-
-    /// A measurement that did not come to its end.
-    pub(crate) fn failed(what: String, error: String) -> Self {
-        Self { what, value: 0.0, unit: String::new(), error: Some(error) }
-    }
-
-    pub(crate) fn print(&self) {
-        match &self.error {
-            Some(error) => println!("{}: {:.2} {} FAILED: {error}", self.what, self.value, self.unit),
-            None => println!("{}: {:.2} {}", self.what, self.value, self.unit),
-        }
-    }
 }
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
@@ -212,15 +184,6 @@ fn cluster(binaries: &Binaries, encapsulation: &str, hosts: &[HostSpec]) -> Resu
     let containers = (lab.add_container("h1", "c1")?, lab.add_container("h2", "c1")?);
     lab.wait_ready(Duration::from_secs(20))?;
     Ok((lab, containers.0, containers.1))
-}
-
-pub(crate) fn measured(what: String, unit: &'static str, work: impl FnOnce() -> Result<f64>) -> Measurement {
-    let result = work();
-    let error = result.as_ref().err().map(|error| format!("{error:#}"));
-    let value = result.unwrap_or(0.0);
-    let measurement = Measurement { what, value, unit: unit.to_owned(), error };
-    measurement.print();
-    measurement
 }
 
 fn mtu(binaries: &Binaries, options: &Options) -> Result<Vec<Measurement>> {

@@ -6,6 +6,7 @@ use overlay_netns_harness::clean;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
+use crate::machine::in_ci;
 use crate::programs::{self, Ran, cargo};
 use crate::{checks, packages, stages};
 
@@ -157,11 +158,6 @@ fn static_checks(tally: &mut Tally) {
 
 fn quiet(command: &mut Command) -> Result<()> {
     overlay_netns_harness::run(command).map(drop)
-}
-
-/// Whether this is continuous integration, where nothing may be left out.
-pub(crate) fn in_ci() -> bool {
-    std::env::var("CI").is_ok_and(|value| value == "true" || value == "1")
 }
 
 /// Passed, failed and ignored of a line as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.

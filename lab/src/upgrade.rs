@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::soak::{Measurement, measured};
+use crate::measurement::{Measurement, measured};
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 /// In this order: first a plain member, then the issuer.

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
 
-use crate::packages::exists;
+use crate::process::{exists, run};
 
 /// What maintainer scripts ask before they start a service.
 const POLICY: &str = "/usr/sbin/policy-rc.d";
@@ -29,7 +29,7 @@ const SERVICES: [(&str, &str); 11] = [
 pub(crate) fn disable_services(packages: &[&str]) -> Result<()> {
     for (_, service) in SERVICES.iter().filter(|(package, _)| packages.contains(package)) {
         if exists("systemctl") {
-            crate::run(Command::new("systemctl").args(["disable", "--quiet", service]))?;
+            run(Command::new("systemctl").args(["disable", "--quiet", service]))?;
         }
     }
     Ok(())

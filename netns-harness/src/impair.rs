@@ -1,19 +1,9 @@
 //! What the underlay does to packets: loss, duplication and cuts, by nft rules in the switch namespace.
 
-use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 
 use crate::state::LabState;
 use crate::underlay;
-
-/// Faults on the link of one host, in both directions.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Impairment {
-    /// Packets lost, in percent.
-    pub loss_percent: f64,
-    /// Packets that arrive twice, in percent.
-    pub duplicate_percent: f64,
-}
 
 /// The whole rule set for a lab; applied at every change, so it never depends on what was there before.
 pub(crate) fn rules(state: &LabState) -> String {
@@ -73,7 +63,7 @@ fn share(percent: f64) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::{HostSpec, Topology};
+    use crate::spec::{HostSpec, Impairment, Topology};
     use std::collections::BTreeMap;
 
     fn state() -> LabState {

@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::command::ip;
+use crate::process::ip;
 
 const NAMED: &str = "/run/netns";
 

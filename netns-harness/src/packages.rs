@@ -6,19 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::binaries::target_directory;
-use crate::command::run;
 use crate::debian::{Quiet, disable_services};
+pub use crate::process::exists;
+use crate::process::run;
 
 /// Whether dpkg says that a package is installed.
 pub fn installed(package: &str) -> bool {
     let asked = Command::new("dpkg-query").args(["-W", "-f", "${db:Status-Status}", package]).output();
     asked.is_ok_and(|output| output.stdout == b"installed")
-}
-
-/// Whether a program lies where programs are looked for, those of the administrator included.
-pub fn exists(program: &str) -> bool {
-    let path = std::env::var("PATH").unwrap_or_default();
-    path.split(':').chain(["/usr/sbin", "/sbin"]).any(|directory| Path::new(directory).join(program).is_file())
 }
 
 /// Installs packages through `apt-get` for their programs alone; `words` are packages and further options.

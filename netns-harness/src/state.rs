@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::impair::Impairment;
 use crate::journal::{self, ProcessId};
-use crate::lab::{HostSpec, Topology};
+use crate::spec::{HostSpec, Impairment, Topology};
 
 /// Every name a lab makes begins so.
 pub(crate) const PREFIX: &str = "ovl-";

@@ -7,9 +7,9 @@ use anyhow::{Result, bail};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::command::ip_batch;
-use crate::lab::{HostSpec, Topology};
 use crate::nat::{self, Nat};
 use crate::netns;
+use crate::spec::{HostSpec, Topology};
 
 /// The switch's address on each of its ports.
 const GATEWAY_V4: &str = "192.0.2.254";

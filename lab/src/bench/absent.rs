@@ -5,7 +5,7 @@ use serde::{Serialize, Serializer};
 use std::fmt;
 
 use super::contenders::Contender;
-use crate::suite;
+use crate::machine::in_ci;
 
 /// Who or what is missing in a result. Each reason is told when it comes up, and again at the end.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl Absent {
 
     /// Whether the result may do without it: others may be missing, but not in CI, where nothing may be skipped.
     pub(super) fn is_allowed(&self) -> bool {
-        !self.has_ours && (self.reasons.is_empty() || !suite::in_ci())
+        !self.has_ours && (self.reasons.is_empty() || !in_ci())
     }
 }
 
