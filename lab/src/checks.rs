@@ -1,4 +1,7 @@
-//! Checks on the source: size of files, and what the pure crates may use.
+//! Checks on the source: size of files, directions between crates, import cycles, and what the pure crates may use.
+
+mod cycles;
+mod directions;
 
 use anyhow::{Result, bail};
 use overlay_netns_harness::workspace;
@@ -60,6 +63,20 @@ pub(crate) fn file_sizes() -> Result<()> {
         }
     }
     report(&long)
+}
+
+/// Crates depend on each other only in the intended directions.
+pub(crate) fn crate_directions() -> Result<()> {
+    report(&directions::crates()?.iter().flat_map(directions::violations).collect::<Vec<_>>())
+}
+
+/// No crate has an import cycle between its top-level modules.
+pub(crate) fn import_cycles() -> Result<()> {
+    let mut found = Vec::new();
+    for one in directions::crates()? {
+        found.extend(cycles::find(one.name(), &cycles::read(&workspace().join(one.name()).join("src"))?));
+    }
+    report(&found)
 }
 
 /// Every figure that was promised has a row in a committed result that names its commit and machine.

@@ -138,6 +138,8 @@ pub(crate) fn check() -> Result<ExitCode> {
 
 fn static_checks(tally: &mut Tally) {
     tally.step("file sizes", checks::file_sizes);
+    tally.step("directions between crates", checks::crate_directions);
+    tally.step("import cycles", checks::import_cycles);
     tally.step("dependencies of the pure crates", checks::pure_dependencies);
     tally.step("figures on record", checks::figures_on_record);
     tally.step("format", || quiet(cargo().args(["fmt", "--all", "--check"])));
