@@ -112,6 +112,7 @@ enum LoadAction {
 }
 
 fn main() -> ExitCode {
+    overlay_netns_harness::only_print_logged_errors();
     match run(Arguments::parse().action) {
         Ok(code) => code,
         Err(error) => {

@@ -4,7 +4,6 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::Client;
 use std::fs;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 use std::process::{Child, ExitStatus, Output, Stdio};
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -34,7 +33,7 @@ impl Lab {
         if daemon.is_some() {
             bail!("the daemon of {} runs already", host.name());
         }
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path(host))?;
+        let log = fs::OpenOptions::new().create(true).append(true).open(host.log_path())?;
         let overlayd = self.program(host, "overlayd");
         let words = [program, &[overlayd.as_str(), "--config", CONFIG_PATH]].concat();
         let mut command = netns::command(host.view(), &words)?;
@@ -173,7 +172,7 @@ impl Lab {
     pub fn spawn_other_daemon(&self, host: &str, config: &str) -> Result<Child> {
         let host = self.host(host)?;
         fs::write(host.path("/run/other.toml"), config)?;
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path(host))?;
+        let log = fs::OpenOptions::new().create(true).append(true).open(host.log_path())?;
         let program = self.program(host, "overlayd");
         let mut command = netns::command(host.view(), &[&program, "--config", "/run/other.toml"])?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -207,16 +206,12 @@ impl Lab {
 
     /// What the daemon of a host logged so far.
     pub fn log(&self, host: &str) -> Result<String> {
-        let bytes = fs::read(self.log_path(self.host(host)?)).unwrap_or_default();
+        let bytes = fs::read(self.host(host)?.log_path()).unwrap_or_default();
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn log_path(&self, host: &Host) -> PathBuf {
-        host.path("overlayd.log")
-    }
-
     fn log_tail(&self, host: &Host) -> String {
-        format!("the last lines of the log of {}:\n{}", host.name(), tail(&self.log_path(host), 30))
+        format!("the last lines of the log of {}:\n{}", host.name(), tail(&host.log_path(), 30))
     }
 
     pub(crate) fn print_logs(&self) {

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::binaries::Binaries;
+use crate::errors::{self, ErrorWatch};
 use crate::journal::{self, ProcessId};
 use crate::nat::{self, Nat};
 use crate::netns::{self, View};
@@ -88,6 +89,11 @@ impl Host {
         self.directory.join(inside)
     }
 
+    /// The file that every run of its daemon appends its output to.
+    pub(crate) fn log_path(&self) -> PathBuf {
+        self.path("overlayd.log")
+    }
+
     fn number(&self) -> u8 {
         u8::try_from(self.index + 1).expect("a lab has at most 200 hosts, checked when it is made")
     }
@@ -106,7 +112,8 @@ pub struct Container {
     pub v6: Ipv6Addr,
 }
 
-/// A running lab. Dropping one that this process made removes everything it made.
+/// A running lab. Dropping one that this process made removes everything it made, and panics if a daemon logged an
+/// ERROR that was not expected.
 #[derive(Debug)]
 pub struct Lab {
     name: String,
@@ -116,6 +123,7 @@ pub struct Lab {
     pub(crate) binaries: Binaries,
     /// Processes beside the daemons: userspace wires, ways in.
     pub(crate) children: Mutex<Vec<Child>>,
+    errors: Arc<ErrorWatch>,
     owned: bool,
 }
 
@@ -164,9 +172,10 @@ impl Lab {
                 programs: Mutex::new(None),
             }
         });
-        let hosts = hosts.collect();
+        let hosts: Vec<Host> = hosts.collect();
+        let errors = Arc::new(ErrorWatch::new(hosts.iter().map(|host| (host.name.clone(), host.log_path()))));
         let children = Mutex::new(Vec::new());
-        Lab { name: name.to_owned(), directory, hosts, state: Mutex::new(state), binaries, children, owned }
+        Lab { name: name.to_owned(), directory, hosts, state: Mutex::new(state), binaries, children, errors, owned }
     }
 
     fn build(&self) -> Result<()> {
@@ -364,25 +373,42 @@ impl Lab {
         Ok(())
     }
 
-    /// Also removes the lab when the process exits, for a lab that is never dropped because tests share it.
+    /// Also removes the lab when the process exits, for a lab that is never dropped because tests share it. An unexpected
+    /// ERROR that no test has reported by then makes the process fail.
     pub fn remove_at_exit(&self) {
-        static NAMES: Mutex<Vec<String>> = Mutex::new(Vec::new());
+        static LABS: Mutex<BTreeMap<String, Arc<ErrorWatch>>> = Mutex::new(BTreeMap::new());
         extern "C" fn remove() {
-            for name in NAMES.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-                if let Err(error) = clean::lab(&name) {
+            let mut has_failed = false;
+            for (name, errors) in LABS.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+                if let Some(message) = errors.take_unexpected() {
+                    eprintln!("in the shared lab {name}, {message}");
+                    has_failed = true;
+                }
+                if let Err(error) = clean::lab(name) {
                     eprintln!("{error:#}");
                 }
             }
+            if has_failed {
+                // SAFETY: unlike `exit`, `_exit` may be called from an exit handler. 101 is the code of a failed test program.
+                unsafe { libc::_exit(101) };
+            }
         }
-        let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-        if names.is_empty() {
+        let mut labs = LABS.lock().unwrap_or_else(PoisonError::into_inner);
+        if labs.is_empty() {
             // SAFETY: the function is `extern "C"`, takes nothing and does not unwind.
             unsafe { libc::atexit(remove) };
         }
-        names.push(self.name.clone());
+        labs.insert(self.name.clone(), Arc::clone(&self.errors));
     }
 
-    /// A guard that prints the ends of the daemons' logs if the test holding it fails.
+    /// Allows the daemons to log ERROR lines that contain this text; they do not have to. This lasts as long as the lab, so
+    /// a test that provokes an error should not share its lab.
+    pub fn expect_error(&self, text: &str) {
+        self.errors.expect(text);
+    }
+
+    /// A guard for the length of one test. It fails the test if a daemon has logged an unexpected ERROR, and prints the ends of
+    /// the daemons' logs if the test fails for another reason.
     pub fn logs_on_failure(&self) -> LogsOnFailure<'_> {
         LogsOnFailure(self)
     }
@@ -418,13 +444,16 @@ impl Drop for Lab {
             let _ = child.kill();
             let _ = child.wait();
         }
+        // The logs go with the lab, and the lab has to go before the panic.
+        let unexpected = self.errors.take_unexpected();
         if let Err(error) = clean::lab(&self.name) {
             eprintln!("{error:#}");
         }
+        errors::fail_on(unexpected);
     }
 }
 
-/// Prints the ends of the daemons' logs when dropped during a panic.
+/// Checks the daemons' logs for unexpected ERROR lines when dropped, and prints their ends when dropped during a panic.
 #[derive(Debug)]
 pub struct LogsOnFailure<'a>(&'a Lab);
 
@@ -433,6 +462,7 @@ impl Drop for LogsOnFailure<'_> {
         if std::thread::panicking() {
             self.0.print_logs();
         }
+        errors::fail_on(self.0.errors.take_unexpected());
     }
 }
 

@@ -4,6 +4,8 @@
 //! its own underlay addresses, `/run` and `/var/lib`; containers are further namespaces. Everything a lab makes carries
 //! its prefix `ovl-<lab>-`, is written to a journal before it is used, and is removed when the lab is dropped, when the
 //! process exits, or later by [`clean`].
+//!
+//! An ERROR line in the log of a daemon fails the test, unless the test names it with [`Lab::expect_error`].
 
 mod binaries;
 pub mod clean;
@@ -12,6 +14,7 @@ mod command;
 mod daemon;
 mod debian;
 pub mod engine;
+mod errors;
 mod http;
 mod impair;
 mod journal;
@@ -37,6 +40,7 @@ pub use binaries::{Binaries, Profile, target_directory, workspace};
 pub use cluster::{Cluster, Family, Identity};
 pub use command::{ip, ip_batch, nft, run, run_in};
 pub use daemon::{CONFIG_PATH, SOCKET_PATH};
+pub use errors::only_print_logged_errors;
 pub use http::http_get;
 pub use lab::{Container, Host, Lab, LogsOnFailure};
 pub use nat::Nat;

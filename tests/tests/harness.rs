@@ -1,12 +1,14 @@
-//! The lab itself: namespaces, links, faults, the load generator and cleaning up. No daemon is started.
+//! The lab itself: namespaces, links, faults, the load generator, errors in logs, and cleaning up.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Topology, clean, netns, ping};
-use overlay_tests::{Capture, SharedLab, can_make_namespaces, lab_name};
+use overlay_tests::{Capture, Certified, SharedLab, can_make_namespaces, lab_name};
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Command;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
@@ -195,5 +197,75 @@ fn generated_configuration_is_accepted() {
             overlay_config::Config::parse(&text, "overlayd.toml")
                 .unwrap_or_else(|problems| panic!("{problems}\n{text}"));
         }
+    }
+}
+
+/// A lab whose daemon logged a real ERROR in an earlier run: it had lost the identity that its membership belongs to.
+fn lab_with_error(name: &str, binaries: Binaries) -> anyhow::Result<Lab> {
+    let certified = Certified::standby(name, binaries, 1)?;
+    certified.init("h1")?;
+    let lab = certified.lab;
+    lab.kill_daemon("h1")?;
+    let file = lab.host("h1")?.path("/var/lib/overlay/identity.key");
+    let identity = std::fs::read(&file)?;
+    std::fs::remove_file(&file)?;
+    lab.ctl_ok("h1", &["key", "generate", "--out", "/var/lib/overlay/identity.key"])?;
+    lab.start_daemon("h1")?;
+    overlay_netns_harness::wait_for("the error", Duration::from_secs(20), || {
+        lab.log("h1").ok().filter(|log| log.contains("IDENTITY"))
+    })?;
+    lab.kill_daemon("h1")?;
+    std::fs::write(file, identity)?;
+    lab.start_daemon("h1")?;
+    Ok(lab)
+}
+
+/// The message of the panic that some work ends with.
+fn panic_of(work: impl FnOnce()) -> Option<String> {
+    catch_unwind(AssertUnwindSafe(work)).err().map(|panic| *panic.downcast::<String>().unwrap())
+}
+
+#[test]
+fn error_in_a_log_fails_the_test_unless_it_is_expected() {
+    if !can_make_namespaces("error_in_a_log") {
+        return;
+    }
+    let name = lab_name("error");
+    let make = || lab_with_error(&name, Binaries::for_tests().unwrap()).unwrap();
+    let lab = make();
+    lab.expect_error("another error");
+    let message = panic_of(|| drop(lab)).expect("the error went unnoticed");
+    assert!(message.contains("h1: ") && message.contains("IDENTITY"), "{message}");
+    assert!(netns::list(&format!("ovl-{name}-")).is_empty(), "the lab is removed all the same");
+
+    let lab = make();
+    lab.expect_error("IDENTITY");
+    assert_eq!(panic_of(|| drop(lab)), None);
+
+    // In a lab that tests share, it fails one test and not those after it.
+    let lab = make();
+    assert!(panic_of(|| drop(lab.logs_on_failure())).is_some());
+    assert_eq!(panic_of(|| drop(lab.logs_on_failure())), None);
+    drop(lab);
+
+    // A second panic would abort the process.
+    let failing = || {
+        let _lab = make();
+        panic!("{name} fails by itself");
+    };
+    assert!(panic_of(failing).unwrap().ends_with("fails by itself"));
+}
+
+#[test]
+fn error_that_no_test_of_a_shared_lab_reported_fails_the_program() {
+    const TEST: &str = "error_that_no_test_of_a_shared_lab_reported_fails_the_program";
+    static SHARED: SharedLab<Lab> = SharedLab::new();
+    if std::env::var_os("OVERLAY_TEST_CHILD").is_some() {
+        drop(SHARED.lease("exit", lab_with_error, |lab| lab));
+    } else if can_make_namespaces(TEST) {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", TEST]).env("OVERLAY_TEST_CHILD", "1").output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(101) && errors.contains("in the shared lab"), "{output:?}");
     }
 }

@@ -81,6 +81,7 @@ fn authority_outlives_the_first_host() {
 fn revocation_cuts_traffic_and_outlives_restarts() {
     let Some(lab) = cluster("revoke", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("an authority revoked this host");
     for (from, to) in [("h2c1", "h3c1"), ("h3c1", "h1c1"), ("h1c1", "h2c1")] {
         wait_for("traffic before", LIMIT, || lab.reaches(from, to).then_some(())).unwrap();
     }
@@ -273,6 +274,7 @@ fn host_with_another_identity_waits_in_standby_until_it_leaves() {
     }
     let lab = Certified::standby(&lab_name("identity"), Binaries::for_tests().unwrap(), 2).unwrap();
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error(r#"code="IDENTITY""#);
     lab.init("h1").unwrap();
     lab.join("h2", "h1").unwrap();
     lab.lab.kill_daemon("h2").unwrap();

@@ -40,6 +40,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     // The control: a route that a member may withdraw is missed by the same comparison.
     let before = all_routes(&certified, &honest)?;
+    certified.lab.expect_error("an authority revoked this host");
     certified.lab.ctl_ok("h1", &["cert", "revoke", LIAR])?;
     wait_for("the routes of a revoked member to be missed", LIMIT, || {
         (differing(&before, &all_routes(&certified, &honest).ok()?) >= honest.len()).then_some(())

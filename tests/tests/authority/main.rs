@@ -150,6 +150,7 @@ fn issuer_with_the_old_key_certifies_nobody_until_it_imports_the_new_one() {
 fn forgotten_host_is_cut_off_and_its_name_is_free() {
     let Some(lab) = cluster("forget", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("an authority revoked this host");
     wait_reaches(&lab, "h2c1", "h3c1");
     let old = lab.certificate("h3").unwrap();
     lab.lab.ctl_ok("h1", &["node", "forget", "h3"]).unwrap();
@@ -237,6 +238,7 @@ fn issuer_whose_certificate_has_ended_invites_after_its_renewal() {
     }
     let lab = Certified::standby(&lab_name("ended"), Binaries::for_tests().unwrap(), 2).unwrap();
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("this host's clock must be wrong");
     lab.init("h1").unwrap();
     let preload = format!("LD_PRELOAD={}", faketime_library());
     for host in ["h1", "h2"] {
@@ -258,6 +260,7 @@ fn two_issuers_apart_give_different_subnets() {
     }
     let lab = Certified::standby(&lab_name("issuers"), Binaries::for_tests().unwrap(), 6).unwrap();
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("an authority revoked this host");
     lab.init("h1").unwrap();
     lab.join("h2", "h1").unwrap();
     second_issuer(&lab, "h2");

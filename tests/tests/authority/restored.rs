@@ -26,6 +26,7 @@ fn assert_nothing_shared(certificates: &[serde_json::Value]) {
 fn issuer_restored_from_a_snapshot_gives_nothing_twice_and_revokes_for_good() {
     let Some(lab) = pair_among("restored", 4) else { return };
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("an authority revoked this host");
     let spent = lab.invite("h1", &[]).unwrap();
     let state = lab.lab.host("h1").unwrap().path("/var/lib/overlay");
     let files = ["issuer.a", "issuer.b", "membership.a", "membership.b"].map(|name| state.join(name));
@@ -73,6 +74,7 @@ fn backup_is_imported_again_only_when_its_first_importer_is_gone() {
 fn issuer_left_behind_by_a_rotation_says_so_and_loses_no_revocation() {
     let Some(lab) = pair_among("behind", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("an authority revoked this host");
     lab.join("h3", "h1").unwrap();
     second_issuer(&lab, "h2");
     let is_issuer = || lab.lab.ctl_ok("h1", &["cert", "show", "h2"]).ok().filter(|text| text.contains("issuer"));
