@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::state::{Directory, PREFIX};
-use crate::{journal, netns, state, wait_for};
+use crate::{cgroup, journal, netns, state, wait_for};
 
 /// The names of all labs on this machine, and whether the process that owns each still runs.
 pub fn labs() -> Vec<(String, bool)> {
@@ -24,7 +24,7 @@ pub fn own_labs() -> Vec<String> {
     state::labs().into_iter().filter(own).collect()
 }
 
-/// Removes everything of one lab: its processes, its namespaces, its files. Goes on past failures and reports them all.
+/// Removes everything of one lab: its processes, its namespaces, its cgroups, its files. Goes on past failures and reports them all.
 pub fn lab(name: &str) -> Result<()> {
     if name.is_empty() || name.contains(['/', '-']) {
         bail!("{name:?} is not the name of a lab");
@@ -39,6 +39,7 @@ pub fn lab(name: &str) -> Result<()> {
             failures.push(format!("{error:#}"));
         }
     }
+    failures.extend(cgroup::remove(&format!("{PREFIX}{name}-")).iter().map(|error| format!("{error:#}")));
     if let Err(error) = directory.remove() {
         failures.push(format!("{error:#}"));
     }

@@ -9,10 +9,14 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use crate::cgroup;
 use crate::lab::{Lab, tail};
 use crate::state::PREFIX;
 
-/// Mounts what an engine wants to see and stays. Arguments: the host's name.
+/// Mounts what an engine wants to see and stays. Arguments: the host's name, the options of the cgroup2 hierarchy.
+///
+/// Engines run in the machine's cgroup namespace and need the whole hierarchy. A mount from a new cgroup namespace would show
+/// only the caller's part of it, so this one repeats the machine's options instead.
 const HOLD: &str = r#"
 mount -t tmpfs none /mnt || exit 1
 for place in etc opt usr/lib/cni; do
@@ -27,7 +31,7 @@ if grep -q '^devices[[:space:]]*[1-9]' /proc/cgroups; then
         mount -t cgroup -o "$name" none "/sys/fs/cgroup/$name" || rmdir "/sys/fs/cgroup/$name"
     done
 else
-    mount -t cgroup2 none /sys/fs/cgroup
+    mount -t cgroup2 -o "$2" none /sys/fs/cgroup
 fi
 # Namespaces that an engine names are its own.
 mount -t tmpfs none /run/netns
@@ -58,6 +62,7 @@ impl EngineHost {
         let prefix = format!("{PREFIX}{}-{host}-", lab.name());
         let directory = tempfile::Builder::new().prefix(&prefix).tempdir()?;
         let mut command = lab.command(host, &words)?;
+        command.arg(cgroup::mount_options());
         let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("unshare did not start")?;
         let group = format!("{}{host}", lab.name());
         let mut made = EngineHost { host: host.to_owned(), holder, inside: 0, directory, group };

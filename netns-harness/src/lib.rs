@@ -8,6 +8,7 @@
 //! An ERROR line in the log of a daemon fails the test, unless the test names it with [`Lab::expect_error`].
 
 mod binaries;
+mod cgroup;
 pub mod clean;
 mod cluster;
 mod command;

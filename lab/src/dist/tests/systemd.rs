@@ -6,8 +6,10 @@ use super::*;
 
 /// Makes a cgroup of its own, boots in it, and removes what the machine made there; the whole may take eight
 /// minutes. Arguments: WORK NAME.
+///
+/// A mount from the initial cgroup namespace would reset options such as `nsdelegate` on the real host.
 const WRAPPER: &str = r#"
-mount --make-rprivate / && mount -t cgroup2 cgroup2 "$1/cgroup" && mkdir "$1/cgroup/$2" || exit 1
+mount --make-rprivate / && unshare --cgroup mount -t cgroup2 cgroup2 "$1/cgroup" && mkdir "$1/cgroup/$2" || exit 1
 sh -c 'echo $$ >"$1/cgroup/$2/cgroup.procs" &&
     exec timeout -s KILL 480 unshare -m -p -n -u -i -C --fork --kill-child sh "$1/boot.sh" "$1"' sh "$1" "$2"
 find "$1/cgroup/$2" -depth -type d -exec rmdir {} +
