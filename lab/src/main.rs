@@ -60,7 +60,7 @@ enum Action {
     Check,
     /// Count the instructions of each packet stage and compare them with those on record.
     Stages(stages::Options),
-    /// Measure against wireguard-go, boringtun-cli and a plain veth.
+    /// Measure against wireguard-go, boringtun-cli, nebula, the kernel's VXLAN and a plain veth.
     Bench(bench::Options),
     /// Write the tarball and the Debian package.
     Dist(dist::Options),

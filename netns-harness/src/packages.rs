@@ -123,6 +123,29 @@ pub fn cargo_program(name: &str) -> Result<PathBuf> {
     Ok(program)
 }
 
+/// The oldest minor release of Go 1 that builds the programs in use. Debian 12 has 1.19.
+const OLDEST_GO: u32 = 24;
+/// The release of Go for machines without a recent one.
+const GO: &str = "1.24.13";
+
+/// A program built from a Go package at a fixed version, installed into the build directory once. It is built by the machine's Go
+/// if that is new enough, or else by conda-forge's.
+pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
+    let name = package.rsplit('/').next().unwrap_or(package);
+    let root = target_directory()?.join("tools").join(format!("{name}-{version}"));
+    let _lock = lock_tool(&format!("{name}-{version}"))?;
+    if !root.join(name).is_file() {
+        let present = run(Command::new("go").args(["env", "GOVERSION"])).unwrap_or_default();
+        let minor = present.trim().split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
+        let go = if minor.is_some_and(|minor| minor >= OLDEST_GO) { "go".into() } else { conda_program("go", GO)? };
+        println!("building {package} {version} (once)");
+        let mut command = Command::new(go);
+        command.env("GOBIN", &root).env("CGO_ENABLED", "0").env_remove("GOROOT");
+        run(command.args(["install", &format!("{package}@{version}")]))?;
+    }
+    Ok(root.join(name))
+}
+
 /// The Python with a package of the Python Package Index, in an environment of its own in the build directory; installed once.
 pub fn python_with(package: &str, version: &str) -> Result<PathBuf> {
     let root = target_directory()?.join("tools").join(format!("{package}-{version}"));

@@ -17,6 +17,8 @@ use crate::packages::Need;
 /// The inner MTU of every tunnel that is compared.
 const TUNNEL_MTU: u32 = 1420;
 const WIREGUARD_PORT: u16 = 51820;
+/// The Go module of wireguard-go and the version that is measured. Debian 12's is from 2022 and lacks the segmentation offloads.
+const WIREGUARD_GO: (&str, &str) = ("golang.zx2c4.com/wireguard", "v0.0.0-20261024220952-b3bc704ef0ee");
 
 /// One way to join two containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,34 +27,24 @@ pub(crate) enum Contender {
     Veth,
     /// Our daemon with an encapsulation.
     Ours(&'static str),
-    /// Debian's wireguard-go.
+    /// wireguard-go, built from its Go module.
     WireguardGo,
     /// boringtun-cli from crates.io.
     Boringtun,
     /// Debian's nebula.
     Nebula,
-    /// Debian's tinc.
-    Tinc,
-    /// Debian's fastd, with this method.
-    Fastd(&'static str),
-    /// vpncloud from crates.io.
-    Vpncloud,
     /// The kernel's VXLAN, without encryption.
     Vxlan,
 }
 
 impl Contender {
-    pub(crate) const ALL: [Contender; 12] = [
+    pub(crate) const ALL: [Contender; 8] = [
         Contender::Ours("wireguard"),
         Contender::Ours("gre"),
         Contender::Ours("ipip"),
         Contender::WireguardGo,
         Contender::Boringtun,
         Contender::Nebula,
-        Contender::Tinc,
-        Contender::Fastd("salsa2012+umac"),
-        Contender::Fastd("null"),
-        Contender::Vpncloud,
         Contender::Vxlan,
         Contender::Veth,
     ];
@@ -64,10 +56,6 @@ impl Contender {
             Contender::WireguardGo => "wireguard-go",
             Contender::Boringtun => "boringtun-cli",
             Contender::Nebula => "nebula",
-            Contender::Tinc => "tinc",
-            Contender::Fastd("null") => "fastd (null)",
-            Contender::Fastd(_) => "fastd",
-            Contender::Vpncloud => "vpncloud",
             Contender::Vxlan => "kernel vxlan",
         }
     }
@@ -76,22 +64,14 @@ impl Contender {
         matches!(self, Contender::Ours(_))
     }
 
-    /// Its program and the Debian package that has it.
+    /// Its program and the Debian package that has it, if it comes from Debian.
     pub(crate) fn package(self) -> Option<Need> {
-        match self {
-            Contender::WireguardGo => Some(("wireguard-go", "wireguard-go")),
-            Contender::Nebula => Some(("nebula", "nebula")),
-            Contender::Tinc => Some(("tincd", "tinc")),
-            Contender::Fastd(_) => Some(("fastd", "fastd")),
-            Contender::Veth | Contender::Ours(_) | Contender::Boringtun | Contender::Vpncloud | Contender::Vxlan => {
-                None
-            }
-        }
+        (self == Contender::Nebula).then_some(("nebula", "nebula"))
     }
 
     /// Whether it is another program that encrypts in user space, as ours does over WireGuard.
     pub(crate) fn is_peer(self) -> bool {
-        !matches!(self, Contender::Ours(_) | Contender::Fastd("null") | Contender::Vxlan | Contender::Veth)
+        matches!(self, Contender::WireguardGo | Contender::Boringtun | Contender::Nebula)
     }
 }
 
@@ -136,7 +116,8 @@ impl Rig {
             }
             Contender::WireguardGo => {
                 let containers = plain(&lab, TUNNEL_MTU)?;
-                children = wireguard(&lab, &["wireguard-go", "--foreground", "wg0"])?;
+                let program = packages::go_program(WIREGUARD_GO.0, WIREGUARD_GO.1)?;
+                children = wireguard(&lab, &[&program.to_string_lossy(), "--foreground", "wg0"])?;
                 containers
             }
             Contender::Boringtun => {
@@ -149,21 +130,6 @@ impl Rig {
             Contender::Nebula => {
                 let containers = plain(&lab, 1300)?;
                 children = programs::nebula(&lab)?;
-                containers
-            }
-            Contender::Tinc => {
-                let containers = plain(&lab, TUNNEL_MTU)?;
-                children = programs::tinc(&lab)?;
-                containers
-            }
-            Contender::Fastd(method) => {
-                let containers = plain(&lab, 1406)?;
-                children = programs::fastd(&lab, method)?;
-                containers
-            }
-            Contender::Vpncloud => {
-                let containers = plain(&lab, TUNNEL_MTU)?;
-                children = programs::vpncloud(&lab)?;
                 containers
             }
             Contender::Vxlan => {
@@ -224,8 +190,6 @@ fn wireguard(lab: &Lab, argv: &[&str]) -> Result<Vec<Child>> {
     for (host, other) in both(lab) {
         std::fs::create_dir_all(host.path("/run/wireguard"))?;
         let mut command = lab.command(host.name(), argv)?;
-        // Debian's program would otherwise advise to use the kernel's and end.
-        command.env("WG_I_PREFER_BUGGY_USERSPACE_TO_POLISHED_KMOD", "1");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         children.push(command.spawn().with_context(|| format!("starting {}", argv[0]))?);
         let socket = host.path("/run/wireguard/wg0.sock");

@@ -121,10 +121,28 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
 fn set_up(contender: Contender, index: usize, binaries: &Binaries) -> Result<Rig> {
     packages::provide(contender.package().as_slice())?;
     let rig = Rig::build(contender, &format!("x{index}"), binaries)?;
-    // Two that begin at the same moment may refuse each other, and fastd tries again after 20 s.
+    // Two that begin at the same moment may refuse each other and try again some seconds later.
     wait_for("a ping between the containers", Duration::from_secs(45), || {
         let report = ping(&rig.from.view, "-c 1 -W 0.2", &rig.to.v4.to_string()).ok()?;
         report.is_lossless().then_some(())
     })?;
     Ok(rig)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wireguard_go_is_built_and_carries_packets() -> Result<()> {
+        if let Err(error) = packages::ensure(packages::DEMO) {
+            assert!(!crate::machine::in_ci(), "{error:#}");
+            eprintln!("SKIPPED: {error:#}");
+            return Ok(());
+        }
+        // The set-up ends with a ping between the containers.
+        let rig = set_up(Contender::WireguardGo, 0, &Binaries::built())?;
+        assert_eq!(rig.processes().len(), 2);
+        Ok(())
+    }
 }

@@ -1,7 +1,7 @@
-//! Other overlay programs, set up as their own documentation recommends: nebula, tinc, fastd and vpncloud.
+//! The overlays that do not speak WireGuard, set up as their own documentation recommends: nebula and the kernel's VXLAN.
 
 use anyhow::{Context as _, Result, bail};
-use overlay_netns_harness::{Host, Lab, ip, packages, wait_for};
+use overlay_netns_harness::{Host, Lab, ip, wait_for};
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -85,88 +85,6 @@ pub(super) fn nebula(lab: &Lab) -> Result<Vec<Child>> {
     }
     for (host, other) in both(lab) {
         lead(host, other, "nebula1", None)?;
-    }
-    Ok(children)
-}
-
-/// Router mode with a key of 2,048 bits for each host, as `tinc.conf(5)` begins.
-pub(super) fn tinc(lab: &Lab) -> Result<Vec<Child>> {
-    let home = |host: &Host| Ok::<_, anyhow::Error>(directory(host, "tinc")?.1);
-    for (host, other) in both(lab) {
-        let home = home(host)?;
-        fs::create_dir_all(home.join("hosts"))?;
-        let (name, far) = (host.name(), other.name());
-        fs::write(
-            home.join("tinc.conf"),
-            format!("Name = {name}\nConnectTo = {far}\nInterface = tinc0\nMode = router\n"),
-        )?;
-        let [v4, _] = host.prefixes();
-        fs::write(home.join("hosts").join(name), format!("Address = {}\nSubnet = {v4}\n", host.underlay_v4()))?;
-        run(Command::new("tincd").arg("-c").arg(&home).args(["-K2048"]))?;
-    }
-    let mut children = Vec::new();
-    for (host, other) in both(lab) {
-        fs::copy(home(other)?.join("hosts").join(other.name()), home(host)?.join("hosts").join(other.name()))?;
-        let up = format!("#!/bin/sh\nip link set tinc0 up\nip addr add {}/32 dev tinc0\n", inside(host));
-        let script = home(host)?.join("tinc-up");
-        fs::write(&script, up)?;
-        fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-        children.push(start(lab, host, &["tincd", "-c", "/run/tinc", "-D", "--pidfile=/run/tinc/pid"])?);
-    }
-    for (host, other) in both(lab) {
-        lead(host, other, "tinc0", None)?;
-    }
-    Ok(children)
-}
-
-/// One peer on a TUN device, with the first method that its documentation names, or with none.
-pub(super) fn fastd(lab: &Lab, method: &str) -> Result<Vec<Child>> {
-    let mut keys = Vec::new();
-    for _ in 0..2 {
-        let told = run(Command::new("fastd").args(["--generate-key"]))?;
-        let key = |name: &str| {
-            let line = told.lines().find_map(|line| line.strip_prefix(name));
-            Ok::<_, anyhow::Error>(line.context("fastd printed no key")?.trim().to_owned())
-        };
-        keys.push((key("Secret:")?, key("Public:")?));
-    }
-    let mut children = Vec::new();
-    for (host, other) in both(lab) {
-        let (secret, public) = (&keys[host.index()].0, &keys[other.index()].1);
-        let config = format!(
-            "log level warn;\nmode tun;\ninterface \"fastd0\";\nmethod \"{method}\";\nmtu 1406;\nbind any:10000;\n\
-             secret \"{secret}\";\non up \"ip link set fastd0 up\";\n\
-             peer \"{}\" {{ key \"{public}\"; remote {}:10000; }}\n",
-            other.name(),
-            other.underlay_v4(),
-        );
-        let (at, path) = directory(host, "fastd")?;
-        fs::write(path.join("fastd.conf"), config)?;
-        children.push(start(lab, host, &["fastd", "--config", &format!("{at}/fastd.conf")])?);
-    }
-    for (host, other) in both(lab) {
-        lead(host, other, "fastd0", None)?;
-    }
-    Ok(children)
-}
-
-/// Router mode with a shared password, as its documentation begins; it chooses the fastest of its ciphers itself.
-pub(super) fn vpncloud(lab: &Lab) -> Result<Vec<Child>> {
-    let program = packages::cargo_program("vpncloud")?;
-    let program = program.to_string_lossy();
-    let mut children = Vec::new();
-    for (host, other) in both(lab) {
-        let ([v4, _], peer) = (host.prefixes(), format!("{}:3210", other.underlay_v4()));
-        // It ends at once on a host without a way to the outside.
-        ip(&format!("-n {} route add default via {}", host.view().namespace(), other.underlay_v4()))?;
-        // Without `--ip`, which sets 7.1.0.0 whatever is given; the containers' addresses are all that is needed.
-        let place = ["--device", "vpncloud0", "--claim", &v4];
-        let rest =
-            ["--type", "tun", "--mode", "router", "--password", "bench", "--no-port-forwarding", "--peer", &peer];
-        children.push(start(lab, host, &[&[&*program][..], &place, &rest].concat())?);
-    }
-    for (host, other) in both(lab) {
-        lead(host, other, "vpncloud0", None)?;
     }
     Ok(children)
 }
