@@ -40,17 +40,17 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let binaries = Binaries::build(Profile::Dev)?;
     let start = Instant::now();
     let mut table = Table::new(&["from", "to", "over", "ping", "TCP", "result"]);
-    let mut held = true;
+    let mut passed = true;
     for encapsulation in ENCAPSULATIONS {
         if options.encapsulation.as_deref().is_some_and(|only| only != encapsulation) {
             continue;
         }
-        held &= stage(encapsulation, &binaries, options, &mut table)
+        passed &= stage(encapsulation, &binaries, options, &mut table)
             .with_context(|| format!("the cluster over {encapsulation}"))?;
     }
     println!("\n{table}");
     let seconds = start.elapsed().as_secs_f64();
-    if held {
+    if passed {
         println!("all held, in {seconds:.0} s");
         Ok(ExitCode::SUCCESS)
     } else {
@@ -77,20 +77,20 @@ fn stage(encapsulation: &str, binaries: &Binaries, options: &Options, table: &mu
     }
     lab.wait_ready(Duration::from_secs(20))?;
     println!("   daemons and containers ready after {:.1} s", start.elapsed().as_secs_f64());
-    let mut held = gossip(&lab)?;
+    let mut passed = gossip(&lab)?;
     for (from, to) in [(0, 2), (3, 4), (5, 1)] {
-        held &= pair(encapsulation, &containers[from], &containers[to], options, table)?;
+        passed &= pair(encapsulation, &containers[from], &containers[to], options, table)?;
     }
-    held &= denial(encapsulation, &containers[0], &containers[2], table)?;
+    passed &= denial(encapsulation, &containers[0], &containers[2], table)?;
     if encapsulation == ENCAPSULATIONS[0] {
-        held &= self::engine::show(&lab, table)?;
+        passed &= self::engine::show(&lab, table)?;
     }
-    if !held {
+    if !passed {
         for host in lab.hosts() {
             println!("{}", lab.log(host.name())?);
         }
     }
-    Ok(held)
+    Ok(passed)
 }
 
 /// Shows what h2 learned, and that a subnet announced while running arrives.
@@ -113,14 +113,14 @@ fn gossip(lab: &Lab) -> Result<bool> {
 fn pair(over: &str, from: &Container, to: &Container, options: &Options, table: &mut Table) -> Result<bool> {
     let server4 = Server::start(to.view.namespace(), SocketAddr::new(IpAddr::V4(to.v4), OPEN_PORT))?;
     let server6 = Server::start(to.view.namespace(), SocketAddr::new(IpAddr::V6(to.v6), OPEN_PORT))?;
-    let mut held = true;
+    let mut passed = true;
     for server in [&server4, &server6] {
         let address = server.address();
         let report = ping(&from.view, "-c 5 -i 0.05 -W 2", &address.ip().to_string())?;
         let time = Duration::from_secs_f64(options.seconds);
         let transfer = load::send(from.view.namespace(), address, Amount::Time(time), Content::Counted);
         let good = report.is_lossless() && transfer.is_ok();
-        held &= good;
+        passed &= good;
         let rate = match &transfer {
             Ok(transfer) => format!("{:.0} Mbit/s", transfer.bits_per_second() / 1e6),
             Err(error) => {
@@ -140,12 +140,12 @@ fn pair(over: &str, from: &Container, to: &Container, options: &Options, table: 
             if good { "ok" } else { "FAILED" }.to_owned(),
         ]);
     }
-    Ok(held)
+    Ok(passed)
 }
 
 /// A server listens on the closed port, so that only the policy can refuse; the open port is the control.
 fn denial(over: &str, from: &Container, to: &Container, table: &mut Table) -> Result<bool> {
-    let mut held = true;
+    let mut passed = true;
     for address in [IpAddr::V4(to.v4), IpAddr::V6(to.v6)] {
         let closed = Server::start(to.view.namespace(), SocketAddr::new(address, CLOSED_PORT))?;
         let open = Server::start(to.view.namespace(), SocketAddr::new(address, OPEN_PORT))?;
@@ -153,7 +153,7 @@ fn denial(over: &str, from: &Container, to: &Container, table: &mut Table) -> Re
         let refused = load::send(from.view.namespace(), closed.address(), Amount::Bytes(1000), Content::Verified);
         let denied = refused.as_ref().is_err_and(|error| format!("{error:#}").contains("refused"));
         let good = control.is_ok() && denied;
-        held &= good;
+        passed &= good;
         let answer = match &refused {
             Ok(_) => "went through".to_owned(),
             Err(_) if denied => format!("port {CLOSED_PORT} refused"),
@@ -172,5 +172,5 @@ fn denial(over: &str, from: &Container, to: &Container, table: &mut Table) -> Re
             if good { "denied as expected" } else { "FAILED" }.to_owned(),
         ]);
     }
-    Ok(held)
+    Ok(passed)
 }

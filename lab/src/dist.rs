@@ -189,8 +189,8 @@ fn libraries(stage: &Path) -> Result<String> {
     let stage = stage.canonicalize()?;
     let mut command = Command::new("dpkg-shlibdeps");
     command.arg("-O").args(PROGRAMS.map(|program| stage.join("bin").join(program))).current_dir(source.path());
-    let said = String::from_utf8(output(&mut command)?)?;
-    Ok(said.trim().strip_prefix("shlibs:Depends=").context("dpkg-shlibdeps names no library")?.to_owned())
+    let text = String::from_utf8(output(&mut command)?)?;
+    Ok(text.trim().strip_prefix("shlibs:Depends=").context("dpkg-shlibdeps names no library")?.to_owned())
 }
 
 fn copy(source: &Path, target: &Path, mode: u32) -> Result<()> {

@@ -24,17 +24,17 @@ impl Machine {
         };
         let memory = field(&read("/proc/meminfo"), "MemTotal");
         Machine {
-            commit: said("git", &["describe", "--always", "--dirty"]),
+            commit: output_of("git", &["describe", "--always", "--dirty"]),
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             processor: field(&read("/proc/cpuinfo"), "model name"),
             processors: std::thread::available_parallelism().map_or(1, usize::from),
             memory_mib: memory.split_whitespace().next().and_then(|word| word.parse::<u64>().ok()).unwrap_or(0) / 1024,
-            date: said("date", &["-u", "+%Y-%m-%dT%H:%M:%SZ"]),
+            date: output_of("date", &["-u", "+%Y-%m-%dT%H:%M:%SZ"]),
         }
     }
 }
 
-fn said(program: &str, arguments: &[&str]) -> String {
+fn output_of(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }

@@ -58,7 +58,7 @@ impl Program {
 }
 
 /// What one program did.
-pub(crate) struct Ran {
+pub(crate) struct TestRun {
     /// The directory of its package and its own name, as `tests/join`.
     pub(crate) name: String,
     /// What it printed, both streams.
@@ -123,13 +123,13 @@ pub(crate) fn build() -> Result<Built> {
 
 impl Built {
     /// Runs the tests that make no clusters, each program by itself with its own threads.
-    pub(crate) fn unit(&self, report: impl FnMut(Ran)) -> Result<()> {
+    pub(crate) fn unit(&self, report: impl FnMut(TestRun)) -> Result<()> {
         let programs = self.programs.iter().filter(|program| !program.is_system() && program.name != LAB).cloned();
         self.in_lanes(programs.collect(), 1, report)
     }
 
     /// Runs the tests that make clusters: two programs at a time, then one by one those that measure.
-    pub(crate) fn system(&self, mut report: impl FnMut(Ran)) -> Result<()> {
+    pub(crate) fn system(&self, mut report: impl FnMut(TestRun)) -> Result<()> {
         let system = self.programs.iter().filter(|program| program.is_system() || program.name == LAB).cloned();
         let (alone, mut shared): (Vec<_>, Vec<_>) = system.partition(|program| ALONE.contains(&program.name.as_str()));
         let rank = |program: &Program| LONGEST.iter().position(|name| *name == program.name).unwrap_or(LONGEST.len());
@@ -138,7 +138,7 @@ impl Built {
         self.in_lanes(alone, 1, report)
     }
 
-    fn in_lanes(&self, programs: Vec<Program>, lanes: usize, mut report: impl FnMut(Ran)) -> Result<()> {
+    fn in_lanes(&self, programs: Vec<Program>, lanes: usize, mut report: impl FnMut(TestRun)) -> Result<()> {
         let waiting = Mutex::new(programs.into_iter());
         let (ended, results) = mpsc::channel();
         std::thread::scope(|scope| {
@@ -154,14 +154,14 @@ impl Built {
                 });
             }
             drop(ended);
-            for ran in results {
-                report(ran?);
+            for result in results {
+                report(result?);
             }
             Ok(())
         })
     }
 
-    fn run(&self, program: &Program) -> Result<Ran> {
+    fn run(&self, program: &Program) -> Result<TestRun> {
         let start = Instant::now();
         // A file and no pipe: a process that a broken test left behind would keep a pipe open for ever.
         let mut output = tempfile::tempfile()?;
@@ -178,7 +178,7 @@ impl Built {
         output.rewind()?;
         output.read_to_end(&mut text)?;
         let package = program.home.file_name().unwrap_or_default();
-        Ok(Ran {
+        Ok(TestRun {
             name: format!("{}/{}", package.to_string_lossy(), program.name),
             output: String::from_utf8_lossy(&text).into_owned(),
             succeeded: status.success(),

@@ -1,6 +1,6 @@
 //! What saving the flow table costs while packets pass: throughput with and without it, in turns, in one run.
 //!
-//! Saving is held up by a directory that stands where the new file would be written: the attempt ends before a flow is
+//! Saving is blocked by a directory that stands where the new file would be written: the attempt ends before a flow is
 //! read. So both halves of a round have the same daemons, the same flows and the same path.
 
 use anyhow::{Context as _, Result, ensure};
@@ -45,7 +45,7 @@ impl Rig {
         }
     }
 
-    fn hold_up(&self, saving: bool) -> Result<()> {
+    fn set_saving(&self, saving: bool) -> Result<()> {
         for host in ["h1", "h2"] {
             let obstacle = self.path(host, "flows.new")?;
             if saving {
@@ -69,11 +69,11 @@ impl Rig {
     /// Megabits per second, with saves or without any.
     fn half(&self, saving: bool) -> Result<f64> {
         if !saving {
-            self.hold_up(false)?;
+            self.set_saving(false)?;
         }
         let outcome = self.transfer(saving);
         if !saving {
-            self.hold_up(true)?;
+            self.set_saving(true)?;
         }
         outcome
     }

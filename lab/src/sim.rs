@@ -125,7 +125,7 @@ impl Part {
 }
 
 #[derive(Debug, Deserialize)]
-struct Written {
+struct SimResult {
     outcome: Outcome,
     cost: Cost,
 }
@@ -182,17 +182,17 @@ fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, al
         Size::Whole => &mut command,
     };
     let _ = std::fs::remove_file(file);
-    let written =
+    let result =
         command.output().context("the simulator could not be started").and_then(
             |output| match std::fs::read_to_string(file) {
-                Ok(text) => Ok(serde_json::from_str::<Written>(&text)?),
+                Ok(text) => Ok(serde_json::from_str::<SimResult>(&text)?),
                 // A broken invariant leaves no result, but says seed, time and trace.
                 Err(_) => bail!("{}", String::from_utf8_lossy(&output.stderr)),
             },
         );
-    match written {
+    match result {
         Err(error) => all.push(Measurement::failed(title, format!("{error:#}"))),
-        Ok(Written { outcome, cost }) => {
+        Ok(SimResult { outcome, cost }) => {
             all.extend(
                 outcome
                     .rows

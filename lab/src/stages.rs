@@ -18,7 +18,7 @@ use crate::table::Table;
 /// Where the counts on record lie, in the workspace.
 const RECORD: &str = "docs/results/stages.json";
 /// A stage may take so much more than on record, in percent.
-const ALLOWANCE: f64 = 10.0;
+const TOLERANCE_PERCENT: f64 = 10.0;
 /// What writes a new record.
 const WRITE: &str = "cargo lab stages --write";
 /// The function that callgrind counts, one call per stage.
@@ -109,11 +109,11 @@ fn judge(now: &Counts, before: &Counts) -> Result<()> {
             continue;
         };
         let percent = (count / record - 1.0) * 100.0;
-        if percent > ALLOWANCE {
+        if percent > TOLERANCE_PERCENT {
             worse.push(format!(
                 "`{stage}` takes {count:.0} instructions per packet, {percent:.1} % more than the {record:.0} on record"
             ));
-        } else if percent < -ALLOWANCE {
+        } else if percent < -TOLERANCE_PERCENT {
             println!("   `{stage}` takes {:.1} % fewer instructions than on record; keep that: {WRITE}", -percent);
         }
     }

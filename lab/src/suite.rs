@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 use crate::machine::in_ci;
-use crate::programs::{self, Ran, cargo};
+use crate::programs::{self, TestRun, cargo};
 use crate::{checks, packages, stages};
 
 /// The crates whose code may not reach outside itself.
@@ -51,30 +51,30 @@ impl Tally {
     }
 
     /// Adds what one test program did, and prints what it printed.
-    fn ran(&mut self, ran: &Ran) {
-        println!("-- {}", ran.name);
+    fn add(&mut self, result: &TestRun) {
+        println!("-- {}", result.name);
         let before = self.failed;
-        for line in ran.output.lines() {
+        for line in result.output.lines() {
             println!("{line}");
             if let Some([passed, failed, skipped]) = result_line(line) {
                 self.passed += passed;
                 self.failed += failed;
                 self.skipped += skipped;
             } else if let Some(test) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED")) {
-                self.failures.push(format!("{}: {test}", ran.name));
+                self.failures.push(format!("{}: {test}", result.name));
             }
         }
         // A test program that crashes prints no result line.
-        if !ran.succeeded && self.failed == before {
-            self.fail(format!("{} did not run to its end", ran.name));
+        if !result.succeeded && self.failed == before {
+            self.fail(format!("{} did not run to its end", result.name));
         }
-        println!("   {}: {:.1} s", ran.name, ran.took.as_secs_f64());
+        println!("   {}: {:.1} s", result.name, result.took.as_secs_f64());
     }
 
     /// Runs a group of test programs and says how long all of it took.
-    fn group(&mut self, name: &str, run: impl FnOnce(&mut dyn FnMut(Ran)) -> Result<()>) {
+    fn group(&mut self, name: &str, run: impl FnOnce(&mut dyn FnMut(TestRun)) -> Result<()>) {
         let start = Instant::now();
-        if let Err(error) = run(&mut |ran| self.ran(&ran)) {
+        if let Err(error) = run(&mut |result| self.add(&result)) {
             println!("   FAILED: {error:#}");
             self.fail(name.to_owned());
         }

@@ -39,12 +39,12 @@ pub(crate) fn disable_services(packages: &[&str]) -> Result<()> {
 const OURS: &str = "#!/bin/sh\n# cargo lab installs packages for their programs alone\n";
 
 /// While it lives, maintainer scripts are told to start nothing.
-pub(crate) struct Quiet {
+pub(crate) struct NoServiceStarts {
     ours: bool,
 }
 
-impl Quiet {
-    pub(crate) fn ask() -> Result<Quiet> {
+impl NoServiceStarts {
+    pub(crate) fn enforce() -> Result<NoServiceStarts> {
         // That of a run which was cut short says nothing any more, and goes.
         if fs::read_to_string(POLICY).is_ok_and(|text| text.starts_with(OURS)) {
             fs::remove_file(POLICY).with_context(|| format!("removing {POLICY}"))?;
@@ -52,18 +52,18 @@ impl Quiet {
         let policy = format!("{OURS}[ ! -d /proc/{} ] || exit 101\n", std::process::id());
         match fs::OpenOptions::new().write(true).create_new(true).mode(0o755).open(POLICY) {
             Ok(mut file) => {
-                let quiet = Quiet { ours: true };
+                let guard = NoServiceStarts { ours: true };
                 file.write_all(policy.as_bytes()).with_context(|| format!("writing {POLICY}"))?;
-                Ok(quiet)
+                Ok(guard)
             }
             // The machine has a policy of its own already, as in containers.
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(Quiet { ours: false }),
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(NoServiceStarts { ours: false }),
             Err(error) => Err(error).with_context(|| format!("writing {POLICY}")),
         }
     }
 }
 
-impl Drop for Quiet {
+impl Drop for NoServiceStarts {
     fn drop(&mut self) {
         if self.ours
             && let Err(error) = fs::remove_file(POLICY)

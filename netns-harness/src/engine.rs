@@ -17,7 +17,7 @@ use crate::state::PREFIX;
 ///
 /// Engines run in the machine's cgroup namespace and need the whole hierarchy. A mount from a new cgroup namespace would show
 /// only the caller's part of it, so this one repeats the machine's options instead.
-const HOLD: &str = r#"
+const INIT: &str = r#"
 mount -t tmpfs none /mnt || exit 1
 for place in etc opt usr/lib/cni; do
     [ -d "/$place" ] || continue
@@ -46,7 +46,7 @@ exit 0
 #[derive(Debug)]
 pub struct EngineHost {
     host: String,
-    holder: Child,
+    unshare: Child,
     /// The first process of the namespaces, as this namespace numbers it.
     inside: u32,
     directory: tempfile::TempDir,
@@ -57,19 +57,19 @@ impl EngineHost {
     /// Makes the namespaces on a host of a lab.
     pub fn new(lab: &Lab, host: &str) -> Result<EngineHost> {
         let words =
-            ["unshare", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc", "sh", "-c", HOLD, "sh", host];
+            ["unshare", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc", "sh", "-c", INIT, "sh", host];
         // By this prefix the lab is cleared also when this process is interrupted.
         let prefix = format!("{PREFIX}{}-{host}-", lab.name());
         let directory = tempfile::Builder::new().prefix(&prefix).tempdir()?;
         let mut command = lab.command(host, &words)?;
         command.arg(cgroup::mount_options());
-        let holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("unshare did not start")?;
+        let unshare = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("unshare did not start")?;
         let group = format!("{}{host}", lab.name());
-        let mut made = EngineHost { host: host.to_owned(), holder, inside: 0, directory, group };
+        let mut made = EngineHost { host: host.to_owned(), unshare, inside: 0, directory, group };
         let mut ready = [0; 6];
-        let output = made.holder.stdout.as_mut().context("a pipe was asked for")?;
+        let output = made.unshare.stdout.as_mut().context("a pipe was asked for")?;
         output.read_exact(&mut ready).context("the namespaces of an engine were not made")?;
-        let children = format!("/proc/{0}/task/{0}/children", made.holder.id());
+        let children = format!("/proc/{0}/task/{0}/children", made.unshare.id());
         made.inside = fs::read_to_string(children)?.trim().parse()?;
         Ok(made)
     }
@@ -138,8 +138,8 @@ pub fn end(mut child: Child, signal: libc::c_int) {
 impl Drop for EngineHost {
     fn drop(&mut self) {
         // What still runs in the process namespace ends with its first process.
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
+        let _ = self.unshare.kill();
+        let _ = self.unshare.wait();
         let mut groups = vec![Path::new("/sys/fs/cgroup").join(&self.group)];
         groups.extend(
             fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten().map(|tree| tree.path().join(&self.group)),

@@ -125,8 +125,8 @@ impl Drop for Newest {
 fn unpacked() -> Result<PathBuf> {
     let directory = target_directory()?.join("tools").join(SUITE);
     fs::create_dir_all(&directory)?;
-    let turn = File::create(directory.join("turn"))?;
-    turn.lock()?;
+    let lock = File::create(directory.join("turn"))?;
+    lock.lock()?;
     let (done, recipe) = (directory.join("unpacked"), [PACKAGES, UNPACK].concat());
     if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
         println!("unpacking {PACKAGES} of Debian {SUITE} (once)");

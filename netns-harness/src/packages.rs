@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::binaries::target_directory;
-use crate::debian::{Quiet, disable_services};
+use crate::debian::{NoServiceStarts, disable_services};
 pub use crate::process::exists;
 use crate::process::run;
 
@@ -23,8 +23,8 @@ pub fn install(words: &[&str]) -> Result<()> {
     }
     let install = [&["-y", "--no-install-recommends", "install"], words].concat();
     // Two test programs may want packages at once; the second finds them there.
-    let _turn = Turn::take()?;
-    let _quiet = Quiet::ask()?;
+    let _lock = InstallLock::take()?;
+    let _no_starts = NoServiceStarts::enforce()?;
     apt(&install)
         .or_else(|_| apt(&["update"]).and_then(|()| apt(&install)))
         .with_context(|| format!("apt-get could not install {}", words.join(" ")))?;
@@ -56,9 +56,9 @@ pub(crate) fn mirror() -> Result<String> {
 /// Does something that needs apt's lists of packages, and once more with fresh lists where it failed.
 pub fn with_lists<T>(work: impl Fn() -> Result<T>) -> Result<T> {
     work().or_else(|_| {
-        let turn = Turn::take()?;
+        let lock = InstallLock::take()?;
         apt(&["update"])?;
-        drop(turn);
+        drop(lock);
         work()
     })
 }
@@ -71,24 +71,24 @@ pub struct Unchanged {
 
 /// Waits until nothing is being installed, and keeps it so. Any number may ask at once; who installs waits for all of them.
 pub fn unchanged() -> Result<Unchanged> {
-    let (file, path) = turns()?;
+    let (file, path) = lock_file()?;
     file.lock_shared().with_context(|| format!("locking {}", path.display()))?;
     Ok(Unchanged { _lock: file })
 }
 
 /// One process of the harness at a time changes what is installed, or the lists of it.
-struct Turn(#[expect(dead_code, reason = "open, it holds the lock")] File);
+struct InstallLock(#[expect(dead_code, reason = "open, it holds the lock")] File);
 
-impl Turn {
-    fn take() -> Result<Turn> {
-        let (file, path) = turns()?;
+impl InstallLock {
+    fn take() -> Result<InstallLock> {
+        let (file, path) = lock_file()?;
         file.lock().with_context(|| format!("locking {}", path.display()))?;
-        Ok(Turn(file))
+        Ok(InstallLock(file))
     }
 }
 
-/// The file whose lock is the turn.
-fn turns() -> Result<(File, PathBuf)> {
+/// The file that is locked while packages are installed.
+fn lock_file() -> Result<(File, PathBuf)> {
     let path = target_directory()?.join("installing");
     let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
     Ok((file, path))
@@ -257,12 +257,12 @@ mod tests {
     #[test]
     fn second_installer_of_a_tool_waits_and_other_tools_do_not() {
         let first = lock_tool("test-one").expect("a lock");
-        let (told, heard) = std::sync::mpsc::channel();
-        let second = std::thread::spawn(move || told.send(lock_tool("test-one").is_ok()));
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let second = std::thread::spawn(move || sender.send(lock_tool("test-one").is_ok()));
         lock_tool("test-two").expect("a lock of its own");
-        assert!(heard.recv_timeout(std::time::Duration::from_millis(200)).is_err(), "it did not wait");
+        assert!(receiver.recv_timeout(std::time::Duration::from_millis(200)).is_err(), "it did not wait");
         drop(first);
-        assert_eq!(heard.recv(), Ok(true));
+        assert_eq!(receiver.recv(), Ok(true));
         second.join().expect("it ends").expect("it was heard");
     }
 }

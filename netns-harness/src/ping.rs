@@ -41,9 +41,9 @@ impl PingReport {
 /// Runs `ping -n` with the given words to an address. `-c` is needed; `-i` is 1 s and `-W` 10 s unless told.
 ///
 /// Each answer may take until `-W` after the last echo was due, with as much time again as sending takes.
-pub fn ping(view: &View, words: &str, to: &str) -> Result<PingReport> {
-    let pings = Pings::start(view, words, to)?;
-    ensure!(pings.words.count.is_some(), "ping {words}: say how many with -c");
+pub fn ping(view: &View, options: &str, to: &str) -> Result<PingReport> {
+    let pings = Pings::start(view, options, to)?;
+    ensure!(pings.options.count.is_some(), "ping {options}: say how many with -c");
     pings.finish()
 }
 
@@ -54,25 +54,25 @@ const LONGEST: Duration = Duration::from_secs(300);
 #[derive(Debug)]
 pub struct Pings {
     child: Child,
-    words: Words,
+    options: Options,
     lines: Receiver<String>,
     started: Instant,
-    seen: Seen,
+    replies: Replies,
 }
 
 impl Pings {
     /// Starts `ping -n` with the given words to an address; without `-c` it goes on until it is stopped.
-    pub fn start(view: &View, words: &str, to: &str) -> Result<Pings> {
-        let words = Words::parse(words)?;
-        let patience = words.patience.as_secs_f64().to_string();
+    pub fn start(view: &View, options: &str, to: &str) -> Result<Pings> {
+        let options = Options::parse(options)?;
+        let timeout = options.timeout.as_secs_f64().to_string();
         let mut argv = vec!["ping", "-n"];
         // A single one it waits for as long as told.
-        if words.count == Some(1) {
-            argv.extend(["-c", "1", "-W", &patience]);
+        if options.count == Some(1) {
+            argv.extend(["-c", "1", "-W", &timeout]);
         } else {
             argv.extend(["-w", "300"]);
         }
-        argv.extend(words.passed.iter().map(String::as_str));
+        argv.extend(options.extra.iter().map(String::as_str));
         argv.push(to);
         let mut command = netns::command(view, &argv)?;
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -91,41 +91,41 @@ impl Pings {
                 }
             });
         }
-        Ok(Pings { child, words, lines, started: Instant::now(), seen: Seen::default() })
+        Ok(Pings { child, options, lines, started: Instant::now(), replies: Replies::default() })
     }
 
     /// Ends it once every echo up to the newest one heard of until now is decided or `-W` has passed, and says what became of those.
     pub fn stop(mut self) -> Result<PingReport> {
         while let Ok(line) = self.lines.try_recv() {
-            self.seen.note(line);
+            self.replies.note(line);
         }
-        let newest = self.seen.newest;
-        self.decide(newest, Instant::now() + self.words.patience)
+        let newest = self.replies.newest;
+        self.decide(newest, Instant::now() + self.options.timeout)
     }
 
     /// Waits until every echo asked for by `-c` was answered or given up.
     pub fn finish(mut self) -> Result<PingReport> {
-        let Some(count) = self.words.count else { bail!("a ping without a count has no end") };
-        let Words { interval, patience, .. } = self.words;
-        let limit = if count == 1 { LONGEST } else { interval * count * 2 + patience };
+        let Some(count) = self.options.count else { bail!("a ping without a count has no end") };
+        let Options { interval, timeout, .. } = self.options;
+        let limit = if count == 1 { LONGEST } else { interval * count * 2 + timeout };
         self.decide(count, self.started + limit)
     }
 
     fn decide(&mut self, count: u32, limit: Instant) -> Result<PingReport> {
-        while !self.seen.are_decided(count) {
+        while !self.replies.are_decided(count) {
             match self.lines.recv_timeout(limit.saturating_duration_since(Instant::now())) {
-                Ok(line) => self.seen.note(line),
+                Ok(line) => self.replies.note(line),
                 Err(RecvTimeoutError::Timeout) => break,
                 // It ended by itself: told to do what it cannot, or after its five minutes.
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = self.child.wait()?;
                     // 1: no reply, or one that says why not.
-                    ensure!(matches!(status.code(), Some(0 | 1)), "ping: {status}: {}", self.seen.text);
+                    ensure!(matches!(status.code(), Some(0 | 1)), "ping: {status}: {}", self.replies.text);
                     break;
                 }
             }
         }
-        Ok(self.seen.report(count))
+        Ok(self.replies.report(count))
     }
 }
 
@@ -138,40 +138,40 @@ impl Drop for Pings {
 
 /// The words given, those that are our own business taken out.
 #[derive(Debug, Clone, PartialEq)]
-struct Words {
+struct Options {
     count: Option<u32>,
     interval: Duration,
-    patience: Duration,
-    passed: Vec<String>,
+    timeout: Duration,
+    extra: Vec<String>,
 }
 
-impl Words {
-    fn parse(text: &str) -> Result<Words> {
-        let mut words =
-            Words { count: None, interval: Duration::from_secs(1), patience: Duration::from_secs(10), passed: vec![] };
+impl Options {
+    fn parse(text: &str) -> Result<Options> {
+        let mut options =
+            Options { count: None, interval: Duration::from_secs(1), timeout: Duration::from_secs(10), extra: vec![] };
         let seconds = |value: Option<&str>| -> Result<Duration> {
             Ok(Duration::try_from_secs_f64(value.context("a number of seconds is missing")?.parse()?)?)
         };
         let mut rest = text.split_whitespace();
         while let Some(word) = rest.next() {
             match word {
-                "-c" => words.count = Some(rest.next().context("a count is missing")?.parse()?),
-                "-W" => words.patience = seconds(rest.next())?,
+                "-c" => options.count = Some(rest.next().context("a count is missing")?.parse()?),
+                "-W" => options.timeout = seconds(rest.next())?,
                 "-i" => {
-                    words.interval = seconds(rest.next())?;
-                    words.passed.extend(["-i".to_owned(), words.interval.as_secs_f64().to_string()]);
+                    options.interval = seconds(rest.next())?;
+                    options.extra.extend(["-i".to_owned(), options.interval.as_secs_f64().to_string()]);
                 }
                 "-q" | "-w" | "-f" => bail!("ping {text}: {word} does not go with counting each echo"),
-                other => words.passed.push(other.to_owned()),
+                other => options.extra.push(other.to_owned()),
             }
         }
-        Ok(words)
+        Ok(options)
     }
 }
 
 /// What the lines read until now say.
 #[derive(Debug, Default)]
-struct Seen {
+struct Replies {
     answered: BTreeSet<u32>,
     /// Refused on the way, by a router.
     refused: BTreeSet<u32>,
@@ -181,7 +181,7 @@ struct Seen {
     text: String,
 }
 
-impl Seen {
+impl Replies {
     fn note(&mut self, line: String) {
         let number = line
             .split_once("icmp_seq=")
@@ -217,10 +217,10 @@ impl Seen {
 mod tests {
     use super::*;
 
-    fn seen(lines: &[&str]) -> Seen {
-        let mut seen = Seen::default();
-        lines.iter().for_each(|line| seen.note((*line).to_owned()));
-        seen
+    fn replies(lines: &[&str]) -> Replies {
+        let mut replies = Replies::default();
+        lines.iter().for_each(|line| replies.note((*line).to_owned()));
+        replies
     }
 
     fn answer(number: u32) -> String {
@@ -230,43 +230,43 @@ mod tests {
     #[test]
     fn echoes_are_counted_once_each_and_none_beyond_those_asked_for() {
         let lines = [answer(1), answer(3), format!("{} (DUP!)", answer(1)), answer(4)];
-        let seen = seen(&lines.each_ref().map(String::as_str));
-        assert!(!seen.are_decided(3), "the second is open");
-        assert_eq!((seen.report(3).sent, seen.report(3).received), (3, 2));
-        assert!(!seen.report(3).is_lossless());
-        assert_eq!(seen.report(4).received, 3);
+        let replies = replies(&lines.each_ref().map(String::as_str));
+        assert!(!replies.are_decided(3), "the second is open");
+        assert_eq!((replies.report(3).sent, replies.report(3).received), (3, 2));
+        assert!(!replies.report(3).is_lossless());
+        assert_eq!(replies.report(4).received, 3);
     }
 
     #[test]
     fn answer_that_comes_after_a_later_one_counts() {
-        let seen = seen(&[&answer(2), &answer(1)]);
-        assert!(seen.are_decided(2) && seen.report(2).is_lossless());
-        assert_eq!(seen.report(2).median_ms(), Some(0.05));
+        let replies = replies(&[&answer(2), &answer(1)]);
+        assert!(replies.are_decided(2) && replies.report(2).is_lossless());
+        assert_eq!(replies.report(2).median_ms(), Some(0.05));
     }
 
     #[test]
     fn refusal_decides_an_echo_but_is_no_answer() {
-        let seen = seen(&[
+        let replies = replies(&[
             "PING 10.0.0.1 (10.0.0.1) 1472(1500) bytes of data.",
             "From 10.0.0.9 icmp_seq=1 Frag needed and DF set (mtu = 1420)",
             "ping: local error: message too long, mtu=1420",
         ]);
-        assert!(seen.are_decided(2) && !seen.are_decided(3));
-        assert_eq!(seen.report(2).received, 0);
+        assert!(replies.are_decided(2) && !replies.are_decided(3));
+        assert_eq!(replies.report(2).received, 0);
     }
 
     #[test]
     fn words_that_are_ours_do_not_reach_ping() {
-        let words = Words::parse("-c 100 -i 0.01 -W 2 -s 1472 -M dont").unwrap();
-        assert_eq!(words.passed.join(" "), "-i 0.01 -s 1472 -M dont");
-        assert_eq!((words.count, words.patience), (Some(100), Duration::from_secs(2)));
-        assert!(Words::parse("-c 5 -w 5").unwrap_err().to_string().contains("-w"));
-        assert!(Words::parse("-c").is_err() && Words::parse("-i x").is_err() && Words::parse("-W -1").is_err());
+        let options = Options::parse("-c 100 -i 0.01 -W 2 -s 1472 -M dont").unwrap();
+        assert_eq!(options.extra.join(" "), "-i 0.01 -s 1472 -M dont");
+        assert_eq!((options.count, options.timeout), (Some(100), Duration::from_secs(2)));
+        assert!(Options::parse("-c 5 -w 5").unwrap_err().to_string().contains("-w"));
+        assert!(Options::parse("-c").is_err() && Options::parse("-i x").is_err() && Options::parse("-W -1").is_err());
     }
 
     #[test]
     fn silence_is_no_success() {
-        assert!(!seen(&[]).report(0).is_lossless());
-        assert!(!seen(&[]).report(1).is_lossless());
+        assert!(!replies(&[]).report(0).is_lossless());
+        assert!(!replies(&[]).report(1).is_lossless());
     }
 }

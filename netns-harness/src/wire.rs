@@ -1,6 +1,6 @@
 //! A wire in user space: two taps and a seeded generator that delays, reorders, corrupts, loses and repeats frames.
 //!
-//! The same seed and the same sequence of frames give the same faults. Only the time a frame is held depends on the clock.
+//! The same seed and the same sequence of frames give the same faults. Only the time a frame is delayed depends on the clock.
 
 use anyhow::{Context as _, Result};
 use rand_chacha::ChaCha20Rng;
@@ -24,11 +24,11 @@ mod shuffle;
 pub struct WireSpec {
     /// Start of the random sequence.
     pub seed: u64,
-    /// Time every frame is held.
+    /// Time every frame is delayed.
     pub delay_ms: f64,
     /// Greatest additional time, drawn evenly; frames that overtake each other are reordered.
     pub jitter_ms: f64,
-    /// Frames held for three times the delay (at least 3 ms) so that later ones overtake them, in percent.
+    /// Frames delayed for three times the delay (at least 3 ms) so that later ones overtake them, in percent.
     pub reorder_percent: f64,
     /// Frames with one bit flipped behind the Ethernet header, in percent.
     pub corrupt_percent: f64,
@@ -41,7 +41,7 @@ pub struct WireSpec {
     pub shuffle_depth: usize,
 }
 
-/// What happens to one frame: for each copy the time it is held and the bit that is flipped.
+/// What happens to one frame: for each copy the time it is delayed and the bit that is flipped.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Fate {
     /// The copies that arrive; none means the frame is lost.
@@ -69,15 +69,15 @@ impl Faults {
         let repeated = self.happens(self.spec.duplicate_percent);
         let corrupted = self.happens(self.spec.corrupt_percent);
         let overtaken = self.happens(self.spec.reorder_percent);
-        let mut held = self.spec.delay_ms + self.spec.jitter_ms * self.share();
+        let mut delay = self.spec.delay_ms + self.spec.jitter_ms * self.share();
         if overtaken {
-            held = (self.spec.delay_ms * 3.0).max(self.spec.delay_ms + 3.0);
+            delay = (self.spec.delay_ms * 3.0).max(self.spec.delay_ms + 3.0);
         }
         let bit = self.random.next_u64();
         let header_bits = 14 * 8;
         let payload_bits = (frame_bytes * 8).saturating_sub(header_bits);
         let bit = (corrupted && payload_bits > 0).then(|| header_bits + (bit % payload_bits as u64) as usize);
-        let copy = (Duration::from_secs_f64(held.max(0.0) / 1000.0), bit);
+        let copy = (Duration::from_secs_f64(delay.max(0.0) / 1000.0), bit);
         Fate { copies: vec![copy; if lost { 0 } else { 1 + usize::from(repeated) }] }
     }
 
@@ -91,27 +91,27 @@ impl Faults {
 }
 
 /// When a frame goes out, its number, the tap it leaves by, and its bytes.
-type Held = (Instant, u64, usize, Vec<u8>);
+type DelayedFrame = (Instant, u64, usize, Vec<u8>);
 
 /// Makes a tap in each namespace (`NAMESPACE:DEVICE`) and carries frames between them until killed.
 pub fn carry(left: &str, right: &str, spec: &WireSpec) -> Result<()> {
     let mut taps = [open_tap(left)?, open_tap(right)?];
     let mut faults = [Faults::new(spec, 0), Faults::new(spec, 1)];
     let mut shuffle = Shuffle::new(spec);
-    let mut waiting: BinaryHeap<Reverse<Held>> = BinaryHeap::new();
+    let mut delayed: BinaryHeap<Reverse<DelayedFrame>> = BinaryHeap::new();
     let mut sequence = 0;
     let mut buffer = vec![0; 65536];
     loop {
         let now = Instant::now();
-        while waiting.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
-            let Some(Reverse((_, _, to, frame))) = waiting.pop() else { break };
+        while delayed.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
+            let Some(Reverse((_, _, to, frame))) = delayed.pop() else { break };
             // A device that is down takes no frame; a wire does not care.
             let _ = taps[to].write(&frame);
         }
-        let wait = waiting.peek().map(|Reverse((due, ..))| due.saturating_duration_since(now));
+        let wait = delayed.peek().map(|Reverse((due, ..))| due.saturating_duration_since(now));
         let rest = shuffle.due().map(|due| due.saturating_duration_since(now));
         let readable = poll(&taps, wait.into_iter().chain(rest).min())?;
-        // Waiting took time: a frame is held from when it came.
+        // Waiting took time: a frame is delayed from when it came.
         let arrived = Instant::now();
         for frame in shuffle.take(arrived) {
             let _ = taps[1].write(&frame);
@@ -124,13 +124,13 @@ pub fn carry(left: &str, right: &str, spec: &WireSpec) -> Result<()> {
             if from == 0 && shuffle.keep(&buffer[..length], arrived) {
                 continue;
             }
-            for (held, bit) in faults[from].next(length).copies {
+            for (delay, bit) in faults[from].next(length).copies {
                 let mut frame = buffer[..length].to_vec();
                 if let Some(bit) = bit {
                     frame[bit / 8] ^= 1 << (bit % 8);
                 }
                 sequence += 1;
-                waiting.push(Reverse((arrived + held, sequence, 1 - from, frame)));
+                delayed.push(Reverse((arrived + delay, sequence, 1 - from, frame)));
             }
         }
     }

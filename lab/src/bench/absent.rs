@@ -7,7 +7,7 @@ use std::fmt;
 use super::contenders::Contender;
 use crate::machine::in_ci;
 
-/// Who or what is missing in a result. Each reason is told when it comes up, and again at the end.
+/// What is missing in a result. Each reason is printed when it comes up, and again at the end.
 #[derive(Debug, Default)]
 pub(super) struct Absent {
     reasons: Vec<String>,

@@ -4,8 +4,8 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 use super::contenders::Contender;
-use super::rate::PATIENCE;
-use super::stream::{Load, Ran};
+use super::rate::ANSWER_TIMEOUT;
+use super::stream::{Load, StreamResult};
 use super::underlay::Underlay;
 
 /// The name of one stream between the hosts themselves, beside those of loads between containers.
@@ -71,7 +71,7 @@ impl Latency {
         let at = |part: f64| times.get((times.len() as f64 * part) as usize).copied().unwrap_or(f64::NAN);
         self.p50.push(at(0.5));
         self.p99.push(at(0.99));
-        self.missing += times.iter().filter(|time| **time >= PATIENCE.as_secs_f64() * 1e6).count();
+        self.missing += times.iter().filter(|time| **time >= ANSWER_TIMEOUT.as_secs_f64() * 1e6).count();
     }
 }
 
@@ -115,9 +115,9 @@ impl Measured {
         }
     }
 
-    pub(super) fn add(&mut self, load: Load, ran: &Ran) {
-        self.mbit_per_s.entry(load.name()).or_default().push(ran.mbit_per_s);
-        if let Some(cost) = ran.cpu_s_per_gb.filter(|_| load == Load::One) {
+    pub(super) fn add(&mut self, load: Load, result: &StreamResult) {
+        self.mbit_per_s.entry(load.name()).or_default().push(result.mbit_per_s);
+        if let Some(cost) = result.cpu_s_per_gb.filter(|_| load == Load::One) {
             self.cpu_s_per_gb.push(cost);
         }
     }

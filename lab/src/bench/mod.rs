@@ -1,7 +1,7 @@
 //! Our daemon against other overlays and the kernel, container to container: throughput, small datagrams, latency, processor time
 //! and memory; and what an idle daemon costs.
 //!
-//! All contenders stand at the same time and are measured in turns, so that a change of the machine's mood hits all.
+//! All contenders run at the same time and are measured in turns, so that a change in the machine's speed affects all alike.
 
 mod absent;
 mod contenders;
@@ -97,7 +97,7 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     let kinds = if options.quick { &Underlay::ALL[..1] } else { &Underlay::ALL[..] };
     let mut measured = Vec::new();
     for underlay in kinds.iter().copied() {
-        println!("over {}", underlay.words());
+        println!("over {}", underlay.description());
         measured.extend(turns::measure(&mut rigs, underlay, (rounds, options.seconds), &mut absent));
     }
     let ours = rigs.iter().find(|rig| rig.contender == Contender::Ours("wireguard"));

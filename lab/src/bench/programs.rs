@@ -41,8 +41,8 @@ fn start(lab: &Lab, host: &Host, argv: &[&str]) -> Result<Child> {
     command.spawn().with_context(|| format!("starting {}", argv[0]))
 }
 
-/// Waits for a device, and leads the other host's containers to it.
-fn lead(host: &Host, other: &Host, device: &str, via: Option<&str>) -> Result<()> {
+/// Waits for a device, and routes the other host's prefix through it.
+fn add_route(host: &Host, other: &Host, device: &str, via: Option<&str>) -> Result<()> {
     let namespace = host.view().namespace();
     wait_for(&format!("the device {device}"), LIMIT, || ip(&format!("-n {namespace} link show {device}")).ok())
         .with_context(|| fs::read_to_string(host.path("/run/program.log")).unwrap_or_default())?;
@@ -84,7 +84,7 @@ pub(super) fn nebula(lab: &Lab) -> Result<Vec<Child>> {
         children.push(start(lab, host, &["nebula", "-config", &format!("{at}/config.yml")])?);
     }
     for (host, other) in both(lab) {
-        lead(host, other, "nebula1", None)?;
+        add_route(host, other, "nebula1", None)?;
     }
     Ok(children)
 }
@@ -97,7 +97,7 @@ pub(super) fn vxlan(lab: &Lab, mtu: u32) -> Result<()> {
         ip(&format!("-n {namespace} link add vx0 type vxlan id 7 local {near} remote {far} dstport 4789"))?;
         ip(&format!("-n {namespace} link set vx0 mtu {mtu} up"))?;
         ip(&format!("-n {namespace} addr add {}/24 dev vx0", inside(host)))?;
-        lead(host, other, "vx0", Some(&inside(other)))?;
+        add_route(host, other, "vx0", Some(&inside(other)))?;
     }
     Ok(())
 }

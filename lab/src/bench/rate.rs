@@ -24,10 +24,10 @@ const WARM_UP: f64 = 0.2;
 /// Datagrams of one call.
 const BATCH: usize = 32;
 /// Nothing more comes when nothing came for so long.
-const SILENCE: Duration = Duration::from_millis(60);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(60);
 const RECEIVE_BUFFER: libc::c_int = 32 << 20;
 /// How long an answer is waited for.
-pub(super) const PATIENCE: Duration = Duration::from_millis(200);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How a rate is tried.
 struct Trial {
@@ -38,9 +38,9 @@ struct Trial {
     tries: u32,
 }
 
-/// While the rate is looked for. One disturbance is not held against it, and a moment's delay is no loss.
-const LOOK: Trial = Trial { time: Duration::from_millis(250), least: 0.97, tries: 2 };
-/// Before it is told.
+/// The trial during the search. It tolerates one disturbance, and a moment's delay is no loss.
+const SEARCH: Trial = Trial { time: Duration::from_millis(250), least: 0.97, tries: 2 };
+/// The stricter trial that a rate must pass before it is reported.
 const CONFIRM: Trial = Trial { time: Duration::from_millis(750), least: 0.99, tries: 2 };
 
 /// Datagrams with a mark at a rate.
@@ -86,7 +86,7 @@ impl Pair {
     fn offer(&self, rate: f64, mark: u32, time: Duration) -> Result<(u64, u64)> {
         let is_sent = AtomicBool::new(false);
         let offer = Offer { rate, mark, start: Instant::now(), time };
-        self.far.set_read_timeout(Some(SILENCE))?;
+        self.far.set_read_timeout(Some(IDLE_TIMEOUT))?;
         std::thread::scope(|scope| {
             let receiver = scope.spawn(|| count(&self.far, &offer, &is_sent));
             let sent = scope.spawn(|| send(&self.near, &offer)).join();
@@ -188,12 +188,12 @@ fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64>
 pub(super) fn delivered(from: (&str, IpAddr), to: (&str, IpAddr)) -> Result<f64> {
     let pair = Pair::new(from, to)?;
     let (mut good, mut bad, mut mark) = (0.0, FIRST, 0);
-    while pair.passes(bad, &mut mark, &LOOK)? {
+    while pair.passes(bad, &mut mark, &SEARCH)? {
         (good, bad) = (bad, bad * STEP);
     }
     for _ in 0..HALVINGS {
         let middle = f64::midpoint(good, bad);
-        if pair.passes(middle, &mut mark, &LOOK)? {
+        if pair.passes(middle, &mut mark, &SEARCH)? {
             good = middle;
         } else {
             bad = middle;
@@ -213,12 +213,12 @@ fn confirm(pair: &Pair, found: f64, mark: &mut u32, trial: &Trial) -> Result<f64
 }
 
 /// How long each answer took, in microseconds: one small datagram after the other, there and back. One that did not come within
-/// [`PATIENCE`] counts as one that took as long.
+/// [`ANSWER_TIMEOUT`] counts as one that took as long.
 pub(super) fn round_trips(from: (&str, IpAddr), to: (&str, IpAddr), time: Duration) -> Result<Vec<f64>> {
     let pair = Pair::new(from, to)?;
     let is_over = AtomicBool::new(false);
     for socket in [&pair.near, &pair.far] {
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     }
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -239,7 +239,7 @@ pub(super) fn round_trips(from: (&str, IpAddr), to: (&str, IpAddr), time: Durati
         let times = asking.join();
         is_over.store(true, Relaxed);
         let times = times.map_err(|_| anyhow::anyhow!("the load generator panicked"))?;
-        ensure!(times.iter().any(|time| *time < PATIENCE), "no answer came back");
+        ensure!(times.iter().any(|time| *time < ANSWER_TIMEOUT), "no answer came back");
         Ok(times.iter().map(|time| time.as_secs_f64() * 1e6).collect())
     })
 }
@@ -257,7 +257,7 @@ fn ask(socket: &UdpSocket, time: Duration) -> Vec<Duration> {
                 Ok(_) if buffer[..8] == number => break asked.elapsed(),
                 // An answer to an earlier one.
                 Ok(_) => {}
-                Err(_) => break asked.elapsed().max(PATIENCE),
+                Err(_) => break asked.elapsed().max(ANSWER_TIMEOUT),
             }
         });
     }
@@ -302,7 +302,7 @@ mod tests {
     fn answer_that_does_not_come_counts_as_a_long_one() {
         let (near, far) = (bind(), bind());
         near.connect(far.local_addr().expect("bound")).expect("a way");
-        near.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        near.set_read_timeout(Some(ANSWER_TIMEOUT)).expect("a socket");
         far.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
         let times = std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -317,7 +317,7 @@ mod tests {
             // Long enough for more than two, also where others than the missing one come late.
             ask(&near, Duration::from_secs(2))
         });
-        assert!(times.len() > 2 && times[1] >= PATIENCE, "{:?}", &times[..times.len().min(9)]);
+        assert!(times.len() > 2 && times[1] >= ANSWER_TIMEOUT, "{:?}", &times[..times.len().min(9)]);
     }
 
     #[test]

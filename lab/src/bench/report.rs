@@ -217,7 +217,7 @@ impl fmt::Display for Report {
                 ]);
             }
             if !is_empty {
-                writeln!(f, "\nover {}, medians (min-max):\n{streams}\n{rest}", underlay.words())?;
+                writeln!(f, "\nover {}, medians (min-max):\n{streams}\n{rest}", underlay.description())?;
             }
         }
         let mut table = Table::new(&["figure", "value", "target", "result"]);
@@ -235,13 +235,13 @@ impl fmt::Display for Report {
 #[cfg(test)]
 mod tests {
     use super::super::contenders::Contender;
-    use super::super::stream::Ran;
+    use super::super::stream::StreamResult;
     use super::*;
 
     fn measured(contender: Contender, underlay: Underlay, rate: f64, us: f64) -> Measured {
         let mut one = Measured { peak_mib: Some(20.0), ..Measured::new(contender, underlay) };
         for load in Load::ALL {
-            one.add(load, &Ran { mbit_per_s: rate, cpu_s_per_gb: Some(us / 100.0) });
+            one.add(load, &StreamResult { mbit_per_s: rate, cpu_s_per_gb: Some(us / 100.0) });
         }
         if underlay.is_full() {
             one.packets_per_s.push(rate * 10.0);

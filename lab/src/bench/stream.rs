@@ -47,7 +47,7 @@ impl Load {
 
 /// One run.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Ran {
+pub(super) struct StreamResult {
     pub(super) mbit_per_s: f64,
     /// Of the programs on both hosts; none where the kernel carries the packets.
     pub(super) cpu_s_per_gb: Option<f64>,
@@ -60,9 +60,9 @@ pub(super) fn iperf(from: (&View, Ipv4Addr), to: (&View, Ipv4Addr), load: Load, 
     let server = ["taskset", "-c", &far, "iperf3", "--server", "--bind", &address];
     let mut server = netns::command(to.0, &server)?.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
     let limit = 10 + 2 * u64::from(seconds);
-    let (patience, seconds) = (limit.to_string(), seconds.to_string());
+    let (timeout, seconds) = (limit.to_string(), seconds.to_string());
     // A client whose tunnel has died would wait for a quarter of an hour.
-    let limited = ["timeout", "--signal=KILL", &patience, "taskset", "-c", &near];
+    let limited = ["timeout", "--signal=KILL", &timeout, "taskset", "-c", &near];
     let client = ["iperf3", "--client", &address, "--bind", &source, "--time", &seconds, "--omit", "1"];
     let client = [&limited[..], &client, &["--congestion", "cubic", "--json"], load.words()].concat();
     // The server says nothing useful when it listens, so the client tries until it does.
@@ -81,7 +81,7 @@ pub(super) fn iperf(from: (&View, Ipv4Addr), to: (&View, Ipv4Addr), load: Load, 
 }
 
 /// One run between the two containers.
-pub(super) fn containers(rig: &Rig, load: Load, seconds: u32) -> Result<Ran> {
+pub(super) fn containers(rig: &Rig, load: Load, seconds: u32) -> Result<StreamResult> {
     let processes = rig.processes();
     let cpu = || processes.iter().map(|pid| cpu_seconds(*pid)).sum::<Result<f64>>();
     let before = cpu()?;
@@ -89,7 +89,7 @@ pub(super) fn containers(rig: &Rig, load: Load, seconds: u32) -> Result<Ran> {
     let spent = cpu()? - before;
     // The second that iperf3 leaves out of its figures is paid for too.
     let gigabytes = mbit_per_s * (time + 1.0) / 8000.0;
-    Ok(Ran { mbit_per_s, cpu_s_per_gb: (!processes.is_empty()).then(|| spent / gigabytes) })
+    Ok(StreamResult { mbit_per_s, cpu_s_per_gb: (!processes.is_empty()).then(|| spent / gigabytes) })
 }
 
 /// The rate of one stream between the hosts' own addresses on the overlay: the tunnel alone, without the containers' links.

@@ -1,6 +1,6 @@
 //! The turns in which all contenders are measured over one underlay.
 //!
-//! Neighbours in a row are measured under the same mood of the machine. Who fails is out from then on, and the others go on.
+//! Contenders are measured right after each other, while the machine is equally fast. One that fails is dropped, and the others go on.
 
 use anyhow::{Context as _, Result};
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl<'a> Run<'a> {
     /// Measures one stream between the hosts.
     fn hosts(&mut self, absent: &mut Absent, seconds: u32) {
         let Some(measured) = self.measured.as_mut().filter(|_| self.has_hosts) else { return };
-        let what = format!("hosts over {}", measured.underlay.words());
+        let what = format!("hosts over {}", measured.underlay.description());
         match absent.note(self.rig.contender, &what, stream::hosts(self.rig, seconds)) {
             Some(rate) => {
                 println!("{HOSTS:<20} {:<17} {rate:>8.0} Mbit/s", measured.name);
@@ -45,9 +45,9 @@ impl<'a> Run<'a> {
     }
 
     /// Measures something more, unless something before it failed.
-    fn go_on(&mut self, absent: &mut Absent, work: impl FnOnce(&Rig, &mut Measured) -> Result<()>) {
+    fn measure_next(&mut self, absent: &mut Absent, work: impl FnOnce(&Rig, &mut Measured) -> Result<()>) {
         let Some(measured) = &mut self.measured else { return };
-        let over = format!("over {}", measured.underlay.words());
+        let over = format!("over {}", measured.underlay.description());
         let outcome = work(self.rig, measured);
         if absent.note(self.rig.contender, &over, outcome).is_none() {
             self.measured = None;
@@ -65,7 +65,7 @@ pub(super) fn measure(
     let of_it = rigs.iter().filter(|rig| underlay.is_for(rig.contender));
     let mut runs: Vec<Run<'_>> = of_it.map(|rig| Run::new(rig, underlay)).collect();
     for run in &mut runs {
-        run.go_on(absent, |rig, _| {
+        run.measure_next(absent, |rig, _| {
             idle::reset_peaks(&rig.processes());
             rig.set_underlay(underlay)
         });
@@ -73,11 +73,11 @@ pub(super) fn measure(
     for round in 1..=rounds {
         for load in Load::ALL {
             for run in &mut runs {
-                run.go_on(absent, |rig, measured| {
-                    let ran = stream::containers(rig, load, seconds).context(load.name())?;
-                    let (name, rate) = (measured.name, ran.mbit_per_s);
+                run.measure_next(absent, |rig, measured| {
+                    let result = stream::containers(rig, load, seconds).context(load.name())?;
+                    let (name, rate) = (measured.name, result.mbit_per_s);
                     println!("round {round}: {:<11} {name:<17} {rate:>8.0} Mbit/s", load.name());
-                    measured.add(load, &ran);
+                    measured.add(load, &result);
                     Ok(())
                 });
             }
@@ -89,7 +89,7 @@ pub(super) fn measure(
     for turn in 1..=small_turns {
         println!("answers and small datagrams, turn {turn} of {small_turns}");
         for run in &mut runs {
-            run.go_on(absent, small);
+            run.measure_next(absent, small);
         }
     }
     let (mut all, mut failed) = (Vec::new(), Vec::new());
@@ -100,7 +100,7 @@ pub(super) fn measure(
         };
         measured.peak_mib = idle::peak_mib(&rig.processes());
         if measured.packets_per_s.median() == 0.0 {
-            let what = format!("small datagrams over {}", underlay.words());
+            let what = format!("small datagrams over {}", underlay.description());
             absent.add(rig.contender, &what, "no rate held in most turns");
         }
         all.push(measured);

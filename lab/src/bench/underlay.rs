@@ -20,7 +20,7 @@ pub(super) enum Underlay {
 impl Underlay {
     pub(super) const ALL: [Underlay; 3] = [Underlay::Offloads, Underlay::GroOnly, Underlay::NoOffloads];
 
-    pub(super) fn words(self) -> &'static str {
+    pub(super) fn description(self) -> &'static str {
         match self {
             Underlay::Offloads => "a veth pair as it is",
             Underlay::GroOnly => "a veth pair without segmentation offloads, with GRO",

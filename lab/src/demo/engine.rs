@@ -60,8 +60,8 @@ pub(super) fn show(lab: &Lab, table: &mut Table) -> Result<bool> {
         println!("   neither podman nor Docker is installed: containers here are namespaces");
     }
     for kind in present {
-        if let Some(held) = with(kind, lab, table)? {
-            return Ok(held);
+        if let Some(passed) = with(kind, lab, table)? {
+            return Ok(passed);
         }
     }
     Ok(true)
@@ -88,33 +88,34 @@ fn by_name(lab: &Lab, one: &Engine, two: &Engine, start: Instant, table: &mut Ta
     one.run(&["-d", "--name", "web"], "sleep 600").with_context(|| format!("starting a container with {program}"))?;
     println!("   {program} is here: two of its containers, on h1 and h2, after {:.1} s", start.elapsed().as_secs_f64());
     let ping = format!("ping -c 3 -i 0.2 -W 2 {name}");
-    let mut said = String::new();
+    let mut printed = String::new();
     let answered = wait_for("the name to come to the other host", LIMIT, || match two.run(&["--rm"], &ping) {
         Ok(text) => {
-            said = text;
+            printed = text;
             Some(())
         }
         Err(error) => {
-            said = format!("{error:#}");
+            printed = format!("{error:#}");
             None
         }
     });
-    let held = answered.is_ok();
-    said.lines()
+    let passed = answered.is_ok();
+    printed
+        .lines()
         .filter(|line| line.contains("bytes from") || line.contains("received"))
         .for_each(|line| println!("     {line}"));
-    if !held {
-        println!("   {said}\n{}{}", one.host.log("dockerd"), two.host.log("dockerd"));
+    if !passed {
+        println!("   {printed}\n{}{}", one.host.log("dockerd"), two.host.log("dockerd"));
     }
     table.row([
         format!("{program} on h2"),
         name,
         "wireguard".to_owned(),
-        if held { "3/3" } else { "-" }.to_owned(),
+        if passed { "3/3" } else { "-" }.to_owned(),
         "-".to_owned(),
-        if held { "ok, by name" } else { "FAILED" }.to_owned(),
+        if passed { "ok, by name" } else { "FAILED" }.to_owned(),
     ]);
-    Ok(held)
+    Ok(passed)
 }
 
 impl Engine {

@@ -1,7 +1,7 @@
 //! Whether a packet costs the same however much there is: peers, routes, rules, flows.
 //!
 //! For each size of one dimension two hosts with their daemons stand at the same time. They are measured in turns, the smallest
-//! and the largest next to each other, so that the machine's mood hits both.
+//! and the largest next to each other, so that a change in the machine's speed affects both.
 
 mod cost;
 mod dimension;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::Options;
 use crate::{packages, record, signals};
-use cost::{Spent, per_packet};
+use cost::{CpuTime, per_packet};
 use dimension::{Dimension, KEY_FILE};
 use report::{Curve, Report, Turns};
 use traffic::Traffic;
@@ -99,14 +99,14 @@ fn measure(dimension: Dimension, sizes: &[u32], turns: u32, binaries: &Binaries)
 
 /// Waits until no daemon is busy with what it was given.
 fn settle(sites: &[Site]) -> Result<()> {
-    let spent = || -> Result<f64> { sites.iter().map(|site| Ok(site.spent()?.all)).sum() };
+    let cpu_time = || -> Result<f64> { sites.iter().map(|site| Ok(site.cpu_time()?.all)).sum() };
     let (share, time) = IDLE;
-    let (mut since, mut before) = (Instant::now(), spent()?);
+    let (mut since, mut before) = (Instant::now(), cpu_time()?);
     wait_for("the daemons to settle", READY, || {
         if since.elapsed() < time {
             return None;
         }
-        let (now, after) = (Instant::now(), spent().ok()?);
+        let (now, after) = (Instant::now(), cpu_time().ok()?);
         let used = (after - before) / (now - since).as_nanos() as f64;
         (since, before) = (now, after);
         (used < share).then_some(())
@@ -135,8 +135,8 @@ impl Site {
         Ok(Site { size, lab, traffic, turns })
     }
 
-    fn spent(&self) -> Result<Spent> {
-        Ok(Spent::by(self.lab.daemon_pid("h1")?)? + Spent::by(self.lab.daemon_pid("h2")?)?)
+    fn cpu_time(&self) -> Result<CpuTime> {
+        Ok(CpuTime::of(self.lab.daemon_pid("h1")?)? + CpuTime::of(self.lab.daemon_pid("h2")?)?)
     }
 
     /// Both tables still hold what was opened.
@@ -152,9 +152,9 @@ impl Site {
     fn turn(&mut self) -> Result<()> {
         self.traffic.keep_open()?;
         for _ in 0..TRIES {
-            let before = self.spent()?;
+            let before = self.cpu_time()?;
             let (sent, arrived) = self.traffic.run(TURN)?;
-            let cost = per_packet(before, self.spent()?, arrived);
+            let cost = per_packet(before, self.cpu_time()?, arrived);
             if arrived as f64 >= sent as f64 * LEAST {
                 let turns = &mut self.turns;
                 (turns.sent, turns.arrived) = (turns.sent + sent, turns.arrived + arrived);

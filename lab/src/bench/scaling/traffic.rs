@@ -25,12 +25,12 @@ const SINK: u16 = 65_000;
 /// Flows opened one after the other before all of them are used again: one that was answered is tracked for 30 s without a packet, and one
 /// that goes on after 2 s for 120 s.
 const SLICE: u32 = 250_000;
-const KEPT: Duration = Duration::from_secs(100);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(100);
 const RECEIVE_BUFFER: usize = 32 << 20;
 /// How often flows are offered until nearly all are answered.
 const OFFERS: u32 = 4;
 /// Nothing more comes when nothing came for so long.
-const SILENCE: Duration = Duration::from_millis(50);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Which flows datagrams are of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Traffic {
         unsafe {
             libc::setsockopt(sink.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, (&raw const room).cast(), 4)
         };
-        sink.set_read_timeout(Some(SILENCE))?;
+        sink.set_read_timeout(Some(IDLE_TIMEOUT))?;
         Ok(Traffic {
             flows,
             senders,
@@ -134,7 +134,7 @@ impl Traffic {
 
     /// Opens them again before the first are forgotten.
     pub(super) fn keep_open(&mut self) -> Result<()> {
-        if self.opened.elapsed() > KEPT { self.open() } else { Ok(()) }
+        if self.opened.elapsed() > REOPEN_INTERVAL { self.open() } else { Ok(()) }
     }
 
     /// Sends at the rate for some time; how many were sent and how many arrived.

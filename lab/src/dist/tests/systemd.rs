@@ -51,8 +51,8 @@ fn boot(probe: &[u8], fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         .stdin(Stdio::null())
         .output()?;
     let result = fs::read_to_string(package.join("result")).unwrap_or_default();
-    let said = String::from_utf8_lossy(&machine.stderr);
-    assert!(result.lines().last() == Some("PASSED"), "{result}{said}");
+    let errors = String::from_utf8_lossy(&machine.stderr);
+    assert!(result.lines().last() == Some("PASSED"), "{result}{errors}");
     Ok(())
 }
 
