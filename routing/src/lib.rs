@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+mod crypto;
 pub mod fib;
 pub mod gossip;
 pub mod identities;

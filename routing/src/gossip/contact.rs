@@ -10,11 +10,11 @@ use rand_core::RngCore as _;
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::Gossip;
-use super::crypto::{AckTranscript, IntroduceKeys, Sealed, diffie_hellman, introduce_signed_bytes, seal};
 use super::limiter::SourceKind;
 use super::peer::{MAX_PENDING_CONTACTS, PendingContact};
 use super::reunion;
 use super::view::{GossipEvent, MemberState};
+use crate::crypto::{AckTranscript, IntroduceKeys, Sealed, diffie_hellman, introduce_signed_bytes, seal};
 use crate::identity::IdentityPublic;
 
 /// So many members down make sealed probes take the place of three first contacts in four.

@@ -10,13 +10,13 @@ use rand_core::RngCore as _;
 use x25519_dalek::PublicKey;
 
 use super::config::StaticMember;
-use super::crypto::diffie_hellman;
 use super::membership::Authority;
 use super::pair::{OwnSide, Pair};
 use super::peer::{Peer, Verdicts};
 use super::verdicts::idle_verdict_pause;
 use super::view::MemberState;
 use super::{Gossip, MAX_MEMBERS};
+use crate::crypto::diffie_hellman;
 use crate::membership::ca_id;
 
 impl Gossip {

@@ -7,7 +7,7 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 
-use super::crypto::{Direction, Key, Sealed, diffie_hellman, seal};
+use crate::crypto::{Direction, Key, Sealed, diffie_hellman, seal};
 
 /// Words of the replay window's bitmap.
 const WINDOW_WORDS: usize = 16;

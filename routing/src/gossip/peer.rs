@@ -12,12 +12,12 @@ use rand_core::RngCore as _;
 use x25519_dalek::StaticSecret;
 
 use super::config::StaticMember;
-use super::crypto::IntroduceKeys;
 use super::limiter::{Bucket, Rate};
 use super::membership::{Authority, Standing};
 use super::pair::Pair;
 use super::paths::Paths;
 use super::view::{DownReason, MemberState};
+use crate::crypto::IntroduceKeys;
 
 /// Datagram bytes accepted from one member.
 pub(super) const MEMBER_RATE: Rate = Rate { per_second: 64 * 1024, burst: 256 * 1024 };

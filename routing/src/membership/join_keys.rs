@@ -9,7 +9,7 @@ use overlay_wire::membership::join::JOIN_SIGNATURE_DOMAIN;
 use overlay_wire::membership::{CaId, TokenId};
 use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 
-use crate::gossip::crypto::{Key, diffie_hellman, first_eight, kdf, seal};
+use crate::crypto::{Key, diffie_hellman, first_eight, kdf, seal};
 
 const JOIN_DOMAIN: &[u8] = b"overlay join v1\0";
 const JOIN_TAG_DOMAIN: &[u8] = b"overlay join tag v1\0";

@@ -16,7 +16,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use super::{Token, ca_id, verify_certificate};
-use crate::gossip::crypto::Sealed;
+use crate::crypto::Sealed;
 use crate::gossip::{Transmit, cluster_id};
 use crate::identity::{IdentityKey, IdentityPublic};
 

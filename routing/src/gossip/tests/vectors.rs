@@ -17,8 +17,8 @@ use overlay_wire::{Encapsulation, Mtu};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::sim::prefix;
+use crate::crypto::{AckTranscript, Direction, IntroduceKeys, introduce_signed_bytes, seal};
 use crate::gossip::cluster_id;
-use crate::gossip::crypto::{AckTranscript, Direction, IntroduceKeys, introduce_signed_bytes, seal};
 use crate::gossip::store::record_hash;
 use crate::identity::IdentityKey;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};

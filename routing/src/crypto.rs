@@ -12,40 +12,40 @@ use overlay_wire::HostId;
 use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 use zeroize::Zeroizing;
 
-pub(super) const SEAL_DOMAIN: &[u8] = b"overlay gossip seal v1\0";
-pub(super) const TAG_DOMAIN: &[u8] = b"overlay gossip tag v1\0";
-pub(super) const GRE_DOMAIN: &[u8] = b"overlay gre key v1\0";
-pub(super) const INTRODUCE_DOMAIN: &[u8] = b"overlay introduce v1\0";
-pub(super) const INTRODUCE_TAG_DOMAIN: &[u8] = b"overlay introduce tag v1\0";
-pub(super) const INTRODUCE_ACK_DOMAIN: &[u8] = b"overlay introduce-ack v1\0";
-pub(super) const INTRODUCE_SIGNATURE_DOMAIN: &[u8] = b"overlay introduce signature v1\0";
+pub(crate) const SEAL_DOMAIN: &[u8] = b"overlay gossip seal v1\0";
+pub(crate) const TAG_DOMAIN: &[u8] = b"overlay gossip tag v1\0";
+pub(crate) const GRE_DOMAIN: &[u8] = b"overlay gre key v1\0";
+pub(crate) const INTRODUCE_DOMAIN: &[u8] = b"overlay introduce v1\0";
+pub(crate) const INTRODUCE_TAG_DOMAIN: &[u8] = b"overlay introduce tag v1\0";
+pub(crate) const INTRODUCE_ACK_DOMAIN: &[u8] = b"overlay introduce-ack v1\0";
+pub(crate) const INTRODUCE_SIGNATURE_DOMAIN: &[u8] = b"overlay introduce signature v1\0";
 
 /// A 32-byte symmetric key, wiped when dropped.
 pub(crate) type Key = Zeroizing<[u8; 32]>;
 
 /// One direction of a pair: who seals, who opens, and under which box keys.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Direction<'a> {
-    pub(super) cluster: &'a [u8; 32],
-    pub(super) from: HostId,
-    pub(super) to: HostId,
-    pub(super) from_box: [u8; 32],
-    pub(super) to_box: [u8; 32],
+pub(crate) struct Direction<'a> {
+    pub(crate) cluster: &'a [u8; 32],
+    pub(crate) from: HostId,
+    pub(crate) to: HostId,
+    pub(crate) from_box: [u8; 32],
+    pub(crate) to_box: [u8; 32],
 }
 
 impl Direction<'_> {
     /// The key that seals this direction.
-    pub(super) fn seal_key(&self, shared: &SharedSecret) -> Key {
+    pub(crate) fn seal_key(&self, shared: &SharedSecret) -> Key {
         self.derive(SEAL_DOMAIN, shared)
     }
 
     /// The tag that names this direction to the receiver.
-    pub(super) fn tag(&self, shared: &SharedSecret) -> [u8; 8] {
+    pub(crate) fn tag(&self, shared: &SharedSecret) -> [u8; 8] {
         first_eight(&self.derive(TAG_DOMAIN, shared))
     }
 
     /// The GRE key of the pair, the same for both directions: call it on the direction from the lower host id.
-    pub(super) fn gre_key(&self, shared: &SharedSecret) -> u32 {
+    pub(crate) fn gre_key(&self, shared: &SharedSecret) -> u32 {
         let key = self.derive(GRE_DOMAIN, shared);
         u32::from_be_bytes([key[0], key[1], key[2], key[3]])
     }
@@ -56,7 +56,7 @@ impl Direction<'_> {
 }
 
 /// The keys of one first contact.
-pub(super) struct IntroduceKeys {
+pub(crate) struct IntroduceKeys {
     shared: SharedSecret,
 }
 
@@ -64,22 +64,22 @@ impl IntroduceKeys {
     /// From the initiator's ephemeral secret and the responder's identity, or the other way round.
     ///
     /// `None` when the shared secret does not depend on our half.
-    pub(super) fn new(secret: &StaticSecret, public: &PublicKey) -> Option<Self> {
+    pub(crate) fn new(secret: &StaticSecret, public: &PublicKey) -> Option<Self> {
         diffie_hellman(secret, public).map(|shared| Self { shared })
     }
 
     /// The key that seals the INTRODUCE.
-    pub(super) fn introduce_key(&self, cluster: &[u8; 32], responder: HostId, ephemeral: &[u8; 32]) -> Key {
+    pub(crate) fn introduce_key(&self, cluster: &[u8; 32], responder: HostId, ephemeral: &[u8; 32]) -> Key {
         kdf(self.shared.as_bytes(), &[INTRODUCE_DOMAIN, cluster, &responder.0, ephemeral])
     }
 
     /// The tag that names the INTRODUCE in its answer.
-    pub(super) fn tag(&self, ephemeral: &[u8; 32]) -> [u8; 8] {
+    pub(crate) fn tag(&self, ephemeral: &[u8; 32]) -> [u8; 8] {
         first_eight(&kdf(self.shared.as_bytes(), &[INTRODUCE_TAG_DOMAIN, ephemeral]))
     }
 
     /// The key that seals the answer: bound to both identities, the INTRODUCE, and the responder's box key.
-    pub(super) fn ack_key(&self, transcript: &AckTranscript<'_>, box_shared: &SharedSecret) -> Key {
+    pub(crate) fn ack_key(&self, transcript: &AckTranscript<'_>, box_shared: &SharedSecret) -> Key {
         let chain = kdf(
             self.shared.as_bytes(),
             &[
@@ -97,17 +97,17 @@ impl IntroduceKeys {
 }
 
 /// What the key of an answer is bound to.
-pub(super) struct AckTranscript<'a> {
-    pub(super) cluster: &'a [u8; 32],
-    pub(super) initiator: HostId,
-    pub(super) responder: HostId,
-    pub(super) ephemeral: &'a [u8; 32],
-    pub(super) responder_box: &'a [u8; 32],
-    pub(super) nonce: u64,
+pub(crate) struct AckTranscript<'a> {
+    pub(crate) cluster: &'a [u8; 32],
+    pub(crate) initiator: HostId,
+    pub(crate) responder: HostId,
+    pub(crate) ephemeral: &'a [u8; 32],
+    pub(crate) responder_box: &'a [u8; 32],
+    pub(crate) nonce: u64,
 }
 
 /// The bytes an INTRODUCE's signature covers.
-pub(super) fn introduce_signed_bytes(
+pub(crate) fn introduce_signed_bytes(
     cluster: &[u8; 32],
     responder: HostId,
     ephemeral: &[u8; 32],
@@ -150,7 +150,7 @@ impl Sealed<'_> {
         cipher.decrypt(XNonce::from_slice(&self.nonce), payload).ok().map(Zeroizing::new)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.header.len() + self.ciphertext.len()
     }
 }
