@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+mod cluster;
 mod crypto;
 pub mod fib;
 pub mod gossip;
@@ -15,3 +16,4 @@ pub mod ownership;
 pub mod peering;
 pub mod policy;
 pub mod rib;
+mod transmit;

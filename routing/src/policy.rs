@@ -17,8 +17,6 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyOutcome, Policy
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
-use crate::gossip::ClusterPolicy;
-
 /// How far the clocks of two hosts may be apart before one of them gives up a trial that it got late or not at all.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 /// How many revisions can be gone back to.
@@ -40,6 +38,20 @@ pub fn highest_revision(unix_now: u64) -> u64 {
 #[must_use]
 pub fn rank(policy: &ClusterPolicy, unix_now: u64) -> (bool, u64, [u8; 32]) {
     (policy.revision <= highest_revision(unix_now), policy.revision, policy.hash)
+}
+
+/// The policy of the whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterPolicy {
+    /// Its revision; the greater (revision, hash) counts.
+    pub revision: u64,
+    /// The hash of the text.
+    pub hash: [u8; 32],
+    /// Who published it.
+    pub author: HostId,
+    /// The text.
+    pub text: String,
 }
 
 /// Rules with the revision they are of. Without rules, each host's own policy counts.

@@ -13,7 +13,7 @@ mod explain;
 #[cfg(test)]
 mod tests;
 
-pub use build::{ClaimAuthority, LocalClaims, MemberClaims, RibInput};
+pub use build::{ClaimAuthority, ForeignPrefixes, LocalClaims, MemberClaims, RibInput};
 pub use explain::Why;
 
 /// The most prefixes counted per member, HOST and ROUTES together.

@@ -2,20 +2,20 @@
 
 use std::net::SocketAddr;
 
-use blake2::{Blake2s256, Digest};
 use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::body::BodyError;
 use overlay_wire::{Encapsulation, HostId, Mtu, Prefix};
 
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::membership::CertificateError;
+use crate::rib::ForeignPrefixes;
 
 /// Everything [`super::Gossip::new`] needs.
 #[derive(Debug)]
 pub struct GossipConfig {
     /// The host's long-lived key.
     pub identity: IdentityKey,
-    /// The cluster id; see [`cluster_id`].
+    /// The cluster id; see [`super::cluster_id`].
     pub cluster: [u8; 32],
     /// What this host says about itself.
     pub own: OwnHost,
@@ -67,15 +67,6 @@ impl StaticMember {
     }
 }
 
-/// The prefixes of one foreign peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ForeignPrefixes {
-    /// The name in the configuration.
-    pub name: String,
-    /// What the peer is the owner of.
-    pub allowed_ips: Vec<Prefix>,
-}
-
 /// Why the state machine refused its input; nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GossipError {
@@ -115,10 +106,4 @@ pub enum GossipError {
         /// The highest revision known.
         known: u64,
     },
-}
-
-/// The 32-byte cluster id that follows from a cluster's name.
-#[must_use]
-pub fn cluster_id(name: &str) -> [u8; 32] {
-    Blake2s256::new().chain_update(b"overlay cluster v1\0").chain_update(name.as_bytes()).finalize().into()
 }

@@ -20,6 +20,7 @@ use super::view::{GossipEvent, MemberState};
 use super::{Gossip, MAX_MEMBERS};
 use crate::identity::IdentityPublic;
 use crate::membership::{is_older, verify_certificate};
+use crate::policy::ClusterPolicy;
 use crate::rib::ClaimAuthority;
 
 /// Everything the machine needs to trust authorities beside the configured members.
@@ -48,20 +49,6 @@ pub struct Introduction {
     pub certificate: SignedCertificate,
     /// Its endpoints.
     pub endpoints: Vec<SocketAddr>,
-}
-
-/// The policy of the whole cluster.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ClusterPolicy {
-    /// Its revision; the greater (revision, hash) counts.
-    pub revision: u64,
-    /// The hash of the text.
-    pub hash: [u8; 32],
-    /// Who published it.
-    pub author: HostId,
-    /// The text.
-    pub text: String,
 }
 
 /// On what a member's membership rests.

@@ -48,13 +48,18 @@ mod trust;
 mod verdicts;
 mod view;
 
-pub use config::{ForeignPrefixes, GossipConfig, GossipError, OwnHost, StaticMember, cluster_id};
+pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
 pub use limiter::Shares;
-pub use membership::{Authority, ClusterPolicy, Introduction, Membership, Standing};
+pub use membership::{Authority, Introduction, Membership, Standing};
 pub use paths::DataPath;
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
 pub use services::{DEFINING_RIGHT, HeardServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
-pub use view::{DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Transmit};
+pub use view::{DownReason, GossipCounters, GossipEvent, MemberState, MemberView};
+
+pub use crate::cluster::{MAX_MEMBERS, cluster_id};
+pub use crate::policy::ClusterPolicy;
+pub use crate::rib::ForeignPrefixes;
+pub use crate::transmit::Transmit;
 
 use crate::crypto::Sealed;
 use crate::identities::Identities;
@@ -74,8 +79,6 @@ use store::Store;
 use trust::Trust;
 use verdicts::HANDOVER_RATE;
 
-/// The most members in one cluster.
-pub const MAX_MEMBERS: usize = 1024;
 /// The protocol versions this software speaks.
 pub const PROTOCOL_VERSIONS: (u16, u16) = (1, 1);
 /// The most datagrams or events waiting to be polled.

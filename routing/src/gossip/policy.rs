@@ -15,8 +15,9 @@ use overlay_wire::membership::{MAX_POLICY_BYTES, PolicyShard, PolicyStatus, Righ
 
 use super::Gossip;
 use super::config::GossipError;
-use super::membership::{Authority, ClusterPolicy, Standing};
+use super::membership::{Authority, Standing};
 use super::view::GossipEvent;
+use crate::policy::ClusterPolicy;
 use crate::policy::{highest_revision, rank};
 
 /// The hash that tells policy texts of one revision apart.

@@ -13,13 +13,14 @@ use overlay_wire::membership::{AuthorityBody, CaId, SignedCertificate};
 
 use super::Gossip;
 use super::issuers::CatchUp;
-use super::membership::{Authority, ClusterPolicy, Standing};
+use super::membership::{Authority, Standing};
 use super::renewal::Renewal;
 use super::spread::record_messages;
 use super::store::{Freshness, Merge};
 use super::view::{GossipEvent, MemberState};
 use crate::identity::IdentityPublic;
 use crate::membership::ca_id;
+use crate::policy::ClusterPolicy;
 
 /// The most authorities in one chain of successors.
 const MAX_CHAIN: usize = 16;

@@ -7,20 +7,10 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, PlainStatus, RecordKey, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{Regrant, SignedCertificate};
 
-use super::membership::{Authority, ClusterPolicy, Standing};
+use super::membership::{Authority, Standing};
 use crate::identity::IdentityPublic;
+use crate::policy::ClusterPolicy;
 use crate::rib::Refused;
-
-/// A datagram to send from the shared UDP port.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transmit {
-    /// The destination.
-    pub to: SocketAddr,
-    /// The own address to send from, where it is not the kernel's choice.
-    pub source: Option<IpAddr>,
-    /// The payload, at most 1,232 bytes.
-    pub bytes: Vec<u8>,
-}
 
 /// What this host makes of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -32,7 +32,7 @@ pub use join::{JoinContext, JoinDecision, JoinSilence};
 use super::slice::Family;
 use super::state::{Entry, State};
 use super::{BACKDATE_SECS, CaKey, GrantRefusal, Slice, StateError, Token};
-use crate::gossip::cluster_id;
+use crate::cluster::cluster_id;
 use crate::identity::{IdentityKey, IdentityPublic};
 
 /// What a new cluster is made of.

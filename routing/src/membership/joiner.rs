@@ -16,9 +16,10 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use super::{Token, ca_id, verify_certificate};
+use crate::cluster::cluster_id;
 use crate::crypto::Sealed;
-use crate::gossip::{Transmit, cluster_id};
 use crate::identity::{IdentityKey, IdentityPublic};
+use crate::transmit::Transmit;
 
 /// How a join ended.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,8 +12,16 @@ use overlay_wire::membership::Serial;
 use overlay_wire::{HostId, Prefix};
 
 use super::{Claim, ClaimSource, MAX_PREFIXES_PER_OWNER, Refusal, Rib, Rule};
-use crate::gossip::ForeignPrefixes;
 use crate::ownership::{Owner, OwnerTable};
+
+/// The prefixes of one foreign peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForeignPrefixes {
+    /// The name in the configuration.
+    pub name: String,
+    /// What the peer is the owner of.
+    pub allowed_ips: Vec<Prefix>,
+}
 
 /// Everything ownership follows from.
 #[derive(Debug, Clone, Default)]

@@ -8,7 +8,7 @@ use overlay_wire::{HostId, Prefix};
 use proptest::prelude::*;
 
 use super::*;
-use crate::gossip::ForeignPrefixes;
+use crate::rib::ForeignPrefixes;
 
 fn prefix(text: &str) -> Prefix {
     text.parse().expect("a valid prefix in a test")

@@ -11,8 +11,8 @@ use subtle::ConstantTimeEq as _;
 use x25519_dalek::PublicKey;
 
 use super::{Issuer, IssuerError, Pending, is_host_name};
+use crate::cluster::MAX_MEMBERS;
 use crate::crypto::Sealed;
-use crate::gossip::MAX_MEMBERS;
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::membership::ca::ca_id;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};

@@ -1,0 +1,14 @@
+//! The datagram that a state machine of this crate asks its driver to send.
+
+use std::net::{IpAddr, SocketAddr};
+
+/// A datagram to send from the shared UDP port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Transmit {
+    /// The destination.
+    pub to: SocketAddr,
+    /// The own address to send from, where it is not the kernel's choice.
+    pub source: Option<IpAddr>,
+    /// The payload, at most 1,232 bytes.
+    pub bytes: Vec<u8>,
+}
