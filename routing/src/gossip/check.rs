@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_TRACE};
+
 use overlay_wire::gossip::{Message, TraceAnswer, TracedPacket};
 use rand_core::RngCore as _;
 
@@ -80,9 +80,9 @@ impl Gossip {
         }
     }
 
-    /// Asks a member what its clock says; false when it is not known to answer that. [`GossipEvent::ClockTold`] follows.
+    /// Asks a member what its clock says; false when it cannot be reached. [`GossipEvent::ClockTold`] follows.
     pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
-        let answers = self.answers(member, FEATURE_CLOCK);
+        let answers = self.answers(member);
         if answers {
             let nonce = self.rng.next_u64();
             self.questions.ask(nonce, Question { host: member, subject: Subject::Clock, sent: now });
@@ -91,17 +91,15 @@ impl Gossip {
         answers
     }
 
-    /// Whether a member is reachable and its release answers questions of this kind.
-    fn answers(&self, member: HostId, feature: u64) -> bool {
-        self.member(member).is_some_and(|view| {
-            view.state.is_reachable() && view.host_record.is_some_and(|body| body.features & feature != 0)
-        })
+    /// Whether a member is reachable and there is a channel to it.
+    fn answers(&self, member: HostId) -> bool {
+        self.peers.get(&member).is_some_and(|peer| peer.state.is_reachable() && peer.pair.is_some())
     }
 
-    /// Asks a member what it would do with a packet; `None` when it is not known to answer that. [`GossipEvent::TraceTold`]
+    /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceTold`]
     /// with the same nonce follows.
     pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
-        if !self.answers(member, FEATURE_TRACE) {
+        if !self.answers(member) {
             return None;
         }
         let nonce = self.rng.next_u64();

@@ -561,7 +561,7 @@ impl Gossip {
                 self.member_down(host, DownReason::Left, now);
                 return;
             }
-            Message::VerdictRequest { version } => self.handle_verdict_request(host, version, now),
+            Message::VerdictRequest { .. } => self.handle_verdict_request(host, now),
             Message::Verdicts { version, entries } => self.handle_verdicts(host, version, entries, now),
             Message::ClockRequest { nonce } => self.emit(GossipEvent::ClockAsked { host, nonce }),
             Message::Clock { nonce, unix_ms } => self.handle_clock(host, nonce, unix_ms, now),

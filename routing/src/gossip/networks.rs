@@ -102,8 +102,7 @@ impl Gossip {
     }
 }
 
-/// Where a host with these prefixes may answer itself: the address behind the network address of each. Which of them it
-/// uses depends on their order, which older releases do not tell.
+/// The addresses that are set aside for the host itself: the first after the network address of each of its prefixes.
 pub(super) fn host_addresses(prefixes: &[Prefix]) -> impl Iterator<Item = IpAddr> + '_ {
     prefixes.iter().map(|prefix| prefix.nth(1).unwrap_or_else(|| prefix.addr()))
 }

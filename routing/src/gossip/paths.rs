@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_PATHS;
-use overlay_wire::gossip::{HostBody, Message, Record, RecordKey, RecordKind};
+
+use overlay_wire::gossip::{HostBody, Message, Record};
 use rand_core::RngCore as _;
 
 use super::Gossip;
@@ -182,16 +182,7 @@ impl Gossip {
         others.into_iter().for_each(|other| self.try_path(member, other, Purpose::Detour, now));
     }
 
-    fn answers_path_probes(&self, host: HostId) -> bool {
-        let key = RecordKey { owner: host, kind: RecordKind::HOST, shard: 0 };
-        let body = self.store.get(&key).and_then(|record| HostBody::decode(&record.body).ok());
-        body.is_some_and(|body| body.features & FEATURE_PATHS != 0)
-    }
-
     fn try_path(&mut self, host: HostId, to: SocketAddr, purpose: Purpose, now: Instant) {
-        if !self.answers_path_probes(host) {
-            return;
-        }
         let nonce = self.rng.next_u64();
         let Some(peer) = self.peers.get_mut(&host) else { return };
         let trials = &mut peer.paths.trials;
@@ -299,15 +290,9 @@ impl Gossip {
 
     fn look_at_preferred(&mut self, host: HostId, home: SocketAddr, now: Instant) {
         let mut purpose = Purpose::Return;
-        let can_answer = self.answers_path_probes(host);
         if let Some(peer) = self.peers.get_mut(&host) {
             let paths = &mut peer.paths;
             let known_for = paths.met.map(|met| now.saturating_duration_since(met));
-            if !can_answer && known_for.is_some_and(|time| time < RETURN_PAUSE.0) {
-                // Its record may be on the way.
-                paths.next_return = Some(now + Duration::from_secs(1));
-                return;
-            }
             let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
                 purpose = Purpose::Settle;
                 // The answer may be lost: again after one second, two, four and so on.

@@ -72,15 +72,14 @@ impl Gossip {
         }
     }
 
-    /// Tells a member what became of its prefixes. `asked` is the version that it wants to hear of.
-    pub(super) fn handle_verdict_request(&mut self, host: HostId, asked: u64, now: Instant) {
+    /// Tells a member what became of its prefixes.
+    pub(super) fn handle_verdict_request(&mut self, host: HostId, now: Instant) {
         self.settle_in_time(now);
         if self.routes_stale {
             // The routes are behind the records, and it asks again.
             return;
         }
-        // A host of an earlier release may ask for that of another kind, and asks until it hears of it.
-        let counts = |record: &&Record| is_judged(record.key.kind) || record.version == asked;
+        let counts = |record: &&Record| is_judged(record.key.kind);
         let version = self.store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
         let mut entries = self.rib.verdicts(host);
         entries.truncate(MAX_VERDICTS);
@@ -95,7 +94,7 @@ impl Gossip {
         now: Instant,
     ) {
         let Some(peer) = self.peers.get_mut(&host) else { return };
-        // Hosts of an earlier release tell the newest version of any kind, and a lower one after their upgrade.
+        // A version above ours, from an earlier run or made up, would hide that the member lacks our next records.
         let version = version.min(self.own_version);
         // Once for each question: nobody can have records sent by answers alone.
         let lacks_records = std::mem::take(&mut peer.verdicts.is_asked) && version < self.own_version;

@@ -2,25 +2,18 @@
 
 use std::time::Duration;
 
-use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_TRACE};
 use overlay_wire::gossip::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
 
-use super::sim::{Sim, own_host};
-use crate::gossip::{GossipEvent, MemberState, OwnHost};
+use super::sim::Sim;
+use crate::gossip::{GossipEvent, MemberState};
 
 const SECOND: Duration = Duration::from_secs(1);
 const CLOCK: u64 = 1_800_000_000_000;
 
-/// Two members that know each other; the second answers clock requests where told so.
-fn pair(features: u64) -> Sim {
+/// Two members that know each other.
+fn pair() -> Sim {
     let mut sim = Sim::new(2, 11);
-    let now = sim.now;
-    sim.nodes[1].gossip.set_own_host(OwnHost { features, ..own_host(1) }, now).expect("a valid record");
-    let second = sim.id(1);
-    sim.run_until(SECOND * 5, |sim| {
-        let known = sim.nodes[0].gossip.member(second).and_then(|view| view.host_record);
-        sim.all_up() && known.is_some_and(|body| body.features == features)
-    });
+    sim.run_until(SECOND * 5, Sim::all_up);
     // The first rounds are over and the answers to them have arrived.
     sim.run_for(SECOND * 3);
     sim.nodes.iter_mut().for_each(|node| node.events.clear());
@@ -36,7 +29,7 @@ fn told(sim: &Sim) -> Vec<u64> {
 
 #[test]
 fn check_of_a_member_that_answers_tells_the_round_trip() {
-    let mut sim = pair(0);
+    let mut sim = pair();
     let (second, now) = (sim.id(1), sim.now);
     sim.nodes[0].gossip.check(second, now);
     sim.run_for(Duration::from_millis(20));
@@ -54,7 +47,7 @@ fn check_of_a_member_that_answers_tells_the_round_trip() {
 
 #[test]
 fn check_of_a_silent_member_is_not_answered_and_harms_nobody() {
-    let mut sim = pair(0);
+    let mut sim = pair();
     let second = sim.id(1);
     sim.partition(&[0], &[1]);
     for _ in 0..300 {
@@ -71,7 +64,7 @@ fn check_of_a_silent_member_is_not_answered_and_harms_nobody() {
 #[test]
 fn check_of_a_member_that_is_down_begins_first_contact_at_once() {
     let took = |asks: bool| {
-        let mut sim = pair(0);
+        let mut sim = pair();
         let second = sim.id(1);
         sim.partition(&[0], &[1]);
         sim.run_until(SECOND * 60, |sim| sim.state(1, 0) == MemberState::Down);
@@ -90,7 +83,7 @@ fn check_of_a_member_that_is_down_begins_first_contact_at_once() {
 
 #[test]
 fn clock_is_told_once_per_question_and_only_by_whom_was_asked() {
-    let mut sim = pair(FEATURE_CLOCK);
+    let mut sim = pair();
     let (first, second, now) = (sim.id(0), sim.id(1), sim.now);
     assert!(sim.nodes[0].gossip.ask_clock(second, now));
     sim.run_for(Duration::from_millis(20));
@@ -114,7 +107,7 @@ fn clock_is_told_once_per_question_and_only_by_whom_was_asked() {
 
 #[test]
 fn clock_that_comes_too_late_is_not_believed() {
-    let mut sim = pair(FEATURE_CLOCK);
+    let mut sim = pair();
     let (first, second, now) = (sim.id(0), sim.id(1), sim.now);
     assert!(sim.nodes[0].gossip.ask_clock(second, now));
     sim.run_for(SECOND * 6);
@@ -128,17 +121,7 @@ fn clock_that_comes_too_late_is_not_believed() {
 }
 
 #[test]
-fn host_of_an_older_release_is_not_asked_for_its_clock() {
-    let mut sim = pair(0);
-    let (second, now) = (sim.id(1), sim.now);
-    assert!(!sim.nodes[0].gossip.ask_clock(second, now));
-    let unknown = sim.nodes[1].gossip.counters().unknown_message;
-    sim.run_for(SECOND);
-    assert_eq!(sim.nodes[1].gossip.counters().unknown_message, unknown);
-}
-
-#[test]
-fn trace_is_asked_of_hosts_that_know_it_and_told_once() {
+fn trace_is_asked_of_reachable_members_and_told_once() {
     let packet = TracedPacket {
         protocol: 6,
         src: "10.42.1.5".parse().expect("an address"),
@@ -148,11 +131,11 @@ fn trace_is_asked_of_hosts_that_know_it_and_told_once() {
         size: 60,
         may_fragment: false,
     };
-    let mut old = pair(FEATURE_CLOCK);
-    let (second, now) = (old.id(1), old.now);
-    assert_eq!(old.nodes[0].gossip.ask_trace(second, packet, now), None);
+    let mut apart = Sim::new(2, 11);
+    let (second, now) = (apart.id(1), apart.now);
+    assert_eq!(apart.nodes[0].gossip.ask_trace(second, packet, now), None);
 
-    let mut sim = pair(FEATURE_TRACE);
+    let mut sim = pair();
     let (first, second, now) = (sim.id(0), sim.id(1), sim.now);
     let nonce = sim.nodes[0].gossip.ask_trace(second, packet, now).expect("it can be asked");
     sim.run_for(Duration::from_millis(20));

@@ -331,7 +331,7 @@ fn names_have_nobody_asked_about_prefixes_and_stand_for_no_routes() {
     let names = names.expect("it is published");
     assert!(names.version > asked, "the control");
     sim.nodes[1].gossip.accept_record(names, now);
-    sim.nodes[1].gossip.handle_verdict_request(host, asked, now);
+    sim.nodes[1].gossip.handle_verdict_request(host, now);
     sim.run_for(Duration::from_millis(5));
     assert!(!is_judged(&sim), "it has no verdict on what it has not heard of");
     sim.cut.clear();

@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_PATHS;
 
 use super::sim::{Sim, address, member, own_host};
 use crate::gossip::{DataPath, Gossip, GossipEvent, OwnHost, StaticMember};
@@ -21,7 +20,7 @@ fn more() -> [SocketAddr; 2] {
 fn met(count: usize, endpoints: Vec<SocketAddr>) -> (Sim, Vec<HostId>) {
     let mut sim = Sim::new(count, 5);
     let now = sim.now;
-    let own = OwnHost { endpoints, features: FEATURE_PATHS, ..own_host(0) };
+    let own = OwnHost { endpoints, ..own_host(0) };
     sim.nodes[0].gossip.set_own_host(own, now).expect("a valid record");
     sim.run_until(SECOND * 5, |sim| sim.all_up() && sim.converged());
     sim.run_for(SECOND * 3);
@@ -43,7 +42,7 @@ fn host_that_is_listed_at_another_address_than_the_kernel_chooses_stays_there() 
         let (now, other, [listed, _]) = (sim.now, 1 - host, more());
         sim.nodes[host].others = vec![listed];
         for (index, endpoints) in [(host, vec![listed]), (other, vec![address(other)])] {
-            let own = OwnHost { endpoints, features: FEATURE_PATHS, ..own_host(index) };
+            let own = OwnHost { endpoints, ..own_host(index) };
             sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
         }
         let of_file = StaticMember { endpoints: vec![listed], ..member(host) };

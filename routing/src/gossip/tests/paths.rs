@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_NAT, FEATURE_PATHS};
+use overlay_wire::gossip::body::FEATURE_NAT;
 
 use super::certified::{all_know_all, bare, ca, certify, cluster, membership, said};
 use super::sim::{Nat, NatKind, Sim, address, member, own_host};
@@ -23,7 +23,7 @@ fn dual(count: usize, seed: u64) -> Sim {
     let now = sim.now;
     for index in 0..count {
         sim.nodes[index].others = vec![v6(index)];
-        let own = OwnHost { endpoints: vec![address(index), v6(index)], features: FEATURE_PATHS, ..own_host(index) };
+        let own = OwnHost { endpoints: vec![address(index), v6(index)], ..own_host(index) };
         sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
     }
     sim.run_until(SECOND * 5, |sim| sim.all_up() && sim.converged());
@@ -104,8 +104,7 @@ fn new_member_is_soon_at_its_first_address_whichever_answered_first() {
         let now = sim.now;
         for index in 0..2 {
             sim.nodes[index].others = vec![v6(index)];
-            let own =
-                OwnHost { endpoints: vec![address(index), v6(index)], features: FEATURE_PATHS, ..own_host(index) };
+            let own = OwnHost { endpoints: vec![address(index), v6(index)], ..own_host(index) };
             sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
         }
         let took = sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged() && both_at(sim, address));
@@ -123,8 +122,7 @@ fn new_member_is_soon_at_its_first_address_also_when_a_datagram_is_lost() {
         let now = sim.now;
         for index in 0..2 {
             sim.nodes[index].others = vec![v6(index)];
-            let own =
-                OwnHost { endpoints: vec![address(index), v6(index)], features: FEATURE_PATHS, ..own_host(index) };
+            let own = OwnHost { endpoints: vec![address(index), v6(index)], ..own_host(index) };
             sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
         }
         sim.run_until(SECOND * 5, |sim| sim.all_up() && sim.converged());
@@ -148,7 +146,7 @@ fn introduced(seed: u64, published: [[SocketAddr; 2]; 2], configured: fn(usize) 
         let mut membership = membership(index, certify(&ca(1), said(index)), &[other]);
         membership.introductions[0].endpoints = vec![v6(other), address(other)];
         gossip.set_membership(membership, sim.now).expect("valid");
-        let own = OwnHost { endpoints: endpoints.to_vec(), features: FEATURE_PATHS, ..own_host(index) };
+        let own = OwnHost { endpoints: endpoints.to_vec(), ..own_host(index) };
         gossip.set_own_host(own, sim.now).expect("a valid record");
         sim.push(gossip, address(index));
         sim.nodes[index].others = vec![v6(index)];
@@ -223,7 +221,7 @@ fn host_with_the_higher_id_returns_where_the_other_has_no_reason_to() {
         let (now, first, second) = (sim.now, address(lower), SocketAddr::from(([198, 51, 100, 1], 51821)));
         sim.nodes[lower].others = vec![second];
         for (index, endpoints) in [(lower, vec![first, second]), (higher, vec![address(higher)])] {
-            let own = OwnHost { endpoints, features: FEATURE_PATHS, ..own_host(index) };
+            let own = OwnHost { endpoints, ..own_host(index) };
             sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
         }
         let listed = StaticMember { endpoints: vec![first, second], ..member(lower) };
@@ -242,11 +240,6 @@ fn host_with_the_higher_id_returns_where_the_other_has_no_reason_to() {
 #[test]
 fn many_members_reached_elsewhere_are_all_looked_at_soon() {
     let mut sim = Sim::new(40, 44);
-    let now = sim.now;
-    for index in 0..40 {
-        let own = OwnHost { features: FEATURE_PATHS, ..own_host(index) };
-        sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
-    }
     sim.run_until(SECOND * 10, Sim::all_up);
     let (gossip, now) = (&mut sim.nodes[0].gossip, sim.now);
     gossip.peers.values_mut().for_each(|peer| peer.endpoint = Some(v6(40)));
@@ -410,7 +403,7 @@ fn host_that_moves_is_followed_within_a_second() {
     sim.dead.insert(address(0));
     sim.nodes[0].address = new;
     let now = sim.now;
-    let own = OwnHost { endpoints: vec![new, v6(0)], features: FEATURE_PATHS, ..own_host(0) };
+    let own = OwnHost { endpoints: vec![new, v6(0)], ..own_host(0) };
     sim.nodes[0].gossip.set_own_host(own, now).expect("a valid record");
     sim.nodes[0].gossip.probe_now(now);
     let took = sim.run_until(SECOND * 2, |sim| (1..3).all(|at| endpoint(sim, at, 0) == Some(new)));
@@ -463,7 +456,7 @@ fn behind_nats(kind: NatKind, seed: u64) -> Sim {
             node.address = local;
             node.nat = Some(Nat::new(IpAddr::from([203, 0, 113, index as u8 + 1]), kind));
         }
-        let own = OwnHost { endpoints: vec![local], features: FEATURE_PATHS, ..own_host(index) };
+        let own = OwnHost { endpoints: vec![local], ..own_host(index) };
         node.gossip.set_own_host(own, now).expect("a valid record");
         node.gossip.set_local_addresses(BTreeSet::from([local.ip()]), ReflexiveUse::Publish, now);
     }
