@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-
 use overlay_wire::gossip::{Message, TraceAnswer, TracedPacket};
 use rand_core::RngCore as _;
 
-use super::Gossip;
+use super::outbox::Outbox;
+use super::peers::Peers;
+use super::transport::Transport;
 use super::view::GossipEvent;
 
 /// Questions whose answers are awaited; the oldest is forgotten first.
@@ -21,7 +22,7 @@ const QUESTION_LIFE: Duration = Duration::from_secs(5);
 
 /// What was asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Subject {
+enum Subject {
     Reach,
     Clock,
     Trace,
@@ -62,79 +63,77 @@ impl Questions {
     pub(super) fn forget(&mut self, host: HostId) {
         self.0.retain(|_, asked| asked.host != host);
     }
-}
 
-impl Gossip {
-    /// Asks a member for an answer right now: by a probe where the two share keys, and by first contact where it is not
-    /// reachable. [`GossipEvent::CheckAnswered`] or [`GossipEvent::MemberUp`] follows when it answers.
-    pub fn check(&mut self, member: HostId, now: Instant) {
-        let nonce = self.rng.next_u64();
-        let Some(peer) = self.peers.get_mut(&member) else { return };
+    /// Probes a member now, and tries first contact if it is not reachable.
+    pub(super) fn check(&mut self, transport: &mut Transport, member: HostId, now: Instant) {
+        let nonce = transport.rng.next_u64();
+        let Some(peer) = transport.peers.get_mut(&member) else { return };
         if !peer.state.is_reachable() {
             peer.seek(now);
         }
         if peer.pair.is_some() {
             let message = Message::Probe { nonce, plain: peer.plain_ours };
-            self.questions.ask(nonce, Question { host: member, subject: Subject::Reach, sent: now });
-            self.send(member, &message);
+            self.ask(nonce, Question { host: member, subject: Subject::Reach, sent: now });
+            transport.send(member, &message);
         }
     }
 
-    /// Asks a member what its clock says; false when it cannot be reached. [`GossipEvent::ClockTold`] follows.
-    pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
-        let answers = self.answers(member);
+    /// Asks a member for its clock; false when it cannot be reached.
+    pub(super) fn ask_clock(&mut self, transport: &mut Transport, member: HostId, now: Instant) -> bool {
+        let answers = can_answer(&transport.peers, member);
         if answers {
-            let nonce = self.rng.next_u64();
-            self.questions.ask(nonce, Question { host: member, subject: Subject::Clock, sent: now });
-            self.send(member, &Message::ClockRequest { nonce });
+            let nonce = transport.rng.next_u64();
+            self.ask(nonce, Question { host: member, subject: Subject::Clock, sent: now });
+            transport.send(member, &Message::ClockRequest { nonce });
         }
         answers
     }
 
-    /// Whether a member is reachable and there is a channel to it.
-    fn answers(&self, member: HostId) -> bool {
-        self.peers.get(&member).is_some_and(|peer| peer.state.is_reachable() && peer.pair.is_some())
-    }
-
-    /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceTold`]
-    /// with the same nonce follows.
-    pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
-        if !self.answers(member) {
+    /// Asks a member what it would do with a packet. Returns the nonce of the question.
+    pub(super) fn ask_trace(
+        &mut self,
+        transport: &mut Transport,
+        member: HostId,
+        packet: TracedPacket,
+        now: Instant,
+    ) -> Option<u64> {
+        if !can_answer(&transport.peers, member) {
             return None;
         }
-        let nonce = self.rng.next_u64();
-        self.questions.ask(nonce, Question { host: member, subject: Subject::Trace, sent: now });
-        self.send(member, &Message::TraceRequest { nonce, packet });
+        let nonce = transport.rng.next_u64();
+        self.ask(nonce, Question { host: member, subject: Subject::Trace, sent: now });
+        transport.send(member, &Message::TraceRequest { nonce, packet });
         Some(nonce)
     }
 
-    /// Answers [`GossipEvent::TraceAsked`].
-    pub fn tell_trace(&mut self, member: HostId, nonce: u64, answer: TraceAnswer) {
-        self.send(member, &Message::Trace { nonce, answer });
+    /// The round trip of a probe, if it was asked for on demand.
+    pub(super) fn handle_ack(&mut self, host: HostId, nonce: u64, now: Instant) -> Option<Duration> {
+        self.answered(nonce, host, Subject::Reach, now)
     }
 
-    pub(super) fn handle_trace(&mut self, host: HostId, nonce: u64, answer: TraceAnswer, now: Instant) {
-        if self.questions.answered(nonce, host, Subject::Trace, now).is_some() {
-            self.emit(GossipEvent::TraceTold { nonce, answer });
+    /// Reports a trace that was asked for.
+    pub(super) fn handle_trace(
+        &mut self,
+        outbox: &mut Outbox,
+        host: HostId,
+        nonce: u64,
+        answer: TraceAnswer,
+        now: Instant,
+    ) {
+        if self.answered(nonce, host, Subject::Trace, now).is_some() {
+            outbox.emit(GossipEvent::TraceTold { nonce, answer });
         }
     }
 
-    /// Answers [`GossipEvent::ClockAsked`] with this host's wall clock, in milliseconds since 1970.
-    pub fn tell_clock(&mut self, member: HostId, nonce: u64, unix_ms: u64) {
-        self.send(member, &Message::Clock { nonce, unix_ms });
-    }
-
-    /// Takes the answer to a probe if it was asked on demand.
-    pub(super) fn check_answered(&mut self, host: HostId, nonce: u64, now: Instant) -> bool {
-        let Some(round_trip) = self.questions.answered(nonce, host, Subject::Reach, now) else { return false };
-        self.member_answers(host, now);
-        self.emit(GossipEvent::CheckAnswered { host, round_trip });
-        true
-    }
-
-    pub(super) fn handle_clock(&mut self, host: HostId, nonce: u64, unix_ms: u64, now: Instant) {
-        if let Some(round_trip) = self.questions.answered(nonce, host, Subject::Clock, now) {
-            self.emit(GossipEvent::ClockTold { host, unix_ms, round_trip });
+    /// Reports a clock that was asked for.
+    pub(super) fn handle_clock(&mut self, outbox: &mut Outbox, host: HostId, nonce: u64, unix_ms: u64, now: Instant) {
+        if let Some(round_trip) = self.answered(nonce, host, Subject::Clock, now) {
+            outbox.emit(GossipEvent::ClockTold { host, unix_ms, round_trip });
         }
     }
+}
+
+/// Whether a member is reachable and there is a channel to it.
+fn can_answer(peers: &Peers, member: HostId) -> bool {
+    peers.get(&member).is_some_and(|peer| peer.state.is_reachable() && peer.pair.is_some())
 }

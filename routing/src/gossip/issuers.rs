@@ -6,10 +6,17 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use overlay_wire::membership::{IssuerBody, Rights};
+use overlay_wire::gossip::{RecordKey, RecordKind};
+use overlay_wire::membership::{IssuerBody, Regrant, Rights, SignedCertificate};
 
-use super::Gossip;
+use super::limiter::Shares;
+use super::membership::Standing;
+use super::outbox::Outbox;
+use super::peers::Peers;
+use super::renewal::REQUEST_PAUSE;
+use super::sources::Sources;
+use super::store::Store;
+use super::trust::Trust;
 use super::view::GossipEvent;
 use crate::membership::Heard;
 
@@ -20,7 +27,7 @@ const EXCHANGE_TIME: (Duration, Duration) = (Duration::from_secs(3), Duration::f
 
 /// How far this host has caught up with the members since its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum CatchUp {
+enum CatchUp {
     /// No member has answered since this time.
     Waiting(Instant),
     /// Records have been exchanged since this time.
@@ -30,65 +37,143 @@ pub(super) enum CatchUp {
     Done,
 }
 
-impl Gossip {
-    /// Whether this host has caught up with the members since its start, or none of them answered in time.
-    #[must_use]
-    pub fn has_caught_up(&self) -> bool {
-        self.trust.catch_up == CatchUp::Done
-    }
+/// Whether this host issues certificates, and what it lets members ask of it.
+pub(super) struct IssuerRole {
+    is_issuer: bool,
+    catch_up: CatchUp,
+    /// How often each member may ask for a renewal: every request costs a write to disk.
+    renewals: Shares,
+    /// How often each member may ask for a change of grants.
+    regrants: Shares,
+}
 
-    /// Collects what an issuer on this host has to go by.
-    #[must_use]
-    pub fn heard(&self) -> Heard {
-        let of_peers = self.peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));
-        let own = self.trust.certificate.as_ref().map(|held| (self.host, held));
-        let of_authorities =
-            self.trust.authorities().flat_map(|owner| self.store.of_kind(owner, RecordKind::AUTHORITY));
-        Heard {
-            host: Some(self.host),
-            certificates: of_peers.chain(own).map(|(host, held)| (host, held.clone())).collect(),
-            outdated: self.outdated_certificates().collect(),
-            authority: of_authorities.cloned().collect(),
-            own: self.said_as_issuer(self.host),
-            issuers: self.other_issuers().collect(),
+impl IssuerRole {
+    pub(super) fn new() -> Self {
+        Self {
+            is_issuer: false,
+            catch_up: CatchUp::Done,
+            // Enough for a few renewals by hand, and for a member that keeps asking at its longest pause.
+            renewals: Shares::new(10, REQUEST_PAUSE.1),
+            regrants: Shares::new(32, Duration::from_secs(1)),
         }
     }
 
-    /// Publishes the state of this host's ledger, unless members know this version or a later one.
-    pub fn publish_issuer(&mut self, version: u64, body: &IssuerBody, now: Instant) {
-        let key = self.own_key(RecordKind::ISSUER);
-        let Ok(body) = body.encode() else { return };
-        if self.store.get(&key).is_some_and(|held| held.version >= version) {
-            return;
+    pub(super) fn is_issuer(&self) -> bool {
+        self.is_issuer
+    }
+
+    pub(super) fn set_issuer(&mut self, is_issuer: bool) {
+        self.is_issuer = is_issuer;
+    }
+
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.catch_up == CatchUp::Done
+    }
+
+    /// Starts waiting for the members' records.
+    pub(super) fn start_catch_up(&mut self, now: Instant) {
+        self.catch_up = CatchUp::Waiting(now);
+    }
+
+    /// Notes that a member has the same records as this host.
+    pub(super) fn digest_matched(&mut self, peers: &Peers) {
+        // Where there are others, one member is not enough: it may know as little, or echo our digest.
+        if peers.len() == 1 {
+            self.catch_up = CatchUp::Done;
         }
-        let mut record = Record { key, version, body, signature: [0; 64] };
-        record.signature = self.identity.sign(&record.signed_bytes(&self.cluster));
-        self.store.merge(record);
-        self.queue_push(key, now);
-        self.emit(GossipEvent::RecordChanged { key });
-    }
-
-    /// What members with the right `issuer` say about their ledgers. The word of other members does not count.
-    pub(super) fn other_issuers(&self) -> impl Iterator<Item = (HostId, IssuerBody)> {
-        let issuers = self.peers.values().filter(|peer| peer.authority.has(Rights::ISSUER));
-        issuers.filter_map(|peer| Some((peer.host, self.said_as_issuer(peer.host)?.1)))
-    }
-
-    fn said_as_issuer(&self, owner: HostId) -> Option<(u64, IssuerBody)> {
-        let record = self.store.get(&RecordKey { owner, kind: RecordKind::ISSUER, shard: 0 })?;
-        Some((record.version, IssuerBody::decode(&record.body).ok()?))
     }
 
     /// Ends the wait once the members have had their time.
-    pub(super) fn catch_up_tick(&mut self, now: Instant) {
-        let exchange_time = EXCHANGE_TIME.0 + EXCHANGE_TIME.1 * self.peers.len() as u32;
-        self.trust.catch_up = match self.trust.catch_up {
-            CatchUp::Waiting(_) if self.peers.values().any(|peer| peer.state.is_reachable()) => {
-                CatchUp::Exchanging(now)
-            }
+    pub(super) fn catch_up_tick(&mut self, peers: &Peers, now: Instant) {
+        let exchange_time = EXCHANGE_TIME.0 + EXCHANGE_TIME.1 * peers.len() as u32;
+        self.catch_up = match self.catch_up {
+            CatchUp::Waiting(_) if peers.values().any(|peer| peer.state.is_reachable()) => CatchUp::Exchanging(now),
             CatchUp::Waiting(since) if now >= since + ALONE_AFTER => CatchUp::Done,
             CatchUp::Exchanging(since) if now >= since + exchange_time => CatchUp::Done,
             state => state,
         };
     }
+
+    /// Whether most certificates contradict this host's clock and no fresh certificate of an issuer confirms it. After all
+    /// certificates have ended, somebody who knows the time renews an issuer by hand, and the others follow.
+    pub(super) fn is_clock_doubted(&self, trust: &Trust, peers: &Peers, now: Instant) -> bool {
+        let Some(unix) = trust.unix_now(now).filter(|_| trust.is_clock_suspect()) else { return false };
+        let of_peers = peers.values().filter_map(|peer| peer.authority.certificate());
+        // An issuer judges by its own alone: another one may have a wrong clock.
+        let own = trust.certificate();
+        // A new one: by a clock that is far enough ahead to end most certificates, every honest one is older than this.
+        let speaks = |held: &SignedCertificate| {
+            held.certificate.rights.contains(Rights::ISSUER) && held.certificate.is_new_at(unix)
+        };
+        !own.is_some_and(speaks) && (self.is_issuer || !of_peers.into_iter().any(speaks))
+    }
+
+    /// A member asks this issuer for a certificate.
+    pub(super) fn handle_certificate_request(
+        &mut self,
+        sources: Sources<'_>,
+        outbox: &mut Outbox,
+        host: HostId,
+        nonce: u64,
+        now: Instant,
+    ) {
+        let Sources { peers, trust, .. } = sources;
+        if !self.is_issuer || self.is_clock_doubted(trust, peers, now) {
+            return;
+        }
+        let Some(held) = peers.get(&host).and_then(|peer| peer.authority.certificate()) else { return };
+        if !self.renewals.take(host, now) {
+            outbox.counters.rate_limited += 1;
+            return;
+        }
+        let held = Box::new(held.clone());
+        outbox.emit(GossipEvent::CertificateRequested { host, nonce, held });
+    }
+
+    /// Hands a member's request to the issuer, if that member may write the policy.
+    pub(super) fn handle_regrant(
+        &mut self,
+        peers: &Peers,
+        outbox: &mut Outbox,
+        host: HostId,
+        request: Regrant,
+        now: Instant,
+    ) {
+        let peer = peers.get(&host).filter(|peer| peer.standing == Standing::Full);
+        if !self.is_issuer || !peer.is_some_and(|peer| peer.authority.has(Rights::POLICY)) {
+            return;
+        }
+        if self.regrants.take(host, now) {
+            outbox.emit(GossipEvent::RegrantRequested { host, request });
+        } else {
+            outbox.counters.rate_limited += 1;
+        }
+    }
+}
+
+/// Collects what an issuer on this host has to go by.
+pub(super) fn heard(sources: Sources<'_>) -> Heard {
+    let Sources { host, peers, store, trust, .. } = sources;
+    let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));
+    let own = trust.certificate().map(|held| (host, held));
+    let of_authorities = trust.authorities().flat_map(|owner| store.of_kind(owner, RecordKind::AUTHORITY));
+    Heard {
+        host: Some(host),
+        certificates: of_peers.chain(own).map(|(host, held)| (host, held.clone())).collect(),
+        outdated: trust.outdated_certificates(store).collect(),
+        authority: of_authorities.cloned().collect(),
+        own: issuer_record(store, host),
+        issuers: other_issuers(peers, store).collect(),
+    }
+}
+
+/// What members with the right `issuer` say about their ledgers. The word of other members does not count.
+pub(super) fn other_issuers(peers: &Peers, store: &Store) -> impl Iterator<Item = (HostId, IssuerBody)> {
+    let issuers = peers.values().filter(|peer| peer.authority.has(Rights::ISSUER));
+    issuers.filter_map(|peer| Some((peer.host, issuer_record(store, peer.host)?.1)))
+}
+
+fn issuer_record(store: &Store, owner: HostId) -> Option<(u64, IssuerBody)> {
+    let record = store.get(&RecordKey { owner, kind: RecordKind::ISSUER, shard: 0 })?;
+    Some((record.version, IssuerBody::decode(&record.body).ok()?))
 }

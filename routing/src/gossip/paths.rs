@@ -12,13 +12,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-
 use overlay_wire::gossip::{HostBody, Message, Record};
 use rand_core::RngCore as _;
 
-use super::Gossip;
 use super::membership::Authority;
 use super::peer::{MAX_CANDIDATES, Peer};
+use super::peers::Peers;
+use super::reflexive::Reflexive;
+use super::transport::Transport;
 use super::view::{GossipEvent, MemberState};
 
 /// How long the answer to a path probe may take.
@@ -139,206 +140,202 @@ impl Peer {
     }
 }
 
-impl Gossip {
-    /// Replaces where members by certificate are said to be reached, as `endpoint` says of members in the configuration. Those
-    /// that do not answer are tried there at once.
-    pub fn set_endpoints(&mut self, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
-        let of = |host: &HostId| given.get(host).copied();
-        let is_other = |peer: &&Peer| {
-            peer.authority != Authority::Static && peer.member.endpoints.first().copied() != of(&peer.host)
-        };
-        let others: Vec<HostId> = self.peers.values().filter(is_other).map(|peer| peer.host).collect();
-        if others.is_empty() {
-            return;
-        }
-        for host in others {
-            let Some(peer) = self.peers.get_mut(&host) else { continue };
-            peer.member.endpoints = of(&host).into_iter().collect();
-            if !peer.state.is_reachable() && !peer.member.endpoints.is_empty() {
-                peer.seek(now);
-            }
-        }
-        self.refresh_endpoints();
+/// Replaces the given addresses of certified members, and tries those that do not answer at once.
+pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
+    let of = |host: &HostId| given.get(host).copied();
+    let is_other =
+        |peer: &&Peer| peer.authority != Authority::Static && peer.member.endpoints.first().copied() != of(&peer.host);
+    let others: Vec<HostId> = transport.peers.values().filter(is_other).map(|peer| peer.host).collect();
+    if others.is_empty() {
+        return;
     }
-
-    /// Says what the data path to a member found; to be called about once a second. While gossip gets through and packets
-    /// do not, the member's other addresses are tried, and the first that answers is used.
-    pub fn note_data_path(&mut self, member: HostId, found: DataPath, now: Instant) {
-        let courtesy = if self.host < member { Duration::ZERO } else { DETOUR_COURTESY };
-        let Some(peer) = self.peers.get_mut(&member) else { return };
-        let paths = &mut peer.paths;
-        if found == DataPath::Works || peer.state != MemberState::Up {
-            paths.next_detour = None;
-            return;
-        }
-        let due = *paths.next_detour.get_or_insert_with(|| {
-            paths.detour_pause = DETOUR_PAUSE.0;
-            now + DETOUR_AFTER + courtesy
-        });
-        let (Some(current), true) = (peer.endpoint, due <= now) else { return };
-        paths.next_detour = Some(now + paths.detour_pause);
-        paths.detour_pause = (paths.detour_pause * 2).min(DETOUR_PAUSE.1);
-        let others: Vec<SocketAddr> = peer.candidates().into_iter().filter(|other| *other != current).collect();
-        others.into_iter().for_each(|other| self.try_path(member, other, Purpose::Detour, now));
-    }
-
-    fn try_path(&mut self, host: HostId, to: SocketAddr, purpose: Purpose, now: Instant) {
-        let nonce = self.rng.next_u64();
-        let Some(peer) = self.peers.get_mut(&host) else { return };
-        let trials = &mut peer.paths.trials;
-        trials.retain(|trial| trial.to != to && now.saturating_duration_since(trial.sent) < TRIAL_LIFE);
-        if trials.len() >= MAX_CANDIDATES {
-            trials.remove(0);
-        }
-        trials.push(Trial { nonce, to, sent: now, purpose });
-        self.send_to(host, &Message::PathProbe { nonce }, to);
-    }
-
-    /// Answers to where the path probe came from, and goes on sending to where it sent before.
-    pub(super) fn handle_path_probe(&mut self, host: HostId, from: SocketAddr, nonce: u64) {
-        self.answer(host, &Message::PathAck { nonce, observed: Some(from) }, from);
-    }
-
-    pub(super) fn handle_path_ack(
-        &mut self,
-        host: HostId,
-        from: SocketAddr,
-        nonce: u64,
-        observed: Option<SocketAddr>,
-        now: Instant,
-    ) {
-        let leads = self.host < host;
-        let Some(peer) = self.peers.get_mut(&host) else { return };
-        let is_answered = |trial: &Trial| trial.nonce == nonce && trial.to == from;
-        let Some(at) = peer.paths.trials.iter().position(is_answered) else { return };
-        let trial = peer.paths.trials[at];
-        if trial.purpose != Purpose::Detour && !leads && !peer.sees_us_at(observed) {
-            // The member would be moved. The trial stays, as if there were no answer.
-            return;
-        }
-        peer.paths.trials.remove(at);
-        if now.saturating_duration_since(trial.sent) >= TRIAL_LIFE {
-            return;
-        }
-        let proven = match trial.purpose {
-            Purpose::Detour | Purpose::Settle => true,
-            Purpose::Return => {
-                peer.paths.answers += 1;
-                peer.paths.answers >= RETURN_AFTER && peer.preferred() == Some(from)
-            }
-        };
-        if proven {
-            peer.paths.trials.clear();
-            let home = peer.preferred().filter(|home| peer.endpoint == Some(*home) && from != *home);
-            if let (Purpose::Detour, Some(home)) = (trial.purpose, home) {
-                peer.paths.shun(home, now);
-            }
-            self.use_path(host, from, now);
-        }
-        self.note_observed(host, observed, now);
-    }
-
-    /// Sends to where the newest authenticated datagram came from, and from where it came to.
-    pub(super) fn follow(&mut self, host: HostId, from: SocketAddr, now: Instant) {
-        let leads = self.host < host;
-        let Some(peer) = self.peers.get_mut(&host) else { return };
-        if peer.endpoint != Some(from) {
-            let is_recent = peer.paths.moved.is_some_and(|at| now.saturating_duration_since(at) < HOLD);
-            // Only at an address that the member gave or that was written down: whoever copies a datagram and is faster
-            // than the original must not be held on to.
-            let is_known = |at: &SocketAddr| peer.member.endpoints.contains(at) || peer.published.contains(at);
-            if leads && is_recent && peer.endpoint.as_ref().is_some_and(is_known) {
-                return;
-            }
-            peer.paths.moved = Some(now);
-        }
-        self.move_endpoint(host, from);
-    }
-
-    /// Sends to an address from now on that has answered, and has the member follow.
-    fn use_path(&mut self, host: HostId, to: SocketAddr, now: Instant) {
-        self.move_endpoint(host, to);
-        let Some(peer) = self.peers.get_mut(&host) else { return };
-        peer.paths.answers = 0;
-        peer.paths.moved = Some(now);
-        peer.probe = None;
-        if peer.validated_source != Some(to) {
-            peer.validated_source = Some(to);
-            self.emit(GossipEvent::SourceValidated { host, source: to });
-        }
-        // A probe is newer than all before it, so the member moves too.
-        self.start_probe(host, now);
-    }
-
-    /// Looks at the preferred addresses of members that are reached at others, the longest overdue first.
-    pub(super) fn return_tick(&mut self, now: Instant) {
-        let due = |peer: &Peer| {
-            let paths = &peer.paths;
-            let home = peer.preferred().filter(|home| peer.endpoint.is_some_and(|current| current != *home))?;
-            let is_shunned = paths.shunned.is_some_and(|shunned| shunned.address == home && now < shunned.until);
-            let is_due = peer.state == MemberState::Up
-                && peer.pair.is_some()
-                && !is_shunned
-                && paths.next_return.is_none_or(|at| at <= now);
-            is_due.then_some((paths.next_return, peer.host, home))
-        };
-        let mut due: Vec<(Option<Instant>, HostId, SocketAddr)> = self.peers.values().filter_map(due).collect();
-        due.sort_unstable();
-        due.truncate(1 + self.peers.len() / MEMBERS_PER_LOOK);
-        due.into_iter().for_each(|(_, host, home)| self.look_at_preferred(host, home, now));
-    }
-
-    fn look_at_preferred(&mut self, host: HostId, home: SocketAddr, now: Instant) {
-        let mut purpose = Purpose::Return;
-        if let Some(peer) = self.peers.get_mut(&host) {
-            let paths = &mut peer.paths;
-            let known_for = paths.met.map(|met| now.saturating_duration_since(met));
-            let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
-                purpose = Purpose::Settle;
-                // The answer may be lost: again after one second, two, four and so on.
-                time.max(Duration::from_secs(1))
-            } else {
-                if paths.trials.iter().any(|trial| trial.purpose == Purpose::Return) || paths.return_pause.is_zero() {
-                    // The last one was not answered, or this is the first.
-                    paths.answers = 0;
-                    paths.return_pause = (paths.return_pause * 2).clamp(RETURN_PAUSE.0, RETURN_PAUSE.1);
-                } else {
-                    paths.return_pause = RETURN_PAUSE.0;
-                }
-                paths.return_pause
-            };
-            paths.next_return = Some(now + pause);
-            paths.trials.retain(|trial| trial.purpose != Purpose::Return);
-        }
-        self.try_path(host, home, purpose, now);
-    }
-
-    /// Behind a NAT, sends to members that nothing was sent to for long. Those that see an own address are on this side of it.
-    pub(super) fn keepalive_tick(&mut self, now: Instant) {
-        if !self.reflexive.is_behind_nat() {
-            return;
-        }
-        let is_foreign = |address: SocketAddr| !self.reflexive.is_own(address, &self.own.endpoints);
-        let idle = |peer: &&Peer| {
-            peer.state == MemberState::Up
-                && peer.probe.is_none()
-                && peer.verification.next.is_none()
-                && now.saturating_duration_since(peer.round_began) >= KEEPALIVE
-                && peer.observed.is_none_or(is_foreign)
-        };
-        let hosts: Vec<HostId> =
-            self.peers.values().filter(idle).map(|peer| peer.host).take(KEEPALIVES_PER_TICK).collect();
-        hosts.into_iter().for_each(|host| self.start_probe(host, now));
-    }
-
-    /// A member that is not reachable published addresses that are new to us: both ends try each other at once, which is
-    /// what opens a way through two NATs.
-    pub(super) fn seek_moved(&mut self, record: &Record, now: Instant) {
-        let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
-        let Some(peer) = self.peers.get_mut(&record.key.owner) else { return };
-        let candidates = peer.candidates();
-        if !peer.state.is_reachable() && endpoints.iter().any(|endpoint| !candidates.contains(endpoint)) {
+    for host in others {
+        let Some(peer) = transport.peers.get_mut(&host) else { continue };
+        peer.member.endpoints = of(&host).into_iter().collect();
+        if !peer.state.is_reachable() && !peer.member.endpoints.is_empty() {
             peer.seek(now);
         }
+    }
+    transport.refresh_endpoints();
+}
+
+/// Tries a member's other addresses while gossip gets through and packets do not.
+pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: DataPath, now: Instant) {
+    let courtesy = if transport.host() < member { Duration::ZERO } else { DETOUR_COURTESY };
+    let Some(peer) = transport.peers.get_mut(&member) else { return };
+    let paths = &mut peer.paths;
+    if found == DataPath::Works || peer.state != MemberState::Up {
+        paths.next_detour = None;
+        return;
+    }
+    let due = *paths.next_detour.get_or_insert_with(|| {
+        paths.detour_pause = DETOUR_PAUSE.0;
+        now + DETOUR_AFTER + courtesy
+    });
+    let (Some(current), true) = (peer.endpoint, due <= now) else { return };
+    paths.next_detour = Some(now + paths.detour_pause);
+    paths.detour_pause = (paths.detour_pause * 2).min(DETOUR_PAUSE.1);
+    let others: Vec<SocketAddr> = peer.candidates().into_iter().filter(|other| *other != current).collect();
+    others.into_iter().for_each(|other| try_path(transport, member, other, Purpose::Detour, now));
+}
+
+fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Purpose, now: Instant) {
+    let nonce = transport.rng.next_u64();
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    let trials = &mut peer.paths.trials;
+    trials.retain(|trial| trial.to != to && now.saturating_duration_since(trial.sent) < TRIAL_LIFE);
+    if trials.len() >= MAX_CANDIDATES {
+        trials.remove(0);
+    }
+    trials.push(Trial { nonce, to, sent: now, purpose });
+    transport.send_to(host, &Message::PathProbe { nonce }, to);
+}
+
+/// Answers to where the path probe came from, and goes on sending to where it sent before.
+pub(super) fn handle_path_probe(transport: &mut Transport, host: HostId, from: SocketAddr, nonce: u64) {
+    transport.answer(host, &Message::PathAck { nonce, observed: Some(from) }, from);
+}
+
+/// Takes the answer to a path probe. Returns whether it counted.
+pub(super) fn handle_path_ack(
+    transport: &mut Transport,
+    host: HostId,
+    from: SocketAddr,
+    nonce: u64,
+    observed: Option<SocketAddr>,
+    now: Instant,
+) -> bool {
+    let leads = transport.host() < host;
+    let Some(peer) = transport.peers.get_mut(&host) else { return false };
+    let is_answered = |trial: &Trial| trial.nonce == nonce && trial.to == from;
+    let Some(at) = peer.paths.trials.iter().position(is_answered) else { return false };
+    let trial = peer.paths.trials[at];
+    if trial.purpose != Purpose::Detour && !leads && !peer.sees_us_at(observed) {
+        // The member would be moved. The trial stays, as if there were no answer.
+        return false;
+    }
+    peer.paths.trials.remove(at);
+    if now.saturating_duration_since(trial.sent) >= TRIAL_LIFE {
+        return false;
+    }
+    let proven = match trial.purpose {
+        Purpose::Detour | Purpose::Settle => true,
+        Purpose::Return => {
+            peer.paths.answers += 1;
+            peer.paths.answers >= RETURN_AFTER && peer.preferred() == Some(from)
+        }
+    };
+    if proven {
+        peer.paths.trials.clear();
+        let home = peer.preferred().filter(|home| peer.endpoint == Some(*home) && from != *home);
+        if let (Purpose::Detour, Some(home)) = (trial.purpose, home) {
+            peer.paths.shun(home, now);
+        }
+        use_path(transport, host, from, now);
+    }
+    true
+}
+
+/// Sends to where the newest authenticated datagram came from, and from where it came to.
+pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
+    let leads = transport.host() < host;
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    if peer.endpoint != Some(from) {
+        let is_recent = peer.paths.moved.is_some_and(|at| now.saturating_duration_since(at) < HOLD);
+        // Only at an address that the member gave or that was written down: whoever copies a datagram and is faster
+        // than the original must not be held on to.
+        let is_known = |at: &SocketAddr| peer.member.endpoints.contains(at) || peer.published.contains(at);
+        if leads && is_recent && peer.endpoint.as_ref().is_some_and(is_known) {
+            return;
+        }
+        peer.paths.moved = Some(now);
+    }
+    transport.move_endpoint(host, from);
+}
+
+/// Sends to an address from now on that has answered, and has the member follow.
+fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, now: Instant) {
+    transport.move_endpoint(host, to);
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    peer.paths.answers = 0;
+    peer.paths.moved = Some(now);
+    peer.probe = None;
+    if peer.validated_source != Some(to) {
+        peer.validated_source = Some(to);
+        transport.outbox.emit(GossipEvent::SourceValidated { host, source: to });
+    }
+    // A probe is newer than all before it, so the member moves too.
+    transport.start_probe(host, now);
+}
+
+/// Looks at the preferred addresses of members that are reached at others, the longest overdue first.
+pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
+    let due = |peer: &Peer| {
+        let paths = &peer.paths;
+        let home = peer.preferred().filter(|home| peer.endpoint.is_some_and(|current| current != *home))?;
+        let is_shunned = paths.shunned.is_some_and(|shunned| shunned.address == home && now < shunned.until);
+        let is_due = peer.state == MemberState::Up
+            && peer.pair.is_some()
+            && !is_shunned
+            && paths.next_return.is_none_or(|at| at <= now);
+        is_due.then_some((paths.next_return, peer.host, home))
+    };
+    let mut due: Vec<(Option<Instant>, HostId, SocketAddr)> = transport.peers.values().filter_map(due).collect();
+    due.sort_unstable();
+    due.truncate(1 + transport.peers.len() / MEMBERS_PER_LOOK);
+    due.into_iter().for_each(|(_, host, home)| probe_preferred(transport, host, home, now));
+}
+
+fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, now: Instant) {
+    let mut purpose = Purpose::Return;
+    if let Some(peer) = transport.peers.get_mut(&host) {
+        let paths = &mut peer.paths;
+        let known_for = paths.met.map(|met| now.saturating_duration_since(met));
+        let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
+            purpose = Purpose::Settle;
+            // The answer may be lost: again after one second, two, four and so on.
+            time.max(Duration::from_secs(1))
+        } else {
+            if paths.trials.iter().any(|trial| trial.purpose == Purpose::Return) || paths.return_pause.is_zero() {
+                // The last one was not answered, or this is the first.
+                paths.answers = 0;
+                paths.return_pause = (paths.return_pause * 2).clamp(RETURN_PAUSE.0, RETURN_PAUSE.1);
+            } else {
+                paths.return_pause = RETURN_PAUSE.0;
+            }
+            paths.return_pause
+        };
+        paths.next_return = Some(now + pause);
+        paths.trials.retain(|trial| trial.purpose != Purpose::Return);
+    }
+    try_path(transport, host, home, purpose, now);
+}
+
+/// Behind a NAT, sends to members that nothing was sent to for long. Those that see an own address are on this side of it.
+pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, own: &[SocketAddr], now: Instant) {
+    if !reflexive.is_behind_nat() {
+        return;
+    }
+    let is_foreign = |address: SocketAddr| !reflexive.is_own(address, own);
+    let idle = |peer: &&Peer| {
+        peer.state == MemberState::Up
+            && peer.probe.is_none()
+            && peer.verification.next.is_none()
+            && now.saturating_duration_since(peer.round_began) >= KEEPALIVE
+            && peer.observed.is_none_or(is_foreign)
+    };
+    let hosts: Vec<HostId> =
+        transport.peers.values().filter(idle).map(|peer| peer.host).take(KEEPALIVES_PER_TICK).collect();
+    hosts.into_iter().for_each(|host| transport.start_probe(host, now));
+}
+
+/// A member that is not reachable published addresses that are new to us: both ends try each other at once, which is
+/// what opens a way through two NATs.
+pub(super) fn seek_moved(peers: &mut Peers, record: &Record, now: Instant) {
+    let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
+    let Some(peer) = peers.get_mut(&record.key.owner) else { return };
+    let candidates = peer.candidates();
+    if !peer.state.is_reachable() && endpoints.iter().any(|endpoint| !candidates.contains(endpoint)) {
+        peer.seek(now);
     }
 }

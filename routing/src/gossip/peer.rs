@@ -1,21 +1,24 @@
 //! What this host knows about one member beside its records: channel, addresses, probes, verdicts.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::body::MAX_ENDPOINTS;
-use overlay_wire::gossip::{PlainStatus, RecordKey, RouteVerdict};
+use overlay_wire::gossip::{PlainStatus, RecordKey};
 use overlay_wire::{HostId, Prefix};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::StaticSecret;
 
 use super::config::StaticMember;
+use super::labels::LabelExchange;
 use super::limiter::{Bucket, Rate};
 use super::membership::{Authority, Standing};
 use super::pair::Pair;
 use super::paths::Paths;
+use super::spread::Offers;
+use super::verdicts::Verdicts;
 use super::view::{DownReason, MemberState};
 use crate::crypto::IntroduceKeys;
 
@@ -97,14 +100,11 @@ pub(super) struct Peer {
     pub(super) last_rumour: Option<Instant>,
     /// When an older run with its identity was last reported.
     pub(super) last_older_run: Option<Instant>,
-    /// Records sent on request of a digest, so that one it does not want is not sent every second.
-    pub(super) offered: BTreeMap<RecordKey, Offer>,
-    /// Until when there is no room for another one.
-    pub(super) offers_full: Option<Instant>,
+    pub(super) offers: Offers,
     /// Records it asked for before it was proven to be where it asked from.
     pub(super) wanted: Vec<RecordKey>,
     pub(super) verdicts: Verdicts,
-    pub(super) identities: IdentityExchange,
+    pub(super) labels: LabelExchange,
     /// What the index of timers holds for it.
     pub(super) timer: Option<Instant>,
 }
@@ -185,34 +185,6 @@ pub(super) struct Outcomes {
     count: u32,
 }
 
-/// A record that was offered to a member.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Offer {
-    pub(super) version: u64,
-    pub(super) next: Instant,
-    pub(super) pause: Duration,
-}
-
-/// What the member made of this host's prefixes.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Verdicts {
-    pub(super) version: u64,
-    pub(super) entries: Vec<(Prefix, RouteVerdict)>,
-    pub(super) next_request: Option<Instant>,
-    pub(super) pause: Duration,
-    /// Whether the last question has no answer yet.
-    pub(super) is_asked: bool,
-}
-
-/// What was told and asked about labels of containers.
-#[derive(Debug, Clone, Default)]
-pub(super) struct IdentityExchange {
-    /// The versions of this host's IDENTITIES records sent to the member, by shard.
-    pub(super) told: BTreeMap<u16, u64>,
-    /// When the member was last asked for its own.
-    pub(super) asked: Option<Instant>,
-}
-
 impl Peer {
     pub(super) fn new(member: StaticMember, authority: Authority, now: Instant, first_contact: Instant) -> Self {
         Self {
@@ -259,11 +231,10 @@ impl Peer {
             last_prompt_probe: None,
             last_rumour: None,
             last_older_run: None,
-            offered: BTreeMap::new(),
-            offers_full: None,
+            offers: Offers::default(),
             wanted: Vec::new(),
             verdicts: Verdicts::default(),
-            identities: IdentityExchange::default(),
+            labels: LabelExchange::default(),
             timer: None,
         }
     }

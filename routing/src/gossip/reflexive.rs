@@ -11,10 +11,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::RecordKind;
 
-use super::Gossip;
+use super::outbox::Outbox;
+use super::peers::Peers;
 use super::view::GossipEvent;
+use crate::rib::Rib;
 
 /// Reports remembered, one per member. The oldest of an own address gives way first, then the oldest.
 const MAX_REPORTS: usize = 16;
@@ -115,6 +116,45 @@ impl Reflexive {
         }
         outside
     }
+
+    /// Replaces this host's own addresses and forgets all reports. Returns whether the HOST record changes.
+    pub(super) fn set_local(&mut self, local: BTreeSet<IpAddr>, wanted: ReflexiveUse) -> bool {
+        if self.local == local && self.wanted == wanted {
+            return false;
+        }
+        let before = std::mem::replace(self, Self { local, wanted, ..Self::default() });
+        before.outside != Outside::default()
+    }
+
+    /// Takes a member's report, unless the address is useless to others or inside the overlay.
+    pub(super) fn observe(&mut self, host: HostId, address: SocketAddr, own: &[SocketAddr], rib: &Rib, now: Instant) {
+        let ip = address.ip();
+        if self.wanted == ReflexiveUse::Publish
+            && address.port() != 0
+            && is_reachable_from_elsewhere(ip)
+            && !rib.is_in_subnet(ip)
+        {
+            self.report(host, address, own, now);
+        }
+    }
+
+    /// Judges the reports again. Returns whether the HOST record changes.
+    pub(super) fn update(&mut self, peers: &Peers, outbox: &mut Outbox, own: &[SocketAddr], now: Instant) -> bool {
+        if self.wanted == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
+            return false;
+        }
+        let is_there = |host: HostId| peers.get(&host).is_some_and(|peer| peer.state.is_reachable());
+        let outside = self.judge(own, is_there);
+        if outside == self.outside {
+            return false;
+        }
+        let new: Vec<SocketAddr> =
+            outside.endpoints.iter().filter(|address| !self.outside.endpoints.contains(address)).copied().collect();
+        self.outside = outside;
+        self.next_change = Some(now + CHANGE_GAP);
+        new.into_iter().for_each(|address| outbox.emit(GossipEvent::ReflexiveAddress { address }));
+        true
+    }
 }
 
 /// Whether other hosts may reach an address at all: not the loopback's, link-local, of a group or none.
@@ -133,79 +173,6 @@ pub fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, ..]),
         IpAddr::V6(ip) => ip.is_unique_local(),
-    }
-}
-
-impl Gossip {
-    /// Says which addresses are this host's own, and whether others at which members see it are to be published. What
-    /// members reported before an address changed is forgotten.
-    pub fn set_local_addresses(&mut self, local: BTreeSet<IpAddr>, wanted: ReflexiveUse, now: Instant) {
-        let reflexive = &mut self.reflexive;
-        if reflexive.local == local && reflexive.wanted == wanted {
-            return;
-        }
-        let before = std::mem::take(reflexive);
-        (reflexive.local, reflexive.wanted) = (local, wanted);
-        if before.outside != Outside::default() {
-            self.publish_host(now);
-        }
-    }
-
-    /// Whether members see this host at an address that is not its own.
-    #[must_use]
-    pub fn is_behind_nat(&self) -> bool {
-        self.reflexive.is_behind_nat()
-    }
-
-    /// Addresses at which members see this host and which are not its own, as far as they are believed: at most one per
-    /// family.
-    #[must_use]
-    pub fn outside_endpoints(&self) -> &[SocketAddr] {
-        self.reflexive.endpoints()
-    }
-
-    /// Remembers under which address a member sees us.
-    pub(super) fn note_observed(&mut self, host: HostId, observed: Option<SocketAddr>, now: Instant) {
-        let (Some(address), Some(peer)) = (observed, self.peers.get_mut(&host)) else { return };
-        peer.observed = Some(address);
-        let ip = address.ip();
-        if self.reflexive.wanted == ReflexiveUse::Publish
-            && address.port() != 0
-            && is_reachable_from_elsewhere(ip)
-            && !self.rib.is_in_subnet(ip)
-        {
-            self.reflexive.report(host, address, &self.own.endpoints, now);
-        }
-    }
-
-    /// Publishes what is believed now, when it changed.
-    pub(super) fn settle_reflexive(&mut self, now: Instant) {
-        let reflexive = &self.reflexive;
-        if reflexive.wanted == ReflexiveUse::Ignore || reflexive.next_change.is_some_and(|at| now < at) {
-            return;
-        }
-        let is_there = |host: HostId| self.peers.get(&host).is_some_and(|peer| peer.state.is_reachable());
-        let outside = reflexive.judge(&self.own.endpoints, is_there);
-        if outside == reflexive.outside {
-            return;
-        }
-        let new: Vec<SocketAddr> = outside
-            .endpoints
-            .iter()
-            .filter(|address| !reflexive.outside.endpoints.contains(address))
-            .copied()
-            .collect();
-        self.reflexive.outside = outside;
-        self.reflexive.next_change = Some(now + CHANGE_GAP);
-        new.into_iter().for_each(|address| self.emit(GossipEvent::ReflexiveAddress { address }));
-        self.publish_host(now);
-    }
-
-    /// Publishes the HOST record anew; one that is too large with the addresses seen from outside goes without them.
-    fn publish_host(&mut self, now: Instant) {
-        if let Ok(body) = self.host_body(&self.own) {
-            self.publish(self.own_key(RecordKind::HOST), body, now);
-        }
     }
 }
 

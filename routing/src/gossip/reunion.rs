@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use rand_core::RngCore as _;
 
-use super::Gossip;
+use super::transport::Transport;
 use super::view::{DownReason, MemberState};
 
 /// Others that are tried for each member that comes back.
@@ -24,11 +24,21 @@ pub(super) const GAP: Duration = Duration::from_secs(15);
 /// The longest of these pauses: nine tries, of which a million pairs at 10 % loss hardly lose all.
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
-impl Gossip {
+/// Goes through the members that are down, a few at a time.
+pub(super) struct Reunion {
+    /// The member that was tried last because another came back.
+    last_sought: Option<HostId>,
+}
+
+impl Reunion {
+    pub(super) fn new(own: HostId) -> Self {
+        Self { last_sought: Some(own) }
+    }
+
     /// Tries a few others that were given up, now that one of them is back.
-    pub(super) fn seek_others(&mut self, now: Instant) {
+    pub(super) fn seek_others(&mut self, transport: &mut Transport, now: Instant) {
         let is_rested = |at: Option<Instant>| at.is_none_or(|at| now.saturating_duration_since(at) >= GAP);
-        let others: Vec<HostId> = self
+        let others: Vec<HostId> = transport
             .peers
             .after(self.last_sought)
             .filter(|peer| peer.state == MemberState::Down && peer.down_reason == Some(DownReason::NoAnswer))
@@ -38,8 +48,8 @@ impl Gossip {
             .collect();
         self.last_sought = others.last().copied().or(self.last_sought);
         for host in others {
-            let delay = SPREAD * (self.rng.next_u32() % 1000) / 1000;
-            let Some(peer) = self.peers.get_mut(&host) else { continue };
+            let delay = SPREAD * (transport.rng.next_u32() % 1000) / 1000;
+            let Some(peer) = transport.peers.get_mut(&host) else { continue };
             peer.contact.sought = Some(now);
             peer.contact.pause = FIRST_PAUSE;
             peer.contact.next = Some(now + delay);

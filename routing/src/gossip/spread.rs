@@ -10,18 +10,19 @@ use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_VERSION_ENTRIES, MAX_WAN
 use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
 use rand_core::RngCore as _;
 
-use super::issuers::CatchUp;
-use super::limiter::Rate;
-use super::peer::{ANSWER_RATE, DIGEST_RATE, Offer};
-use super::store::bucket_of;
-use super::{Gossip, TICK};
+use super::TICK;
+use super::limiter::{Bucket, Rate};
+use super::peer::{ANSWER_RATE, DIGEST_RATE};
+use super::store::{Store, bucket_of};
+use super::transport::Transport;
+use super::trust::Trust;
 
 /// Pause between two pushes.
 pub(super) const PUSH_GAP: Duration = Duration::from_millis(200);
 /// Digests sent at once to members that come up; the digest of every second finds what is left.
-pub(super) const GREETING_RATE: Rate = Rate { per_second: 8, burst: 32 };
+const GREETING_RATE: Rate = Rate { per_second: 8, burst: 32 };
 /// Digests answered. One answer can take 40 KiB, and in a cluster that starts as a whole every digest differs.
-pub(super) const EXCHANGE_RATE: Rate = Rate { per_second: 4, burst: 16 };
+const EXCHANGE_RATE: Rate = Rate { per_second: 4, burst: 16 };
 /// Offers remembered per member.
 const MAX_OFFERS: usize = 128;
 /// Members a push goes to.
@@ -39,11 +40,60 @@ const MAX_OFFERED: usize = 32;
 /// The first and the longest pause before a record is offered to the same member again.
 const OFFER_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::from_secs(60));
 
-impl Gossip {
+/// Pushes new records and limits the rate of digest exchanges.
+pub(super) struct Spreader {
+    /// How many more times each record is pushed.
+    pushes: BTreeMap<RecordKey, u32>,
+    next_push: Option<Instant>,
+    /// Limits the digests sent to members that come up.
+    greetings: Bucket,
+    /// Limits the digests that are answered.
+    exchanges: Bucket,
+}
+
+/// A member's versions of the keys in one range of a bucket.
+pub(super) struct VersionList {
+    pub(super) bucket: u8,
+    pub(super) after: Option<RecordKey>,
+    pub(super) through: Option<RecordKey>,
+    pub(super) entries: Vec<VersionEntry>,
+}
+
+/// The records recently offered to one member, so that one it does not want is not sent every second.
+#[derive(Debug, Default)]
+pub(super) struct Offers {
+    offered: BTreeMap<RecordKey, Offer>,
+    /// Until when there is no room for another one.
+    full_until: Option<Instant>,
+}
+
+/// A record that was offered to a member.
+#[derive(Debug, Clone, Copy)]
+struct Offer {
+    version: u64,
+    next: Instant,
+    pause: Duration,
+}
+
+impl Spreader {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            pushes: BTreeMap::new(),
+            next_push: None,
+            greetings: Bucket::full(GREETING_RATE, now),
+            exchanges: Bucket::full(EXCHANGE_RATE, now),
+        }
+    }
+
+    /// When [`Self::push_tick`] is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.next_push
+    }
+
     /// Queues a record for pushing.
-    pub(super) fn queue_push(&mut self, key: RecordKey, now: Instant) {
+    pub(super) fn queue(&mut self, key: RecordKey, peer_count: usize, now: Instant) {
         // 4 * ceil(log10(N + 1)) transmissions, as memberlist's retransmission count.
-        let members = self.peers.len() + 1;
+        let members = peer_count + 1;
         let mut digits = 1;
         while 10usize.pow(digits) < members + 1 {
             digits += 1;
@@ -54,10 +104,22 @@ impl Gossip {
         }
     }
 
-    /// Sends queued records to a few members.
-    pub(super) fn push_tick(&mut self, now: Instant) {
+    /// Drops all queued pushes.
+    pub(super) fn clear(&mut self) {
+        self.pushes.clear();
         self.next_push = None;
-        let targets = self.random_reachable(FANOUT, self.host);
+    }
+
+    /// The queued pushes.
+    #[cfg(test)]
+    pub(super) fn pushes(&mut self) -> &mut BTreeMap<RecordKey, u32> {
+        &mut self.pushes
+    }
+
+    /// Sends queued records to a few members.
+    pub(super) fn push_tick(&mut self, transport: &mut Transport, store: &Store, now: Instant) {
+        self.next_push = None;
+        let targets = transport.random_reachable(FANOUT, transport.host());
         if targets.is_empty() {
             self.next_push = Some(now + TICK);
             return;
@@ -73,11 +135,11 @@ impl Gossip {
             (urgency(*key), *turn)
         });
         queued.truncate(MAX_PUSH_RECORDS);
-        let queued: Vec<Record> = queued.iter().filter_map(|(_, key)| self.store.get(key)).cloned().collect();
+        let queued: Vec<Record> = queued.iter().filter_map(|(_, key)| store.get(key)).cloned().collect();
         let mut messages = record_messages(queued);
         messages.truncate(MAX_PUSH_DATAGRAMS);
         for message in &messages {
-            targets.iter().for_each(|target| self.send(*target, message));
+            targets.iter().for_each(|target| transport.send(*target, message));
             if let Message::Records(records) = message {
                 for record in records {
                     let left = self.pushes.get(&record.key).copied().unwrap_or(0);
@@ -89,7 +151,7 @@ impl Gossip {
                 }
             }
         }
-        let store = &self.store;
+
         self.pushes.retain(|key, _| store.get(key).is_some());
         if !self.pushes.is_empty() {
             self.next_push = Some(now + PUSH_GAP);
@@ -106,34 +168,35 @@ impl Gossip {
         }
     }
 
-    /// Sends the digest to one member.
-    pub(super) fn digest_tick(&mut self) {
-        let targets = self.random_reachable(1, self.host);
-        targets.into_iter().for_each(|target| self.greet(target));
+    /// Sends the digest to a member that came up, if the rate limit allows.
+    pub(super) fn greet(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+        if self.greetings.take(GREETING_RATE, 1, now) {
+            send_digest(transport, store, host);
+        }
     }
 
-    /// Answers a digest with the version lists of the buckets that differ.
-    pub(super) fn handle_digest(&mut self, host: HostId, theirs: &[u64; DIGEST_BUCKETS], now: Instant) {
-        let ours = *self.store.digest();
-        if ours == *theirs {
-            // Where there are others, the word of one member is not enough: it may know as little, or echo our digest.
-            if self.peers.len() == 1 {
-                self.trust.catch_up = CatchUp::Done;
-            }
-            return;
-        }
-        let Some(peer) = self.peers.get_mut(&host) else { return };
+    /// Answers a digest that differs from ours with the version lists of the buckets that differ.
+    pub(super) fn handle_digest(
+        &mut self,
+        transport: &mut Transport,
+        store: &Store,
+        host: HostId,
+        theirs: &[u64; DIGEST_BUCKETS],
+        now: Instant,
+    ) {
+        let ours = *store.digest();
+        let Some(peer) = transport.peers.get_mut(&host) else { return };
         if !peer.digests.take(DIGEST_RATE, 1, now) || !self.exchanges.take(EXCHANGE_RATE, 1, now) {
             return;
         }
-        let start = self.rng.next_u64() as usize % DIGEST_BUCKETS;
+        let start = transport.rng.next_u64() as usize % DIGEST_BUCKETS;
         let differing = (0..DIGEST_BUCKETS)
             .map(|step| (start + step) % DIGEST_BUCKETS)
             .filter(|bucket| ours[*bucket] != theirs[*bucket])
             .take(MAX_BUCKETS_PER_EXCHANGE);
         for bucket in differing {
             let bucket = bucket as u8;
-            let entries = self.store.entries(bucket, None, None);
+            let entries = store.entries(bucket, None, None);
             let mut after = None;
             let chunks = entries.len().div_ceil(MAX_VERSION_ENTRIES).max(1);
             for chunk in 0..chunks {
@@ -141,80 +204,26 @@ impl Gossip {
                 let part = entries[from..entries.len().min(from + MAX_VERSION_ENTRIES)].to_vec();
                 let last = part.last().map(|entry| entry.key);
                 let through = if chunk + 1 == chunks { None } else { last };
-                self.send(host, &Message::Versions { bucket, after, through, entries: part });
+                transport.send(host, &Message::Versions { bucket, after, through, entries: part });
                 after = last;
             }
         }
     }
+}
 
-    /// Compares a version list: sends what is newer here, asks for what is newer there.
-    pub(super) fn handle_versions(
-        &mut self,
-        host: HostId,
-        bucket: u8,
-        range: (Option<RecordKey>, Option<RecordKey>),
-        theirs: &[VersionEntry],
-        now: Instant,
-    ) {
-        let ours = self.store.entries(bucket, range.0, range.1);
-        let stamp = |entry: &VersionEntry| (entry.version, entry.hash);
-        let find = |list: &[VersionEntry], key: &RecordKey| {
-            list.binary_search_by_key(key, |entry| entry.key).ok().map(|at| stamp(&list[at]))
-        };
-        let newer_here: Vec<VersionEntry> =
-            ours.iter().filter(|entry| find(theirs, &entry.key).is_none_or(|s| s < stamp(entry))).copied().collect();
-        let wanted: Vec<RecordKey> = theirs
-            .iter()
-            .filter(|entry| bucket_of(&entry.key) == bucket && self.is_wanted(&entry.key))
-            .filter(|entry| find(&ours, &entry.key).is_none_or(|s| s < stamp(entry)))
-            .map(|entry| entry.key)
-            .take(MAX_WANTED)
-            .collect();
-        let offered = newer_here.into_iter().filter(|entry| self.may_offer(host, entry, now)).take(MAX_OFFERED);
-        let offered: Vec<RecordKey> = offered.map(|entry| entry.key).collect();
-        if !offered.is_empty() {
-            self.handle_want(host, &offered, now);
-        }
-        if !wanted.is_empty() {
-            self.send(host, &Message::Want(wanted));
-        }
+impl Offers {
+    pub(super) fn clear(&mut self) {
+        self.offered.clear();
     }
 
-    /// Sends what a member asks for or lacks. One that has not answered a probe at its present address waits until it does:
-    /// else it could have sixty kilobytes sent to whoever's address it put on its question.
-    pub(super) fn handle_want(&mut self, host: HostId, keys: &[RecordKey], now: Instant) {
-        let Some(peer) = self.peers.get_mut(&host) else { return };
-        if !peer.is_proven() {
-            let is_first = peer.wanted.is_empty();
-            peer.wanted.extend_from_slice(keys);
-            peer.wanted.truncate(MAX_WAITING_WANTS);
-            if is_first {
-                // One that is under way may have been sent before the member could read it.
-                self.start_probe(host, now);
-            }
-            return;
-        }
-        let mut records: Vec<Record> = keys.iter().filter_map(|key| self.store.get(key)).cloned().collect();
-        records.sort_by_key(|record| urgency(record.key));
-        // A question of one datagram may ask for fifty. What there is no room for is missing in the next digest, too.
-        let is_paid = |record: &Record| peer.answers.take(ANSWER_RATE, record.encoded_len() as u64, now);
-        let paid = records.iter().map(is_paid).take_while(|is_paid| *is_paid).count();
-        self.counters.rate_limited += u64::from(paid < records.len());
-        records.truncate(paid);
-        record_messages(records).iter().for_each(|message| self.send(host, message));
-    }
-
-    /// Sends what a member asked for before it was proven to be where it is.
-    pub(super) fn answer_wants(&mut self, host: HostId, now: Instant) {
-        let Some(peer) = self.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
-        let wanted = std::mem::take(&mut peer.wanted);
-        self.handle_want(host, &wanted, now);
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.offered.len()
     }
 
     /// Whether a record may be offered to a member now: one that it does not take is offered ever more rarely.
-    pub(super) fn may_offer(&mut self, host: HostId, entry: &VersionEntry, now: Instant) -> bool {
-        let Some(peer) = self.peers.get_mut(&host) else { return false };
-        match peer.offered.get_mut(&entry.key) {
+    pub(super) fn may_offer(&mut self, entry: &VersionEntry, now: Instant) -> bool {
+        match self.offered.get_mut(&entry.key) {
             Some(offer) if offer.version == entry.version => {
                 if now < offer.next {
                     return false;
@@ -223,22 +232,100 @@ impl Gossip {
                 offer.next = now + offer.pause;
             }
             _ => {
-                if peer.offered.len() >= MAX_OFFERS {
-                    if peer.offers_full.is_some_and(|until| now < until) {
+                if self.offered.len() >= MAX_OFFERS {
+                    if self.full_until.is_some_and(|until| now < until) {
                         return false;
                     }
-                    peer.offered.retain(|_, offer| now < offer.next);
-                    if peer.offered.len() >= MAX_OFFERS {
-                        peer.offers_full = peer.offered.values().map(|offer| offer.next).min();
+                    self.offered.retain(|_, offer| now < offer.next);
+                    if self.offered.len() >= MAX_OFFERS {
+                        self.full_until = self.offered.values().map(|offer| offer.next).min();
                         return false;
                     }
                 }
                 let offer = Offer { version: entry.version, next: now + OFFER_PAUSE.0, pause: OFFER_PAUSE.0 };
-                peer.offered.insert(entry.key, offer);
+                self.offered.insert(entry.key, offer);
             }
         }
         true
     }
+}
+
+/// Sends the digest to one member.
+pub(super) fn digest_tick(transport: &mut Transport, store: &Store) {
+    let targets = transport.random_reachable(1, transport.host());
+    targets.into_iter().for_each(|target| send_digest(transport, store, target));
+}
+
+/// Starts a comparison of records with a member.
+fn send_digest(transport: &mut Transport, store: &Store, host: HostId) {
+    let digest = Message::Digest(Box::new(*store.digest()));
+    transport.send(host, &digest);
+}
+
+/// Compares a version list: sends what is newer here, asks for what is newer there.
+pub(super) fn handle_versions(
+    transport: &mut Transport,
+    store: &Store,
+    trust: &Trust,
+    host: HostId,
+    list: &VersionList,
+    now: Instant,
+) {
+    let (bucket, theirs) = (list.bucket, &list.entries);
+    let ours = store.entries(bucket, list.after, list.through);
+    let stamp = |entry: &VersionEntry| (entry.version, entry.hash);
+    let find = |list: &[VersionEntry], key: &RecordKey| {
+        list.binary_search_by_key(key, |entry| entry.key).ok().map(|at| stamp(&list[at]))
+    };
+    let newer_here: Vec<VersionEntry> =
+        ours.iter().filter(|entry| find(theirs, &entry.key).is_none_or(|s| s < stamp(entry))).copied().collect();
+    let wanted: Vec<RecordKey> = theirs
+        .iter()
+        .filter(|entry| bucket_of(&entry.key) == bucket && trust.is_wanted(&transport.peers, &entry.key))
+        .filter(|entry| find(&ours, &entry.key).is_none_or(|s| s < stamp(entry)))
+        .map(|entry| entry.key)
+        .take(MAX_WANTED)
+        .collect();
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    let offered = newer_here.into_iter().filter(|entry| peer.offers.may_offer(entry, now)).take(MAX_OFFERED);
+    let offered: Vec<RecordKey> = offered.map(|entry| entry.key).collect();
+    if !offered.is_empty() {
+        handle_want(transport, store, host, &offered, now);
+    }
+    if !wanted.is_empty() {
+        transport.send(host, &Message::Want(wanted));
+    }
+}
+
+/// Sends the records that a member asks for or lacks. A member that has not answered a probe at its current address
+/// has to wait, because a forged source address would otherwise bring sixty kilobytes to a third party.
+pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId, keys: &[RecordKey], now: Instant) {
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    if !peer.is_proven() {
+        let is_first = peer.wanted.is_empty();
+        peer.wanted.extend_from_slice(keys);
+        peer.wanted.truncate(MAX_WAITING_WANTS);
+        if is_first {
+            // One that is under way may have been sent before the member could read it.
+            transport.start_probe(host, now);
+        }
+        return;
+    }
+    let mut records: Vec<Record> = keys.iter().filter_map(|key| store.get(key)).cloned().collect();
+    records.sort_by_key(|record| urgency(record.key));
+    // A question of one datagram may ask for fifty. What there is no room for is missing in the next digest, too.
+    let is_paid = |record: &Record| peer.answers.take(ANSWER_RATE, record.encoded_len() as u64, now);
+    let paid = records.iter().map(is_paid).take_while(|is_paid| *is_paid).count();
+    transport.outbox.counters.rate_limited += u64::from(paid < records.len());
+    records.truncate(paid);
+    record_messages(records).iter().for_each(|message| transport.send(host, message));
+}
+
+/// Sends what a member asked for before it was proven to be where it is.
+pub(super) fn answer_wants(transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+    let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
+    let wanted = std::mem::take(&mut peer.wanted);
+    handle_want(transport, store, host, &wanted, now);
 }
 
 /// What is sent first: what takes members out, then what brings them in, then everything else.

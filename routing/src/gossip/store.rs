@@ -9,7 +9,9 @@ use std::ops::Bound;
 use blake2::{Blake2s256, Digest};
 use overlay_wire::HostId;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, VersionEntry};
-use overlay_wire::gossip::{Record, RecordKey, RecordKind};
+use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
+use overlay_wire::membership::SignedCertificate;
+use overlay_wire::membership::certificate::decode_certificate_body;
 
 /// The most records kept per owner: 290 KiB at most. Of 32 pieces of policy, 32 of identities, 16 of names, 8 of
 /// networks, 96 of instances and 64 of services none takes another's room (wire/src/gossip).
@@ -106,6 +108,17 @@ impl Store {
 
     pub(super) fn get(&self, key: &RecordKey) -> Option<&Record> {
         self.records.get(key).map(|stored| &stored.record)
+    }
+
+    /// The decoded HOST record of a host.
+    pub(super) fn host_body(&self, owner: HostId) -> Option<HostBody> {
+        HostBody::decode(&self.get(&RecordKey { owner, kind: RecordKind::HOST, shard: 0 })?.body).ok()
+    }
+
+    /// The certificate in a member's own record.
+    pub(super) fn shown_certificate(&self, owner: HostId) -> Option<SignedCertificate> {
+        let record = self.get(&RecordKey { owner, kind: RecordKind::CERTIFICATE, shard: 0 })?;
+        decode_certificate_body(&record.body).ok()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {

@@ -4,23 +4,29 @@
 //! is trusted beside it from then on; only a successor can retire those before it. Revocations only ever grow.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
-use overlay_wire::membership::{AuthorityBody, CaId, SignedCertificate};
+use overlay_wire::membership::certificate::decode_certificate_body;
+use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
 
-use super::Gossip;
-use super::issuers::CatchUp;
+use super::config::GossipError;
+use super::local::LocalHost;
 use super::membership::{Authority, Standing};
-use super::renewal::Renewal;
+use super::outbox::Outbox;
+use super::peer::Peer;
+use super::peers::Peers;
 use super::spread::record_messages;
-use super::store::{Freshness, Merge};
+use super::store::Store;
+use super::transport::Transport;
 use super::view::{GossipEvent, MemberState};
 use crate::identity::IdentityPublic;
-use crate::membership::ca_id;
-use crate::policy::ClusterPolicy;
+use crate::membership::{CertificateError, ca_id, is_older, supersedes, verify_certificate};
+use crate::ownership::Owner;
+use crate::rib::Rib;
 
 /// The most authorities in one chain of successors.
 const MAX_CHAIN: usize = 16;
@@ -29,37 +35,102 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// Datagrams of authority records handed over to a member that came up; a digest exchange brings the rest.
 const MAX_HANDED_OVER: usize = 4;
 
+/// Whom a reissued certificate is for.
+pub(super) enum Reissued {
+    /// A member; the certificate counts for it from now on.
+    Member(HostId),
+    /// This host, which has to adopt it.
+    Own(Box<SignedCertificate>),
+}
+
 /// What the machine knows of authorities.
-#[derive(Default)]
 pub(super) struct Trust {
-    pub(super) pinned: Vec<IdentityPublic>,
+    local: Arc<LocalHost>,
+    pinned: Vec<IdentityPublic>,
     /// Derived: whose certificates and revocations count.
-    pub(super) trusted: Vec<IdentityPublic>,
+    trusted: Vec<IdentityPublic>,
     /// Derived: those that were followed by a trusted one; only their statement about keys is kept.
-    pub(super) retired: BTreeSet<CaId>,
-    pub(super) revoked: BTreeSet<HostId>,
+    retired: BTreeSet<CaId>,
+    revoked: BTreeSet<HostId>,
     /// The wall clock as it was told, and when.
-    pub(super) unix: Option<(u64, Instant)>,
-    pub(super) certificate: Option<SignedCertificate>,
-    pub(super) standing: Standing,
-    pub(super) is_issuer: bool,
-    pub(super) policy: Option<ClusterPolicy>,
-    pub(super) renewal: Renewal,
-    pub(super) clock_suspect: bool,
-    pub(super) own_revoked: bool,
+    unix: Option<(u64, Instant)>,
+    certificate: Option<SignedCertificate>,
+    standing: Standing,
+
+    clock_suspect: bool,
+    own_revoked: bool,
     /// The newest certificate that an issuer has published for each member.
-    pub(super) reissued: BTreeMap<HostId, SignedCertificate>,
-    pub(super) catch_up: CatchUp,
+    reissued: BTreeMap<HostId, SignedCertificate>,
 }
 
 impl Trust {
+    pub(super) fn new(local: Arc<LocalHost>) -> Self {
+        Self {
+            local,
+            pinned: Vec::new(),
+            trusted: Vec::new(),
+            retired: BTreeSet::new(),
+            revoked: BTreeSet::new(),
+            unix: None,
+            certificate: None,
+            standing: Standing::default(),
+            clock_suspect: false,
+            own_revoked: false,
+            reissued: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn trusted(&self) -> &[IdentityPublic] {
+        &self.trusted
+    }
+
+    pub(super) fn revoked(&self) -> &BTreeSet<HostId> {
+        &self.revoked
+    }
+
+    /// This host's certificate.
+    pub(super) fn certificate(&self) -> Option<&SignedCertificate> {
+        self.certificate.as_ref()
+    }
+
+    /// What this host's certificate is worth.
+    pub(super) fn standing(&self) -> Standing {
+        self.standing
+    }
+
+    pub(super) fn is_clock_suspect(&self) -> bool {
+        self.clock_suspect
+    }
+
+    pub(super) fn is_own_revoked(&self) -> bool {
+        self.own_revoked
+    }
+
+    pub(super) fn set_certificate(&mut self, certificate: Option<SignedCertificate>) {
+        self.certificate = certificate;
+    }
+
+    /// Replaces the keys from which trust starts; [`Self::refresh`] must follow.
+    pub(super) fn pin(&mut self, keys: Vec<IdentityPublic>) {
+        self.pinned = keys;
+    }
+
+    pub(super) fn set_unix_time(&mut self, unix: u64, now: Instant) {
+        self.unix = Some((unix, now));
+    }
+
+    /// The wall clock when it was last set.
+    pub(super) fn unix_last_set(&self) -> Option<u64> {
+        self.unix.map(|(unix, _)| unix)
+    }
+
     /// The wall clock now; `None` before it was told.
     pub(super) fn unix_now(&self, now: Instant) -> Option<u64> {
         self.unix.map(|(unix, at)| unix.saturating_add(now.saturating_duration_since(at).as_secs()))
     }
 
     /// What a certificate is worth by time alone.
-    pub(super) fn by_time(&self, certificate: &SignedCertificate, unix: u64) -> Standing {
+    fn by_time(&self, certificate: &SignedCertificate, unix: u64) -> Standing {
         match &certificate.certificate {
             certificate if unix < certificate.not_before => Standing::NotYet,
             certificate if unix >= certificate.not_after => Standing::Expired,
@@ -67,7 +138,7 @@ impl Trust {
         }
     }
 
-    pub(super) fn is_authority(&self, owner: HostId) -> bool {
+    fn is_authority(&self, owner: HostId) -> bool {
         self.retired.contains(&CaId(owner.0)) || self.key_of(owner).is_some()
     }
 
@@ -79,6 +150,276 @@ impl Trust {
 
     pub(super) fn key_of(&self, owner: HostId) -> Option<IdentityPublic> {
         self.trusted.iter().find(|key| ca_id(key).as_owner() == owner).copied()
+    }
+
+    /// Verifies a certificate against the trusted authorities and returns its holder.
+    pub(super) fn verify(&self, certificate: &SignedCertificate) -> Result<IdentityPublic, CertificateError> {
+        verify_certificate(certificate, &self.local.cluster, &self.trusted)
+    }
+
+    /// Checks that a certificate is this host's and was signed by one of `trusted`.
+    pub(super) fn check_own(
+        &self,
+        certificate: &SignedCertificate,
+        trusted: &[IdentityPublic],
+    ) -> Result<(), GossipError> {
+        let identity = verify_certificate(certificate, &self.local.cluster, trusted)?;
+        if identity == self.local.identity.public() { Ok(()) } else { Err(GossipError::ForeignCertificate) }
+    }
+
+    /// Whether an authority that counts has signed an AUTHORITY record.
+    pub(super) fn is_genuine_authority(&self, record: &Record) -> bool {
+        let Ok(body) = AuthorityBody::decode(&record.body) else { return false };
+        if !body.fits_shard(record.key.shard) {
+            return false;
+        }
+        let owner = record.key.owner;
+        let key = match (self.key_of(owner), &body) {
+            (Some(key), AuthorityBody::Keys { key: said, .. }) if key.as_bytes() == said => key,
+            (Some(key), AuthorityBody::Revoked(_)) => key,
+            // A retired authority leads hosts that know nothing newer to its successor, and says nothing else.
+            (None, AuthorityBody::Keys { key: said, .. }) if self.retired.contains(&CaId(owner.0)) => {
+                match IdentityPublic::from_bytes(said) {
+                    Ok(key) if ca_id(&key).as_owner() == owner => key,
+                    _ => return false,
+                }
+            }
+            _ => return false,
+        };
+        key.verify(&record.signed_bytes(&self.local.cluster), &record.signature).is_ok()
+    }
+
+    /// Derives trust and revocations from the stored records. Returns whether they changed.
+    pub(super) fn refresh(&mut self, store: &mut Store) -> bool {
+        let mut statements = BTreeMap::new();
+        let mut revoked: Vec<(HostId, Vec<HostId>)> = Vec::new();
+        for record in store.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY) {
+            match AuthorityBody::decode(&record.body) {
+                Ok(AuthorityBody::Keys { successor, retired, .. }) => {
+                    let successor = successor.and_then(|key| IdentityPublic::from_bytes(&key).ok());
+                    statements.insert(CaId(record.key.owner.0), (successor, retired));
+                }
+                Ok(AuthorityBody::Revoked(hosts)) => revoked.push((record.key.owner, hosts)),
+                Err(_) => {}
+            }
+        }
+        let (trusted, retired) = fold(&self.pinned, &statements);
+        let before = self.revoked.len();
+        for (owner, hosts) in revoked {
+            if trusted.iter().any(|key| ca_id(key).as_owner() == owner) {
+                self.revoked.extend(hosts);
+            }
+        }
+        let changed = before != self.revoked.len() || trusted != self.trusted || retired != self.retired;
+        if !changed {
+            return false;
+        }
+        for ca in &retired {
+            let owner = ca.as_owner();
+            store.retain_of(owner, |key| key.shard == KEYS_SHARD);
+        }
+        (self.trusted, self.retired) = (trusted, retired);
+        true
+    }
+
+    /// The members that are revoked, or whose authority is no longer trusted.
+    pub(super) fn excluded_members(&self, peers: &Peers) -> Vec<HostId> {
+        let is_out = |host: HostId, authority: &Authority| {
+            let by_authority = match authority {
+                Authority::Static => false,
+                Authority::Certificate(held) => self.key_of(held.certificate.ca.as_owner()).is_none(),
+            };
+            by_authority || self.revoked.contains(&host)
+        };
+
+        peers.values().filter(|peer| is_out(peer.host, &peer.authority)).map(|peer| peer.host).collect()
+    }
+
+    /// Forgets the reissued certificate of an excluded member.
+    pub(super) fn forget(&mut self, host: HostId) {
+        self.reissued.remove(&host);
+    }
+
+    /// Reports, once, that this host has been revoked.
+    pub(super) fn report_own_revocation(&mut self, outbox: &mut Outbox) {
+        if !self.own_revoked && self.revoked.contains(&self.local.host) {
+            self.own_revoked = true;
+            outbox.emit(GossipEvent::OwnIdentityRevoked);
+        }
+    }
+
+    /// Sends a member that came up what authorities say, before anything else.
+    pub(super) fn hand_over_authority(&self, transport: &mut Transport, store: &Store, host: HostId) {
+        let of_authority = |record: &&Record| record.key.kind == RecordKind::AUTHORITY;
+        // By owner: looking through the records of all members would cost more than all else when many come back at once.
+        let of_owners = self.authorities().flat_map(|owner| store.of_owner(owner));
+        let records: Vec<Record> = of_owners.filter(of_authority).cloned().collect();
+        let messages = record_messages(records);
+        messages.iter().take(MAX_HANDED_OVER).for_each(|message| transport.send(host, message));
+    }
+
+    /// Judges every certificate by the wall clock. Returns whether any standing changed.
+    pub(super) fn judge_standings(&mut self, peers: &mut Peers, outbox: &mut Outbox, rib: &Rib, now: Instant) -> bool {
+        let Some(unix) = self.unix_now(now) else { return false };
+        let of_peers = peers.values().filter_map(|peer| match &peer.authority {
+            Authority::Certificate(held) => Some((peer.host, self.by_time(held, unix))),
+            Authority::Static => None,
+        });
+        let own = self.certificate.as_ref().map(|held| (self.local.host, self.by_time(held, unix)));
+        let mut standings: Vec<(HostId, Standing)> = of_peers.chain(own).collect();
+        // Whoever is gone renews nothing: that its certificate has ended says nothing of the time.
+        // Right after a start it is not known yet who is.
+        let is_gone = |host: &HostId| {
+            peers.get(host).is_some_and(|peer| match peer.state {
+                MemberState::New => now.saturating_duration_since(peer.since) > ANSWERS_WITHIN,
+                state => !state.is_reachable(),
+            })
+        };
+        let valid = standings.iter().filter(|(_, standing)| *standing == Standing::Full).count();
+        let ended = standings.iter().filter(|(host, standing)| *standing != Standing::Full && !is_gone(host)).count();
+        // Not so many certificates end at once: it is this host's clock that is wrong.
+        let suspect = ended > valid;
+        if suspect {
+            standings.iter_mut().for_each(|(_, standing)| *standing = Standing::Full);
+        }
+        if suspect != self.clock_suspect {
+            self.clock_suspect = suspect;
+            outbox.emit(GossipEvent::ClockSuspected { suspected: suspect });
+        }
+        let mut changed = false;
+        for (host, standing) in standings {
+            let before = if host == self.local.host {
+                std::mem::replace(&mut self.standing, standing)
+            } else {
+                let Some(peer) = peers.get_mut(&host) else { continue };
+                let before = std::mem::replace(&mut peer.standing, standing);
+                if before == Standing::Full && standing != Standing::Full {
+                    let owner = Owner::Member(host);
+                    peer.frozen = rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect();
+                } else if standing == Standing::Full {
+                    peer.frozen.clear();
+                }
+                before
+            };
+            if before != standing {
+                changed = true;
+                outbox.emit(GossipEvent::StandingChanged { host, standing });
+            }
+        }
+        changed
+    }
+
+    /// Whether a record that another member offers is worth asking for.
+    pub(super) fn is_wanted(&self, peers: &Peers, key: &RecordKey) -> bool {
+        let is_newcomer =
+            key.kind == RecordKind::CERTIFICATE && !self.trusted.is_empty() && !self.revoked.contains(&key.owner);
+        let is_known = key.owner == self.local.host || peers.contains_key(&key.owner);
+        if key.kind == RecordKind::AUTHORITY {
+            let is_live = self.key_of(key.owner).is_some();
+            return is_live || (key.shard == KEYS_SHARD && self.is_authority(key.owner));
+        }
+        is_known || is_newcomer
+    }
+
+    /// Whether a certificate's time has begun, as far as this host's clock can tell.
+    pub(super) fn has_begun(&self, signed: &SignedCertificate, now: Instant) -> bool {
+        self.clock_suspect || self.unix_now(now).is_none_or(|unix| signed.certificate.not_before <= unix)
+    }
+
+    /// The certificate of a member or of this host.
+    pub(super) fn certificate_of<'a>(&'a self, peers: &'a Peers, host: HostId) -> Option<&'a SignedCertificate> {
+        if host == self.local.host { self.certificate() } else { peers.get(&host)?.authority.certificate() }
+    }
+
+    /// Whether a member or this host may write the cluster's policy now.
+    pub(super) fn may_write_policy(&self, peers: &Peers, host: HostId) -> bool {
+        let certificate = if host == self.local.host {
+            self.certificate.as_ref().filter(|_| self.standing == Standing::Full && !self.own_revoked)
+        } else {
+            peers.get(&host).filter(|peer| peer.standing == Standing::Full).and_then(|peer| match &peer.authority {
+                Authority::Certificate(held) => Some(&**held),
+                Authority::Static => None,
+            })
+        };
+        certificate.is_some_and(|held| held.certificate.rights.contains(Rights::POLICY))
+    }
+
+    /// Whether a host may say what services are, for the whole cluster.
+    pub(super) fn may_define_services(&self, peers: &Peers, host: HostId) -> bool {
+        let is_static = match peers.get(&host) {
+            Some(peer) => matches!(peer.authority, Authority::Static),
+            None => self.certificate.is_none(),
+        };
+        is_static || self.may_write_policy(peers, host)
+    }
+
+    /// Whether a CERTIFICATE record of a member may be stored: it must be of a trusted authority and about the member.
+    ///
+    /// Of a configured member it is kept unjudged, for others to whom it means something.
+    pub(super) fn is_acceptable_certificate(&self, peer: &Peer, record: &Record) -> bool {
+        if record.key.kind != RecordKind::CERTIFICATE || peer.authority == Authority::Static {
+            return true;
+        }
+        // Withdrawing it would leave a member on nothing; `forget` and revocation take members out.
+        decode_certificate_body(&record.body).is_ok_and(|certificate| {
+            // One from before may grant what was taken away since. One that has not begun yet is of an issuer whose clock was ahead.
+            let is_older = match &peer.authority {
+                // A reissued certificate counts whatever the member shows, and the member may not have it yet.
+                Authority::Certificate(held) if self.reissued.get(&peer.host) == Some(held) => false,
+                Authority::Certificate(held) if peer.standing != Standing::NotYet => {
+                    is_older(&certificate.certificate, &held.certificate)
+                }
+                _ => false,
+            };
+            !is_older
+                && verify_certificate(&certificate, &self.local.cluster, &self.trusted) == Ok(peer.member.identity)
+        })
+    }
+
+    /// The certificates that members still show although a reissued one is in force.
+    pub(super) fn outdated_certificates(&self, store: &Store) -> impl Iterator<Item = (HostId, SignedCertificate)> {
+        self.reissued.iter().filter_map(|(host, reissued)| {
+            let shown = store.shown_certificate(*host)?;
+            supersedes(&reissued.certificate, &shown.certificate).then_some((*host, shown))
+        })
+    }
+
+    /// Takes the certificate out of a REISSUED record that was stored, if an issuer published it.
+    pub(super) fn take_reissued(
+        &mut self,
+        peers: &Peers,
+        store: &Store,
+        key: RecordKey,
+        now: Instant,
+    ) -> Option<Reissued> {
+        if key.owner != self.local.host && !peers.get(&key.owner).is_some_and(|peer| peer.authority.has(Rights::ISSUER))
+        {
+            return None;
+        }
+        let signed = decode_certificate_body(&store.get(&key)?.body).ok()?;
+        let host = self.verify(&signed).ok()?.host_id();
+        let is_news = |held: &SignedCertificate| supersedes(&signed.certificate, &held.certificate);
+        // A date in the future would suspend the member's rights.
+        if !self.has_begun(&signed, now) || !self.reissued.get(&host).is_none_or(is_news) {
+            return None;
+        }
+        if host != self.local.host {
+            self.reissued.insert(host, signed);
+            Some(Reissued::Member(host))
+        } else if self.certificate.as_ref().is_some_and(is_news) {
+            Some(Reissued::Own(Box::new(signed)))
+        } else {
+            None
+        }
+    }
+
+    /// The certificate that counts for a member that shows this one.
+    pub(super) fn certificate_in_force(&self, host: HostId, shown: SignedCertificate) -> SignedCertificate {
+        let counts = |reissued: &&SignedCertificate| {
+            supersedes(&reissued.certificate, &shown.certificate)
+                && self.key_of(reissued.certificate.ca.as_owner()).is_some()
+        };
+        self.reissued.get(&host).filter(counts).cloned().unwrap_or(shown)
     }
 }
 
@@ -120,198 +461,4 @@ pub(super) fn fold(
         retired.extend(of.iter().filter(|id| !live.contains(id)));
     }
     (trusted, retired)
-}
-
-impl Gossip {
-    /// Takes an authority record if an authority that counts signed it.
-    pub(super) fn accept_authority(&mut self, record: Record, now: Instant) {
-        match self.store.freshness(&record) {
-            Freshness::Newer => {}
-            Freshness::Same => return self.pushed_by_others(&record.key),
-            Freshness::Older => return,
-        }
-        if !self.is_genuine_authority(&record) {
-            self.counters.records_refused += 1;
-            return;
-        }
-        let (key, version) = (record.key, record.version);
-        match self.store.merge(record) {
-            Merge::Ignored => return,
-            Merge::Equivocation { stored } => {
-                self.emit(GossipEvent::Equivocation { key, version });
-                if !stored {
-                    return;
-                }
-            }
-            Merge::Stored => {}
-        }
-        self.queue_push(key, now);
-        self.emit(GossipEvent::RecordChanged { key });
-        self.settle_trust(now);
-    }
-
-    fn is_genuine_authority(&self, record: &Record) -> bool {
-        let Ok(body) = AuthorityBody::decode(&record.body) else { return false };
-        if !body.fits_shard(record.key.shard) {
-            return false;
-        }
-        let owner = record.key.owner;
-        let key = match (self.trust.key_of(owner), &body) {
-            (Some(key), AuthorityBody::Keys { key: said, .. }) if key.as_bytes() == said => key,
-            (Some(key), AuthorityBody::Revoked(_)) => key,
-            // A retired authority leads hosts that know nothing newer to its successor, and says nothing else.
-            (None, AuthorityBody::Keys { key: said, .. }) if self.trust.retired.contains(&CaId(owner.0)) => {
-                match IdentityPublic::from_bytes(said) {
-                    Ok(key) if ca_id(&key).as_owner() == owner => key,
-                    _ => return false,
-                }
-            }
-            _ => return false,
-        };
-        key.verify(&record.signed_bytes(&self.cluster), &record.signature).is_ok()
-    }
-
-    /// Derives trust and revocations anew from what is stored, and drops whoever they take out.
-    pub(super) fn settle_trust(&mut self, now: Instant) {
-        let mut statements = BTreeMap::new();
-        let mut revoked: Vec<(HostId, Vec<HostId>)> = Vec::new();
-        for record in self.store.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY) {
-            match AuthorityBody::decode(&record.body) {
-                Ok(AuthorityBody::Keys { successor, retired, .. }) => {
-                    let successor = successor.and_then(|key| IdentityPublic::from_bytes(&key).ok());
-                    statements.insert(CaId(record.key.owner.0), (successor, retired));
-                }
-                Ok(AuthorityBody::Revoked(hosts)) => revoked.push((record.key.owner, hosts)),
-                Err(_) => {}
-            }
-        }
-        let (trusted, retired) = fold(&self.trust.pinned, &statements);
-        let before = self.trust.revoked.len();
-        for (owner, hosts) in revoked {
-            if trusted.iter().any(|key| ca_id(key).as_owner() == owner) {
-                self.trust.revoked.extend(hosts);
-            }
-        }
-        let changed =
-            before != self.trust.revoked.len() || trusted != self.trust.trusted || retired != self.trust.retired;
-        if !changed {
-            return;
-        }
-        for ca in &retired {
-            let owner = ca.as_owner();
-            self.store.retain_of(owner, |key| key.shard == KEYS_SHARD);
-        }
-        (self.trust.trusted, self.trust.retired) = (trusted, retired);
-        let is_out = |host: HostId, authority: &Authority| {
-            let by_authority = match authority {
-                Authority::Static => false,
-                Authority::Certificate(held) => self.trust.key_of(held.certificate.ca.as_owner()).is_none(),
-            };
-            by_authority || self.trust.revoked.contains(&host)
-        };
-        let out: Vec<HostId> =
-            self.peers.values().filter(|peer| is_out(peer.host, &peer.authority)).map(|peer| peer.host).collect();
-        if !out.is_empty() {
-            // Its routes go with it, however many members there are.
-            self.next_settle = now;
-        }
-        for host in out {
-            self.remove_member(host);
-            self.trust.reissued.remove(&host);
-            self.emit(GossipEvent::MemberRevoked { host });
-        }
-        self.refresh_endpoints();
-        if !self.trust.own_revoked && self.trust.revoked.contains(&self.host) {
-            self.trust.own_revoked = true;
-            self.emit(GossipEvent::OwnIdentityRevoked);
-        }
-        self.emit(GossipEvent::TrustChanged);
-        self.settle_standing(now);
-        self.settle_policy();
-    }
-
-    /// Whether an authority has named the one that follows it: what it signs counts only until it is retired.
-    pub(super) fn is_followed(&self, ca: CaId) -> bool {
-        let key = RecordKey { owner: ca.as_owner(), kind: RecordKind::AUTHORITY, shard: KEYS_SHARD };
-        let said = self.store.get(&key).and_then(|record| AuthorityBody::decode(&record.body).ok());
-        matches!(said, Some(AuthorityBody::Keys { successor: Some(_), .. }))
-    }
-
-    /// Sends a member that came up what authorities say, before anything else.
-    pub(super) fn hand_over_authority(&mut self, host: HostId) {
-        let of_authority = |record: &&Record| record.key.kind == RecordKind::AUTHORITY;
-        // By owner: looking through the records of all members would cost more than all else when many come back at once.
-        let of_owners = self.trust.authorities().flat_map(|owner| self.store.of_owner(owner));
-        let records: Vec<Record> = of_owners.filter(of_authority).cloned().collect();
-        let messages = record_messages(records);
-        messages.iter().take(MAX_HANDED_OVER).for_each(|message| self.send(host, message));
-    }
-
-    /// Judges every certificate by the wall clock.
-    pub(super) fn settle_standing(&mut self, now: Instant) {
-        let Some(unix) = self.trust.unix_now(now) else { return };
-        let of_peers = self.peers.values().filter_map(|peer| match &peer.authority {
-            Authority::Certificate(held) => Some((peer.host, self.trust.by_time(held, unix))),
-            Authority::Static => None,
-        });
-        let own = self.trust.certificate.as_ref().map(|held| (self.host, self.trust.by_time(held, unix)));
-        let mut standings: Vec<(HostId, Standing)> = of_peers.chain(own).collect();
-        // Whoever is gone renews nothing: that its certificate has ended says nothing of the time.
-        // Right after a start it is not known yet who is.
-        let is_gone = |host: &HostId| {
-            self.peers.get(host).is_some_and(|peer| match peer.state {
-                MemberState::New => now.saturating_duration_since(peer.since) > ANSWERS_WITHIN,
-                state => !state.is_reachable(),
-            })
-        };
-        let valid = standings.iter().filter(|(_, standing)| *standing == Standing::Full).count();
-        let ended = standings.iter().filter(|(host, standing)| *standing != Standing::Full && !is_gone(host)).count();
-        // Not so many certificates end at once: it is this host's clock that is wrong.
-        let suspect = ended > valid;
-        if suspect {
-            standings.iter_mut().for_each(|(_, standing)| *standing = Standing::Full);
-        }
-        if suspect != self.trust.clock_suspect {
-            self.trust.clock_suspect = suspect;
-            self.emit(GossipEvent::ClockSuspected { suspected: suspect });
-        }
-        let mut changed = false;
-        for (host, standing) in standings {
-            let before = if host == self.host {
-                std::mem::replace(&mut self.trust.standing, standing)
-            } else {
-                let Some(peer) = self.peers.get_mut(&host) else { continue };
-                let before = std::mem::replace(&mut peer.standing, standing);
-                if before == Standing::Full && standing != Standing::Full {
-                    let owner = crate::ownership::Owner::Member(host);
-                    peer.frozen =
-                        self.rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect();
-                } else if standing == Standing::Full {
-                    peer.frozen.clear();
-                }
-                before
-            };
-            if before != standing {
-                changed = true;
-                self.emit(GossipEvent::StandingChanged { host, standing });
-            }
-        }
-        if changed {
-            self.routes_stale = true;
-            self.settle_policy();
-        }
-    }
-
-    /// Whether a record that another member offers is worth asking for.
-    pub(super) fn is_wanted(&self, key: &RecordKey) -> bool {
-        let is_newcomer = key.kind == RecordKind::CERTIFICATE
-            && !self.trust.trusted.is_empty()
-            && !self.trust.revoked.contains(&key.owner);
-        let is_known = key.owner == self.host || self.peers.contains_key(&key.owner);
-        if key.kind == RecordKind::AUTHORITY {
-            let is_live = self.trust.key_of(key.owner).is_some();
-            return is_live || (key.shard == KEYS_SHARD && self.trust.is_authority(key.owner));
-        }
-        is_known || is_newcomer
-    }
 }

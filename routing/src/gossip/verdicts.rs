@@ -3,6 +3,7 @@
 //! An answer also says whether a member has what this host published last. One that has not is sent it directly and asked again
 //! soon, because others wait for that: the first packets from a new block of addresses are denied where nobody knows it.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::message::MAX_VERDICTS;
@@ -10,10 +11,16 @@ use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind, RouteVerdict}
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
-use super::Gossip;
-use super::limiter::Rate;
+use super::limiter::{Bucket, Rate};
+use super::peer::Peer;
+use super::peers::Peers;
+use super::publish::Publisher;
+use super::spread;
 use super::spread::PUSH_GAP;
+use super::store::Store;
+use super::transport::Transport;
 use super::view::{GossipEvent, MemberState};
+use crate::rib::Rib;
 
 /// The first pause between two questions to a member that lacks what we published, in a large cluster, and the longest in any.
 const VERDICT_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
@@ -22,97 +29,152 @@ const VERDICT_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 const VERDICT_GAPS_PER_MEMBER: (Duration, Duration) = (Duration::from_millis(16), Duration::from_secs(1));
 /// Members that are sent what they lack. A push reaches nearly all within milliseconds; where it did not, as in a cluster that
 /// starts as a whole, those that have it tell the others.
-pub(super) const HANDOVER_RATE: Rate = Rate { per_second: 8, burst: 32 };
+const HANDOVER_RATE: Rate = Rate { per_second: 8, burst: 32 };
 
-impl Gossip {
-    /// Has all members asked soon what they made of a record that was just published with this version.
-    pub(super) fn ask_anew(&mut self, version: u64, now: Instant) {
-        self.own_version = version;
-        for peer in self.peers.values_mut() {
+/// Asks members what they made of this host's prefixes.
+pub(super) struct VerdictPoller {
+    /// The version of the newest own record that members are asked about.
+    version: u64,
+    /// No member is asked before this time.
+    next_round: Instant,
+    /// When a member that lacks that version is asked again, between two ticks.
+    next_unaware: Option<Instant>,
+    /// Limits how many such members are sent what they lack.
+    handovers: Bucket,
+}
+
+/// What the member made of this host's prefixes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Verdicts {
+    version: u64,
+    entries: Vec<(Prefix, RouteVerdict)>,
+    next_request: Option<Instant>,
+    pause: Duration,
+    /// Whether the last question has no answer yet.
+    is_asked: bool,
+}
+
+impl VerdictPoller {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { version: 0, next_round: now, next_unaware: None, handovers: Bucket::full(HANDOVER_RATE, now) }
+    }
+
+    /// When [`Self::tick`] is due, apart from the protocol period.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.next_unaware
+    }
+
+    #[cfg(test)]
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Makes all members due for a question about a record that was just published with this version.
+    pub(super) fn restart(&mut self, peers: &mut Peers, version: u64, now: Instant) {
+        self.version = version;
+        for peer in peers.values_mut() {
             peer.verdicts.next_request = None;
             peer.verdicts.pause = Duration::ZERO;
         }
-        (self.next_verdicts, self.next_unaware) = (now, None);
-        self.next_tick = self.next_tick.min(now + Duration::from_millis(100));
+        (self.next_round, self.next_unaware) = (now, None);
     }
 
     /// Asks members what they made of our prefixes: all now and then, those that lack what we published at ever longer pauses.
-    pub(super) fn verdict_tick(&mut self, now: Instant) {
+    pub(super) fn tick(&mut self, transport: &mut Transport, publisher: &Publisher, now: Instant) {
         self.next_unaware = None;
-        if self.own.prefixes.is_empty() && self.announced.is_empty() {
+        if !publisher.has_claims() {
             return;
         }
-        if now < self.next_verdicts {
+        if now < self.next_round {
             return;
         }
-        let version = self.own_version;
-        let (first_pause, idle_pause) = (first_verdict_pause(self.peers.len()), idle_verdict_pause(self.peers.len()));
-        let up = self.peers.values().filter(|peer| peer.state == MemberState::Up);
+        let version = self.version;
+        let (first_pause, idle_pause) =
+            (first_verdict_pause(transport.peers.len()), idle_verdict_pause(transport.peers.len()));
+        let up = transport.peers.values().filter(|peer| peer.state == MemberState::Up);
         let due: Vec<HostId> =
             up.filter(|peer| peer.verdicts.next_request.is_none_or(|at| at <= now)).map(|peer| peer.host).collect();
         for host in due {
-            let Some(peer) = self.peers.get_mut(&host) else { continue };
+            let Some(peer) = transport.peers.get_mut(&host) else { continue };
             let pause = if peer.verdicts.version >= version {
                 // Spread, so that the members asked together after a change are not asked together for ever.
-                idle_pause / 4 * 3 + idle_pause / 2048 * (self.rng.next_u32() % 1024)
+                idle_pause / 4 * 3 + idle_pause / 2048 * (transport.rng.next_u32() % 1024)
             } else {
                 peer.verdicts.pause.max(first_pause)
             };
             peer.verdicts.pause = (pause * 2).min(VERDICT_PAUSE.1);
             peer.verdicts.next_request = Some(now + pause);
             peer.verdicts.is_asked = true;
-            self.send(host, &Message::VerdictRequest { version });
+            transport.send(host, &Message::VerdictRequest { version });
         }
-        let unaware = self.unaware_members();
-        let next = unaware.iter().filter_map(|host| self.peers.get(host)?.verdicts.next_request).min();
+        let unaware = self.unaware_members(&transport.peers);
+        let next = unaware.iter().filter_map(|host| transport.peers.get(host)?.verdicts.next_request).min();
         // Each look goes through all members: those that are due one after the other wait for each other.
         self.next_unaware = next.map(|at| at.max(now + first_pause));
         if unaware.is_empty() {
-            self.next_verdicts = now + VERDICT_GAPS_PER_MEMBER.0 * self.peers.len() as u32;
+            self.next_round = now + VERDICT_GAPS_PER_MEMBER.0 * transport.peers.len() as u32;
         }
     }
 
-    /// Tells a member what became of its prefixes.
-    pub(super) fn handle_verdict_request(&mut self, host: HostId, now: Instant) {
-        self.settle_in_time(now);
-        if self.routes_stale {
-            // The routes are behind the records, and it asks again.
-            return;
-        }
-        let counts = |record: &&Record| is_judged(record.key.kind);
-        let version = self.store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
-        let mut entries = self.rib.verdicts(host);
-        entries.truncate(MAX_VERDICTS);
-        self.send(host, &Message::Verdicts { version, entries });
-    }
-
+    /// Takes a member's answer, and sends it the records that it lacks.
     pub(super) fn handle_verdicts(
         &mut self,
+        transport: &mut Transport,
+        store: &Store,
         host: HostId,
         version: u64,
         entries: Vec<(Prefix, RouteVerdict)>,
         now: Instant,
     ) {
-        let Some(peer) = self.peers.get_mut(&host) else { return };
+        let Some(peer) = transport.peers.get_mut(&host) else { return };
         // A version above ours, from an earlier run or made up, would hide that the member lacks our next records.
-        let version = version.min(self.own_version);
+        let version = version.min(self.version);
         // Once for each question: nobody can have records sent by answers alone.
-        let lacks_records = std::mem::take(&mut peer.verdicts.is_asked) && version < self.own_version;
+        let lacks_records = std::mem::take(&mut peer.verdicts.is_asked) && version < self.version;
         if version >= peer.verdicts.version {
             let changed = peer.verdicts.version != version || peer.verdicts.entries != entries;
             peer.verdicts.version = version;
             peer.verdicts.entries = entries;
             if changed {
-                self.emit(GossipEvent::VerdictsReceived { from: host });
+                transport.outbox.emit(GossipEvent::VerdictsReceived { from: host });
             }
         }
         if lacks_records && self.handovers.take(HANDOVER_RATE, 1, now) {
-            let own = self.store.of_owner(self.host).filter(|record| is_judged(record.key.kind));
+            let own = store.of_owner(transport.host()).filter(|record| is_judged(record.key.kind));
             let lacking: Vec<RecordKey> =
                 own.filter(|record| record.version > version).map(|record| record.key).collect();
-            self.handle_want(host, &lacking, now);
+            spread::handle_want(transport, store, host, &lacking, now);
         }
     }
+
+    /// Members that answer and have not said yet that they have everything this host published.
+    pub(super) fn unaware_members(&self, peers: &Peers) -> Vec<HostId> {
+        let behind = |peer: &&Peer| peer.state == MemberState::Up && peer.verdicts.version < self.version;
+        peers.values().filter(behind).map(|peer| peer.host).collect()
+    }
+
+    /// What each member that answered made of the prefixes this host claims, at their newest version.
+    pub(super) fn announced_verdicts(&self, peers: &Peers) -> BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>> {
+        let current = peers.values().filter(|peer| peer.verdicts.version >= self.version);
+        current.map(|peer| (peer.host, peer.verdicts.entries.clone())).collect()
+    }
+
+    /// Treats a member as if it had confirmed the current version at a random time in the past.
+    pub(super) fn assume_aware(&self, transport: &mut Transport, host: HostId, now: Instant) {
+        let first_question = idle_verdict_pause(transport.peers.len()) / 1024 * (transport.rng.next_u32() % 1024);
+        let Some(peer) = transport.peers.get_mut(&host) else { return };
+        peer.verdicts =
+            Verdicts { version: self.version, next_request: Some(now + first_question), ..Verdicts::default() };
+    }
+}
+
+/// Tells a member what became of its prefixes.
+pub(super) fn answer_request(transport: &mut Transport, store: &Store, rib: &Rib, host: HostId) {
+    let counts = |record: &&Record| is_judged(record.key.kind);
+    let version = store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
+    let mut entries = rib.verdicts(host);
+    entries.truncate(MAX_VERDICTS);
+    transport.send(host, &Message::Verdicts { version, entries });
 }
 
 /// How long a member that lacks what we published is not asked again at first: as long as between two pushes, and longer where
@@ -122,7 +184,7 @@ fn first_verdict_pause(members: usize) -> Duration {
 }
 
 /// How long a member that answered is not asked again about prefixes that did not change.
-pub(super) fn idle_verdict_pause(members: usize) -> Duration {
+fn idle_verdict_pause(members: usize) -> Duration {
     (VERDICT_GAPS_PER_MEMBER.1 * members as u32).max(VERDICT_PAUSE.1)
 }
 

@@ -260,7 +260,7 @@ impl Insider {
     fn say(&mut self, sim: &mut Sim, message: &Message) {
         let to = sim.id(0);
         outputs(&mut self.gossip);
-        self.gossip.send(to, message);
+        self.gossip.transport.send(to, message);
         let datagram = self.gossip.poll_transmit().expect("a pair with node 0");
         let now = sim.now;
         sim.nodes[0].gossip.handle_datagram(address(1), &datagram.bytes, now);
@@ -479,7 +479,7 @@ fn records_asked_for_with_another_host_as_sender_are_not_sent_to_it() {
     let mut sent: Vec<usize> = Vec::new();
     for question in &questions {
         let gossip = &mut sim.nodes[liar].gossip;
-        gossip.send_to(host, question, address(asked));
+        gossip.transport.send_to(host, question, address(asked));
         let question = gossip.poll_transmit().expect("a channel").bytes;
         let gossip = &mut sim.nodes[asked].gossip;
         gossip.handle_datagram(victim, &question, now);

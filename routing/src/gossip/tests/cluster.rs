@@ -326,7 +326,7 @@ fn names_have_nobody_asked_about_prefixes_and_stand_for_no_routes() {
     announce(&mut sim, 0, &["172.16.1.0/24"]);
     publish(&mut sim, "db");
     let (host, now) = (sim.id(0), sim.now);
-    let asked = sim.nodes[0].gossip.own_version;
+    let asked = sim.nodes[0].gossip.verdicts.version();
     let names = sim.nodes[0].gossip.record(&RecordKey { owner: host, kind: RecordKind::NAMES, shard: 0 }).cloned();
     let names = names.expect("it is published");
     assert!(names.version > asked, "the control");
@@ -363,8 +363,8 @@ fn members_that_no_push_reached_are_sent_what_they_lack() {
     sim.run_for(SECOND * 9 / 4);
     announce(&mut sim, 0, &["172.16.1.0/24"]);
     let (gossip, now) = (&mut sim.nodes[0].gossip, sim.now);
-    gossip.pushes.clear();
-    gossip.verdict_tick(now);
+    gossip.spreader.pushes().clear();
+    gossip.verdicts.tick(&mut gossip.transport, &gossip.publisher, now);
     sim.run_for(Duration::from_millis(5));
     let unaware: Vec<usize> = (1..8).filter(|at| owner(&sim, *at, "172.16.1.1").is_none()).collect();
     assert!(unaware.is_empty(), "{unaware:?}");
@@ -377,13 +377,15 @@ fn member_that_stays_behind_is_asked_and_told_ever_more_rarely() {
     sim.run_for(SECOND * 3);
     let (other, mut now) = (sim.id(1), sim.now);
     let gossip = &mut sim.nodes[0].gossip;
-    let known = gossip.own_version;
+    let known = gossip.verdicts.version();
     gossip.announce(vec![route("172.16.1.0/24")], now).expect("one route");
     let mut sent = 0;
     for _ in 0..600 {
-        gossip.verdict_tick(now);
+        gossip.verdicts.tick(&mut gossip.transport, &gossip.publisher, now);
         // Only the first of them was asked for.
-        (0..3).for_each(|_| gossip.handle_verdicts(other, known, Vec::new(), now));
+        (0..3).for_each(|_| {
+            gossip.verdicts.handle_verdicts(&mut gossip.transport, &gossip.store, other, known, Vec::new(), now)
+        });
         sent += std::iter::from_fn(|| gossip.poll_transmit()).count();
         now += Duration::from_millis(100);
     }

@@ -126,7 +126,7 @@ fn members_inside_an_announced_network_are_still_found() {
     regrant(&mut sim, &mut issuer, &underlay.to_string(), GrantAction::Give);
     sim.run_until(SECOND * 3, |sim| sim.nodes[2].gossip.rib().owner(address(0).ip()).is_some());
     sim.run_for(SECOND);
-    let published = sim.nodes[2].gossip.peers.get(&sim.id(0)).map(|peer| peer.published.clone());
+    let published = sim.nodes[2].gossip.transport.peers.get(&sim.id(0)).map(|peer| peer.published.clone());
     assert_eq!(published, Some(vec![address(0)]));
 }
 

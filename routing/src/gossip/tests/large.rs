@@ -7,9 +7,10 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
 
-use super::sim::{Sim, address, key, prefix};
+use super::sim::{Sim, address, key, member, own_host, prefix};
 use crate::gossip::peer::Peer;
-use crate::gossip::{Gossip, MemberState, Transmit};
+use crate::gossip::spread::Offers;
+use crate::gossip::{Gossip, GossipConfig, MemberState, Transmit};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -38,10 +39,10 @@ fn index_of_timers_agrees_with_every_member() {
             sim.restart(7);
         }
         for node in &mut sim.nodes {
-            let asked = node.gossip.peers.next_timer();
-            node.gossip.peers.settle_timers();
-            let slow = node.gossip.peers.values().filter_map(Peer::due).min();
-            assert_eq!(node.gossip.peers.next_timer(), slow);
+            let asked = node.gossip.transport.peers.next_timer();
+            node.gossip.transport.peers.settle_timers();
+            let slow = node.gossip.transport.peers.values().filter_map(Peer::due).min();
+            assert_eq!(node.gossip.transport.peers.next_timer(), slow);
             assert!(asked <= slow || slow.is_none(), "never later than what is due");
         }
     }
@@ -83,7 +84,8 @@ fn one_that_comes_back_alone_has_few_others_tried() {
     sim.run_until(SECOND * 10, Sim::all_up);
     (20..40).for_each(|at| sim.nodes[at].alive = false);
     sim.run_for(SECOND * 40);
-    let sought = |sim: &Sim| sim.nodes[0].gossip.peers.values().filter(|peer| peer.contact.sought.is_some()).count();
+    let sought =
+        |sim: &Sim| sim.nodes[0].gossip.transport.peers.values().filter(|peer| peer.contact.sought.is_some()).count();
     assert_eq!(sought(&sim), 0, "the control");
     sim.nodes[30].alive = true;
     let id = sim.id(30);
@@ -128,16 +130,16 @@ fn newest_record_is_pushed_first_and_not_behind_a_backlog() {
     let gossip = &mut sim.nodes[0].gossip;
     (0..60).for_each(|shard| gossip.accept_record(opaque(1, shard, 5), now));
     for _ in 0..2 {
-        gossip.push_tick(now);
+        gossip.spreader.push_tick(&mut gossip.transport, &gossip.store, now);
         now += Duration::from_millis(200);
     }
     sent(gossip);
     gossip.announce(vec![RouteAnnouncement { prefix: prefix("172.16.1.0/24"), metric: 1 }], now).expect("one route");
     let routes = RecordKey { owner: key(0).host_id(), kind: RecordKind::ROUTES, shard: 0 };
-    let before = gossip.pushes.get(&routes).copied().expect("queued");
-    assert!(gossip.pushes.len() > 40, "the backlog is larger than one push");
-    gossip.push_tick(now);
-    assert_eq!(gossip.pushes.get(&routes).copied(), Some(before - 1));
+    let before = gossip.spreader.pushes().get(&routes).copied().expect("queued");
+    assert!(gossip.spreader.pushes().len() > 40, "the backlog is larger than one push");
+    gossip.spreader.push_tick(&mut gossip.transport, &gossip.store, now);
+    assert_eq!(gossip.spreader.pushes().get(&routes).copied(), Some(before - 1));
 }
 
 #[test]
@@ -148,29 +150,26 @@ fn record_that_others_push_too_needs_fewer_pushes() {
     let gossip = &mut sim.nodes[0].gossip;
     let record = opaque(1, 0, 5);
     gossip.accept_record(record.clone(), now);
-    let queued = gossip.pushes.get(&record.key).copied().expect("queued");
+    let queued = gossip.spreader.pushes().get(&record.key).copied().expect("queued");
     gossip.accept_record(record.clone(), now);
-    assert_eq!(gossip.pushes.get(&record.key).copied(), Some(queued - 1));
+    assert_eq!(gossip.spreader.pushes().get(&record.key).copied(), Some(queued - 1));
     (0..queued).for_each(|_| gossip.accept_record(record.clone(), now));
-    assert_eq!(gossip.pushes.get(&record.key), None);
+    assert_eq!(gossip.spreader.pushes().get(&record.key), None);
 }
 
 #[test]
 fn offers_remembered_for_a_member_are_bounded() {
-    let mut sim = Sim::new(2, 57);
-    sim.run_until(SECOND, Sim::all_up);
-    let (now, other) = (sim.now, key(1).host_id());
-    let gossip = &mut sim.nodes[0].gossip;
+    let (mut offers, now) = (Offers::default(), Sim::new(0, 57).now);
     let entry = |n: u32| overlay_wire::gossip::message::VersionEntry {
         key: RecordKey { owner: HostId([(n >> 8) as u8; 16]), kind: RecordKind(9), shard: n as u16 },
         version: 1,
         hash: 0,
     };
-    let taken = (0..5000).filter(|n| gossip.may_offer(other, &entry(*n), now)).count();
+    let taken = (0..5000).filter(|n| offers.may_offer(&entry(*n), now)).count();
     assert_eq!(taken, 128);
     // Later there is room again.
-    assert!(gossip.may_offer(other, &entry(4999), now + SECOND * 2));
-    assert!(gossip.peers.get(&other).is_some_and(|peer| peer.offered.len() <= 128));
+    assert!(offers.may_offer(&entry(4999), now + SECOND * 2));
+    assert!(offers.len() <= 128);
 }
 
 #[test]
@@ -200,7 +199,14 @@ fn machines_of_different_clusters_are_not_introduced() {
     let mut sim = Sim::new(2, 59);
     let now = sim.now;
     let (left, right) = sim.nodes.split_at_mut(1);
-    right[0].gossip.cluster = [9; 32];
+    let config = GossipConfig {
+        identity: key(1),
+        cluster: [9; 32],
+        own: own_host(1),
+        members: vec![member(0)],
+        foreign: Vec::new(),
+    };
+    right[0].gossip = Gossip::new(config, [1; 32], now, 1).expect("a valid configuration");
     left[0].gossip.introduce_in_memory(address(0), &mut right[0].gossip, address(1), SECOND / 100, now);
     assert_eq!(sim.state(1, 0), MemberState::New);
 }

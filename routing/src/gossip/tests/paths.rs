@@ -242,10 +242,10 @@ fn many_members_reached_elsewhere_are_all_looked_at_soon() {
     let mut sim = Sim::new(40, 44);
     sim.run_until(SECOND * 10, Sim::all_up);
     let (gossip, now) = (&mut sim.nodes[0].gossip, sim.now);
-    gossip.peers.values_mut().for_each(|peer| peer.endpoint = Some(v6(40)));
+    gossip.transport.peers.values_mut().for_each(|peer| peer.endpoint = Some(v6(40)));
     let mut looked_at = BTreeSet::new();
     for second in 0..13 {
-        gossip.return_tick(now + SECOND * second);
+        crate::gossip::paths::return_tick(&mut gossip.transport, now + SECOND * second);
         let sent: Vec<_> = std::iter::from_fn(|| gossip.poll_transmit()).map(|sent| sent.to).collect();
         assert_eq!(sent.len(), 3, "not all at once");
         looked_at.extend(sent);
@@ -511,17 +511,27 @@ fn host_whose_endpoints_are_written_down_publishes_no_others() {
 fn behind_a_nat_nobody_is_left_without_a_datagram_for_long() {
     let mut sim = behind_nats(NatKind::EndpointIndependent, 3);
     sim.run_until(SECOND * 15, Sim::all_up);
-    sim.run_until(SECOND * 3, |sim| sim.nodes.iter().all(|node| node.gossip.peers.values().all(|p| p.probe.is_none())));
+    sim.run_until(SECOND * 3, |sim| {
+        sim.nodes.iter().all(|node| node.gossip.transport.peers.values().all(|p| p.probe.is_none()))
+    });
     let now = sim.now;
     let kept_open = |sim: &mut Sim, at: usize, after: u64| {
         let gossip = &mut sim.nodes[at].gossip;
-        gossip.keepalive_tick(now + SECOND * after as u32);
+        crate::gossip::paths::keepalive_tick(
+            &mut gossip.transport,
+            &gossip.reflexive,
+            &gossip.publisher.own().endpoints,
+            now + SECOND * after as u32,
+        );
         std::iter::from_fn(|| gossip.poll_transmit()).map(|sent| sent.to).collect::<BTreeSet<_>>().len()
     };
     assert_eq!(kept_open(&mut sim, 0, 20), 0, "rounds were made lately");
     let (neighbour, inside) = (sim.id(1), sim.nodes[0].address);
     let sees_us_at = |sim: &mut Sim, seen| {
-        std::mem::replace(&mut sim.nodes[0].gossip.peers.get_mut(&neighbour).expect("a member").observed, seen)
+        std::mem::replace(
+            &mut sim.nodes[0].gossip.transport.peers.get_mut(&neighbour).expect("a member").observed,
+            seen,
+        )
     };
     let outside = sees_us_at(&mut sim, Some(inside));
     assert_eq!(kept_open(&mut sim, 0, 26), 1, "no NAT stands between it and the one that sees its own address");
@@ -571,7 +581,7 @@ fn address_stays_published_while_one_of_those_that_see_it_is_being_verified() {
     }
     gossip.settle_reflexive(now);
     assert_eq!(gossip.outside_endpoints(), [outside]);
-    gossip.peers.get_mut(&members[0]).expect("a member").state = MemberState::Suspect;
+    gossip.transport.peers.get_mut(&members[0]).expect("a member").state = MemberState::Suspect;
     gossip.settle_reflexive(now + SECOND * 20);
     assert_eq!(gossip.outside_endpoints(), [outside]);
 }

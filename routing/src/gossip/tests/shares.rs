@@ -35,7 +35,7 @@ fn ask(sim: &mut Sim, from: usize, message: &Message) -> Vec<Transmit> {
     let (now, to) = (sim.now, sim.id(0));
     let gossip = &mut sim.nodes[from].gossip;
     sent(gossip);
-    gossip.send(to, message);
+    gossip.transport.send(to, message);
     let question = gossip.poll_transmit().expect("a channel with node 0").bytes;
     sim.nodes[0].gossip.handle_datagram(address(from), &question, now);
     sent(&mut sim.nodes[0].gossip)
@@ -97,12 +97,12 @@ fn member_that_asks_for_probes_of_others_gets_few() {
 fn addresses_that_a_member_left_are_forgotten() {
     let mut sim = settled(3, 94);
     let (host, gossip) = (sim.id(1), &mut sim.nodes[0].gossip);
-    let known = |gossip: &Gossip| gossip.endpoints.len() + gossip.moved.len();
+    let known = |gossip: &Gossip| gossip.transport.address_count();
     let before = known(gossip);
     let at = |port: u16| SocketAddr::from(([203, 0, 113, 5], port));
-    (1..5000).for_each(|port| gossip.move_endpoint(host, at(port)));
+    (1..5000).for_each(|port| gossip.transport.move_endpoint(host, at(port)));
     assert!(known(gossip) <= before + 1, "{} addresses", known(gossip));
-    assert!(gossip.moved.contains_key(&at(4999)), "where it is now counts as a member's");
+    assert!(gossip.transport.is_member_address(at(4999)), "where it is now counts as a member's");
 }
 
 #[test]
@@ -159,10 +159,10 @@ fn revocation_is_heard_among_very_many_changes() {
     let mut sim = settled(2, 98);
     let (host, gossip) = (sim.id(1), &mut sim.nodes[0].gossip);
     while gossip.poll_event().is_some() {}
-    gossip.emit(GossipEvent::MemberRevoked { host });
+    gossip.transport.outbox.emit(GossipEvent::MemberRevoked { host });
     let key = |at: u32| RecordKey { owner: HostId([(at >> 8) as u8; 16]), kind: RecordKind(9), shard: at as u16 };
     for at in (0..20_000).chain(0..20_000) {
-        gossip.emit(GossipEvent::RecordChanged { key: key(at) });
+        gossip.transport.outbox.emit(GossipEvent::RecordChanged { key: key(at) });
     }
     assert_eq!(gossip.poll_event(), Some(GossipEvent::MemberRevoked { host }));
     assert_eq!(std::iter::from_fn(|| gossip.poll_event()).count(), 20_000, "one for each record");
@@ -176,10 +176,10 @@ fn records_of_one_that_publishes_all_the_time_hold_up_nobody_elses() {
     for (kind, busy, quiet) in [(RecordKind(98), 1, 2), (RecordKind(99), 2, 1)] {
         gossip.accept_record(signed(quiet, kind, 0, vec![7; 900]), now);
         let key_of = RecordKey { owner: key(quiet).host_id(), kind, shard: 0 };
-        let before = gossip.pushes.get(&key_of).copied().expect("queued");
+        let before = gossip.spreader.pushes().get(&key_of).copied().expect("queued");
         (0..100).for_each(|shard| gossip.accept_record(signed(busy, kind, shard, vec![7; 900]), now));
-        gossip.push_tick(now);
-        assert_eq!(gossip.pushes.get(&key_of).copied(), Some(before - 1));
-        gossip.pushes.clear();
+        gossip.spreader.push_tick(&mut gossip.transport, &gossip.store, now);
+        assert_eq!(gossip.spreader.pushes().get(&key_of).copied(), Some(before - 1));
+        gossip.spreader.pushes().clear();
     }
 }

@@ -6,49 +6,56 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::gossip::message::DIGEST_BUCKETS;
-use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind, RouteAnnouncement, RouteVerdict};
+use overlay_wire::gossip::{HostBody, Record, RecordKey, RouteAnnouncement, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 
-use super::peer::Peer;
-use super::view::{GossipCounters, MemberState, MemberView};
-use super::{Gossip, OwnHost};
+use crate::gossip::Gossip;
+use crate::gossip::config::OwnHost;
+use crate::gossip::peer::Peer;
+use crate::gossip::view::{GossipCounters, MemberState, MemberView};
 use crate::rib::Rib;
 
 impl Gossip {
+    /// Members that answer and have not said yet that they have everything this host published.
+    #[must_use]
+    pub fn unaware_members(&self) -> Vec<HostId> {
+        self.verdicts.unaware_members(&self.transport.peers)
+    }
+
     /// The host id of this host.
     #[must_use]
     pub fn host_id(&self) -> HostId {
-        self.host
+        self.local.host
     }
 
     /// What this host says about itself.
     #[must_use]
     pub fn own_host(&self) -> &OwnHost {
-        &self.own
+        self.publisher.own()
     }
 
     /// What this host announces beside its own prefixes.
     #[must_use]
     pub fn announced(&self) -> &[RouteAnnouncement] {
-        &self.announced
+        self.publisher.announced()
     }
 
     /// The state of every member, in host id order.
     #[must_use]
     pub fn members(&self) -> Vec<MemberView> {
-        self.peers.values().map(|peer| self.view(peer)).collect()
+        self.transport.peers.values().map(|peer| self.view(peer)).collect()
     }
 
     /// The state of one member.
     #[must_use]
     pub fn member(&self, host: HostId) -> Option<MemberView> {
-        self.peers.get(&host).map(|peer| self.view(peer))
+        self.transport.peers.get(&host).map(|peer| self.view(peer))
     }
 
     /// The routes that follow from configuration and records.
     #[must_use]
     pub fn rib(&self) -> Arc<Rib> {
-        Arc::clone(&self.rib)
+        Arc::clone(self.tables.rib())
     }
 
     /// Every record held, in key order; withdrawn ones have an empty body.
@@ -59,7 +66,11 @@ impl Gossip {
     /// How many members answer, those included whose last round failed.
     #[must_use]
     pub fn members_answering(&self) -> usize {
-        self.peers.values().filter(|peer| matches!(peer.state, MemberState::Up | MemberState::Suspect)).count()
+        self.transport
+            .peers
+            .values()
+            .filter(|peer| matches!(peer.state, MemberState::Up | MemberState::Suspect))
+            .count()
     }
 
     /// One record.
@@ -77,38 +88,36 @@ impl Gossip {
     /// What each member that answered made of the prefixes this host claims, at their newest version.
     #[must_use]
     pub fn announced_verdicts(&self) -> BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>> {
-        let current = self.peers.values().filter(|peer| peer.verdicts.version >= self.own_version);
-        current.map(|peer| (peer.host, peer.verdicts.entries.clone())).collect()
+        self.verdicts.announced_verdicts(&self.transport.peers)
     }
 
     /// The GRE key shared with a member, and the previous one for 5 s after a change.
     #[must_use]
     pub fn gre_keys(&self, member: HostId, now: Instant) -> Option<(u32, Option<u32>)> {
-        self.peers.get(&member)?.gre_keys(now)
+        self.transport.peers.get(&member)?.gre_keys(now)
     }
 
     /// The own address from which an address of a member is sent to, where it is not the kernel's choice. By that one the
     /// member knows this host.
     #[must_use]
     pub fn source_towards(&self, member: HostId, to: SocketAddr) -> Option<IpAddr> {
-        self.peers.get(&member).filter(|peer| peer.endpoint == Some(to))?.source
+        self.transport.source_towards(member, to)
     }
 
     /// The addresses under which members see this host.
     #[must_use]
     pub fn observed_addresses(&self) -> BTreeSet<SocketAddr> {
-        self.peers.values().filter_map(|peer| peer.observed).collect()
+        self.transport.peers.values().filter_map(|peer| peer.observed).collect()
     }
 
     /// What became of datagrams.
     #[must_use]
     pub fn counters(&self) -> GossipCounters {
-        self.counters
+        self.transport.outbox.counters
     }
 
     fn view(&self, peer: &Peer) -> MemberView {
-        let key = RecordKey { owner: peer.host, kind: RecordKind::HOST, shard: 0 };
-        let record = self.store.get(&key).and_then(|record| HostBody::decode(&record.body).ok());
+        let record = self.store.host_body(peer.host);
         MemberView {
             host: peer.host,
             name: peer.member.name.clone(),

@@ -1,0 +1,244 @@
+//! The calls of the driver about authorities, certificates and issuers.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
+use overlay_wire::membership::certificate::certificate_body;
+use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
+
+use crate::gossip::config::GossipError;
+use crate::gossip::membership::{Membership, Standing};
+use crate::gossip::renewal::Renewal;
+use crate::gossip::trust::Reissued;
+use crate::gossip::view::GossipEvent;
+use crate::gossip::{Gossip, issuers, membership, reissued, sources};
+use crate::identity::IdentityPublic;
+use crate::membership::Heard;
+
+impl Gossip {
+    /// Enters a cluster with authorities, or replaces what was known of them.
+    ///
+    /// # Errors
+    /// When the certificate is not this host's or not of a trusted authority, or the HOST record is too large beside it;
+    /// nothing changes then.
+    pub fn set_membership(&mut self, membership: Membership, now: Instant) -> Result<(), GossipError> {
+        if let Some(certificate) = &membership.certificate {
+            self.trust.check_own(certificate, &membership.trusted)?;
+        }
+        let body = self.publisher.host_body(self.publisher.own(), &self.reflexive, membership.certificate.as_ref())?;
+        self.trust.set_certificate(membership.certificate);
+        self.trust.set_unix_time(membership.unix_now, now);
+        self.trust.pin(membership.trusted);
+        self.issuer.set_issuer(membership.is_issuer);
+        // The founder of a cluster has nobody to wait for.
+        if !membership.remembered.is_empty() || !membership.introductions.is_empty() {
+            self.issuer.start_catch_up(now);
+        }
+        self.policy.restore(membership.policy);
+        self.publish(self.local.key(RecordKind::HOST), body, now);
+        self.publish_certificate(now);
+        self.settle_trust(now);
+        self.remember(membership.remembered, now);
+        for introduction in membership.introductions {
+            self.introduce_member(introduction, now);
+        }
+        self.transport.refresh_endpoints();
+        self.settle_standing(now);
+        self.settle_policy();
+        self.settle_routes();
+        Ok(())
+    }
+
+    /// Tells the wall clock, Unix seconds: at least once a minute, and whenever it jumped. It is used for nothing but the
+    /// validity of certificates.
+    pub fn set_unix_time(&mut self, unix_now: u64, now: Instant) {
+        self.trust.set_unix_time(unix_now, now);
+        // A reissued certificate may have begun since, or its key or issuer may have become known.
+        for key in reissued::stored_keys(&self.transport.peers, &self.store, self.local.host) {
+            self.note_reissued(key, now);
+        }
+        self.settle_standing(now);
+        self.settle_routes();
+        // A revision that was too high by the clock may count now.
+        self.settle_policy();
+    }
+
+    /// Takes over this host's renewed certificate and publishes it.
+    ///
+    /// # Errors
+    /// As [`Self::set_membership`].
+    pub fn set_certificate(&mut self, certificate: SignedCertificate, now: Instant) -> Result<(), GossipError> {
+        self.trust.check_own(&certificate, self.trust.trusted())?;
+        // The HOST record must fit into a first contact beside the certificate.
+        self.publisher.host_body(self.publisher.own(), &self.reflexive, Some(&certificate))?;
+        self.trust.set_certificate(Some(certificate));
+        self.publish_certificate(now);
+        self.settle_standing(now);
+        self.settle_routes();
+        Ok(())
+    }
+
+    /// Says whether this host holds the authority's key: JOINs and requests for certificates become events then.
+    pub fn set_issuer(&mut self, is_issuer: bool) {
+        self.issuer.set_issuer(is_issuer);
+    }
+
+    /// Asks an issuer for a new certificate now, as if the time had come.
+    pub fn renew_certificate(&mut self, now: Instant) {
+        self.renewal = Renewal::by_hand();
+        self.renewal_tick(now);
+    }
+
+    /// Sends a member the certificate it asked for by [`GossipEvent::CertificateRequested`]; this host's own is taken over.
+    pub fn answer_certificate_request(
+        &mut self,
+        member: HostId,
+        nonce: u64,
+        certificate: SignedCertificate,
+        now: Instant,
+    ) {
+        if member == self.local.host {
+            self.handle_certificate(nonce, certificate, now);
+        } else {
+            self.transport.send(member, &Message::Certificate { nonce, certificate: Box::new(certificate) });
+        }
+    }
+
+    /// Publishes authority records of this host's issuer; they are pushed before everything else.
+    pub fn publish_authority(&mut self, records: Vec<Record>, now: Instant) {
+        records.into_iter().for_each(|record| self.accept_record(record, now));
+        self.settle_routes();
+    }
+
+    /// This host's certificate.
+    #[must_use]
+    pub fn certificate(&self) -> Option<&SignedCertificate> {
+        self.trust.certificate()
+    }
+
+    /// What this host's certificate is worth now.
+    #[must_use]
+    pub fn own_standing(&self) -> Standing {
+        self.trust.standing()
+    }
+
+    /// The keys of the authorities that are trusted now; keep them for the next start.
+    #[must_use]
+    pub fn trusted(&self) -> &[IdentityPublic] {
+        self.trust.trusted()
+    }
+
+    /// Every host known to be revoked.
+    #[must_use]
+    pub fn revoked(&self) -> &BTreeSet<HostId> {
+        self.trust.revoked()
+    }
+
+    /// The records to keep for the next start: those about authorities, issuers, certificates and the policy, and HOST records.
+    #[must_use]
+    pub fn records_to_keep(&self) -> Vec<Record> {
+        let kept = [
+            RecordKind::HOST,
+            RecordKind::CERTIFICATE,
+            RecordKind::AUTHORITY,
+            RecordKind::POLICY,
+            RecordKind::ISSUER,
+            RecordKind::REISSUED,
+        ];
+        self.store.iter().filter(|record| kept.contains(&record.key.kind)).cloned().collect()
+    }
+
+    /// The configured members that also hold a certificate, which their entry in the file hides from this host.
+    #[must_use]
+    pub fn shadowed_members(&self) -> Vec<HostId> {
+        membership::shadowed_members(&self.transport.peers, &self.store, &self.trust)
+    }
+
+    /// Whether so many certificates are out of their time at once that this host's clock must be wrong; they all count then.
+    #[must_use]
+    pub fn is_clock_suspect(&self) -> bool {
+        self.trust.is_clock_suspect()
+    }
+
+    /// Whether this host has caught up with the members since its start, or none of them answered in time.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.issuer.has_caught_up()
+    }
+
+    /// Collects what an issuer on this host has to go by.
+    #[must_use]
+    pub fn heard(&self) -> Heard {
+        issuers::heard(self.sources())
+    }
+
+    /// Publishes the state of this host's ledger, unless members know this version or a later one.
+    pub fn publish_issuer(&mut self, version: u64, body: &IssuerBody, now: Instant) {
+        let key = self.local.key(RecordKind::ISSUER);
+        let Ok(body) = body.encode() else { return };
+        if self.store.get(&key).is_some_and(|held| held.version >= version) {
+            return;
+        }
+        self.store.merge(self.local.sign(key, version, body));
+        self.spread(key, now);
+    }
+
+    /// Asks an issuer to change a member's grants; `false` when no issuer that could do it answers. Each `attempt` goes to the next
+    /// issuer.
+    pub fn request_regrant(&mut self, request: Regrant, attempt: usize) -> bool {
+        reissued::request_regrant(&mut self.transport, &self.store, request, attempt)
+    }
+
+    /// Puts a certificate in force that this host's issuer has changed.
+    pub fn publish_reissued(&mut self, certificate: &SignedCertificate, now: Instant) {
+        let key = reissued::key_for(&self.store, self.local.host, certificate);
+        self.publish(key, certificate_body(certificate), now);
+        self.note_reissued(key, now);
+        self.settle_routes();
+    }
+
+    /// Takes the certificate out of a REISSUED record that was stored, if an issuer published it.
+    pub(super) fn note_reissued(&mut self, key: RecordKey, now: Instant) {
+        match self.trust.take_reissued(&self.transport.peers, &self.store, key, now) {
+            Some(Reissued::Member(owner)) => {
+                self.note_membership_record(RecordKey { owner, kind: RecordKind::CERTIFICATE, shard: 0 }, now)
+            }
+            Some(Reissued::Own(certificate)) => self.adopt_certificate(*certificate, now),
+            None => {}
+        }
+    }
+
+    /// Asks the next issuer when it is time.
+    pub(super) fn renewal_tick(&mut self, now: Instant) {
+        if let Some(certificate) = self.renewal.tick(&mut self.transport, &self.trust, &self.issuer, now) {
+            self.adopt_certificate(certificate, now);
+        }
+    }
+
+    /// Takes the answer to the request under way: only a certificate of ours that is better than the one held. After any other the
+    /// next issuer is asked.
+    pub(super) fn handle_certificate(&mut self, nonce: u64, certificate: SignedCertificate, now: Instant) {
+        let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
+        if let Some(certificate) = self.renewal.handle_certificate(sources, outbox, nonce, certificate, now) {
+            self.adopt_certificate(certificate, now);
+        }
+    }
+
+    /// Makes a certificate this host's own, which ends any renewal.
+    fn adopt_certificate(&mut self, certificate: SignedCertificate, now: Instant) {
+        self.renewal = Renewal::default();
+        if self.set_certificate(certificate.clone(), now).is_ok() {
+            self.transport.outbox.emit(GossipEvent::CertificateRenewed { certificate: Box::new(certificate) });
+        }
+    }
+
+    fn publish_certificate(&mut self, now: Instant) {
+        let key = self.local.key(RecordKind::CERTIFICATE);
+        let body = self.trust.certificate().map(certificate_body).unwrap_or_default();
+        if !body.is_empty() || self.store.get(&key).is_some() {
+            self.publish(key, body, now);
+        }
+    }
+}

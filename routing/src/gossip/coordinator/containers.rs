@@ -1,0 +1,179 @@
+//! The calls of the driver about containers: networks, labels, names and services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::identities::Identities as Published;
+use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
+use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_SHARDS};
+use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
+use overlay_wire::gossip::services::{MAX_DEFINITION_SHARDS, MAX_SERVICE_SHARDS, Place, Said};
+use overlay_wire::gossip::{
+    DefinitionsBody, IdentitiesBody, NamesBody, NetworkEntry, NetworksBody, RecordKey, RecordKind, ServicesBody,
+};
+use overlay_wire::service::Instance;
+
+use crate::gossip::config::GossipError;
+use crate::gossip::services::HeardServices;
+use crate::gossip::sources::Sources;
+use crate::gossip::{Gossip, labels, names, services};
+use crate::identities::Identities;
+use crate::networks::Networks;
+
+impl Gossip {
+    /// Announces the networks this host takes part in, and its blocks of them.
+    ///
+    /// # Errors
+    /// When they do not fit; then what was announced before stays.
+    pub fn publish_networks(
+        &mut self,
+        networks: &BTreeMap<String, NetworkEntry>,
+        now: Instant,
+    ) -> Result<(), GossipError> {
+        self.replace_shards(RecordKind::NETWORKS, NetworksBody::pack(networks)?, MAX_NETWORK_SHARDS, now);
+        self.tables.networks.set_own(networks);
+        self.settle_routes();
+        Ok(())
+    }
+
+    /// The networks of the cluster.
+    #[must_use]
+    pub fn networks(&self) -> Arc<Networks> {
+        Arc::clone(self.tables.networks.get())
+    }
+
+    /// Takes the addresses of this host's containers whose labels are still to be told; counts from the next publishing on.
+    /// They are in no record, so that they are unknown here and everywhere.
+    pub fn await_identities(&mut self, awaited: &BTreeSet<IpAddr>) {
+        self.tables.labels.set_awaited(awaited);
+    }
+
+    /// Publishes the labels of this host's containers, those without labels too; how many addresses there was no room for.
+    pub fn publish_identities(&mut self, identities: &Published, now: Instant) -> usize {
+        let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
+        let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
+        // A piece of acceptable labels within its room always encodes.
+        let bodies =
+            pieces.iter().map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        let changed = self.update_shards(RecordKind::IDENTITIES, bodies.collect(), now);
+        self.tables.labels.set_own(identities);
+        labels::send_at_once(&mut self.transport, &changed);
+        self.tables.invalidate();
+        self.settle_routes();
+        left_out
+    }
+
+    /// A flow from a container of this host begins towards a member: it gets the record with the container's labels, unless
+    /// it was sent that already.
+    pub fn introduce_identity(&mut self, member: HostId, address: IpAddr) {
+        labels::send_for_address(&mut self.transport, &self.store, member, address);
+    }
+
+    /// Asks a member for the labels of its containers, at most once a second.
+    pub fn ask_identities(&mut self, member: HostId, now: Instant) {
+        labels::request(&mut self.transport, member, now);
+    }
+
+    /// What is known of the addresses of the overlay.
+    #[must_use]
+    pub fn identities(&self) -> Arc<Identities> {
+        Arc::clone(self.tables.labels.get())
+    }
+
+    /// Publishes the names of this host's containers. What there is no room for is left out.
+    pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
+        let published = self.own_shards(RecordKind::NAMES, MAX_NAME_SHARDS, NamesBody::decode);
+        let pieces = overlay_wire::gossip::names::place(&published, names);
+        // A piece of acceptable names within its room always encodes.
+        let bodies = pieces
+            .iter()
+            .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        self.update_shards(RecordKind::NAMES, bodies.collect(), now);
+        self.settle_routes();
+    }
+
+    /// The names that members published for containers of theirs: only addresses that the member owns. Several members may have
+    /// containers of one name, so each adds only a few addresses to it in each network.
+    #[must_use]
+    pub fn names(&self) -> BTreeMap<HostId, ContainerNames> {
+        names::collect(&self.transport.peers, &self.store, self.tables.rib(), self.tables.networks.get())
+    }
+
+    /// Publishes this host's instances; how many there was no room for.
+    pub fn publish_services(&mut self, instances: &BTreeMap<String, Instance>, now: Instant) -> usize {
+        let before = self.own_shards(RecordKind::SERVICES, MAX_SERVICE_SHARDS, ServicesBody::decode);
+        let (pieces, left_out) = ServicesBody::place(before, instances);
+        // A piece of acceptable instances within its room always encodes.
+        let bodies = pieces
+            .iter()
+            .map(|piece| if piece.instances.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        let bodies: Vec<Vec<u8>> = bodies.collect();
+        self.publish_pieces(RecordKind::SERVICES, bodies, now);
+        left_out
+    }
+
+    /// Publishes what this host says services are, `copies` of them for other hosts, and where it is itself; how many services there
+    /// was no room for.
+    pub fn publish_definitions(
+        &mut self,
+        place: &Place,
+        services: &BTreeMap<String, Said>,
+        copies: &BTreeSet<String>,
+        now: Instant,
+    ) -> usize {
+        let before = self.own_shards(RecordKind::DEFINITIONS, MAX_DEFINITION_SHARDS, DefinitionsBody::decode);
+        let (mut pieces, mut left_out) = DefinitionsBody::place(before.clone(), place, services, copies);
+        if left_out > 0 && !copies.is_empty() {
+            // What was said here comes before what is kept for others.
+            let own = services.iter().filter(|(name, _)| !copies.contains(*name));
+            let own = own.map(|(name, said)| (name.clone(), said.clone())).collect();
+            (pieces, left_out) = DefinitionsBody::place(before, place, &own, &BTreeSet::new());
+        }
+        let bodies =
+            pieces.iter().map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        let bodies: Vec<Vec<u8>> = bodies.collect();
+        self.publish_pieces(RecordKind::DEFINITIONS, bodies, now);
+        left_out
+    }
+
+    /// What each member says of services.
+    pub fn services(&mut self) -> BTreeMap<HostId, Arc<HeardServices>> {
+        let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
+        self.service_cache.read(sources, self.tables.rib())
+    }
+
+    /// Which services a host may run, by its certificate; `None`: all.
+    #[must_use]
+    pub fn service_patterns(&self, host: HostId) -> Option<&str> {
+        services::patterns(&self.trust, &self.transport.peers, host)
+    }
+
+    /// Whether a host may say what services are, for the whole cluster.
+    #[must_use]
+    pub fn may_define_services(&self, host: HostId) -> bool {
+        self.trust.may_define_services(&self.transport.peers, host)
+    }
+
+    /// Publishes the records of one kind whose bodies changed, and tells near members at once.
+    fn publish_pieces(&mut self, kind: RecordKind, mut bodies: Vec<Vec<u8>>, now: Instant) {
+        let published = self.store.of_kind(self.local.host, kind).count();
+        bodies.resize_with(bodies.len().max(published), Vec::new);
+        let changed = self.update_shards(kind, bodies, now);
+        labels::send_at_once(&mut self.transport, &changed);
+    }
+
+    /// The decoded shards of one kind that this host has published; a withdrawn shard is empty.
+    fn own_shards<B: Default, E>(
+        &self,
+        kind: RecordKind,
+        max_shards: usize,
+        decode: fn(&[u8]) -> Result<B, E>,
+    ) -> Vec<B> {
+        let records =
+            (0..max_shards as u16).map_while(|shard| self.store.get(&RecordKey { shard, ..self.local.key(kind) }));
+        records.map(|record| decode(&record.body).unwrap_or_default()).collect()
+    }
+}

@@ -1,0 +1,235 @@
+//! Takes each datagram to the parts that it concerns.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::envelope::Envelope;
+use overlay_wire::gossip::message::DIGEST_BUCKETS;
+use overlay_wire::gossip::{Message, PlainStatus};
+
+use crate::crypto::Sealed;
+use crate::gossip::spread::VersionList;
+use crate::gossip::view::{DownReason, GossipEvent, MemberState};
+use crate::gossip::{Gossip, detect, paths, sources, spread, verdicts};
+
+impl Gossip {
+    /// Takes a datagram from the underlay; what does not authenticate is counted and answered with silence.
+    pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Instant) {
+        self.handle_datagram_to(None, from, bytes, now);
+    }
+
+    /// As [`Self::handle_datagram`], for a host with several addresses: `own` is the one that the datagram came to. An answer
+    /// leaves from there, and so does all that goes to where the member sent its newest datagram from.
+    pub fn handle_datagram_to(&mut self, own: Option<IpAddr>, from: SocketAddr, bytes: &[u8], now: Instant) {
+        self.transport.begin_datagram(own);
+        let from = match from.ip().to_canonical() {
+            ip @ IpAddr::V4(_) => SocketAddr::new(ip, from.port()),
+            IpAddr::V6(_) => from,
+        };
+        match Envelope::parse(bytes) {
+            Err(_) => self.transport.outbox.counters.malformed += 1,
+            Ok(Envelope::Sealed { header, tag, nonce, ciphertext }) => {
+                self.handle_sealed(from, tag, &Sealed { header, nonce, ciphertext }, now);
+            }
+            Ok(Envelope::Introduce { header, ephemeral, nonce, ciphertext }) => {
+                self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
+            }
+            Ok(Envelope::Join { .. }) => self.handle_join(from, bytes, now),
+            // A joiner has its own machine; a member has asked for nothing.
+            Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,
+            Ok(Envelope::IntroduceAck { header, tag, box_key, nonce, ciphertext }) => {
+                self.handle_introduce_ack(from, tag, &box_key, &Sealed { header, nonce, ciphertext }, now);
+            }
+        }
+        self.settle_in_time(now);
+        self.transport.peers.settle_timers();
+    }
+
+    fn handle_sealed(&mut self, from: SocketAddr, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) {
+        let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
+        self.transport.heard_from(host, from, now);
+        let message = Message::decode(&opened.message);
+        // Path probes and their answers look at another path than the one in use.
+        let moves = !matches!(message, Ok(Message::PathProbe { .. } | Message::PathAck { .. }));
+        if opened.is_newest && moves {
+            paths::follow(&mut self.transport, host, from, now);
+        }
+        match message {
+            Ok(message) => self.handle_message(host, from, message, now),
+            Err(_) => self.transport.outbox.counters.unknown_message += 1,
+        }
+    }
+
+    fn handle_message(&mut self, host: HostId, from: SocketAddr, message: Message, now: Instant) {
+        let is_answer = matches!(message, Message::Ack { .. } | Message::PathAck { .. });
+        let transport = &mut self.transport;
+        match message {
+            Message::Probe { nonce, plain } => detect::handle_probe(transport, host, from, nonce, plain),
+            Message::Ack { nonce, plain, observed } => self.handle_ack(host, from, nonce, plain, observed, now),
+            Message::IndirectProbe { nonce, target } => {
+                self.detector.handle_indirect_probe(transport, host, nonce, target, now)
+            }
+            Message::IndirectAck { nonce, target } => detect::handle_indirect_ack(&mut transport.peers, nonce, target),
+            Message::Digest(hashes) => self.handle_digest(host, &hashes, now),
+            Message::Versions { bucket, after, through, entries } => {
+                let list = VersionList { bucket, after, through, entries };
+                spread::handle_versions(transport, &self.store, &self.trust, host, &list, now);
+            }
+            Message::Want(keys) => spread::handle_want(transport, &self.store, host, &keys, now),
+            Message::Records(records) => {
+                records.into_iter().for_each(|record| self.accept_record(record, now));
+            }
+            Message::Suspect { host: suspect } => detect::handle_suspect(transport, suspect, now),
+            Message::Leave => {
+                transport.member_down(host, DownReason::Left, now);
+                return;
+            }
+            Message::VerdictRequest { .. } => self.handle_verdict_request(host, now),
+            Message::Verdicts { version, entries } => {
+                self.verdicts.handle_verdicts(transport, &self.store, host, version, entries, now)
+            }
+            Message::ClockRequest { nonce } => transport.outbox.emit(GossipEvent::ClockAsked { host, nonce }),
+            Message::Clock { nonce, unix_ms } => {
+                self.questions.handle_clock(&mut transport.outbox, host, nonce, unix_ms, now)
+            }
+            Message::TraceRequest { nonce, packet } => {
+                transport.outbox.emit(GossipEvent::TraceAsked { host, nonce, packet })
+            }
+            Message::Trace { nonce, answer } => {
+                self.questions.handle_trace(&mut transport.outbox, host, nonce, answer, now)
+            }
+            Message::CertificateRequest { nonce } => {
+                let (sources, outbox) = sources::split(transport, &self.store, &self.publisher, &self.trust);
+                self.issuer.handle_certificate_request(sources, outbox, host, nonce, now);
+            }
+            Message::Regrant(request) => {
+                self.issuer.handle_regrant(&transport.peers, &mut transport.outbox, host, request, now)
+            }
+            Message::PathProbe { nonce } => paths::handle_path_probe(transport, host, from, nonce),
+            Message::PathAck { nonce, observed } => {
+                if paths::handle_path_ack(transport, host, from, nonce, observed, now) {
+                    self.note_observed(host, observed, now);
+                }
+            }
+            Message::Certificate { nonce, certificate } => self.handle_certificate(nonce, *certificate, now),
+        }
+        if !is_answer {
+            self.transport.prompt_probe(host, now);
+        }
+    }
+
+    /// Checks an INTRODUCE and answers it; everything that fails is met with silence.
+    fn handle_introduce(&mut self, from: SocketAddr, ephemeral: &[u8; 32], sealed: &Sealed<'_>, now: Instant) {
+        if !self.contacts.allow_introduce(&self.transport, from, now) {
+            self.transport.outbox.counters.rate_limited += 1;
+            return;
+        }
+        let opened = self.contacts.open_introduce(&self.transport.peers, self.trust.revoked(), from, ephemeral, sealed);
+        let Some((introducer, content)) = opened else {
+            self.transport.outbox.counters.unauthenticated += 1;
+            return;
+        };
+        // The certificate comes first, because it makes an unknown host a member.
+        if let Some(certificate) = content.certificate {
+            self.accept_record(certificate, now);
+        }
+        if !introducer.accept(&mut self.transport, now) {
+            return;
+        }
+        self.accept_record(content.record, now);
+        self.contacts.answer_introduce(&mut self.transport, &self.store, &introducer);
+        self.transport.heard_from(introducer.host, from, now);
+        self.transport.move_endpoint(introducer.host, from);
+        self.transport.prompt_probe(introducer.host, now);
+    }
+
+    /// Takes the answer to one of our INTRODUCEs.
+    fn handle_introduce_ack(
+        &mut self,
+        from: SocketAddr,
+        tag: [u8; 8],
+        box_key: &[u8; 32],
+        sealed: &Sealed<'_>,
+        now: Instant,
+    ) {
+        let Some((host, content, sent)) = self.contacts.open_ack(&mut self.transport, tag, box_key, sealed) else {
+            return;
+        };
+        self.accept_record(content.record, now);
+        let Some(peer) = self.transport.peers.get_mut(&host) else { return };
+        // One answer per INTRODUCE: a copy finds no pending entry any more.
+        peer.contact.pending.clear();
+        peer.measure(now.saturating_duration_since(sent));
+        if peer.endpoint != Some(from) {
+            // What is under way goes to an address that is left.
+            peer.probe = None;
+        }
+        self.note_observed(host, content.observed, now);
+        self.transport.heard_from(host, from, now);
+        self.transport.move_endpoint(host, from);
+        self.member_answers(host, now);
+        self.transport.prompt_probe(host, now);
+    }
+
+    /// A JOIN is the issuer's business; here only its rate is checked.
+    fn handle_join(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
+        if !self.issuer.is_issuer() || self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now) {
+            self.transport.outbox.counters.unknown_sender += 1;
+        } else if self.contacts.allow_join(from, now) {
+            self.transport.outbox.emit(GossipEvent::JoinReceived { from, datagram: datagram.to_vec() });
+        } else {
+            self.transport.outbox.counters.rate_limited += 1;
+        }
+    }
+
+    fn handle_ack(
+        &mut self,
+        host: HostId,
+        from: SocketAddr,
+        nonce: u64,
+        plain: PlainStatus,
+        observed: Option<SocketAddr>,
+        now: Instant,
+    ) {
+        detect::note_plain(&mut self.transport, host, plain);
+        if let Some(round_trip) = self.questions.handle_ack(host, nonce, now) {
+            self.member_answers(host, now);
+            self.transport.outbox.emit(GossipEvent::CheckAnswered { host, round_trip });
+            return;
+        }
+        let Some(round) = self.detector.handle_ack(&mut self.transport, host, from, nonce, now) else { return };
+        self.note_observed(host, observed, now);
+        self.member_answers(host, now);
+        round.finish(&mut self.transport, now);
+        spread::answer_wants(&mut self.transport, &self.store, host, now);
+    }
+
+    /// A member answered something only it could have received from us: it is up.
+    fn member_answers(&mut self, host: HostId, now: Instant) {
+        let Some(was) = detect::mark_up(&mut self.transport, host, now) else { return };
+        self.trust.hand_over_authority(&mut self.transport, &self.store, host);
+        self.spreader.greet(&mut self.transport, &self.store, host, now);
+        if was == MemberState::Down {
+            self.contacts.seek_others(&mut self.transport, now);
+        }
+    }
+
+    /// Answers a digest with the version lists of the buckets that differ.
+    pub(in crate::gossip) fn handle_digest(&mut self, host: HostId, theirs: &[u64; DIGEST_BUCKETS], now: Instant) {
+        if self.store.digest() == theirs {
+            self.issuer.digest_matched(&self.transport.peers);
+        } else {
+            self.spreader.handle_digest(&mut self.transport, &self.store, host, theirs, now);
+        }
+    }
+
+    /// Tells a member what became of its prefixes.
+    pub(in crate::gossip) fn handle_verdict_request(&mut self, host: HostId, now: Instant) {
+        self.settle_in_time(now);
+        // While the routes are behind the records there is no answer; the member asks again.
+        if !self.tables.is_stale() {
+            verdicts::answer_request(&mut self.transport, &self.store, self.tables.rib(), host);
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Adding and removing members, by configuration and by certificate.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
+use overlay_wire::membership::SignedCertificate;
+use overlay_wire::membership::certificate::decode_certificate_body;
+
+use crate::cluster::MAX_MEMBERS;
+use crate::gossip::config::{GossipError, StaticMember};
+use crate::gossip::membership::{Authority, Introduction, Standing};
+use crate::gossip::peer::Peer;
+use crate::gossip::spread::urgency;
+use crate::gossip::validation::is_valid_body;
+use crate::gossip::view::GossipEvent;
+use crate::gossip::{Gossip, membership};
+use crate::identity::IdentityPublic;
+
+/// The pause between the first contacts with two members at start.
+const START_SPACING: Duration = Duration::from_millis(2);
+
+impl Gossip {
+    /// Replaces the member list and grants, as after a reload; records of hosts that are members no more are forgotten.
+    ///
+    /// # Errors
+    /// When there are too many members; nothing changes then.
+    pub fn set_members(&mut self, members: Vec<StaticMember>, now: Instant) -> Result<(), GossipError> {
+        if members.len() > MAX_MEMBERS {
+            return Err(GossipError::TooManyMembers { count: members.len(), max: MAX_MEMBERS });
+        }
+        let mut wanted: BTreeMap<HostId, StaticMember> =
+            members.into_iter().map(|member| (member.host_id(), member)).collect();
+        wanted.remove(&self.local.host);
+        wanted.retain(|host, _| !self.trust.revoked().contains(host));
+        let is_gone = |peer: &&Peer| peer.authority == Authority::Static && !wanted.contains_key(&peer.host);
+        let gone: Vec<HostId> = self.transport.peers.values().filter(is_gone).map(|peer| peer.host).collect();
+        // Whoever also has a certificate stays by that.
+        for host in gone {
+            if !self.fall_back_to_certificate(host) {
+                self.remove_member(host);
+            }
+        }
+        // Each host begins behind its own id: otherwise all would contact the lowest one first, in one instant.
+        let behind = wanted.split_off(&self.local.host);
+        let mut first_contact = now;
+        for (host, member) in behind.into_iter().chain(wanted) {
+            match self.transport.peers.get_mut(&host) {
+                Some(peer) => {
+                    let moved = peer.member.endpoints != member.endpoints;
+                    peer.member = member;
+                    peer.authority = Authority::Static;
+                    peer.standing = Standing::Full;
+                    if moved && !peer.state.is_reachable() {
+                        peer.seek(now);
+                    }
+                }
+                None => {
+                    self.transport.peers.insert(host, Peer::new(member, Authority::Static, now, first_contact));
+                    first_contact += START_SPACING;
+                }
+            }
+        }
+        self.transport.refresh_endpoints();
+        self.tables.invalidate();
+        self.settle_standing(now);
+        self.settle_routes();
+        Ok(())
+    }
+
+    /// Forgets a host that is no member any more: records, keys, channel, and what was done for it.
+    pub(super) fn remove_member(&mut self, host: HostId) {
+        self.transport.remove_member(host);
+        self.store.remove_owner(host);
+        self.detector.forget(host);
+        self.questions.forget(host);
+        self.reflexive.forget(host);
+        self.tables.invalidate();
+    }
+
+    /// Takes a record of a host that is not known: by a certificate that verifies it becomes a member.
+    pub(super) fn admit_by_certificate(&mut self, record: Record, now: Instant) -> bool {
+        let Ok(certificate) = decode_certificate_body(&record.body) else { return false };
+        let Ok(identity) = self.trust.verify(&certificate) else { return false };
+        let signed = record.signed_bytes(&self.local.cluster);
+        if identity.host_id() != record.key.owner
+            || !is_valid_body(&record)
+            || identity.verify(&signed, &record.signature).is_err()
+            || !self.add_member(certificate, identity, Vec::new(), now)
+        {
+            return false;
+        }
+        let key = record.key;
+        self.store.merge(record);
+        self.spread(key, now);
+        true
+    }
+
+    /// Adds a member whose certificate was verified, unless it is revoked or the table is full.
+    fn add_member(
+        &mut self,
+        certificate: SignedCertificate,
+        identity: IdentityPublic,
+        hints: Vec<SocketAddr>,
+        now: Instant,
+    ) -> bool {
+        let host = identity.host_id();
+        let is_full = self.transport.peers.len() >= MAX_MEMBERS && !self.transport.peers.contains_key(&host);
+        if host == self.local.host || is_full || self.trust.revoked().contains(&host) {
+            return false;
+        }
+        if let Some(peer) = self.transport.peers.get_mut(&host) {
+            // An introduction is as old as this host's membership, and its records are newer.
+            peer.add_older_hints(hints);
+            return true;
+        }
+        let certificate = self.trust.certificate_in_force(host, certificate);
+        let (name, allow) = (certificate.certificate.name.clone(), certificate.certificate.grants.clone());
+        let member = StaticMember { name, identity, endpoints: Vec::new(), allow };
+        let mut peer = Peer::new(member, Authority::Certificate(Box::new(certificate)), now, now);
+        peer.add_hints(hints);
+        self.transport.peers.insert(host, peer);
+        self.transport.outbox.emit(GossipEvent::MemberAdded { host });
+        self.settle_standing(now);
+        self.tables.invalidate();
+        true
+    }
+
+    pub(super) fn introduce_member(&mut self, introduction: Introduction, now: Instant) {
+        let verified = self.trust.verify(&introduction.certificate);
+        if let Ok(identity) = verified {
+            self.add_member(introduction.certificate, identity, introduction.endpoints, now);
+        }
+    }
+
+    /// Takes records of an earlier run: authorities first, then members, then the rest; of HOST records the addresses.
+    pub(super) fn remember(&mut self, mut records: Vec<Record>, now: Instant) {
+        records.sort_by_key(|record| (urgency(record.key), record.key));
+        // A successor may stand before the authority that names it: as many rounds as there are authorities.
+        let of_authority = records.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY);
+        let rounds = of_authority.map(|record| record.key.owner).collect::<BTreeSet<_>>().len();
+        for _ in 1..rounds {
+            let of_authority = records.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY);
+            of_authority.cloned().collect::<Vec<_>>().into_iter().for_each(|record| self.accept_authority(record, now));
+        }
+        for record in records {
+            if record.key.kind != RecordKind::HOST {
+                self.accept_record(record, now);
+            } else if let Ok(body) = HostBody::decode(&record.body)
+                && let Some(peer) = self.transport.peers.get_mut(&record.key.owner)
+            {
+                peer.add_hints(body.endpoints);
+            }
+        }
+    }
+
+    /// A record that bears on membership was stored.
+    pub(super) fn note_membership_record(&mut self, key: RecordKey, now: Instant) {
+        match key.kind {
+            RecordKind::CERTIFICATE => {
+                let is_certified =
+                    self.transport.peers.get(&key.owner).is_some_and(|peer| peer.authority != Authority::Static);
+                if is_certified {
+                    self.fall_back_to_certificate(key.owner);
+                    self.settle_standing(now);
+                    self.settle_policy();
+                }
+            }
+            RecordKind::POLICY => self.settle_policy(),
+            RecordKind::REISSUED => self.note_reissued(key, now),
+            _ => {}
+        }
+    }
+
+    /// Lets a member rest on the certificate in its record; `false` when there is none that counts.
+    fn fall_back_to_certificate(&mut self, host: HostId) -> bool {
+        let counts = membership::fall_back_to_certificate(&mut self.transport.peers, &self.store, &self.trust, host);
+        if counts {
+            self.tables.invalidate();
+        }
+        counts
+    }
+
+    /// Derives trust and revocations anew from what is stored, and drops whoever they take out.
+    pub(super) fn settle_trust(&mut self, now: Instant) {
+        if !self.trust.refresh(&mut self.store) {
+            return;
+        }
+        for host in self.trust.excluded_members(&self.transport.peers) {
+            // Its routes go with it at once, however many members there are.
+            self.tables.skip_pause(now);
+            self.remove_member(host);
+            self.trust.forget(host);
+            self.transport.outbox.emit(GossipEvent::MemberRevoked { host });
+        }
+        self.transport.refresh_endpoints();
+        self.trust.report_own_revocation(&mut self.transport.outbox);
+        self.transport.outbox.emit(GossipEvent::TrustChanged);
+        self.settle_standing(now);
+        self.settle_policy();
+    }
+
+    /// Judges every certificate by the wall clock.
+    pub(super) fn settle_standing(&mut self, now: Instant) {
+        if self.trust.judge_standings(&mut self.transport.peers, &mut self.transport.outbox, self.tables.rib(), now) {
+            self.tables.invalidate();
+            self.settle_policy();
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! The methods of [`Gossip`](super::Gossip): its interface, and the steps that involve more than one part.
+//!
+//! They fix the order in which parts are called and pass results from one to the next. State lives in the parts.
+
+mod certificates;
+mod containers;
+mod in_memory;
+mod inbound;
+mod members;
+mod policy;
+mod reachability;
+mod records;
+mod report;
+mod timers;

@@ -1,0 +1,67 @@
+//! The calls of the driver about the cluster's policy.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::RecordKind;
+use overlay_wire::membership::PolicyStatus;
+use overlay_wire::membership::policy::MAX_POLICY_SHARDS;
+
+use crate::gossip::config::GossipError;
+use crate::gossip::{Gossip, sources};
+use crate::policy::ClusterPolicy;
+
+impl Gossip {
+    /// Publishes a policy for the whole cluster; gives the hash of the text.
+    ///
+    /// # Errors
+    /// When this host lacks the right, the text is too long, or a higher revision is known.
+    pub fn publish_policy(&mut self, revision: u64, text: &str, now: Instant) -> Result<[u8; 32], GossipError> {
+        if !self.has_policy_right(self.local.host) {
+            return Err(GossipError::NoPolicyRight);
+        }
+        let (hash, bodies) = self.policy.shards(&self.trust, revision, text, now)?;
+        self.replace_shards(RecordKind::POLICY, bodies, MAX_POLICY_SHARDS, now);
+        self.settle_policy();
+        self.settle_routes();
+        Ok(hash)
+    }
+
+    /// The revision of a change that is made now: behind all that were published, but for those that cannot have been reached.
+    #[must_use]
+    pub fn next_policy_revision(&self, now: Instant) -> u64 {
+        self.policy.next_revision(self.sources(), now)
+    }
+
+    /// The cluster's policy: the greatest (revision, hash) of which every piece is known.
+    #[must_use]
+    pub fn policy(&self) -> Option<&ClusterPolicy> {
+        self.policy.get()
+    }
+
+    /// Whether a host, this one included, may write the cluster's policy now.
+    #[must_use]
+    pub fn has_policy_right(&self, host: HostId) -> bool {
+        self.trust.may_write_policy(&self.transport.peers, host)
+    }
+
+    /// Tells all members what became of the cluster's policy here.
+    pub fn publish_policy_status(&mut self, status: PolicyStatus, now: Instant) {
+        self.publish(self.local.key(RecordKind::POLICY_STATUS), status.encode(), now);
+        self.settle_routes();
+    }
+
+    /// What each member, this host included, made of the cluster's policy.
+    #[must_use]
+    pub fn policy_statuses(&self) -> BTreeMap<HostId, PolicyStatus> {
+        let of_kind = self.store.iter().filter(|record| record.key.kind == RecordKind::POLICY_STATUS);
+        of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?))).collect()
+    }
+
+    /// Puts together what is complete, and takes it over where it is greater than what counts.
+    pub(super) fn settle_policy(&mut self) {
+        let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
+        self.policy.update(sources, outbox);
+    }
+}

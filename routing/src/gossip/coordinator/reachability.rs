@@ -1,0 +1,106 @@
+//! The calls of the driver about reaching members: addresses, probes on demand, and leaving.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::{Message, PlainStatus, TraceAnswer, TracedPacket};
+
+use crate::gossip::paths::DataPath;
+use crate::gossip::reflexive::ReflexiveUse;
+use crate::gossip::{Gossip, detect, paths};
+
+impl Gossip {
+    /// Says what this host thinks of carrying a member's packets without encryption; sent along with probes.
+    pub fn set_plain_status(&mut self, member: HostId, plain: PlainStatus, now: Instant) {
+        detect::set_plain_status(&mut self.transport, member, plain, now);
+    }
+
+    /// Asks every member for an answer right now, as after an address change of this host. The kernel chooses from where.
+    pub fn probe_now(&mut self, now: Instant) {
+        detect::probe_now(&mut self.transport, now);
+    }
+
+    /// Tells every reachable member that this host is stopping.
+    pub fn leave(&mut self, _now: Instant) {
+        let hosts: Vec<HostId> =
+            self.transport.peers.values().filter(|peer| peer.state.is_reachable()).map(|peer| peer.host).collect();
+        hosts.into_iter().for_each(|host| self.transport.send(host, &Message::Leave));
+    }
+
+    /// Replaces where members by certificate are said to be reached, as `endpoint` says of members in the configuration. Those
+    /// that do not answer are tried there at once.
+    pub fn set_endpoints(&mut self, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
+        paths::set_endpoints(&mut self.transport, given, now);
+    }
+
+    /// Says what the data path to a member found; to be called about once a second. While gossip gets through and packets
+    /// do not, the member's other addresses are tried, and the first that answers is used.
+    pub fn note_data_path(&mut self, member: HostId, found: DataPath, now: Instant) {
+        paths::note_data_path(&mut self.transport, member, found, now);
+    }
+
+    /// Asks a member for an answer right now: by a probe where the two share keys, and by first contact where it is not
+    /// reachable. [`GossipEvent::CheckAnswered`] or [`GossipEvent::MemberUp`] follows when it answers.
+    pub fn check(&mut self, member: HostId, now: Instant) {
+        self.questions.check(&mut self.transport, member, now);
+    }
+
+    /// Asks a member what its clock says; false when it cannot be reached. [`GossipEvent::ClockTold`] follows.
+    pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
+        self.questions.ask_clock(&mut self.transport, member, now)
+    }
+
+    /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceTold`]
+    /// with the same nonce follows.
+    pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
+        self.questions.ask_trace(&mut self.transport, member, packet, now)
+    }
+
+    /// Answers [`GossipEvent::TraceAsked`].
+    pub fn tell_trace(&mut self, member: HostId, nonce: u64, answer: TraceAnswer) {
+        self.transport.send(member, &Message::Trace { nonce, answer });
+    }
+
+    /// Answers [`GossipEvent::ClockAsked`] with this host's wall clock, in milliseconds since 1970.
+    pub fn tell_clock(&mut self, member: HostId, nonce: u64, unix_ms: u64) {
+        self.transport.send(member, &Message::Clock { nonce, unix_ms });
+    }
+
+    /// Says which addresses are this host's own, and whether others at which members see it are to be published. What
+    /// members reported before an address changed is forgotten.
+    pub fn set_local_addresses(&mut self, local: BTreeSet<IpAddr>, wanted: ReflexiveUse, now: Instant) {
+        if self.reflexive.set_local(local, wanted) {
+            self.publish_host(now);
+        }
+    }
+
+    /// Whether members see this host at an address that is not its own.
+    #[must_use]
+    pub fn is_behind_nat(&self) -> bool {
+        self.reflexive.is_behind_nat()
+    }
+
+    /// Addresses at which members see this host and which are not its own, as far as they are believed: at most one per
+    /// family.
+    #[must_use]
+    pub fn outside_endpoints(&self) -> &[SocketAddr] {
+        self.reflexive.endpoints()
+    }
+
+    /// Remembers under which address a member sees us.
+    pub(in crate::gossip) fn note_observed(&mut self, host: HostId, observed: Option<SocketAddr>, now: Instant) {
+        let (Some(address), Some(peer)) = (observed, self.transport.peers.get_mut(&host)) else { return };
+        peer.observed = Some(address);
+        self.reflexive.observe(host, address, &self.publisher.own().endpoints, self.tables.rib(), now);
+    }
+
+    /// Publishes what is believed now, when it changed.
+    pub(in crate::gossip) fn settle_reflexive(&mut self, now: Instant) {
+        let own = &self.publisher.own().endpoints;
+        if self.reflexive.update(&self.transport.peers, &mut self.transport.outbox, own, now) {
+            self.publish_host(now);
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! What follows when a record is published here or arrives from a member.
+
+use std::time::{Duration, Instant};
+
+use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
+
+use crate::gossip::config::{GossipError, OwnHost};
+use crate::gossip::publish::Returned;
+use crate::gossip::store::{Freshness, Merge};
+use crate::gossip::validation::is_valid_body;
+use crate::gossip::verdicts::is_judged;
+use crate::gossip::view::GossipEvent;
+use crate::gossip::{Gossip, membership, paths, sources};
+use crate::rib::ForeignPrefixes;
+
+/// Members are asked this soon about a new record, which gives its push time to arrive.
+const FIRST_QUESTION: Duration = Duration::from_millis(100);
+
+impl Gossip {
+    /// Replaces the foreign peers' prefixes.
+    pub fn set_foreign(&mut self, foreign: Vec<ForeignPrefixes>, _now: Instant) {
+        self.tables.set_foreign(foreign);
+        self.settle_routes();
+    }
+
+    /// Replaces what this host says about itself and publishes it when it differs.
+    ///
+    /// # Errors
+    /// When the record does not fit; nothing changes then.
+    pub fn set_own_host(&mut self, own: OwnHost, now: Instant) -> Result<(), GossipError> {
+        let body = self.host_body(&own)?;
+        self.publisher.set_own(own);
+        self.tables.invalidate();
+        self.publish(self.local.key(RecordKind::HOST), body, now);
+        self.settle_routes();
+        Ok(())
+    }
+
+    /// Replaces the announced prefixes and publishes them when they differ.
+    ///
+    /// # Errors
+    /// When there are more than 46; nothing changes then.
+    pub fn announce(&mut self, routes: Vec<RouteAnnouncement>, now: Instant) -> Result<(), GossipError> {
+        let body = self.publisher.announce(routes)?;
+        self.tables.invalidate();
+        self.publish(self.local.key(RecordKind::ROUTES), body, now);
+        self.settle_routes();
+        Ok(())
+    }
+
+    /// The body of our HOST record.
+    pub(in crate::gossip) fn host_body(&self, own: &OwnHost) -> Result<Vec<u8>, GossipError> {
+        self.publisher.host_body(own, &self.reflexive, self.trust.certificate())
+    }
+
+    /// Publishes the HOST record anew; one that is too large with the addresses seen from outside goes without them.
+    pub(super) fn publish_host(&mut self, now: Instant) {
+        if let Ok(body) = self.host_body(self.publisher.own()) {
+            self.publish(self.local.key(RecordKind::HOST), body, now);
+        }
+    }
+
+    /// Publishes a record of ours when its body differs from what is published.
+    pub(in crate::gossip) fn publish(&mut self, key: RecordKey, body: Vec<u8>, now: Instant) {
+        let Some(version) = self.publisher.publish(&mut self.store, key, body) else { return };
+        if is_judged(key.kind) {
+            self.verdicts.restart(&mut self.transport.peers, version, now);
+            self.next_tick = self.next_tick.min(now + FIRST_QUESTION);
+        }
+        self.tables.record_changed(key.kind);
+        self.spread(key, now);
+    }
+
+    /// Publishes the shards of one kind, and withdraws those from the end of `bodies` up to `max_shards`.
+    pub(super) fn replace_shards(&mut self, kind: RecordKind, bodies: Vec<Vec<u8>>, max_shards: usize, now: Instant) {
+        let used = bodies.len() as u16;
+        for (shard, body) in (0..).zip(bodies) {
+            self.publish(RecordKey { shard, ..self.local.key(kind) }, body, now);
+        }
+        for shard in used..max_shards as u16 {
+            let key = RecordKey { shard, ..self.local.key(kind) };
+            if self.store.get(&key).is_some_and(|held| !held.is_withdrawal()) {
+                self.publish(key, Vec::new(), now);
+            }
+        }
+    }
+
+    /// Publishes the shards of one kind, except empty ones that never existed. Returns the records that changed.
+    pub(super) fn update_shards(&mut self, kind: RecordKind, bodies: Vec<Vec<u8>>, now: Instant) -> Vec<Record> {
+        let mut changed = Vec::new();
+        for (shard, body) in (0..).zip(bodies) {
+            let key = RecordKey { shard, ..self.local.key(kind) };
+            let held = self.store.get(&key).map(|held| held.version);
+            if !body.is_empty() || held.is_some() {
+                self.publish(key, body, now);
+            }
+            changed.extend(self.store.get(&key).filter(|record| Some(record.version) != held).cloned());
+        }
+        changed
+    }
+
+    /// Queues a stored record for pushing and reports it.
+    pub(super) fn spread(&mut self, key: RecordKey, now: Instant) {
+        self.spreader.queue(key, self.transport.peers.len(), now);
+        self.transport.outbox.emit(GossipEvent::RecordChanged { key });
+    }
+
+    /// Takes a record from the network if it is valid and newer.
+    pub(in crate::gossip) fn accept_record(&mut self, record: Record, now: Instant) {
+        if record.key.owner == self.local.host {
+            self.own_record_came_back(record, now);
+            return;
+        }
+        if record.key.kind == RecordKind::AUTHORITY {
+            self.accept_authority(record, now);
+            return;
+        }
+        let Some(peer) = self.transport.peers.get(&record.key.owner) else {
+            if record.key.kind != RecordKind::CERTIFICATE || !self.admit_by_certificate(record, now) {
+                self.transport.outbox.counters.records_refused += 1;
+            }
+            return;
+        };
+        match self.store.freshness(&record) {
+            Freshness::Newer => {}
+            Freshness::Same => return self.spreader.pushed_by_others(&record.key),
+            Freshness::Older => return,
+        }
+        let signed = record.signed_bytes(&self.local.cluster);
+        if !is_valid_body(&record)
+            || !self.trust.is_acceptable_certificate(peer, &record)
+            || peer.member.identity.verify(&signed, &record.signature).is_err()
+        {
+            self.transport.outbox.counters.records_refused += 1;
+            return;
+        }
+        let key = record.key;
+        let is_host = record.key.kind == RecordKind::HOST;
+        if is_host {
+            paths::seek_moved(&mut self.transport.peers, &record, now);
+        }
+        if !self.merge(record) {
+            return;
+        }
+        if is_host {
+            self.transport.renew_pair(key.owner, self.store.host_body(key.owner), now);
+            membership::seek_newcomer(&mut self.transport.peers, key.owner, now);
+        }
+        self.note_membership_record(key, now);
+        self.tables.record_changed(key.kind);
+        self.spread(key, now);
+    }
+
+    /// Takes an authority record if an authority that counts signed it.
+    pub(super) fn accept_authority(&mut self, record: Record, now: Instant) {
+        match self.store.freshness(&record) {
+            Freshness::Newer => {}
+            Freshness::Same => return self.spreader.pushed_by_others(&record.key),
+            Freshness::Older => return,
+        }
+        if !self.trust.is_genuine_authority(&record) {
+            self.transport.outbox.counters.records_refused += 1;
+            return;
+        }
+        let key = record.key;
+        if !self.merge(record) {
+            return;
+        }
+        self.spread(key, now);
+        self.settle_trust(now);
+    }
+
+    /// Merges a verified record and reports an equivocation. Returns whether the record was stored.
+    fn merge(&mut self, record: Record) -> bool {
+        let (key, version) = (record.key, record.version);
+        match self.store.merge(record) {
+            Merge::Stored => true,
+            Merge::Ignored => false,
+            Merge::Equivocation { stored } => {
+                self.transport.outbox.emit(GossipEvent::Equivocation { key, version });
+                stored
+            }
+        }
+    }
+
+    /// A record with our signature that we do not hold comes from an earlier run: continue above it.
+    fn own_record_came_back(&mut self, record: Record, now: Instant) {
+        let key = record.key;
+        match self.publisher.handle_returned(&mut self.store, &mut self.transport.outbox, record, now) {
+            Returned::Done => {}
+            Returned::Restored => {
+                self.note_membership_record(key, now);
+                self.transport.outbox.emit(GossipEvent::RecordChanged { key });
+            }
+            Returned::Overrule(body) => self.publish(key, body, now),
+        }
+    }
+
+    /// Rebuilds stale routes, in a burst of changes of a large cluster not for each one.
+    pub(super) fn settle_in_time(&mut self, now: Instant) {
+        if self.tables.take_turn(self.transport.peers.len(), now) {
+            self.settle_routes();
+        }
+    }
+
+    /// Rebuilds the routes if anything they follow from changed.
+    pub(in crate::gossip) fn settle_routes(&mut self) {
+        let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
+        if self.tables.rebuild(sources, outbox) {
+            self.refresh_published();
+        }
+    }
+
+    /// Takes over the endpoints members publish, without those inside the overlay: a tunnel must not lead into itself.
+    fn refresh_published(&mut self) {
+        let rib = self.tables.rib();
+        for peer in self.transport.peers.values_mut() {
+            let body = self.store.host_body(peer.host);
+            let endpoints = body.map(|body| body.endpoints).unwrap_or_default();
+            peer.published = endpoints
+                .into_iter()
+                .filter(|endpoint| {
+                    let ip = endpoint.ip();
+                    !ip.is_unspecified() && !ip.is_multicast() && !rib.is_in_subnet(ip)
+                })
+                .collect();
+        }
+        self.transport.refresh_endpoints();
+    }
+}

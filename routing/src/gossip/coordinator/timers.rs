@@ -1,0 +1,77 @@
+//! Runs each part when its deadline has come, and all of them once per protocol period.
+
+use std::time::{Duration, Instant};
+
+use crate::gossip::TICK;
+use crate::gossip::{Gossip, detect, paths, spread};
+
+/// A timer this late means that this process stood still.
+const STALL: Duration = Duration::from_secs(2);
+
+impl Gossip {
+    /// Does what is due: first contacts, probe rounds, pushes, and once a second the protocol period.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.transport.peers.settle_timers();
+        if self.poll_timeout().is_some_and(|due| now.saturating_duration_since(due) > STALL) {
+            detect::forgive_all(&mut self.transport.peers, now);
+            self.transport.peers.settle_timers();
+        }
+        let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
+        for host in self.transport.peers.due(now) {
+            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.probe.map(|probe| probe.deadline))) {
+                self.detector.probe_deadline(&mut self.transport, host, now);
+            }
+            let round =
+                self.transport.peers.get(&host).is_some_and(|peer| peer.probe.is_none() && due(peer.verification.next));
+            if round {
+                if let Some(peer) = self.transport.peers.get_mut(&host) {
+                    // Set again when the round fails; cleared for good when the member answers.
+                    peer.verification.next = Some(now + TICK);
+                }
+                self.transport.start_probe(host, now);
+            }
+            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.contact.next)) {
+                self.contacts.send_introduce(&mut self.transport, &self.store, host, now);
+            }
+        }
+        if due(self.spreader.poll_timeout()) {
+            self.spreader.push_tick(&mut self.transport, &self.store, now);
+        }
+        if self.next_tick <= now {
+            self.tick(now);
+        }
+        if due(self.verdicts.poll_timeout()) {
+            self.verdicts.tick(&mut self.transport, &self.publisher, now);
+        }
+        self.settle_in_time(now);
+        self.transport.peers.settle_timers();
+    }
+
+    /// When to call [`Self::handle_timeout`] next.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let timers = [
+            self.transport.peers.next_timer(),
+            self.spreader.poll_timeout(),
+            self.verdicts.poll_timeout(),
+            self.tables.poll_timeout(),
+            Some(self.next_tick),
+        ];
+        timers.into_iter().flatten().min()
+    }
+
+    /// One protocol period.
+    fn tick(&mut self, now: Instant) {
+        self.next_tick = now + TICK;
+        self.contacts.count_awaited(&self.transport.peers);
+        self.detector.probe_tick(&mut self.transport, now);
+        spread::digest_tick(&mut self.transport, &self.store);
+        self.verdicts.tick(&mut self.transport, &self.publisher, now);
+        self.settle_standing(now);
+        self.renewal_tick(now);
+        self.issuer.catch_up_tick(&self.transport.peers, now);
+        self.settle_reflexive(now);
+        paths::return_tick(&mut self.transport, now);
+        paths::keepalive_tick(&mut self.transport, &self.reflexive, &self.publisher.own().endpoints, now);
+    }
+}

@@ -1,0 +1,225 @@
+//! Labels of containers: published by the host they run on, believed where the host owns the address.
+//!
+//! A record goes to a few members at once when it is published, to the member that a flow begins towards, and from there
+//! the way of every record. A member that misses one asks for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::gossip::identities::Identities as Published;
+use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
+use overlay_wire::gossip::{IdentitiesBody, Labels, Message, Record, RecordKey, RecordKind};
+use overlay_wire::membership::Serial;
+use overlay_wire::{HostId, Prefix};
+
+use super::config::OwnHost;
+use super::membership::Authority;
+use super::networks::host_addresses;
+use super::outbox::Outbox;
+use super::peer::Peer;
+use super::sources::Sources;
+use super::spread::record_messages;
+use super::store::Store;
+use super::transport::Transport;
+use super::trust::Trust;
+use super::view::{GossipEvent, MemberState};
+use crate::identities::{HostIdentities, Identities};
+use crate::ownership::Owner;
+use crate::rib::{Claim, ClaimSource, Rib};
+
+/// Members that a new record goes to at once.
+const DIRECT_MEMBERS: usize = 16;
+/// The least pause between two questions to one member.
+const ASK_GAP: Duration = Duration::from_secs(1);
+
+/// What a host's labels follow from beside the routes: its records by shard, version and signature, and its certificate.
+type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
+
+/// The labels of all addresses in the overlay, with a cache per member.
+#[derive(Debug, Default)]
+pub(super) struct LabelTable {
+    all: Arc<Identities>,
+    members: BTreeMap<HostId, (Stamp, Arc<HostIdentities>)>,
+    own: Arc<HostIdentities>,
+    /// The labels of this host's containers, as the driver gave them.
+    published: Published,
+    /// Own addresses whose labels are not known yet.
+    awaited: BTreeSet<IpAddr>,
+    is_awaiting_changed: bool,
+    uncertain: Vec<Prefix>,
+}
+
+/// Which labels were sent to one member, and when it was asked for its own.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LabelExchange {
+    /// The versions of this host's IDENTITIES records sent to the member, by shard.
+    sent: BTreeMap<u16, u64>,
+    /// When the member was last asked for its own.
+    asked: Option<Instant>,
+}
+
+impl LabelTable {
+    pub(super) fn get(&self) -> &Arc<Identities> {
+        &self.all
+    }
+
+    /// Replaces the labels of this host's containers; they count from the next rebuild.
+    pub(super) fn set_own(&mut self, labels: &Published) {
+        self.published.clone_from(labels);
+    }
+
+    /// Replaces the own addresses whose labels are not known yet.
+    pub(super) fn set_awaited(&mut self, awaited: &BTreeSet<IpAddr>) {
+        self.is_awaiting_changed |= self.awaited != *awaited;
+        self.awaited.clone_from(awaited);
+    }
+
+    /// Puts together what members published, as far as they own the addresses.
+    pub(super) fn rebuild(&mut self, sources: Sources<'_>, rib: &Rib, routes_moved: bool, outbox: &mut Outbox) {
+        let Sources { own_host, peers, store, trust, .. } = sources;
+        let mut changed = routes_moved | std::mem::take(&mut self.is_awaiting_changed);
+        if routes_moved {
+            let of_member = |claim: &&Claim| {
+                matches!(claim.owner, Owner::Member(_)) && matches!(claim.source, ClaimSource::HostRecord { .. })
+            };
+            self.uncertain = rib.best().filter(of_member).map(|claim| claim.prefix).collect();
+        }
+        let before = self.members.len();
+        self.members.retain(|host, _| peers.get(host).is_some());
+        changed |= self.members.len() != before;
+        let mut refusals = Vec::new();
+        for peer in peers.values() {
+            let stamp = stamp_of(store, peer);
+            if !routes_moved && self.members.get(&peer.host).is_some_and(|(known, _)| *known == stamp) {
+                continue;
+            }
+            let (labels, refused) = labels_of(store, peer, rib);
+            let is_news = self.members.get(&peer.host).is_none_or(|(known, _)| *known != stamp);
+            if let Some(address) = refused.first().filter(|_| is_news) {
+                refusals.push((peer.host, *address, refused.len()));
+            }
+            self.members.insert(peer.host, (stamp, Arc::new(labels)));
+            changed = true;
+        }
+        let own = self.own_labels(own_host, trust);
+        if *self.own != own {
+            self.own = Arc::new(own);
+            changed = true;
+        }
+        if changed {
+            let members = self.members.iter().map(|(host, (_, of_host))| (Some(*host), Arc::clone(of_host)));
+            let hosts = members.chain([(None, Arc::clone(&self.own))]).collect();
+            let awaited = self.awaited.iter().map(|address| Prefix::host(*address));
+            let labels = Identities::new(hosts, self.uncertain.iter().copied().chain(awaited).collect());
+            if *self.all != labels {
+                self.all = Arc::new(labels);
+                outbox.emit(GossipEvent::IdentitiesChanged);
+            }
+        }
+
+        for (host, address, count) in refusals {
+            outbox.counters.identities_refused += count as u64;
+            outbox.emit(GossipEvent::IdentityRefused { host, address, count });
+        }
+    }
+
+    fn own_labels(&self, own_host: &OwnHost, trust: &Trust) -> HostIdentities {
+        let mut found: BTreeMap<IpAddr, Arc<Labels>> = self
+            .published
+            .iter()
+            .filter(|(address, _)| own_host.prefixes.iter().any(|prefix| prefix.contains(**address)))
+            .map(|(address, labels)| (*address, Arc::new(labels.clone())))
+            .collect();
+        let certificate = trust.certificate();
+        let of_host = Arc::new(certificate.map(|own| own.certificate.labels.clone()).unwrap_or_default());
+        found.extend(host_addresses(&own_host.prefixes).map(|address| (address, Arc::clone(&of_host))));
+        HostIdentities { addresses: found.into_iter().collect() }
+    }
+}
+
+/// Sends records of ours to the members that answer, a bounded number: in a small cluster to all.
+pub(super) fn send_at_once(transport: &mut Transport, records: &[Record]) {
+    let up = transport.peers.values().filter(|peer| peer.state == MemberState::Up);
+    let members: Vec<HostId> = up.take(DIRECT_MEMBERS).map(|peer| peer.host).collect();
+    for member in members {
+        send_records(transport, member, records.to_vec());
+    }
+}
+
+fn send_records(transport: &mut Transport, member: HostId, records: Vec<Record>) {
+    if let Some(peer) = transport.peers.get_mut(&member) {
+        peer.labels.sent.extend(records.iter().map(|record| (record.key.shard, record.version)));
+    }
+    record_messages(records).iter().for_each(|message| transport.send(member, message));
+}
+
+/// Sends a member the record with the labels of an address, unless it was sent before.
+pub(super) fn send_for_address(transport: &mut Transport, store: &Store, member: HostId, address: IpAddr) {
+    let shards = 0..MAX_IDENTITY_SHARDS as u16;
+    let records = shards
+        .map_while(|shard| store.get(&RecordKey { shard, owner: transport.host(), kind: RecordKind::IDENTITIES }));
+    let mut holding =
+        records.filter(|record| IdentitiesBody::decode(&record.body).is_ok_and(|body| body.contains(address)));
+    let Some(record) = holding.next().cloned() else { return };
+    let sent = transport.peers.get(&member).map(|peer| peer.labels.sent.get(&record.key.shard).copied());
+    if sent.is_some_and(|sent| sent != Some(record.version)) {
+        send_records(transport, member, vec![record]);
+    }
+}
+
+/// Asks a member for the labels of its containers, at most once a second.
+pub(super) fn request(transport: &mut Transport, member: HostId, now: Instant) {
+    let Some(peer) = transport.peers.get_mut(&member) else { return };
+    if peer.labels.asked.is_some_and(|asked| now.saturating_duration_since(asked) < ASK_GAP) {
+        return;
+    }
+    peer.labels.asked = Some(now);
+    let key = |shard| RecordKey { owner: member, kind: RecordKind::IDENTITIES, shard };
+    transport.send(member, &Message::Want((0..MAX_IDENTITY_SHARDS as u16).map(key).collect()));
+}
+
+fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
+    let stamp = |record: &Record| {
+        let mut signature = [0; 8];
+        signature.copy_from_slice(&record.signature[..8]);
+        (record.key.shard, record.version, signature)
+    };
+    let serial = match &peer.authority {
+        Authority::Static => None,
+        Authority::Certificate(certificate) => Some(certificate.certificate.serial),
+    };
+    (store.of_kind(peer.host, RecordKind::IDENTITIES).map(stamp).collect(), serial)
+}
+
+/// The labels of a member's addresses, and the addresses that it does not own or may not label.
+fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostIdentities, Vec<IpAddr>) {
+    let owner = Some(Owner::Member(peer.host));
+
+    let prefixes = store.host_body(peer.host).map(|body| body.prefixes).unwrap_or_default();
+    let hosts: BTreeSet<IpAddr> = host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner).collect();
+    let mut refused = Vec::new();
+    // An address that moves from one piece to another is in both for a moment: the newer record counts.
+    let mut found: BTreeMap<IpAddr, (u64, Arc<Labels>)> = BTreeMap::new();
+    for record in store.of_kind(peer.host, RecordKind::IDENTITIES).filter(|record| !record.is_withdrawal()) {
+        let Ok(body) = IdentitiesBody::decode(&record.body) else { continue };
+        for (labels, addresses) in body.groups() {
+            let labels = Arc::new(labels.clone());
+            for address in addresses {
+                if rib.owner(*address) != owner || hosts.contains(address) {
+                    refused.push(*address);
+                } else if found.get(address).is_none_or(|(version, _)| *version < record.version) {
+                    found.insert(*address, (record.version, Arc::clone(&labels)));
+                }
+            }
+        }
+    }
+    let of_host = match &peer.authority {
+        Authority::Static => Arc::default(),
+        Authority::Certificate(certificate) => Arc::new(certificate.certificate.labels.clone()),
+    };
+    found.extend(hosts.into_iter().map(|address| (address, (0, Arc::clone(&of_host)))));
+    let addresses = found.into_iter().map(|(address, (_, labels))| (address, labels)).collect();
+    (HostIdentities { addresses }, refused)
+}

@@ -1,0 +1,39 @@
+//! The keys and ids of this host. They do not change during a run, so all parts of gossip share them.
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::{Record, RecordKey, RecordKind};
+use rand_chacha::ChaCha20Rng;
+use x25519_dalek::{PublicKey, StaticSecret};
+
+use crate::identity::IdentityKey;
+
+/// Who this host is in this run.
+pub(super) struct LocalHost {
+    pub(super) identity: IdentityKey,
+    pub(super) host: HostId,
+    pub(super) cluster: [u8; 32],
+    pub(super) boot_epoch: u64,
+    pub(super) box_secret: StaticSecret,
+    pub(super) box_public: PublicKey,
+}
+
+impl LocalHost {
+    /// Draws the sealing keys of this run.
+    pub(super) fn new(identity: IdentityKey, cluster: [u8; 32], boot_epoch: u64, rng: &mut ChaCha20Rng) -> Self {
+        let box_secret = StaticSecret::random_from_rng(rng);
+        let box_public = PublicKey::from(&box_secret);
+        Self { host: identity.host_id(), identity, cluster, boot_epoch, box_secret, box_public }
+    }
+
+    /// The key of this host's first record of a kind.
+    pub(super) fn key(&self, kind: RecordKind) -> RecordKey {
+        RecordKey { owner: self.host, kind, shard: 0 }
+    }
+
+    /// Makes a record with this host's signature.
+    pub(super) fn sign(&self, key: RecordKey, version: u64, body: Vec<u8>) -> Record {
+        let mut record = Record { key, version, body, signature: [0; 64] };
+        record.signature = self.identity.sign(&record.signed_bytes(&self.cluster));
+        record
+    }
+}

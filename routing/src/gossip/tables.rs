@@ -1,0 +1,165 @@
+//! The tables that follow from records and configuration: routes, networks and labels.
+//!
+//! They are rebuilt together when they are stale. In a burst of changes one rebuild serves many of them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::gossip::{HostBody, RecordKind, RouteAnnouncement, RoutesBody};
+
+use super::labels::LabelTable;
+use super::limiter::{Bucket, Rate};
+use super::networks::NetworkTable;
+use super::outbox::Outbox;
+use super::sources::Sources;
+use super::view::GossipEvent;
+use crate::rib::{ClaimSource, ForeignPrefixes, LocalClaims, MemberClaims, Rib, RibInput};
+
+/// In clusters smaller than this every change of the routes counts at once, unless they never end.
+const SETTLES_AT_ONCE: u32 = 64;
+/// Rebuilds of the routes in such a cluster for which no pause is made.
+const SETTLE_RATE: Rate = Rate { per_second: 16, burst: 128 };
+/// Pause between two rebuilds of the routes, per member: a quarter of a second in the largest cluster.
+const SETTLE_GAP_PER_MEMBER: Duration = Duration::from_micros(250);
+
+/// The derived tables, and when they are rebuilt next.
+pub(super) struct Tables {
+    foreign: Vec<ForeignPrefixes>,
+    rib: Arc<Rib>,
+    pub(super) networks: NetworkTable,
+    pub(super) labels: LabelTable,
+    is_stale: bool,
+    /// Stale tables wait until this time, unless the driver itself made the change.
+    next_rebuild: Instant,
+    /// Limits the rebuilds without a pause in a small cluster.
+    rebuilds: Bucket,
+}
+
+impl Tables {
+    pub(super) fn new(foreign: Vec<ForeignPrefixes>, now: Instant) -> Self {
+        Self {
+            foreign,
+            rib: Arc::default(),
+            networks: NetworkTable::default(),
+            labels: LabelTable::default(),
+            is_stale: true,
+            next_rebuild: now,
+            rebuilds: Bucket::full(SETTLE_RATE, now),
+        }
+    }
+
+    pub(super) fn rib(&self) -> &Arc<Rib> {
+        &self.rib
+    }
+
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    /// When stale tables are due to be rebuilt.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.is_stale.then_some(self.next_rebuild)
+    }
+
+    pub(super) fn set_foreign(&mut self, foreign: Vec<ForeignPrefixes>) {
+        self.foreign = foreign;
+        self.is_stale = true;
+    }
+
+    /// Marks the tables as stale.
+    pub(super) fn invalidate(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Marks the tables as stale if they depend on records of this kind.
+    pub(super) fn record_changed(&mut self, kind: RecordKind) {
+        self.is_stale |= concerns_routes(kind);
+    }
+
+    /// Ends the pause before the next rebuild.
+    pub(super) fn skip_pause(&mut self, now: Instant) {
+        self.next_rebuild = now;
+    }
+
+    /// Whether a rebuild is due. If so, the pause before the next one begins.
+    pub(super) fn take_turn(&mut self, peer_count: usize, now: Instant) -> bool {
+        if !self.is_stale || now < self.next_rebuild {
+            return false;
+        }
+        let members = peer_count as u32;
+        let at_once = members < SETTLES_AT_ONCE && self.rebuilds.take(SETTLE_RATE, 1, now);
+        let gap = if at_once { Duration::ZERO } else { SETTLE_GAP_PER_MEMBER * members.max(SETTLES_AT_ONCE) };
+        self.next_rebuild = now + gap;
+        true
+    }
+
+    /// Rebuilds the tables if they are stale. Returns whether they were.
+    pub(super) fn rebuild(&mut self, sources: Sources<'_>, outbox: &mut Outbox) -> bool {
+        if !std::mem::take(&mut self.is_stale) {
+            return false;
+        }
+        let rib = Rib::build(&self.rib_input(sources));
+        self.networks.rebuild(sources, &rib, outbox);
+        let has_moved = rib.claims() != self.rib.claims();
+        self.labels.rebuild(sources, &rib, has_moved, outbox);
+        if has_moved {
+            for refused in rib.refused_since(&self.rib).into_iter().flatten() {
+                outbox.emit(GossipEvent::RouteRefused(Box::new(refused)));
+            }
+            self.rib = Arc::new(rib);
+            outbox.emit(GossipEvent::RoutesChanged);
+        }
+        true
+    }
+
+    /// What ownership follows from: local configuration, grants, and the newest valid record of every key.
+    fn rib_input(&self, sources: Sources<'_>) -> RibInput {
+        let Sources { own_host, announced, peers, store, .. } = sources;
+        let members = peers.values().map(|peer| {
+            let mut claims = Vec::new();
+            for record in store.of_owner(peer.host).filter(|record| !record.is_withdrawal()) {
+                let (version, shard) = (record.version, record.key.shard);
+                match record.key.kind {
+                    RecordKind::HOST => {
+                        let prefixes = HostBody::decode(&record.body).map(|body| body.prefixes).unwrap_or_default();
+                        claims.extend(prefixes.into_iter().map(|prefix| {
+                            (RouteAnnouncement { prefix, metric: 0 }, ClaimSource::HostRecord { version })
+                        }));
+                    }
+                    // All routes of a host stand in one record. What stands elsewhere is not counted, or the claims of one member
+                    // would outnumber those of everybody else.
+                    RecordKind::ROUTES if shard == 0 => {
+                        let routes = RoutesBody::decode(&record.body).map(|body| body.routes).unwrap_or_default();
+                        let source = ClaimSource::RoutesRecord { shard, version };
+                        claims.extend(routes.into_iter().map(|route| (route, source)));
+                    }
+                    _ => {}
+                }
+            }
+            MemberClaims {
+                host: peer.host,
+                name: peer.member.name.clone(),
+                allow: peer.member.allow.clone(),
+                authority: peer.claim_authority(),
+                claims,
+            }
+        });
+        RibInput {
+            local: LocalClaims {
+                name: own_host.name.clone(),
+                prefixes: own_host.prefixes.clone(),
+                announced: announced.to_vec(),
+            },
+            foreign: self.foreign.clone(),
+            members: members.collect(),
+        }
+    }
+}
+
+/// Whether routes, networks or labels may follow from a record of this kind.
+fn concerns_routes(kind: RecordKind) -> bool {
+    matches!(
+        kind,
+        RecordKind::HOST | RecordKind::ROUTES | RecordKind::CERTIFICATE | RecordKind::NETWORKS | RecordKind::IDENTITIES
+    )
+}

@@ -1,0 +1,360 @@
+//! The members and the sealed channels to them: sealing, opening, and the addresses that datagrams use.
+//!
+//! Every part of gossip that sends is lent the transport. It knows nothing of records, routes or authorities.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::{HostBody, Message, PlainStatus};
+use rand_chacha::ChaCha20Rng;
+use rand_core::RngCore as _;
+
+use super::labels::LabelExchange;
+use super::local::LocalHost;
+use super::outbox::Outbox;
+use super::pair::{Ended, OpenError, Opened, OwnSide, Pair};
+use super::peer::{GRE_KEY_OVERLAP, MEMBER_RATE, Peer, Probe, ProbeStage, VAIN_RATE, Verification};
+use super::peers::Peers;
+use super::view::{DownReason, GossipEvent, MemberState};
+use crate::cluster::MAX_MEMBERS;
+use crate::crypto::Sealed;
+
+/// The least pause between probes out of turn to one member.
+const PROMPT_GAP: Duration = Duration::from_millis(200);
+
+/// Carries messages to and from members.
+pub(super) struct Transport {
+    pub(super) peers: Peers,
+    /// The only source of randomness, so that one seed decides a whole run.
+    pub(super) rng: ChaCha20Rng,
+    pub(super) outbox: Outbox,
+    local: Arc<LocalHost>,
+    /// Receive tags of all pairs.
+    tags: BTreeMap<[u8; 8], HostId>,
+    /// The highest sequence of channels that ended: later ones continue above it.
+    ended_at: u64,
+    /// The replay state of removed members.
+    ended: BTreeMap<HostId, Ended>,
+    wireguard_keys: BTreeMap<HostId, [u8; 32]>,
+    /// Every address under which a member was known when routes or members last changed.
+    endpoints: BTreeSet<SocketAddr>,
+    /// Where members moved since then, at most one address of each.
+    moved: BTreeMap<SocketAddr, HostId>,
+    /// The local address at which the current datagram arrived.
+    came_to: Option<IpAddr>,
+}
+
+impl Transport {
+    pub(super) fn new(local: Arc<LocalHost>, rng: ChaCha20Rng) -> Self {
+        Self {
+            peers: Peers::default(),
+            rng,
+            outbox: Outbox::default(),
+            local,
+            tags: BTreeMap::new(),
+            ended_at: 0,
+            ended: BTreeMap::new(),
+            wireguard_keys: BTreeMap::new(),
+            endpoints: BTreeSet::new(),
+            moved: BTreeMap::new(),
+            came_to: None,
+        }
+    }
+
+    /// The id of this host.
+    pub(super) fn host(&self) -> HostId {
+        self.local.host
+    }
+
+    /// Notes the local address at which the current datagram arrived; answers leave from there.
+    pub(super) fn begin_datagram(&mut self, local_address: Option<IpAddr>) {
+        self.came_to = local_address;
+    }
+
+    /// Opens a sealed datagram and finds its sender; counts it whatever the outcome.
+    pub(super) fn open(&mut self, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) -> Option<(HostId, Opened)> {
+        let Some(host) = self.tags.get(&tag).copied() else {
+            self.outbox.counters.unknown_sender += 1;
+            return None;
+        };
+        let peer = self.peers.get_mut(&host)?;
+        // An eavesdropper can send copies with the member's tag. They must not drain the member's budget, so only genuine
+        // datagrams are charged to it, and a second budget bounds the work on the rest.
+        if !peer.vain.has(VAIN_RATE, 1, now) {
+            self.outbox.counters.rate_limited += 1;
+            return None;
+        }
+        let pair = peer.pair.as_mut()?;
+        let opened = pair.open(sealed);
+        let is_taken = opened.is_ok() && peer.bucket.take(MEMBER_RATE, sealed.len() as u64, now);
+        *match &opened {
+            Ok(_) if is_taken => &mut self.outbox.counters.received,
+            Ok(_) => &mut self.outbox.counters.rate_limited,
+            Err(OpenError::Unauthenticated) => &mut self.outbox.counters.unauthenticated,
+            Err(OpenError::Replayed) => &mut self.outbox.counters.replayed,
+        } += 1;
+        let Some(opened) = opened.ok().filter(|_| is_taken) else {
+            peer.vain.take(VAIN_RATE, 1, now);
+            return None;
+        };
+        Some((host, opened))
+    }
+
+    /// Seals a message for a member and queues it for the member's usual address.
+    pub(super) fn send(&mut self, host: HostId, message: &Message) {
+        if let Some(to) = self.peers.get(&host).and_then(Peer::address) {
+            self.send_to(host, message, to);
+        }
+    }
+
+    /// Seals a message for a member and queues it for one of its addresses.
+    pub(super) fn send_to(&mut self, host: HostId, message: &Message, to: SocketAddr) {
+        self.send_from(self.source_towards(host, to), host, message, to);
+    }
+
+    /// Answers the current datagram, from the local address at which it arrived.
+    pub(super) fn answer(&mut self, host: HostId, message: &Message, to: SocketAddr) {
+        self.send_from(self.came_to, host, message, to);
+    }
+
+    fn send_from(&mut self, source: Option<IpAddr>, host: HostId, message: &Message, to: SocketAddr) {
+        let Some(pair) = self.peers.get_mut(&host).and_then(|peer| peer.pair.as_mut()) else { return };
+        if let Some(datagram) = pair.seal(message, self.local.boot_epoch, &mut self.rng) {
+            self.outbox.transmit(source, to, datagram);
+        }
+    }
+
+    /// Answers the current datagram with bytes that are already sealed.
+    pub(super) fn answer_raw(&mut self, to: SocketAddr, datagram: Vec<u8>) {
+        self.outbox.transmit(self.came_to, to, datagram);
+    }
+
+    /// Queues bytes that are already sealed for one of a member's addresses.
+    pub(super) fn send_raw(&mut self, host: HostId, to: SocketAddr, datagram: Vec<u8>) {
+        self.outbox.transmit(self.source_towards(host, to), to, datagram);
+    }
+
+    /// The local address from which to reach a member at `to`, unless the kernel chooses.
+    pub(super) fn source_towards(&self, member: HostId, to: SocketAddr) -> Option<IpAddr> {
+        self.peers.get(&member).filter(|peer| peer.endpoint == Some(to))?.source
+    }
+
+    /// Starts one round with a member.
+    pub(super) fn start_probe(&mut self, host: HostId, now: Instant) {
+        let nonce = self.rng.next_u64();
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        let Some(to) = peer.probe_address().filter(|_| peer.pair.is_some()) else { return };
+        let (stage, pause) = match peer.probe_repetition() {
+            Some(pause) => (ProbeStage::First, pause),
+            None => (ProbeStage::Direct, peer.probe_timeout()),
+        };
+        peer.round_began = now;
+        let (deadline, plain) = (now + pause, peer.plain_ours);
+        peer.probe =
+            Some(Probe { nonce, to, sent: now, deadline, stage, repeated: None, others_reach_it: false, plain });
+        let message = Message::Probe { nonce, plain };
+        self.send_to(host, &message, to);
+    }
+
+    /// Sends a probe at once, at most every 200 ms, to a member that we hear but who has not answered us yet.
+    pub(super) fn prompt_probe(&mut self, host: HostId, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        let recent = peer.last_prompt_probe.is_some_and(|last| now.saturating_duration_since(last) < PROMPT_GAP);
+        if peer.probe.is_some() || recent || (peer.state == MemberState::Up && peer.validated_source.is_some()) {
+            return;
+        }
+        peer.last_prompt_probe = Some(now);
+        self.start_probe(host, now);
+    }
+
+    /// Declares a member down and starts trying first contact again.
+    pub(super) fn member_down(&mut self, host: HostId, reason: DownReason, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        if peer.state == MemberState::Down {
+            return;
+        }
+        peer.state = MemberState::Down;
+        peer.since = now;
+        peer.down_reason = Some(reason);
+        peer.probe = None;
+        peer.verification = Verification::default();
+        peer.validated_source = None;
+        peer.rtt = None;
+        if peer.contact.next.is_none() {
+            let delay = if reason == DownReason::Left { Duration::from_secs(1) } else { Duration::ZERO };
+            peer.seek(now + delay);
+        }
+        self.outbox.emit(GossipEvent::MemberDown { host, reason });
+    }
+
+    /// Notes that an authenticated datagram came from a member.
+    pub(super) fn heard_from(&mut self, host: HostId, from: SocketAddr, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        peer.last_heard = Some(now);
+        if peer.endpoint.is_none() {
+            self.move_endpoint(host, from);
+        }
+    }
+
+    /// Uses both addresses of the current datagram for this member from now on.
+    pub(super) fn move_endpoint(&mut self, host: HostId, endpoint: SocketAddr) {
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        let source = std::mem::replace(&mut peer.source, self.came_to);
+        if peer.endpoint != Some(endpoint) {
+            let left = peer.endpoint.replace(endpoint);
+            if let Some(left) = left.filter(|left| self.moved.get(left) == Some(&host)) {
+                self.moved.remove(&left);
+            }
+            self.moved.insert(endpoint, host);
+            if peer.validated_source != Some(endpoint) {
+                peer.validated_source = None;
+            }
+            self.outbox.emit(GossipEvent::EndpointChanged { host, endpoint });
+        } else if source != self.came_to {
+            self.outbox.emit(GossipEvent::OwnAddressChanged { host });
+        }
+    }
+
+    /// Up to `count` reachable members in random order, without `except`.
+    pub(super) fn random_reachable(&mut self, count: usize, except: HostId) -> Vec<HostId> {
+        let members = self.peers.len();
+        let wanted = |peer: &&Peer| peer.state == MemberState::Up && peer.host != except;
+        if members > 8 * count {
+            // Drawing until enough are found reaches few members where most are up.
+            let mut found = Vec::with_capacity(count);
+            for _ in 0..4 * count {
+                let place = self.rng.next_u64() as usize % members;
+                if let Some(peer) = self.peers.at(place).filter(wanted)
+                    && !found.contains(&peer.host)
+                {
+                    found.push(peer.host);
+                    if found.len() == count {
+                        return found;
+                    }
+                }
+            }
+        }
+        let mut hosts: Vec<HostId> = self.peers.values().filter(wanted).map(|peer| peer.host).collect();
+        let count = count.min(hosts.len());
+        for at in 0..count {
+            let other = at + self.rng.next_u64() as usize % (hosts.len() - at);
+            hosts.swap(at, other);
+        }
+        hosts.truncate(count);
+        hosts
+    }
+
+    /// Collects every address under which a member is known.
+    pub(super) fn refresh_endpoints(&mut self) {
+        self.endpoints = self.peers.values().flat_map(Peer::endpoints).collect();
+        self.moved.clear();
+    }
+
+    /// Whether a member is known under this address.
+    pub(super) fn is_member_address(&self, address: SocketAddr) -> bool {
+        self.endpoints.contains(&address) || self.moved.contains_key(&address)
+    }
+
+    /// How many addresses of members are remembered.
+    #[cfg(test)]
+    pub(super) fn address_count(&self) -> usize {
+        self.endpoints.len() + self.moved.len()
+    }
+
+    /// Derives the channel to a member anew when its HOST record brought another box key.
+    pub(super) fn renew_pair(&mut self, host: HostId, body: Option<HostBody>, now: Instant) {
+        let own = OwnSide {
+            cluster: &self.local.cluster,
+            host: self.local.host,
+            secret: &self.local.box_secret,
+            public: &self.local.box_public,
+            ended_at: self.ended_at,
+        };
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        let wireguard_key = body.as_ref().map(|body| body.wireguard_key);
+        let same_channel = match (&peer.pair, &body) {
+            (Some(pair), Some(body)) => pair.is_for(&body.box_key, body.boot_epoch),
+            _ => false,
+        };
+        if !same_channel {
+            if let Some(old) = peer.pair.take() {
+                self.tags.remove(&old.receive_tag());
+                self.ended_at = self.ended_at.max(old.sequence());
+                peer.previous_gre_key = Some((old.gre_key(), now + GRE_KEY_OVERLAP));
+            }
+            peer.validated_source = None;
+            peer.labels = LabelExchange::default();
+            // A run with fresh keys has heard nothing from us yet, nor we from it.
+            (peer.plain_heard, peer.plain_theirs) = (PlainStatus::Unknown, PlainStatus::Unknown);
+            let ended = self.ended.get(&host);
+            peer.pair = body
+                .and_then(|body| Pair::new(&own, host, body.box_key, body.boot_epoch))
+                .map(|pair| pair.resume(ended));
+            if let Some(pair) = &peer.pair {
+                self.tags.insert(pair.receive_tag(), host);
+            }
+            peer.probe = None;
+        }
+        let cut_off = peer.pair.is_none() && peer.state.is_reachable();
+        if cut_off {
+            // It withdrew its description, or published a key that is none: nothing can be sealed for it any more.
+            self.member_down(host, DownReason::NoAnswer, now);
+        }
+        if !same_channel || self.wireguard_keys.get(&host).copied() != wireguard_key {
+            match wireguard_key {
+                Some(key) => self.wireguard_keys.insert(host, key),
+                None => self.wireguard_keys.remove(&host),
+            };
+            self.outbox.emit(GossipEvent::KeysChanged { host });
+        }
+    }
+
+    /// Sets up the channel to another state machine of this process, which is at `address`.
+    pub(super) fn connect_in_memory(
+        &mut self,
+        other: &LocalHost,
+        wireguard_key: [u8; 32],
+        address: SocketAddr,
+        shared: &x25519_dalek::SharedSecret,
+    ) {
+        let own = OwnSide {
+            cluster: &self.local.cluster,
+            host: self.local.host,
+            secret: &self.local.box_secret,
+            public: &self.local.box_public,
+            ended_at: self.ended_at,
+        };
+        let pair = Pair::from_shared(&own, other.host, other.box_public.to_bytes(), other.boot_epoch, shared);
+        let Some(peer) = self.peers.get_mut(&other.host) else { return };
+        self.tags.insert(pair.receive_tag(), other.host);
+        peer.pair = Some(pair);
+        peer.endpoint = Some(address);
+        peer.validated_source = Some(address);
+        self.wireguard_keys.insert(other.host, wireguard_key);
+        self.moved.insert(address, other.host);
+    }
+
+    /// Removes a member and its channel, but keeps what protects against replays.
+    pub(super) fn remove_member(&mut self, host: HostId) {
+        if let Some(peer) = self.peers.remove(&host)
+            && let Some(pair) = peer.pair
+        {
+            self.tags.remove(&pair.receive_tag());
+            self.ended_at = self.ended_at.max(pair.sequence());
+            // It may be added again in this run, and its old datagrams must not be accepted a second time.
+            if self.ended.len() >= MAX_MEMBERS {
+                self.ended.pop_first();
+            }
+            self.ended.insert(host, pair.end(peer.contact.newest_seen));
+        }
+        self.wireguard_keys.remove(&host);
+    }
+
+    /// The newest (boot epoch, counter) of an INTRODUCE from a member before it was removed.
+    pub(super) fn newest_before_removal(&self, host: HostId) -> Option<(u64, u64)> {
+        self.ended.get(&host)?.newest_seen
+    }
+}
