@@ -23,7 +23,7 @@ use super::view::GossipEvent;
 use crate::crypto::{AckTranscript, IntroduceKeys, Sealed, diffie_hellman, introduce_signed_bytes, seal};
 use crate::identity::IdentityPublic;
 
-/// So many members down make sealed probes take the place of three first contacts in four.
+/// With this many members down, sealed probes replace three of every four first contacts.
 const PROBE_CROWD: u32 = 16;
 
 /// The least pause between two alarms about one member's identity.

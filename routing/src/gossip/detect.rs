@@ -20,7 +20,7 @@ use super::view::{DownReason, GossipEvent, MemberState};
 const ROUND_GAP: Duration = Duration::from_millis(500);
 /// The shortest time from the first failed round to a verdict; real loss comes in bursts.
 const VERDICT_FLOOR: Duration = Duration::from_secs(3);
-/// Up to so many members, all are probed in every tick.
+/// Up to this many members, all are probed in every tick.
 const SMALL_CLUSTER: usize = 8;
 /// Members of a large cluster probed in one tick.
 const PROBES_PER_TICK: usize = 4;
@@ -131,7 +131,7 @@ impl Detector {
         let has_helpers = transport.peers.values().any(|peer| peer.host != host && peer.state == MemberState::Up);
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         let sent = 1 + u32::from(peer.probe.take().is_some_and(|probe| probe.repeated.is_some()));
-        let own = if peer.rounds.tell_loss() { peer.rounds.loss_percent() } else { 0 };
+        let own = if peer.rounds.has_enough() { peer.rounds.loss_percent() } else { 0 };
         let loss_before = own.max(self.loss.loss_percent());
         (0..sent).for_each(|_| peer.outcomes.push(true));
         peer.rounds.push(true);

@@ -151,7 +151,7 @@ impl IssuerRole {
     }
 }
 
-/// Collects what an issuer on this host has to go by.
+/// Collects what an issuer on this host needs to know from gossip.
 pub(super) fn heard(sources: Sources<'_>) -> Heard {
     let Sources { host, peers, store, trust, .. } = sources;
     let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));

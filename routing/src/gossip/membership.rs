@@ -82,7 +82,7 @@ pub enum Standing {
     NotYet,
 }
 
-/// Lets a member rest on the certificate in its record; `false` when there is none that counts.
+/// Bases a membership on the certificate in the member's record. Returns `false` when there is no valid one.
 pub(super) fn fall_back_to_certificate(peers: &mut Peers, store: &Store, trust: &Trust, host: HostId) -> bool {
     let Some(certificate) = store.shown_certificate(host) else { return false };
     let certificate = trust.certificate_in_force(host, certificate);

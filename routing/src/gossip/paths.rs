@@ -42,11 +42,12 @@ const HOLD: Duration = Duration::from_millis(1500);
 /// A member behind a NAT sends to each member at least this often. Mappings live for 30 s and more (RFC 4787, section 4.3,
 /// asks for two minutes; the shortest in use are of half a minute).
 const KEEPALIVE: Duration = Duration::from_secs(25);
-/// For so long after first contact one answer from the preferred address is enough; later it may come and go.
+/// Within this time after first contact, one answer from the preferred address is enough. Later the address may be
+/// flapping.
 const NEW_FOR: Duration = Duration::from_secs(60);
-/// In one tick the preferred address of one member is looked at, and of one more for so many members: all have their turn
-/// within as many ticks.
-const MEMBERS_PER_LOOK: usize = 16;
+/// Each tick probes one preferred address, plus one for each group of this many members. Every member has its turn
+/// within this many ticks.
+const MEMBERS_PER_RETURN_PROBE: usize = 16;
 /// Members kept open in one tick.
 const KEEPALIVES_PER_TICK: usize = 64;
 
@@ -253,7 +254,7 @@ pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, 
     transport.move_endpoint(host, from);
 }
 
-/// Sends to an address from now on that has answered, and has the member follow.
+/// Switches to an address that has answered, and makes the member follow.
 fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, now: Instant) {
     transport.move_endpoint(host, to);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
@@ -282,7 +283,7 @@ pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
     };
     let mut due: Vec<(Option<Instant>, HostId, SocketAddr)> = transport.peers.values().filter_map(due).collect();
     due.sort_unstable();
-    due.truncate(1 + transport.peers.len() / MEMBERS_PER_LOOK);
+    due.truncate(1 + transport.peers.len() / MEMBERS_PER_RETURN_PROBE);
     due.into_iter().for_each(|(_, host, home)| probe_preferred(transport, host, home, now));
 }
 
@@ -311,7 +312,8 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
     try_path(transport, host, home, purpose, now);
 }
 
-/// Behind a NAT, sends to members that nothing was sent to for long. Those that see an own address are on this side of it.
+/// Keeps the mappings of a NAT open by probing idle members. Members that see a local address are on this side of the
+/// NAT.
 pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, own: &[SocketAddr], now: Instant) {
     if !reflexive.is_behind_nat() {
         return;

@@ -24,9 +24,9 @@ use crate::crypto::IntroduceKeys;
 
 /// Datagram bytes accepted from one member.
 pub(super) const MEMBER_RATE: Rate = Rate { per_second: 64 * 1024, burst: 256 * 1024 };
-/// Datagrams with one member's tag that are looked at in vain, because they are copies, forged, or beyond its budget. Each costs
+/// Datagrams with one member's tag that are opened and rejected, because they are copies, forged, or beyond its budget. Each costs
 /// two microseconds or so.
-pub(super) const VAIN_RATE: Rate = Rate { per_second: 8192, burst: 8192 };
+pub(super) const REJECTED_RATE: Rate = Rate { per_second: 8192, burst: 8192 };
 /// Bytes of records sent to one member because it asks for them: three quarters of what it takes from this host.
 pub(super) const ANSWER_RATE: Rate = Rate { per_second: 48 * 1024, burst: 192 * 1024 };
 /// Digests of one member that are answered, out of what all have together.
@@ -88,8 +88,8 @@ pub(super) struct Peer {
     pub(super) plain_heard: PlainStatus,
     pub(super) plain_theirs: PlainStatus,
     pub(super) bucket: Bucket,
-    /// How much may still be looked at in vain.
-    pub(super) vain: Bucket,
+    /// Limits the work on datagrams that are then rejected.
+    pub(super) rejected: Bucket,
     /// What it may still ask for: bytes of records, answers to digests, probes of others.
     pub(super) answers: Bucket,
     pub(super) digests: Bucket,
@@ -224,7 +224,7 @@ impl Peer {
             plain_heard: PlainStatus::default(),
             plain_theirs: PlainStatus::default(),
             bucket: Bucket::full(MEMBER_RATE, now),
-            vain: Bucket::full(VAIN_RATE, now),
+            rejected: Bucket::full(REJECTED_RATE, now),
             answers: Bucket::full(ANSWER_RATE, now),
             digests: Bucket::full(DIGEST_RATE, now),
             help: Bucket::full(HELP_RATE, now),
@@ -376,7 +376,7 @@ impl Outcomes {
     }
 
     /// Whether there are enough to speak of loss.
-    pub(super) fn tell_loss(&self) -> bool {
+    pub(super) fn has_enough(&self) -> bool {
         self.count >= ENOUGH_OUTCOMES
     }
 

@@ -78,7 +78,7 @@ impl CurrentPolicy {
         stored.chain(known).filter(|revision| *revision <= highest).max().unwrap_or(0) + 1
     }
 
-    /// Puts together what is complete, and takes it over where it is greater than what counts.
+    /// Assembles the complete policies and adopts any that outranks the current one.
     pub(super) fn update(&mut self, sources: Sources<'_>, outbox: &mut Outbox) {
         let Sources { host, peers, store, trust, .. } = sources;
         // The clock is set every minute, which is exact enough.

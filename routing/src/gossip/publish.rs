@@ -86,7 +86,7 @@ impl Publisher {
 
     /// The body of our HOST record.
     ///
-    /// Addresses at which members see this host stand behind its own, as far as there is room.
+    /// Addresses at which members see this host follow its own, as far as they fit.
     pub(super) fn host_body(
         &self,
         own: &OwnHost,
@@ -151,7 +151,8 @@ impl Publisher {
         Some(version)
     }
 
-    /// A record with our signature that we do not hold comes from an earlier run: continue above it.
+    /// Handles a record of ours that came from the network. One that we do not hold is from an earlier run, so our
+    /// versions continue above it.
     pub(super) fn handle_returned(
         &mut self,
         store: &mut Store,

@@ -100,7 +100,7 @@ fn is_granted(patterns: Option<&str>, service: &str) -> bool {
 }
 
 impl ServiceCache {
-    /// What each member says of services.
+    /// The instances and definitions that each member has published.
     pub(super) fn read(&mut self, sources: Sources<'_>, rib: &Rib) -> BTreeMap<HostId, Arc<HeardServices>> {
         let Sources { peers, store, .. } = sources;
         let mut heard = BTreeMap::new();

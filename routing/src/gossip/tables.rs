@@ -15,12 +15,12 @@ use super::sources::Sources;
 use super::view::GossipEvent;
 use crate::rib::{ClaimSource, ForeignPrefixes, LocalClaims, MemberClaims, Rib, RibInput};
 
-/// In clusters smaller than this every change of the routes counts at once, unless they never end.
-const SETTLES_AT_ONCE: u32 = 64;
-/// Rebuilds of the routes in such a cluster for which no pause is made.
-const SETTLE_RATE: Rate = Rate { per_second: 16, burst: 128 };
+/// In clusters smaller than this, every change takes effect at once, up to a rate limit.
+const SMALL_CLUSTER: u32 = 64;
+/// How many rebuilds such a cluster may make without a pause.
+const REBUILD_RATE: Rate = Rate { per_second: 16, burst: 128 };
 /// Pause between two rebuilds of the routes, per member: a quarter of a second in the largest cluster.
-const SETTLE_GAP_PER_MEMBER: Duration = Duration::from_micros(250);
+const REBUILD_GAP_PER_MEMBER: Duration = Duration::from_micros(250);
 
 /// The derived tables, and when they are rebuilt next.
 pub(super) struct Tables {
@@ -44,7 +44,7 @@ impl Tables {
             labels: LabelTable::default(),
             is_stale: true,
             next_rebuild: now,
-            rebuilds: Bucket::full(SETTLE_RATE, now),
+            rebuilds: Bucket::full(REBUILD_RATE, now),
         }
     }
 
@@ -87,8 +87,8 @@ impl Tables {
             return false;
         }
         let members = peer_count as u32;
-        let at_once = members < SETTLES_AT_ONCE && self.rebuilds.take(SETTLE_RATE, 1, now);
-        let gap = if at_once { Duration::ZERO } else { SETTLE_GAP_PER_MEMBER * members.max(SETTLES_AT_ONCE) };
+        let at_once = members < SMALL_CLUSTER && self.rebuilds.take(REBUILD_RATE, 1, now);
+        let gap = if at_once { Duration::ZERO } else { REBUILD_GAP_PER_MEMBER * members.max(SMALL_CLUSTER) };
         self.next_rebuild = now + gap;
         true
     }

@@ -16,7 +16,7 @@ use super::labels::LabelExchange;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::pair::{Ended, OpenError, Opened, OwnSide, Pair};
-use super::peer::{GRE_KEY_OVERLAP, MEMBER_RATE, Peer, Probe, ProbeStage, VAIN_RATE, Verification};
+use super::peer::{GRE_KEY_OVERLAP, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, Verification};
 use super::peers::Peers;
 use super::view::{DownReason, GossipEvent, MemberState};
 use crate::cluster::MAX_MEMBERS;
@@ -44,7 +44,7 @@ pub(super) struct Transport {
     /// Where members moved since then, at most one address of each.
     moved: BTreeMap<SocketAddr, HostId>,
     /// The local address at which the current datagram arrived.
-    came_to: Option<IpAddr>,
+    arrived_at: Option<IpAddr>,
 }
 
 impl Transport {
@@ -60,7 +60,7 @@ impl Transport {
             wireguard_keys: BTreeMap::new(),
             endpoints: BTreeSet::new(),
             moved: BTreeMap::new(),
-            came_to: None,
+            arrived_at: None,
         }
     }
 
@@ -71,7 +71,7 @@ impl Transport {
 
     /// Notes the local address at which the current datagram arrived; answers leave from there.
     pub(super) fn begin_datagram(&mut self, local_address: Option<IpAddr>) {
-        self.came_to = local_address;
+        self.arrived_at = local_address;
     }
 
     /// Opens a sealed datagram and finds its sender; counts it whatever the outcome.
@@ -83,7 +83,7 @@ impl Transport {
         let peer = self.peers.get_mut(&host)?;
         // An eavesdropper can send copies with the member's tag. They must not drain the member's budget, so only genuine
         // datagrams are charged to it, and a second budget bounds the work on the rest.
-        if !peer.vain.has(VAIN_RATE, 1, now) {
+        if !peer.rejected.has(REJECTED_RATE, 1, now) {
             self.outbox.counters.rate_limited += 1;
             return None;
         }
@@ -97,7 +97,7 @@ impl Transport {
             Err(OpenError::Replayed) => &mut self.outbox.counters.replayed,
         } += 1;
         let Some(opened) = opened.ok().filter(|_| is_taken) else {
-            peer.vain.take(VAIN_RATE, 1, now);
+            peer.rejected.take(REJECTED_RATE, 1, now);
             return None;
         };
         Some((host, opened))
@@ -117,7 +117,7 @@ impl Transport {
 
     /// Answers the current datagram, from the local address at which it arrived.
     pub(super) fn answer(&mut self, host: HostId, message: &Message, to: SocketAddr) {
-        self.send_from(self.came_to, host, message, to);
+        self.send_from(self.arrived_at, host, message, to);
     }
 
     fn send_from(&mut self, source: Option<IpAddr>, host: HostId, message: &Message, to: SocketAddr) {
@@ -129,7 +129,7 @@ impl Transport {
 
     /// Answers the current datagram with bytes that are already sealed.
     pub(super) fn answer_raw(&mut self, to: SocketAddr, datagram: Vec<u8>) {
-        self.outbox.transmit(self.came_to, to, datagram);
+        self.outbox.transmit(self.arrived_at, to, datagram);
     }
 
     /// Queues bytes that are already sealed for one of a member's addresses.
@@ -202,7 +202,7 @@ impl Transport {
     /// Uses both addresses of the current datagram for this member from now on.
     pub(super) fn move_endpoint(&mut self, host: HostId, endpoint: SocketAddr) {
         let Some(peer) = self.peers.get_mut(&host) else { return };
-        let source = std::mem::replace(&mut peer.source, self.came_to);
+        let source = std::mem::replace(&mut peer.source, self.arrived_at);
         if peer.endpoint != Some(endpoint) {
             let left = peer.endpoint.replace(endpoint);
             if let Some(left) = left.filter(|left| self.moved.get(left) == Some(&host)) {
@@ -213,7 +213,7 @@ impl Transport {
                 peer.validated_source = None;
             }
             self.outbox.emit(GossipEvent::EndpointChanged { host, endpoint });
-        } else if source != self.came_to {
+        } else if source != self.arrived_at {
             self.outbox.emit(GossipEvent::OwnAddressChanged { host });
         }
     }

@@ -30,7 +30,7 @@ use crate::rib::Rib;
 
 /// The most authorities in one chain of successors.
 const MAX_CHAIN: usize = 16;
-/// Members that are there have answered within this time after a start.
+/// Members that are running answer within this time after a start.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// Datagrams of authority records handed over to a member that came up; a digest exchange brings the rest.
 const MAX_HANDED_OVER: usize = 4;
@@ -267,8 +267,8 @@ impl Trust {
         });
         let own = self.certificate.as_ref().map(|held| (self.local.host, self.by_time(held, unix)));
         let mut standings: Vec<(HostId, Standing)> = of_peers.chain(own).collect();
-        // Whoever is gone renews nothing: that its certificate has ended says nothing of the time.
-        // Right after a start it is not known yet who is.
+        // A member that is gone renews nothing, so its expired certificate says nothing about our clock. Right after a
+        // start it is not yet known who is gone.
         let is_gone = |host: &HostId| {
             peers.get(host).is_some_and(|peer| match peer.state {
                 MemberState::New => now.saturating_duration_since(peer.since) > ANSWERS_WITHIN,
@@ -277,7 +277,7 @@ impl Trust {
         };
         let valid = standings.iter().filter(|(_, standing)| *standing == Standing::Full).count();
         let ended = standings.iter().filter(|(host, standing)| *standing != Standing::Full && !is_gone(host)).count();
-        // Not so many certificates end at once: it is this host's clock that is wrong.
+        // If most certificates seem to have ended, it is more likely that this host's clock is wrong.
         let suspect = ended > valid;
         if suspect {
             standings.iter_mut().for_each(|(_, standing)| *standing = Standing::Full);
@@ -344,7 +344,7 @@ impl Trust {
         certificate.is_some_and(|held| held.certificate.rights.contains(Rights::POLICY))
     }
 
-    /// Whether a host may say what services are, for the whole cluster.
+    /// Whether a host may define services for the whole cluster.
     pub(super) fn may_define_services(&self, peers: &Peers, host: HostId) -> bool {
         let is_static = match peers.get(&host) {
             Some(peer) => matches!(peer.authority, Authority::Static),
@@ -355,14 +355,15 @@ impl Trust {
 
     /// Whether a CERTIFICATE record of a member may be stored: it must be of a trusted authority and about the member.
     ///
-    /// Of a configured member it is kept unjudged, for others to whom it means something.
+    /// The record of a configured member is stored unchecked, because other hosts may need it.
     pub(super) fn is_acceptable_certificate(&self, peer: &Peer, record: &Record) -> bool {
         if record.key.kind != RecordKind::CERTIFICATE || peer.authority == Authority::Static {
             return true;
         }
         // Withdrawing it would leave a member on nothing; `forget` and revocation take members out.
         decode_certificate_body(&record.body).is_ok_and(|certificate| {
-            // One from before may grant what was taken away since. One that has not begun yet is of an issuer whose clock was ahead.
+            // An older certificate may grant what has since been withdrawn. It is accepted only if the current one is
+            // not valid yet, which means that its issuer's clock was ahead.
             let is_older = match &peer.authority {
                 // A reissued certificate counts whatever the member shows, and the member may not have it yet.
                 Authority::Certificate(held) if self.reissued.get(&peer.host) == Some(held) => false,

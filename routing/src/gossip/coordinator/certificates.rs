@@ -1,4 +1,4 @@
-//! The calls of the driver about authorities, certificates and issuers.
+//! The driver's interface to authorities, certificates and issuers.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -51,8 +51,8 @@ impl Gossip {
         Ok(())
     }
 
-    /// Tells the wall clock, Unix seconds: at least once a minute, and whenever it jumped. It is used for nothing but the
-    /// validity of certificates.
+    /// Sets the wall clock, in Unix seconds. Call it at least once a minute and whenever the clock jumps. It decides
+    /// which certificates and policy revisions are valid.
     pub fn set_unix_time(&mut self, unix_now: u64, now: Instant) {
         self.trust.set_unix_time(unix_now, now);
         // A reissued certificate may have begun since, or its key or issuer may have become known.
@@ -156,7 +156,8 @@ impl Gossip {
         membership::shadowed_members(&self.transport.peers, &self.store, &self.trust)
     }
 
-    /// Whether so many certificates are out of their time at once that this host's clock must be wrong; they all count then.
+    /// Whether so many certificates are invalid at once that this host's clock must be wrong. They all count as valid
+    /// then.
     #[must_use]
     pub fn is_clock_suspect(&self) -> bool {
         self.trust.is_clock_suspect()
@@ -168,7 +169,7 @@ impl Gossip {
         self.issuer.has_caught_up()
     }
 
-    /// Collects what an issuer on this host has to go by.
+    /// Collects what an issuer on this host needs to know from gossip.
     #[must_use]
     pub fn heard(&self) -> Heard {
         issuers::heard(self.sources())
@@ -217,8 +218,7 @@ impl Gossip {
         }
     }
 
-    /// Takes the answer to the request under way: only a certificate of ours that is better than the one held. After any other the
-    /// next issuer is asked.
+    /// Handles an issuer's answer, and adopts the certificate if the renewal accepts it.
     pub(super) fn handle_certificate(&mut self, nonce: u64, certificate: SignedCertificate, now: Instant) {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if let Some(certificate) = self.renewal.handle_certificate(sources, outbox, nonce, certificate, now) {

@@ -1,4 +1,4 @@
-//! The calls of the driver about containers: networks, labels, names and services.
+//! The driver's interface to what hosts publish about containers: networks, labels, names and services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -45,13 +45,14 @@ impl Gossip {
         Arc::clone(self.tables.networks.get())
     }
 
-    /// Takes the addresses of this host's containers whose labels are still to be told; counts from the next publishing on.
-    /// They are in no record, so that they are unknown here and everywhere.
+    /// Sets the addresses of local containers whose labels are still pending. This takes effect when labels are next
+    /// published. The addresses are in no record, so every host treats them as unknown.
     pub fn await_identities(&mut self, awaited: &BTreeSet<IpAddr>) {
         self.tables.labels.set_awaited(awaited);
     }
 
-    /// Publishes the labels of this host's containers, those without labels too; how many addresses there was no room for.
+    /// Publishes the labels of this host's containers, including those that have none. Returns how many addresses did
+    /// not fit.
     pub fn publish_identities(&mut self, identities: &Published, now: Instant) -> usize {
         let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
         let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
@@ -66,8 +67,8 @@ impl Gossip {
         left_out
     }
 
-    /// A flow from a container of this host begins towards a member: it gets the record with the container's labels, unless
-    /// it was sent that already.
+    /// Sends a member the record with a local container's labels, unless it was sent before. Call it when a flow from
+    /// that container to the member begins.
     pub fn introduce_identity(&mut self, member: HostId, address: IpAddr) {
         labels::send_for_address(&mut self.transport, &self.store, member, address);
     }
@@ -77,13 +78,13 @@ impl Gossip {
         labels::request(&mut self.transport, member, now);
     }
 
-    /// What is known of the addresses of the overlay.
+    /// The labels of the addresses in the overlay.
     #[must_use]
     pub fn identities(&self) -> Arc<Identities> {
         Arc::clone(self.tables.labels.get())
     }
 
-    /// Publishes the names of this host's containers. What there is no room for is left out.
+    /// Publishes the names of this host's containers. Names that do not fit are left out.
     pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
         let published = self.own_shards(RecordKind::NAMES, MAX_NAME_SHARDS, NamesBody::decode);
         let pieces = overlay_wire::gossip::names::place(&published, names);
@@ -102,7 +103,7 @@ impl Gossip {
         names::collect(&self.transport.peers, &self.store, self.tables.rib(), self.tables.networks.get())
     }
 
-    /// Publishes this host's instances; how many there was no room for.
+    /// Publishes this host's instances. Returns how many did not fit.
     pub fn publish_services(&mut self, instances: &BTreeMap<String, Instance>, now: Instant) -> usize {
         let before = self.own_shards(RecordKind::SERVICES, MAX_SERVICE_SHARDS, ServicesBody::decode);
         let (pieces, left_out) = ServicesBody::place(before, instances);
@@ -115,8 +116,8 @@ impl Gossip {
         left_out
     }
 
-    /// Publishes what this host says services are, `copies` of them for other hosts, and where it is itself; how many services there
-    /// was no room for.
+    /// Publishes this host's location and its definitions of services; those in `copies` are kept for other hosts.
+    /// Returns how many services did not fit.
     pub fn publish_definitions(
         &mut self,
         place: &Place,
@@ -127,7 +128,7 @@ impl Gossip {
         let before = self.own_shards(RecordKind::DEFINITIONS, MAX_DEFINITION_SHARDS, DefinitionsBody::decode);
         let (mut pieces, mut left_out) = DefinitionsBody::place(before.clone(), place, services, copies);
         if left_out > 0 && !copies.is_empty() {
-            // What was said here comes before what is kept for others.
+            // This host's own definitions take priority over copies.
             let own = services.iter().filter(|(name, _)| !copies.contains(*name));
             let own = own.map(|(name, said)| (name.clone(), said.clone())).collect();
             (pieces, left_out) = DefinitionsBody::place(before, place, &own, &BTreeSet::new());
@@ -139,7 +140,7 @@ impl Gossip {
         left_out
     }
 
-    /// What each member says of services.
+    /// The instances and definitions that each member has published.
     pub fn services(&mut self) -> BTreeMap<HostId, Arc<HeardServices>> {
         let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
         self.service_cache.read(sources, self.tables.rib())
@@ -151,13 +152,13 @@ impl Gossip {
         services::patterns(&self.trust, &self.transport.peers, host)
     }
 
-    /// Whether a host may say what services are, for the whole cluster.
+    /// Whether a host may define services for the whole cluster.
     #[must_use]
     pub fn may_define_services(&self, host: HostId) -> bool {
         self.trust.may_define_services(&self.transport.peers, host)
     }
 
-    /// Publishes the records of one kind whose bodies changed, and tells near members at once.
+    /// Publishes the records of one kind whose bodies changed, and sends them to a few members at once.
     fn publish_pieces(&mut self, kind: RecordKind, mut bodies: Vec<Vec<u8>>, now: Instant) {
         let published = self.store.of_kind(self.local.host, kind).count();
         bodies.resize_with(bodies.len().max(published), Vec::new);

@@ -19,8 +19,8 @@ impl Gossip {
         self.handle_datagram_to(None, from, bytes, now);
     }
 
-    /// As [`Self::handle_datagram`], for a host with several addresses: `own` is the one that the datagram came to. An answer
-    /// leaves from there, and so does all that goes to where the member sent its newest datagram from.
+    /// As [`Self::handle_datagram`], for a host with several addresses: `own` is the one that the datagram came to. The
+    /// answer leaves from that address, and so do later datagrams to the member's current endpoint.
     pub fn handle_datagram_to(&mut self, own: Option<IpAddr>, from: SocketAddr, bytes: &[u8], now: Instant) {
         self.transport.begin_datagram(own);
         let from = match from.ip().to_canonical() {
@@ -162,7 +162,7 @@ impl Gossip {
         peer.contact.pending.clear();
         peer.measure(now.saturating_duration_since(sent));
         if peer.endpoint != Some(from) {
-            // What is under way goes to an address that is left.
+            // The current probe went to the old address.
             peer.probe = None;
         }
         self.note_observed(host, content.observed, now);
@@ -205,7 +205,7 @@ impl Gossip {
         spread::answer_wants(&mut self.transport, &self.store, host, now);
     }
 
-    /// A member answered something only it could have received from us: it is up.
+    /// Marks a member as up, and starts exchanging records with it if it was not.
     fn member_answers(&mut self, host: HostId, now: Instant) {
         let Some(was) = detect::mark_up(&mut self.transport, host, now) else { return };
         self.trust.hand_over_authority(&mut self.transport, &self.store, host);

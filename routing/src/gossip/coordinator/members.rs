@@ -37,13 +37,13 @@ impl Gossip {
         wanted.retain(|host, _| !self.trust.revoked().contains(host));
         let is_gone = |peer: &&Peer| peer.authority == Authority::Static && !wanted.contains_key(&peer.host);
         let gone: Vec<HostId> = self.transport.peers.values().filter(is_gone).map(|peer| peer.host).collect();
-        // Whoever also has a certificate stays by that.
+        // A host that also has a certificate remains a member.
         for host in gone {
             if !self.fall_back_to_certificate(host) {
                 self.remove_member(host);
             }
         }
-        // Each host begins behind its own id: otherwise all would contact the lowest one first, in one instant.
+        // Each host begins after its own id: otherwise all would contact the lowest one first, in one instant.
         let behind = wanted.split_off(&self.local.host);
         let mut first_contact = now;
         for (host, member) in behind.into_iter().chain(wanted) {
@@ -80,7 +80,7 @@ impl Gossip {
         self.tables.invalidate();
     }
 
-    /// Takes a record of a host that is not known: by a certificate that verifies it becomes a member.
+    /// Admits an unknown host if the record holds a valid certificate for it.
     pub(super) fn admit_by_certificate(&mut self, record: Record, now: Instant) -> bool {
         let Ok(certificate) = decode_certificate_body(&record.body) else { return false };
         let Ok(identity) = self.trust.verify(&certificate) else { return false };
@@ -135,10 +135,11 @@ impl Gossip {
         }
     }
 
-    /// Takes records of an earlier run: authorities first, then members, then the rest; of HOST records the addresses.
+    /// Loads the records of an earlier run: authorities first, then members, then the rest. HOST records only supply
+    /// addresses.
     pub(super) fn remember(&mut self, mut records: Vec<Record>, now: Instant) {
         records.sort_by_key(|record| (urgency(record.key), record.key));
-        // A successor may stand before the authority that names it: as many rounds as there are authorities.
+        // A successor may be sorted before the authority that names it, so each authority needs one round.
         let of_authority = records.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY);
         let rounds = of_authority.map(|record| record.key.owner).collect::<BTreeSet<_>>().len();
         for _ in 1..rounds {
@@ -156,7 +157,7 @@ impl Gossip {
         }
     }
 
-    /// A record that bears on membership was stored.
+    /// Applies a newly stored record that affects membership or the policy.
     pub(super) fn note_membership_record(&mut self, key: RecordKey, now: Instant) {
         match key.kind {
             RecordKind::CERTIFICATE => {
@@ -174,7 +175,7 @@ impl Gossip {
         }
     }
 
-    /// Lets a member rest on the certificate in its record; `false` when there is none that counts.
+    /// Bases a membership on the certificate in the member's record. Returns `false` when there is no valid one.
     fn fall_back_to_certificate(&mut self, host: HostId) -> bool {
         let counts = membership::fall_back_to_certificate(&mut self.transport.peers, &self.store, &self.trust, host);
         if counts {
@@ -183,7 +184,7 @@ impl Gossip {
         counts
     }
 
-    /// Derives trust and revocations anew from what is stored, and drops whoever they take out.
+    /// Derives trust and revocations from the stored records, and removes the members that they exclude.
     pub(super) fn settle_trust(&mut self, now: Instant) {
         if !self.trust.refresh(&mut self.store) {
             return;

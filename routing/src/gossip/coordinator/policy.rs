@@ -1,4 +1,4 @@
-//! The calls of the driver about the cluster's policy.
+//! The driver's interface to the cluster's policy.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -28,7 +28,7 @@ impl Gossip {
         Ok(hash)
     }
 
-    /// The revision of a change that is made now: behind all that were published, but for those that cannot have been reached.
+    /// The revision for a change made now: above all published ones, ignoring those that are impossibly high.
     #[must_use]
     pub fn next_policy_revision(&self, now: Instant) -> u64 {
         self.policy.next_revision(self.sources(), now)
@@ -59,7 +59,7 @@ impl Gossip {
         of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?))).collect()
     }
 
-    /// Puts together what is complete, and takes it over where it is greater than what counts.
+    /// Assembles the complete policies and adopts any that outranks the current one.
     pub(super) fn settle_policy(&mut self) {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         self.policy.update(sources, outbox);

@@ -1,4 +1,4 @@
-//! The calls of the driver about reaching members: addresses, probes on demand, and leaving.
+//! The driver's interface to reaching members: addresses, probes on demand, and leaving.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -29,8 +29,8 @@ impl Gossip {
         hosts.into_iter().for_each(|host| self.transport.send(host, &Message::Leave));
     }
 
-    /// Replaces where members by certificate are said to be reached, as `endpoint` says of members in the configuration. Those
-    /// that do not answer are tried there at once.
+    /// Sets the endpoints of certified members, as `endpoint` does for configured ones. Members that do not answer are
+    /// tried there at once.
     pub fn set_endpoints(&mut self, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
         paths::set_endpoints(&mut self.transport, given, now);
     }

@@ -183,7 +183,8 @@ impl Gossip {
         }
     }
 
-    /// A record with our signature that we do not hold comes from an earlier run: continue above it.
+    /// Handles a record of ours that came from the network. One that we do not hold is from an earlier run, so our
+    /// versions continue above it.
     fn own_record_came_back(&mut self, record: Record, now: Instant) {
         let key = record.key;
         match self.publisher.handle_returned(&mut self.store, &mut self.transport.outbox, record, now) {
@@ -196,14 +197,14 @@ impl Gossip {
         }
     }
 
-    /// Rebuilds stale routes, in a burst of changes of a large cluster not for each one.
+    /// Rebuilds stale tables, unless the pause after the last rebuild is still running.
     pub(super) fn settle_in_time(&mut self, now: Instant) {
         if self.tables.take_turn(self.transport.peers.len(), now) {
             self.settle_routes();
         }
     }
 
-    /// Rebuilds the routes if anything they follow from changed.
+    /// Rebuilds stale tables now.
     pub(in crate::gossip) fn settle_routes(&mut self) {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if self.tables.rebuild(sources, outbox) {

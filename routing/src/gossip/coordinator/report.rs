@@ -63,7 +63,7 @@ impl Gossip {
         self.store.iter()
     }
 
-    /// How many members answer, those included whose last round failed.
+    /// How many members answer, including suspects.
     #[must_use]
     pub fn members_answering(&self) -> usize {
         self.transport
@@ -97,8 +97,8 @@ impl Gossip {
         self.transport.peers.get(&member)?.gre_keys(now)
     }
 
-    /// The own address from which an address of a member is sent to, where it is not the kernel's choice. By that one the
-    /// member knows this host.
+    /// The local address from which to reach a member at `to`, unless the kernel chooses. The member knows this host by
+    /// it.
     #[must_use]
     pub fn source_towards(&self, member: HostId, to: SocketAddr) -> Option<IpAddr> {
         self.transport.source_towards(member, to)
