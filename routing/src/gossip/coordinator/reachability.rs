@@ -43,27 +43,38 @@ impl Gossip {
 
     /// Asks a member for an answer right now: by a probe where the two share keys, and by first contact where it is not
     /// reachable. [`GossipEvent::CheckAnswered`] or [`GossipEvent::MemberUp`] follows when it answers.
+    ///
+    /// [`GossipEvent::CheckAnswered`]: crate::gossip::GossipEvent::CheckAnswered
+    /// [`GossipEvent::MemberUp`]: crate::gossip::GossipEvent::MemberUp
     pub fn check(&mut self, member: HostId, now: Instant) {
         self.questions.check(&mut self.transport, member, now);
     }
 
     /// Asks a member what its clock says; false when it cannot be reached. [`GossipEvent::ClockTold`] follows.
+    ///
+    /// [`GossipEvent::ClockTold`]: crate::gossip::GossipEvent::ClockTold
     pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
         self.questions.ask_clock(&mut self.transport, member, now)
     }
 
     /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceTold`]
     /// with the same nonce follows.
+    ///
+    /// [`GossipEvent::TraceTold`]: crate::gossip::GossipEvent::TraceTold
     pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
         self.questions.ask_trace(&mut self.transport, member, packet, now)
     }
 
     /// Answers [`GossipEvent::TraceAsked`].
+    ///
+    /// [`GossipEvent::TraceAsked`]: crate::gossip::GossipEvent::TraceAsked
     pub fn tell_trace(&mut self, member: HostId, nonce: u64, answer: TraceAnswer) {
         self.transport.send(member, &Message::Trace { nonce, answer });
     }
 
     /// Answers [`GossipEvent::ClockAsked`] with this host's wall clock, in milliseconds since 1970.
+    ///
+    /// [`GossipEvent::ClockAsked`]: crate::gossip::GossipEvent::ClockAsked
     pub fn tell_clock(&mut self, member: HostId, nonce: u64, unix_ms: u64) {
         self.transport.send(member, &Message::Clock { nonce, unix_ms });
     }
