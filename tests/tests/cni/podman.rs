@@ -23,7 +23,7 @@ pub(super) struct Podman {
 impl Podman {
     fn new(lab: &Lab, host: &str) -> Podman {
         // An OCI runtime wants to see the groups of processes even where it makes none.
-        let hold = "mount -t cgroup2 none /sys/fs/cgroup && echo ready && exec cat";
+        let hold = "unshare --cgroup mount -t cgroup2 none /sys/fs/cgroup && echo ready && exec cat";
         let mut command = lab.command(host, &["sh", "-c", hold]).unwrap();
         let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut ready = [0; 6];
