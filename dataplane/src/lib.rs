@@ -22,6 +22,7 @@ mod introductions;
 mod limiter;
 mod note;
 mod path;
+pub mod pending;
 pub mod policy;
 pub mod probing;
 mod rate;
@@ -31,7 +32,6 @@ pub mod service;
 mod tables;
 pub mod trace;
 mod verdict;
-pub mod waiting;
 
 #[cfg(test)]
 mod testing;

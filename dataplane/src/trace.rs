@@ -8,11 +8,11 @@ use overlay_wire::{Mtu, checksum};
 use crate::explain::{Outcome, Step};
 use crate::note::{Notes, Stage};
 use crate::path::End;
+use crate::pending;
 use crate::policy::{DecidedBy, Tuple};
 use crate::reason::DropReason;
 use crate::tables::{Route, Tables};
 use crate::verdict::{Origin, Verdict};
-use crate::waiting;
 
 /// The smallest packet that [`sample`] makes of a protocol and family, in bytes.
 #[must_use]
@@ -148,7 +148,7 @@ pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
             format!(
                 "{rule}: the labels of {address}, {host}, are not known here; packets wait up to {} s for them, then they are \
                  denied",
-                waiting::WAIT.as_secs()
+                pending::WAIT.as_secs()
             )
         }
     }

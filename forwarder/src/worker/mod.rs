@@ -7,19 +7,19 @@
 
 #![allow(unsafe_code)]
 
-mod ahead;
+mod backlog;
 mod buffers;
 mod decisions;
+mod deferred;
 mod deliver;
 mod handle;
 mod inbound;
-mod late;
 mod outbound;
+mod pending;
 #[cfg(test)]
 mod testing;
+mod translate;
 mod transmit;
-mod virtuals;
-mod waiting;
 mod watch;
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -27,8 +27,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
+use overlay_dataplane::pending::Waiting;
 use overlay_dataplane::service::ServiceTable;
-use overlay_dataplane::waiting::Waiting;
 use overlay_dataplane::{Engine, Reply};
 use overlay_wire::offload::coalesce::Joining;
 
@@ -36,16 +36,16 @@ use crate::device::{DeviceConfig, Queue, QueueIndex, clear_persistence};
 use crate::shared::{SharedRef, TurnCounters, WorkerCommand, WorkerEvent, WorkerReport};
 use crate::snapshot::Snapshot;
 use crate::underlay::{Family, RawProtocol};
-use ahead::Ahead;
+use backlog::Ahead;
 use buffers::Buffers;
 use decisions::Decisions;
+use deferred::Lates;
 pub use handle::{WorkerHandle, Workers};
 use inbound::{Inbound, Ready};
-use late::Lates;
+use pending::Kept;
 pub(crate) use transmit::needs_fragments;
 use transmit::{Held, Transmitter};
 pub use transmit::{Outgoing, SendSockets};
-use waiting::Kept;
 use watch::Watch;
 
 /// Packets and super-packets read in one turn, and bytes after which no more are: those that were read wait for the rest.

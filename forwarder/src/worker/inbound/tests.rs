@@ -11,7 +11,7 @@ use overlay_wire::HostId;
 use super::*;
 use crate::snapshot::PathPeer;
 use crate::wireguard::{HANDSHAKE_MAX, Keys, Tunnel};
-use crate::worker::waiting::tests::worker;
+use crate::worker::pending::tests::worker;
 
 /// The number by which the peer's tunnel is found.
 const RECEIVER: u32 = 7;

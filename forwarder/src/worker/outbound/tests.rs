@@ -7,8 +7,8 @@ use overlay_wire::checksum;
 use super::*;
 use crate::peers::{Peer, PeerKind};
 use crate::snapshot::PathPeer;
+use crate::worker::pending::tests::worker;
 use crate::worker::testing::snapshot;
-use crate::worker::waiting::tests::worker;
 
 fn parse(packet: &[u8]) -> Headers {
     Headers::parse(packet).expect("a valid packet")

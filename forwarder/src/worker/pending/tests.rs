@@ -2,8 +2,8 @@
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::FlowSelector;
+use overlay_dataplane::pending::{DENIED, WAIT};
 use overlay_dataplane::service::{Backend, Frontend, FrontendOptions};
-use overlay_dataplane::waiting::{DENIED, WAIT};
 use overlay_wire::packet::protocol;
 
 use super::*;
