@@ -49,7 +49,7 @@ impl QueueDelay {
     /// Takes note of how long a packet waited; whether its sender, or that of the next large one, is to be told: by a mark, or by a
     /// loss where it does not know marks (RFC 3168).
     #[inline]
-    pub fn tells(&mut self, waited: Duration, now: Instant) -> bool {
+    pub fn should_mark(&mut self, waited: Duration, now: Instant) -> bool {
         let was_empty = self.seen.replace(now).is_none_or(|seen| now.saturating_duration_since(seen) > PAUSE);
         if waited < TARGET || was_empty {
             (self.stands_at, self.next) = (None, None);
@@ -98,7 +98,7 @@ mod tests {
         (0..steps)
             .filter(|_| {
                 *now += STEP;
-                delay.tells(waited, *now)
+                delay.should_mark(waited, *now)
             })
             .count() as u32
     }
@@ -117,7 +117,7 @@ mod tests {
         let (mut delay, mut now) = (QueueDelay::default(), Instant::now());
         for _ in 0..1000 {
             now += 2 * PAUSE;
-            assert!(!delay.tells(50 * TARGET, now) && !delay.is_overloaded(50 * TARGET, now));
+            assert!(!delay.should_mark(50 * TARGET, now) && !delay.is_overloaded(50 * TARGET, now));
         }
     }
 

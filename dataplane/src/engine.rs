@@ -56,7 +56,7 @@ pub struct Engine {
 /// How the checks end, before the verdict is written.
 enum Fate {
     Go(Path),
-    Held,
+    Pending,
     Wait(IpAddr),
     Drop(DropReason),
     Answer(DropReason, Answer),
@@ -219,7 +219,7 @@ impl Engine {
                 }
                 self.accept(input, &path, mtu)
             }
-            Fate::Held => Verdict::Held,
+            Fate::Pending => Verdict::Held,
             Fate::Wait(address) => Verdict::Wait(address),
             Fate::Drop(reason) => {
                 self.counters.count_drop(reason, input.segments);
@@ -279,7 +279,7 @@ impl Engine {
         let fate = if packet.headers.is_later_fragment() {
             match self.fragments.later(origin, bytes, packet.headers, now_ms) {
                 Later::Pass(path) => Fate::Go(path),
-                Later::Held => Fate::Held,
+                Later::Pending => Fate::Pending,
                 Later::Drop(reason) => Fate::Drop(reason),
             }
         } else {
@@ -389,7 +389,7 @@ impl Engine {
     }
 
     /// Counts packets that waited for labels in vain.
-    pub fn give_up(&mut self, packets: u32) {
+    pub fn count_unknown_labels(&mut self, packets: u32) {
         self.counters.count_drop(DropReason::IdentityUnknown, packets);
     }
 
@@ -440,8 +440,8 @@ impl Engine {
     }
 
     #[cfg(test)]
-    pub(crate) fn held_fragment_bytes(&self) -> usize {
-        self.fragments.held_bytes()
+    pub(crate) fn pending_fragment_bytes(&self) -> usize {
+        self.fragments.pending_bytes()
     }
 
     #[cfg(test)]

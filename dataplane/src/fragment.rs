@@ -1,7 +1,7 @@
 //! Fragments: the first decides for its datagram, later ones wait for it, and any overlap condemns the whole datagram
 //! (RFC 5722, applied to both families; RFC 3128 for fragments that rewrite ports).
 //!
-//! Everything is bounded: datagrams, datagrams per source, fragments and bytes held, and time.
+//! Everything is bounded: datagrams, datagrams per source, pending fragments and their bytes, and time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,10 +12,10 @@ use crate::path::Path;
 use crate::reason::DropReason;
 use crate::verdict::Origin;
 
-/// Fragments of one datagram held, and separate ranges of it remembered.
+/// Most pending fragments of one datagram, and most separate ranges remembered for it.
 const MAX_PER_DATAGRAM: usize = 64;
-/// Bytes held over all datagrams.
-const MAX_HELD_BYTES: usize = 4 << 20;
+/// Bytes pending over all datagrams.
+const MAX_PENDING_BYTES: usize = 4 << 20;
 /// Datagrams remembered.
 const MAX_DATAGRAMS: usize = 4096;
 /// Datagrams of one source remembered: an eighth.
@@ -36,7 +36,7 @@ struct Key {
 /// What is known of a datagram's first fragment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    Waiting,
+    Undecided,
     Passed(Path),
     Refused,
 }
@@ -48,11 +48,11 @@ struct Datagram {
     seen: Vec<(u32, u32)>,
     /// Where the last fragment ends.
     end: Option<u32>,
-    held: Vec<Vec<u8>>,
+    pending: Vec<Vec<u8>>,
     deadline_ms: u64,
 }
 
-/// A held fragment whose datagram passed.
+/// A pending fragment whose datagram passed.
 #[derive(Debug)]
 pub(crate) struct Freed {
     pub(crate) packet: Vec<u8>,
@@ -65,7 +65,7 @@ pub(crate) struct Freed {
 pub(crate) enum Later {
     /// Its datagram passed; this is its way.
     Pass(Path),
-    Held,
+    Pending,
     Drop(DropReason),
 }
 
@@ -74,11 +74,11 @@ pub(crate) enum Later {
 pub(crate) struct Fragments {
     datagrams: BTreeMap<Key, Datagram>,
     per_source: BTreeMap<IpAddr, u32>,
-    held_bytes: usize,
+    pending_bytes: usize,
     /// When room was looked for last.
     searched_ms: u64,
     freed: Vec<Freed>,
-    /// Held fragments given up since last asked, by reason.
+    /// Pending fragments given up since last asked, by reason.
     lost: Vec<(DropReason, u32)>,
 }
 
@@ -152,10 +152,10 @@ impl Fragments {
         self.datagrams.is_empty()
     }
 
-    /// Bytes held.
+    /// Bytes pending.
     #[cfg(test)]
-    pub(crate) fn held_bytes(&self) -> usize {
-        self.held_bytes
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.pending_bytes
     }
 
     /// Takes in a first fragment, before it is decided. An error drops it and its datagram.
@@ -172,7 +172,7 @@ impl Fragments {
         self.enter(key, range, true, now_ms)
     }
 
-    /// Decides a datagram by its first fragment: held ones are freed, or given up.
+    /// Decides a datagram by its first fragment: pending ones are freed, or given up.
     pub(crate) fn settle(&mut self, origin: Origin, headers: &Headers, verdict: Option<Path>) {
         let Some(key) = key(origin, headers) else { return };
         let Some(path) = verdict else {
@@ -181,8 +181,8 @@ impl Fragments {
         };
         let Some(datagram) = self.datagrams.get_mut(&key) else { return };
         datagram.state = State::Passed(path);
-        for packet in datagram.held.drain(..) {
-            self.held_bytes -= packet.len();
+        for packet in datagram.pending.drain(..) {
+            self.pending_bytes -= packet.len();
             self.freed.push(Freed { packet, origin, path });
         }
         if datagram.is_complete() {
@@ -207,18 +207,18 @@ impl Fragments {
             return Later::Pass(path);
         }
         let bytes = packet.get(..usize::from(headers.total_len)).unwrap_or(packet);
-        if datagram.held.len() >= MAX_PER_DATAGRAM || self.held_bytes + bytes.len() > MAX_HELD_BYTES {
+        if datagram.pending.len() >= MAX_PER_DATAGRAM || self.pending_bytes + bytes.len() > MAX_PENDING_BYTES {
             self.condemn(&key, DropReason::FragmentLimit);
             return Later::Drop(DropReason::FragmentLimit);
         }
-        self.held_bytes += bytes.len();
-        datagram.held.push(bytes.to_vec());
-        Later::Held
+        self.pending_bytes += bytes.len();
+        datagram.pending.push(bytes.to_vec());
+        Later::Pending
     }
 
     fn enter(&mut self, key: Key, range: (u32, u32), more: bool, now_ms: u64) -> Result<(), DropReason> {
         if self.datagrams.get(&key).is_some_and(|datagram| datagram.deadline_ms <= now_ms) {
-            self.give_up(&key);
+            self.time_out(&key);
         }
         if !self.datagrams.contains_key(&key) {
             self.remember(key, now_ms)?;
@@ -246,24 +246,25 @@ impl Fragments {
         }
         *self.per_source.entry(key.src).or_insert(0) += 1;
         let deadline_ms = now_ms + LIFETIME_MS;
-        let datagram = Datagram { state: State::Waiting, seen: Vec::new(), end: None, held: Vec::new(), deadline_ms };
+        let datagram =
+            Datagram { state: State::Undecided, seen: Vec::new(), end: None, pending: Vec::new(), deadline_ms };
         self.datagrams.insert(key, datagram);
         Ok(())
     }
 
-    /// Refuses the rest of a datagram; what is held of it counts as dropped for `reason`.
+    /// Refuses the rest of a datagram; its pending fragments count as dropped for `reason`.
     fn condemn(&mut self, key: &Key, reason: DropReason) {
         let Some(datagram) = self.datagrams.get_mut(key) else { return };
         datagram.state = State::Refused;
         datagram.seen = Vec::new();
-        self.held_bytes -= datagram.held.iter().map(Vec::len).sum::<usize>();
-        let held = std::mem::take(&mut datagram.held).len();
-        if held > 0 {
-            self.lost.push((reason, held as u32));
+        self.pending_bytes -= datagram.pending.iter().map(Vec::len).sum::<usize>();
+        let pending = std::mem::take(&mut datagram.pending).len();
+        if pending > 0 {
+            self.lost.push((reason, pending as u32));
         }
     }
 
-    fn give_up(&mut self, key: &Key) {
+    fn time_out(&mut self, key: &Key) {
         self.condemn(key, DropReason::FragmentTimeout);
         self.forget(key);
     }
@@ -285,7 +286,7 @@ impl Fragments {
         let over: Vec<Key> =
             self.datagrams.iter().filter(|(_, d)| d.deadline_ms <= now_ms).map(|(key, _)| *key).collect();
         for key in over {
-            self.give_up(&key);
+            self.time_out(&key);
         }
     }
 
@@ -294,7 +295,7 @@ impl Fragments {
         self.freed.drain(..)
     }
 
-    /// Held fragments dropped since last asked.
+    /// Pending fragments dropped since last asked.
     pub(crate) fn lost(&mut self) -> std::vec::Drain<'_, (DropReason, u32)> {
         self.lost.drain(..)
     }

@@ -31,18 +31,18 @@ struct Entry<T> {
 
 /// The packets that wait, by the address whose labels they need.
 #[derive(Debug)]
-pub struct Waiting<T> {
+pub struct PendingQueue<T> {
     entries: BTreeMap<IpAddr, Entry<T>>,
     bytes: usize,
 }
 
-impl<T> Default for Waiting<T> {
+impl<T> Default for PendingQueue<T> {
     fn default() -> Self {
         Self { entries: BTreeMap::new(), bytes: 0 }
     }
 }
 
-impl<T> Waiting<T> {
+impl<T> PendingQueue<T> {
     /// Whether nothing is waited for.
     #[inline]
     #[must_use]
@@ -64,7 +64,7 @@ impl<T> Waiting<T> {
     ///
     /// # Errors
     /// Gives it back unless [`Self::has_room`] says that it can be kept: it is denied.
-    pub fn keep(&mut self, address: IpAddr, packet: T, bytes: usize, now: Instant) -> Result<(), T> {
+    pub fn insert(&mut self, address: IpAddr, packet: T, bytes: usize, now: Instant) -> Result<(), T> {
         if !self.has_room(address, bytes, now) {
             return Err(packet);
         }
@@ -83,12 +83,12 @@ impl<T> Waiting<T> {
     }
 
     /// Forgets addresses for which nothing waits any more; for use after [`Self::take`], when what still waits is back.
-    pub fn settle(&mut self, now: Instant) {
+    pub fn prune(&mut self, now: Instant) {
         self.entries.retain(|_, entry| !entry.packets.is_empty() || now.saturating_duration_since(entry.since) >= WAIT);
     }
 
     /// The addresses that must be asked about now.
-    pub fn questions(&mut self, now: Instant) -> Vec<IpAddr> {
+    pub fn poll_requests(&mut self, now: Instant) -> Vec<IpAddr> {
         let is_due = |entry: &Entry<T>| {
             !entry.packets.is_empty()
                 && entry.asked.is_none_or(|asked| now.saturating_duration_since(asked) >= ASK_EVERY)
@@ -127,49 +127,49 @@ mod tests {
 
     #[test]
     fn packets_wait_in_order_and_time_runs_on_for_those_that_come_back() {
-        let (mut waiting, start) = (Waiting::default(), Instant::now());
+        let (mut queue, start) = (PendingQueue::default(), Instant::now());
         for packet in 0..3 {
-            assert_eq!(waiting.keep(ip(1), packet, 100, start), Ok(()));
+            assert_eq!(queue.insert(ip(1), packet, 100, start), Ok(()));
         }
-        assert_eq!(waiting.questions(start), [ip(1)]);
-        assert!(waiting.questions(start + Duration::from_millis(900)).is_empty());
+        assert_eq!(queue.poll_requests(start), [ip(1)]);
+        assert!(queue.poll_requests(start + Duration::from_millis(900)).is_empty());
         let later = start + Duration::from_secs(2);
-        assert_eq!(waiting.questions(later), [ip(1)]);
-        assert_eq!(waiting.take(), [0, 1, 2]);
-        assert_eq!(waiting.keep(ip(1), 2, 100, later), Ok(()));
-        waiting.settle(later);
-        assert!(waiting.expire(later).is_empty());
-        assert_eq!(waiting.expire(start + WAIT), [2]);
+        assert_eq!(queue.poll_requests(later), [ip(1)]);
+        assert_eq!(queue.take(), [0, 1, 2]);
+        assert_eq!(queue.insert(ip(1), 2, 100, later), Ok(()));
+        queue.prune(later);
+        assert!(queue.expire(later).is_empty());
+        assert_eq!(queue.expire(start + WAIT), [2]);
         // What comes now is denied at once, and after a while waits anew.
-        assert_eq!(waiting.keep(ip(1), 3, 100, start + WAIT), Err(3));
-        assert!(waiting.expire(start + WAIT + DENIED).is_empty() && waiting.is_empty());
-        assert_eq!(waiting.keep(ip(1), 4, 100, start + WAIT + DENIED), Ok(()));
+        assert_eq!(queue.insert(ip(1), 3, 100, start + WAIT), Err(3));
+        assert!(queue.expire(start + WAIT + DENIED).is_empty() && queue.is_empty());
+        assert_eq!(queue.insert(ip(1), 4, 100, start + WAIT + DENIED), Ok(()));
     }
 
     #[test]
     fn address_whose_labels_came_is_forgotten() {
-        let (mut waiting, start) = (Waiting::default(), Instant::now());
-        assert_eq!(waiting.keep(ip(1), (), 100, start), Ok(()));
-        assert_eq!(waiting.take().len(), 1);
-        waiting.settle(start + Duration::from_secs(1));
-        assert!(waiting.is_empty());
+        let (mut queue, start) = (PendingQueue::default(), Instant::now());
+        assert_eq!(queue.insert(ip(1), (), 100, start), Ok(()));
+        assert_eq!(queue.take().len(), 1);
+        queue.prune(start + Duration::from_secs(1));
+        assert!(queue.is_empty());
     }
 
     #[test]
     fn everything_is_bounded() {
         let now = Instant::now();
-        let mut waiting = Waiting::default();
-        let kept = |waiting: &mut Waiting<()>, addresses: std::ops::Range<u16>, packets: usize, bytes: usize| {
-            let one = |waiting: &mut Waiting<()>, n| {
-                (0..packets).filter(|_| waiting.keep(ip(n), (), bytes, now).is_ok()).count()
+        let mut queue = PendingQueue::default();
+        let kept = |queue: &mut PendingQueue<()>, addresses: std::ops::Range<u16>, packets: usize, bytes: usize| {
+            let one = |queue: &mut PendingQueue<()>, n| {
+                (0..packets).filter(|_| queue.insert(ip(n), (), bytes, now).is_ok()).count()
             };
-            addresses.map(|n| one(waiting, n)).sum::<usize>()
+            addresses.map(|n| one(queue, n)).sum::<usize>()
         };
-        assert_eq!(kept(&mut waiting, 0..1, 100, 10), MAX_PACKETS);
-        assert_eq!(kept(&mut waiting, 0..1000, 1, 10), MAX_ADDRESSES - 1);
-        let mut waiting = Waiting::default();
-        assert_eq!(kept(&mut waiting, 0..100, 16, 64 << 10), MAX_BYTES / (64 << 10));
-        assert_eq!(waiting.expire(now + WAIT).len(), MAX_BYTES / (64 << 10));
-        assert_eq!(kept(&mut waiting, 200..201, 1, MAX_BYTES), 1, "what is over takes no room");
+        assert_eq!(kept(&mut queue, 0..1, 100, 10), MAX_PACKETS);
+        assert_eq!(kept(&mut queue, 0..1000, 1, 10), MAX_ADDRESSES - 1);
+        let mut queue = PendingQueue::default();
+        assert_eq!(kept(&mut queue, 0..100, 16, 64 << 10), MAX_BYTES / (64 << 10));
+        assert_eq!(queue.expire(now + WAIT).len(), MAX_BYTES / (64 << 10));
+        assert_eq!(kept(&mut queue, 200..201, 1, MAX_BYTES), 1, "what is over takes no room");
     }
 }

@@ -43,9 +43,9 @@ pub(crate) fn hosts(name: &str) -> Option<Vec<Prefix>> {
 }
 
 /// Hosts by name, and what is known of labels.
-pub(crate) struct Known(pub(crate) Identities);
+pub(crate) struct FixedIdentities(pub(crate) Identities);
 
-impl policy::HostResolver for Known {
+impl policy::HostResolver for FixedIdentities {
     fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
         hosts(name)
     }
@@ -92,7 +92,7 @@ pub(crate) fn policy(text: &str) -> CompiledPolicy {
 
 pub(crate) fn policy_with(text: &str, identities: Identities) -> CompiledPolicy {
     let set: PolicySet = text.parse().expect("a valid policy in a test");
-    CompiledPolicy::compile(&set, &Known(identities))
+    CompiledPolicy::compile(&set, &FixedIdentities(identities))
 }
 
 /// The tables of host h1 (`10.42.1.0/24`), which also announces `192.168.7.0/24`.

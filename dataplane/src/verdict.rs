@@ -27,7 +27,7 @@ pub enum Verdict {
     /// The engine keeps a copy of the fragment until the first one decides; see [`crate::Engine::take_released`].
     Held,
     /// A rule needs the labels of this address, which are not known: the caller keeps the packet for a while and hands it in
-    /// again when the tables have moved, or has it counted by [`crate::Engine::give_up`]; see [`crate::pending`].
+    /// again when the tables have moved, or has it counted by [`crate::Engine::count_unknown_labels`]; see [`crate::pending`].
     Wait(IpAddr),
     /// Drop silently.
     Drop(DropReason),

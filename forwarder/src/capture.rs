@@ -24,7 +24,7 @@ const RING_BYTES: usize = 16 << 20;
 /// What a packet costs besides its bytes.
 const OVERHEAD: usize = size_of::<Packet>() + 16;
 /// Bytes kept of each packet for `--back`.
-const KEPT_SNAPLEN: usize = 256;
+const HISTORY_SNAPLEN: usize = 256;
 
 /// One packet with what was decided about it.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ pub struct Packet {
 
 /// What the worker hands over.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen<'a> {
+pub struct Observation<'a> {
     /// Where the packet came from.
     pub origin: Origin,
     /// What was decided.
@@ -133,24 +133,24 @@ impl Tap {
         Self { choice, snaplen, when_full, ring: Mutex::default(), arrived: Notify::new() }
     }
 
-    fn see(&self, seen: &Seen<'_>) {
-        if !self.choice.takes(seen.headers, seen.origin, seen.verdict, seen.notes) {
+    fn record(&self, observation: &Observation<'_>) {
+        if !self.choice.takes(observation.headers, observation.origin, observation.verdict, observation.notes) {
             return;
         }
-        let length: usize = seen.parts.iter().map(|part| part.len()).sum();
+        let length: usize = observation.parts.iter().map(|part| part.len()).sum();
         let mut bytes = Vec::with_capacity(length.min(self.snaplen));
-        for part in seen.parts {
+        for part in observation.parts {
             let room = self.snaplen - bytes.len();
             bytes.extend_from_slice(&part[..part.len().min(room)]);
         }
         let packet = Packet {
             at: SystemTime::now(),
-            origin: seen.origin,
-            verdict: seen.verdict,
-            notes: *seen.notes,
-            revision: seen.revision,
+            origin: observation.origin,
+            verdict: observation.verdict,
+            notes: *observation.notes,
+            revision: observation.revision,
             length: length as u32,
-            headers: seen.headers.copied(),
+            headers: observation.headers.copied(),
             bytes: bytes.into_boxed_slice(),
         };
         self.push(packet);
@@ -213,7 +213,7 @@ pub struct Captures {
     /// Whether any packet has to be looked at.
     active: AtomicBool,
     taps: ArcSwap<Vec<Arc<Tap>>>,
-    kept: Option<Arc<Tap>>,
+    history: Option<Arc<Tap>>,
     /// Captures begin and end one at a time.
     changing: Mutex<()>,
 }
@@ -223,12 +223,13 @@ impl Captures {
     #[must_use]
     pub fn new(back: Duration) -> Self {
         let choice = Choice::default();
-        let kept = (!back.is_zero()).then(|| Arc::new(Tap::new(choice, KEPT_SNAPLEN, WhenFull::DropOldest(back))));
-        let taps: Vec<Arc<Tap>> = kept.iter().cloned().collect();
+        let history =
+            (!back.is_zero()).then(|| Arc::new(Tap::new(choice, HISTORY_SNAPLEN, WhenFull::DropOldest(back))));
+        let taps: Vec<Arc<Tap>> = history.iter().cloned().collect();
         Self {
             active: AtomicBool::new(!taps.is_empty()),
             taps: ArcSwap::from_pointee(taps),
-            kept,
+            history,
             changing: Mutex::default(),
         }
     }
@@ -241,15 +242,15 @@ impl Captures {
 
     /// Takes a packet.
     #[cold]
-    pub fn see(&self, seen: &Seen<'_>) {
+    pub fn record(&self, observation: &Observation<'_>) {
         for tap in self.taps.load().iter() {
-            tap.see(seen);
+            tap.record(observation);
         }
     }
 
     /// Whether packets are kept for `--back`.
     pub fn keeps(&self) -> bool {
-        self.kept.is_some()
+        self.history.is_some()
     }
 
     /// Begins a capture, with what is kept of the last `back` in front; `None` when there are as many as may be.
@@ -261,10 +262,10 @@ impl Captures {
         }
         let tap = Arc::new(Tap::new(choice, snaplen, WhenFull::DropNewest));
         let since = back.and_then(|back| SystemTime::now().checked_sub(back));
-        if let (Some(kept), Some(since)) = (&self.kept, since) {
+        if let (Some(history), Some(since)) = (&self.history, since) {
             // The worker waits while they are copied, 16 MiB at most.
             let earlier: Vec<Packet> =
-                kept.ring.lock().packets.iter().filter(|packet| packet.at >= since).cloned().collect();
+                history.ring.lock().packets.iter().filter(|packet| packet.at >= since).cloned().collect();
             for mut packet in earlier {
                 if tap.choice.takes(packet.headers.as_ref(), packet.origin, packet.verdict, &packet.notes) {
                     let keep = packet.bytes.len().min(snaplen);
@@ -315,7 +316,7 @@ mod tests {
     fn show(captures: &Captures, packet: &[u8], verdict: Verdict) {
         let headers = Headers::parse(packet).expect("a packet");
         if captures.is_active() {
-            captures.see(&Seen {
+            captures.record(&Observation {
                 origin: Origin::Tun,
                 verdict,
                 notes: &Notes::default(),
@@ -376,7 +377,7 @@ mod tests {
         show(&captures, &udp(53, 10), Verdict::Deliver);
         let (packets, _) = capture.tap.take(usize::MAX);
         let lengths: Vec<(u32, usize)> = packets.iter().map(|packet| (packet.length, packet.bytes.len())).collect();
-        assert_eq!(lengths, [(1028, KEPT_SNAPLEN), (38, 38)]);
+        assert_eq!(lengths, [(1028, HISTORY_SNAPLEN), (38, 38)]);
         let fresh = captures.begin(Choice::default(), 64, Some(Duration::ZERO)).expect("room");
         assert!(fresh.tap.take(usize::MAX).0.is_empty());
     }

@@ -18,7 +18,7 @@ use crate::worker::{inner_mtu, needs_fragments};
 
 /// How often every tunnel's timers run; the engine wants at most 250 ms.
 const TICK: Duration = Duration::from_millis(200);
-/// Room for handshake messages and held packets of one turn.
+/// Room for handshake messages and pending packets of one turn.
 const SEND_BYTES: usize = 512 << 10;
 
 /// The thread's state.
@@ -118,7 +118,7 @@ impl HandshakeThread {
         if outcome.established {
             tracing::debug!(peer = %path.peer.name, endpoint = %datagram.from, "session established");
             let mtu = inner_mtu(snapshot, path.peer.index);
-            self.send_held(path, mtu, &mut state, now);
+            self.send_pending(path, mtu, &mut state, now);
         }
     }
 
@@ -131,7 +131,7 @@ impl HandshakeThread {
     }
 
     /// Sends what waited for the session.
-    fn send_held(&mut self, path: &PathPeer, inner_mtu: usize, state: &mut PeerState, now: Instant) {
+    fn send_pending(&mut self, path: &PathPeer, inner_mtu: usize, state: &mut PeerState, now: Instant) {
         let Some(destination) = state.path else { return };
         self.drop_aged(state, now);
         let (mut packets, mut bytes) = (0, 0);
@@ -162,7 +162,7 @@ impl HandshakeThread {
         let state = &mut *state;
         let (Some(tunnel), Some(destination)) = (state.tunnel.as_mut(), state.path) else { return };
         if tunnel.has_session() {
-            self.send_held(path, inner_mtu(snapshot, path.peer.index), state, now);
+            self.send_pending(path, inner_mtu(snapshot, path.peer.index), state, now);
             return;
         }
         let mut out = [0; HANDSHAKE_MAX];
@@ -182,7 +182,7 @@ impl HandshakeThread {
         }
         // A responder learns only with the first data packet that it may send.
         if tunnel.has_session() {
-            self.send_held(path, inner_mtu(snapshot, path.peer.index), state, now);
+            self.send_pending(path, inner_mtu(snapshot, path.peer.index), state, now);
         }
     }
 
@@ -221,7 +221,7 @@ fn flush(batch: &mut SendBatch, sockets: &[Option<Arc<OwnedFd>>; 2]) {
         if let Some(fd) = &sockets[usize::from(v6)] {
             batch.flush(fd.as_raw_fd());
         }
-        // What a full socket did not take is a handshake message or a held packet: both are repeated or given up.
+        // What a full socket did not take is a handshake message or a pending packet: both are repeated or given up.
         batch.clear();
     }
 }

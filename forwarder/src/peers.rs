@@ -18,7 +18,7 @@ use crate::underlay::Destination;
 use crate::wireguard::order::Order;
 use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 
-/// Packets held for a peer while its first handshake is under way, at most.
+/// Packets queued for a peer while its first handshake is under way, at most.
 const PENDING_PACKETS: usize = 128;
 /// A session is asked for so often at most, however many packets wait for it: the queue is that of all peers' handshakes.
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -146,7 +146,7 @@ impl PeerState {
         self.public_key.as_ref() == Some(public_key) && self.settings == *settings
     }
 
-    /// Holds a packet until there is a session; the number of packets dropped for it.
+    /// Queues a packet until there is a session; the number of packets dropped for it.
     pub fn hold(&mut self, packet: &[u8], now: Instant) -> u64 {
         let mut dropped = self.drop_aged(now);
         if self.pending.len() >= PENDING_PACKETS {
@@ -157,11 +157,11 @@ impl PeerState {
         dropped
     }
 
-    /// Drops the held packets that waited too long; how many.
+    /// Drops the pending packets that waited too long; how many.
     pub fn drop_aged(&mut self, now: Instant) -> u64 {
-        let patience = self.tunnel.as_ref().map(Tunnel::pace).unwrap_or_default().patience();
+        let timeout = self.tunnel.as_ref().map(Tunnel::pace).unwrap_or_default().pending_timeout();
         let mut dropped = 0;
-        while self.pending.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > patience) {
+        while self.pending.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > timeout) {
             self.pending.pop_front();
             dropped += 1;
         }
@@ -176,7 +176,7 @@ impl PeerState {
         }
     }
 
-    /// The next held packet. Those that waited too long go first by [`Self::drop_aged`].
+    /// The next pending packet. Those that waited too long go first by [`Self::drop_aged`].
     pub fn next_held(&mut self) -> Option<Vec<u8>> {
         self.pending.pop_front().map(|next| next.bytes)
     }
@@ -297,16 +297,16 @@ mod tests {
     }
 
     #[test]
-    fn held_packets_are_bounded_in_number_and_age() {
+    fn pending_packets_are_bounded_in_number_and_age() {
         let mut state = PeerState::default();
         let start = Instant::now();
         for i in 0..PENDING_PACKETS + 10 {
             assert_eq!(state.hold(&[i as u8], start), u64::from(i >= PENDING_PACKETS));
         }
         assert_eq!(state.pending.len(), PENDING_PACKETS);
-        assert_eq!(state.drop_aged(start + Pace::Quick.patience()), 0);
+        assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout()), 0);
         assert_eq!(state.next_held(), Some(vec![10]));
-        assert_eq!(state.drop_aged(start + Pace::Quick.patience() * 2), PENDING_PACKETS as u64 - 1);
+        assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout() * 2), PENDING_PACKETS as u64 - 1);
         assert_eq!(state.next_held(), None);
     }
 

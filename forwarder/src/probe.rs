@@ -84,9 +84,9 @@ impl ProbeState {
     #[must_use]
     pub fn is_late(&self, now: Instant) -> bool {
         let last = self.sent[usize::from(self.next.wrapping_sub(1)) % WINDOW];
-        let patience = self.round_trip.map_or(LATE, |round_trip| LATE.max(round_trip * 4));
+        let timeout = self.round_trip.map_or(LATE, |round_trip| LATE.max(round_trip * 4));
         self.last_answer.is_some()
-            && last.is_some_and(|last| !last.answered && now.saturating_duration_since(last.at) > patience)
+            && last.is_some_and(|last| !last.answered && now.saturating_duration_since(last.at) > timeout)
     }
 
     /// The data path's state.

@@ -218,8 +218,14 @@ impl Conntrack {
         if cached.key == key {
             let mut shard = self.shards[cached.shard as usize].lock();
             if shard.get(cached.handle).is_some() {
-                return match self.known(&mut shard, recorder, (cached.handle, cached.direction), &message, packet, now)
-                {
+                return match self.continue_flow(
+                    &mut shard,
+                    recorder,
+                    (cached.handle, cached.direction),
+                    &message,
+                    packet,
+                    now,
+                ) {
                     Some(admission) => admission,
                     None => {
                         let hash = key.symmetric_hash(&self.secret);
@@ -233,7 +239,9 @@ impl Conntrack {
         let mut shard = self.shards[at].lock();
         if let Some((handle, direction)) = shard.find(&key, hash) {
             cache.0[slot] = Cached { key, shard: at as u32, handle, direction };
-            if let Some(admission) = self.known(&mut shard, recorder, (handle, direction), &message, packet, now) {
+            if let Some(admission) =
+                self.continue_flow(&mut shard, recorder, (handle, direction), &message, packet, now)
+            {
                 return admission;
             }
         }
@@ -242,7 +250,7 @@ impl Conntrack {
 
     /// Decides a packet of a flow in the table; `None` when the flow is over and the packet may open another.
     #[inline]
-    fn known<R: Recorder>(
+    fn continue_flow<R: Recorder>(
         &self,
         shard: &mut Shard,
         recorder: &mut R,

@@ -56,7 +56,7 @@ fn reverse_order_is_held_and_released_by_the_first() {
         assert!(released(&mut world).is_empty());
         assert_eq!(world.out(&mut piece(family, 1, &bytes, 0, 16)), Verdict::Forward(H2));
         assert_eq!(released(&mut world), [Verdict::Forward(H2); 3]);
-        assert_eq!(world.engine.held_fragment_bytes(), 0);
+        assert_eq!(world.engine.pending_fragment_bytes(), 0);
         assert!(world.engine.fragments_are_empty());
     }
 }
@@ -137,11 +137,11 @@ fn held_bytes_and_datagrams_are_bounded() {
         world.from(H2, &mut fragment_from_h2(id));
     }
     // 512 datagrams of each source.
-    assert_eq!(world.engine.held_fragment_bytes(), 512 * 1420 * 2);
+    assert_eq!(world.engine.pending_fragment_bytes(), 512 * 1420 * 2);
     assert_eq!(world.engine.counters().dropped(DropReason::FragmentLimit), 2 * (2000 - 512));
     world.advance(5);
     world.engine.expire(world.now);
-    assert_eq!(world.engine.held_fragment_bytes(), 0);
+    assert_eq!(world.engine.pending_fragment_bytes(), 0);
     assert_eq!(world.engine.counters().dropped(DropReason::FragmentTimeout), 1024);
 }
 
@@ -171,7 +171,7 @@ fn four_mebibytes_are_the_most_that_is_held() {
     for id in 0..200 {
         world.out(&mut fragment_v4(id, 1480, false, 17, &vec![0; 60_000]));
     }
-    let held = world.engine.held_fragment_bytes();
+    let held = world.engine.pending_fragment_bytes();
     assert!(held <= 4 << 20 && held > (4 << 20) - 61_000, "{held} bytes");
 }
 

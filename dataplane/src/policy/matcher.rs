@@ -60,7 +60,7 @@ static NONE: RuleBits = RuleBits::EMPTY;
 impl Matcher {
     /// Looks a flow up.
     #[inline]
-    pub(super) fn look(&self, tuple: &Tuple, labels: LabelUse) -> Matches<'_> {
+    pub(super) fn lookup(&self, tuple: &Tuple, labels: LabelUse) -> Matches<'_> {
         let (source, destination) = if self.labels.is_empty() || labels == LabelUse::Ignore {
             (&WITHOUT, &WITHOUT)
         } else {

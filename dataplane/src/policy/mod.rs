@@ -370,7 +370,7 @@ impl CompiledPolicy {
         if let Some(grounds) = self.networks.forbids(tuple, from, to) {
             return Decision { action: Action::Reject, by: DecidedBy::Default(grounds) };
         }
-        let matches = self.matcher.look(tuple, labels);
+        let matches = self.matcher.lookup(tuple, labels);
         let mut next = 0;
         let mut open: Option<(Decision, Action)> = None;
         for _ in 0..MAX_OPEN_RULES {

@@ -7,7 +7,7 @@ use overlay_wire::policy::{PortRange, Protocol, RuleOptions};
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{Known, LABELS, identities, ip, prefix};
+use crate::testing::{FixedIdentities, LABELS, identities, ip, prefix};
 
 fn hosts(name: &str) -> Option<Vec<Prefix>> {
     let list: &[&str] = match name {
@@ -190,7 +190,7 @@ proptest! {
                 continue;
             }
             let tuple = Tuple { src, dst, protocol, src_port: 0, dst_port };
-            prop_assert_eq!(compiled.matcher.look(&tuple, LabelUse::Count).first(0), walk(&set, &tuple));
+            prop_assert_eq!(compiled.matcher.lookup(&tuple, LabelUse::Count).first(0), walk(&set, &tuple));
         }
     }
 
@@ -202,7 +202,7 @@ proptest! {
     ) {
         let rules = rules.into_iter().map(|(rule, from, to)| Rule { from, to, ..rule }).collect();
         let set = PolicySet { default, rules };
-        let compiled = CompiledPolicy::compile(&set, &Known(identities(&LABELS)));
+        let compiled = CompiledPolicy::compile(&set, &FixedIdentities(identities(&LABELS)));
         for (src, dst) in ends {
             let tuple = Tuple { src: ip(LABELLED[src]), dst: ip(LABELLED[dst]), protocol: 6, src_port: 0, dst_port: 50 };
             let decision = compiled.decide(&tuple, End::Member, End::Member);

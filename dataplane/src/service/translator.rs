@@ -202,7 +202,7 @@ impl Translator {
                 shard.remove(at);
                 return Err(Way::Refused(reason));
             }
-            let here = flow.revision == scene.services.revision || leads_on(scene.services, flow, now_ms);
+            let here = flow.revision == scene.services.revision || has_valid_backend(scene.services, flow, now_ms);
             let is_tcp = flow.protocol == protocol::TCP;
             let is_unsent = std::mem::take(&mut flow.is_unsent);
             let is_copy = flow.phase == Phase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
@@ -456,7 +456,7 @@ fn forward_ends(flow: &Flow) -> Ends {
 }
 
 /// Whether a flow's backend may have it still.
-fn leads_on(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
+fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
     if flow.is_detour() {
         return true;
     }
@@ -545,7 +545,7 @@ impl Translator {
     /// of a connection: each is to be taken as if it had come from the TUN. `None` behind the last part.
     pub fn settle(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<Ending>> {
         let now_ms = self.now_ms(now);
-        let ended = self.flows.nth(part)?.take_out(|flow| !leads_on(services, flow, now_ms));
+        let ended = self.flows.nth(part)?.take_out(|flow| !has_valid_backend(services, flow, now_ms));
         let connections = ended.into_iter().filter(|flow| flow.protocol == protocol::TCP && flow.phase == Phase::Open);
         let endings = connections.map(|flow| {
             let [client, backend] = flow.expects;

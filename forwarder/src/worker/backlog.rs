@@ -11,7 +11,7 @@ use overlay_dataplane::{FairQueue, Place};
 use overlay_wire::offload::{GsoKind, MOST_SEGMENTS, VnetHeader};
 use overlay_wire::packet::Headers;
 
-use super::buffers::{Buffers, Kept};
+use super::buffers::{Buffers, PooledPacket};
 use super::outbound::Read;
 use super::{ENOUGH_BYTES, READS, Worker, release};
 use crate::counters::PathDrop;
@@ -20,54 +20,54 @@ use crate::snapshot::Snapshot;
 
 /// Memory for packets that wait, in bytes: more than the largest window of a TCP connection that nobody tuned (6 MiB), so that
 /// one stream alone loses nothing.
-const MOST: usize = 8 << 20;
+const MAX_BYTES: usize = 8 << 20;
 /// Packets read ahead in one turn: as many as the device's queue holds, so that it has room for who comes next.
 const AHEAD_READS: usize = 1000;
 
 /// What a segment counts for in the shares, in bytes, if it is smaller: each becomes a datagram.
-const LEAST_SEGMENT: usize = 1024;
+const MIN_SEGMENT_WEIGHT: usize = 1024;
 
 /// A source that lost more bytes than this is limited at the device's entry. A TCP stream that finds the end of the queue loses less.
-const LOST: u64 = MOST as u64;
+const THROTTLE_AFTER_BYTES: u64 = MAX_BYTES as u64;
 /// What a limited source may put into the device at once, and what of it may wait before it may again: a few milliseconds' worth.
 const GRANT: u32 = 1 << 20;
-const LITTLE: u64 = 1 << 19;
+const REGRANT_BELOW_BYTES: u64 = 1 << 19;
 /// A source that loses nothing, or does not use what it was granted, is free again after this long.
 const CALM: Duration = Duration::from_millis(200);
 
 /// A packet that waits.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedPacket {
     place: Place,
-    packet: Kept,
+    packet: PooledPacket,
     vnet: VnetHeader,
 }
 
 /// What was read and not sent yet.
 #[derive(Debug, Default)]
-pub(super) struct Ahead {
-    queue: FairQueue<Waiting>,
+pub(super) struct Backlog {
+    queue: FairQueue<QueuedPacket>,
     /// Memory in use, in bytes.
     used: usize,
     /// The last turn left packets in the device.
     is_behind: bool,
     /// Sources that lost packets, few at a time.
-    losers: Vec<Loser>,
+    heavy_sources: Vec<HeavySource>,
 }
 
 /// A source that lost packets because it had most waiting.
 #[derive(Debug)]
-struct Loser {
+struct HeavySource {
     source: u8,
     lost: u64,
     /// When it lost the last packet, or got the last grant.
     at: Instant,
 }
 
-impl Ahead {
+impl Backlog {
     /// Whether sources are held back, or were until now.
-    pub(super) fn has_losers(&self) -> bool {
-        !self.losers.is_empty()
+    pub(super) fn has_heavy_sources(&self) -> bool {
+        !self.heavy_sources.is_empty()
     }
 
     /// Whether everything that was read is sent.
@@ -78,54 +78,54 @@ impl Ahead {
     fn push(&mut self, buffers: &mut Buffers, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
         // What cannot be parsed is dropped when its turn comes, and counted there.
         let place = Headers::parse(&read[..len]).map_or_else(|_| Place::default(), |headers| Place::of(&headers));
-        let packet = buffers.keep(read, len);
+        let packet = buffers.take_from(read, len);
         self.used += packet.room();
-        self.queue.push(place, weight(len, &vnet), Waiting { place, packet, vnet });
+        self.queue.push(place, weight(len, &vnet), QueuedPacket { place, packet, vnet });
     }
 
-    fn pop(&mut self) -> Option<Waiting> {
-        let waiting = self.queue.pop()?;
-        self.used -= waiting.packet.room();
-        Some(waiting)
+    fn pop(&mut self) -> Option<QueuedPacket> {
+        let queued = self.queue.pop()?;
+        self.used -= queued.packet.room();
+        Some(queued)
     }
 
     /// Makes room where there is too little; how many packets were dropped.
     fn make_room(&mut self, buffers: &mut Buffers, now: Instant) -> u64 {
         let mut dropped = 0;
-        while self.used > MOST
-            && let Some(Waiting { place, packet, vnet }) = self.queue.drop_longest()
+        while self.used > MAX_BYTES
+            && let Some(QueuedPacket { place, packet, vnet }) = self.queue.drop_longest()
         {
             self.used -= packet.room();
             dropped += count_of(packet.bytes().len(), &vnet);
             let source = place.source();
-            let at = self.losers.iter().position(|loser| loser.source == source).unwrap_or_else(|| {
-                self.losers.push(Loser { source, lost: 0, at: now });
-                self.losers.len() - 1
+            let at = self.heavy_sources.iter().position(|heavy| heavy.source == source).unwrap_or_else(|| {
+                self.heavy_sources.push(HeavySource { source, lost: 0, at: now });
+                self.heavy_sources.len() - 1
             });
-            self.losers[at].lost += packet.room() as u64;
-            self.losers[at].at = now;
-            buffers.give_back(packet);
+            self.heavy_sources[at].lost += packet.room() as u64;
+            self.heavy_sources[at].at = now;
+            buffers.recycle(packet);
         }
         dropped
     }
 
     /// Limits those that lost much to what is sent of them, and forgets those that have been calm.
-    fn look_at_losers(&mut self, credits: Option<&Credits>, now: Instant) {
+    fn throttle_heavy_sources(&mut self, credits: Option<&Credits>, now: Instant) {
         let queue = &self.queue;
-        self.losers.retain_mut(|loser| {
-            let is_calm = now.saturating_duration_since(loser.at) >= CALM;
-            if let Some(credits) = credits.filter(|_| loser.lost > LOST) {
-                let (left, waits) = (credits.left(loser.source), queue.waiting(loser.source));
+        self.heavy_sources.retain_mut(|heavy| {
+            let is_calm = now.saturating_duration_since(heavy.at) >= CALM;
+            if let Some(credits) = credits.filter(|_| heavy.lost > THROTTLE_AFTER_BYTES) {
+                let (left, waits) = (credits.left(heavy.source), queue.waiting(heavy.source));
                 if is_calm && waits == 0 {
-                    credits.free(loser.source);
-                } else if waits <= LITTLE && left.is_none_or(|left| left < GRANT / 2) {
-                    credits.grant(loser.source, GRANT);
-                    loser.at = now;
+                    credits.free(heavy.source);
+                } else if waits <= REGRANT_BELOW_BYTES && left.is_none_or(|left| left < GRANT / 2) {
+                    credits.grant(heavy.source, GRANT);
+                    heavy.at = now;
                 } else if left.is_none() {
-                    credits.grant(loser.source, 0);
+                    credits.grant(heavy.source, 0);
                 }
             }
-            !is_calm || queue.waiting(loser.source) > 0
+            !is_calm || queue.waiting(heavy.source) > 0
         });
     }
 }
@@ -142,23 +142,23 @@ fn weight(len: usize, vnet: &VnetHeader) -> usize {
         return len;
     }
     let segments = count_of(len, vnet) as usize;
-    if segments > MOST_SEGMENTS { len } else { len.max(segments * LEAST_SEGMENT) }
+    if segments > MOST_SEGMENTS { len } else { len.max(segments * MIN_SEGMENT_WEIGHT) }
 }
 
 impl Worker {
     /// Reads the device and sends what one turn takes; how many packets and super-packets were read or sent.
     pub(super) fn turn_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
-        let is_direct = !self.blocked && !self.ahead.is_behind && self.ahead.is_empty();
+        let is_direct = !self.blocked && !self.backlog.is_behind && self.backlog.is_empty();
         let read = match self.has_read_all {
             true => 0,
             false if is_direct => self.read_device(snapshot, now),
             false => self.read_ahead(now),
         };
         self.turns.read += read as u64;
-        self.ahead.is_behind = read > 0 && !self.has_read_all;
-        let sent = if is_direct || self.blocked { 0 } else { self.send_read(snapshot, now) };
-        if !self.ahead.losers.is_empty() {
-            self.ahead.look_at_losers(self.device.credits.as_deref(), now);
+        self.backlog.is_behind = read > 0 && !self.has_read_all;
+        let sent = if is_direct || self.blocked { 0 } else { self.send_backlog(snapshot, now) };
+        if !self.backlog.heavy_sources.is_empty() {
+            self.backlog.throttle_heavy_sources(self.device.credits.as_deref(), now);
         }
         read + sent
     }
@@ -169,8 +169,8 @@ impl Worker {
         while count < AHEAD_READS {
             match self.read_one(&mut buffer) {
                 Read::Packet(vnet, len) => {
-                    self.ahead.push(&mut self.buffers, &mut buffer, len, vnet);
-                    dropped += self.ahead.make_room(&mut self.buffers, now);
+                    self.backlog.push(&mut self.buffers, &mut buffer, len, vnet);
+                    dropped += self.backlog.make_room(&mut self.buffers, now);
                 }
                 Read::Unusable => {}
                 Read::Nothing => break,
@@ -184,15 +184,15 @@ impl Worker {
         count
     }
 
-    fn send_read(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
+    fn send_backlog(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let (mut held, mut count, mut bytes) = (None, 0, 0);
         while count < READS
             && bytes < ENOUGH_BYTES
-            && let Some(Waiting { mut packet, vnet, .. }) = self.ahead.pop()
+            && let Some(QueuedPacket { mut packet, vnet, .. }) = self.backlog.pop()
         {
             (count, bytes) = (count + 1, bytes + packet.bytes().len());
             self.outbound(snapshot, &mut held, packet.bytes_mut(), vnet, now);
-            self.buffers.give_back(packet);
+            self.buffers.recycle(packet);
         }
         release(&mut held);
         count
@@ -208,7 +208,7 @@ mod tests {
         let vnet = |gso_size| VnetHeader { gso: GsoKind::TcpV4, gso_size, ..VnetHeader::default() };
         assert_eq!(weight(64, &VnetHeader::default()), 64);
         assert_eq!(weight(60_000, &vnet(1400)), 60_000);
-        assert_eq!(weight(60_000, &vnet(40)), 1500 * LEAST_SEGMENT);
+        assert_eq!(weight(60_000, &vnet(40)), 1500 * MIN_SEGMENT_WEIGHT);
         assert_eq!(weight(60_000, &vnet(1)), 60_000, "dropped whole");
     }
 }

@@ -9,12 +9,12 @@ const SPARE: [usize; 2] = [512, 64];
 
 /// A packet in a buffer that has its size or more.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct PooledPacket {
     buffer: Box<[u8]>,
     len: usize,
 }
 
-impl Kept {
+impl PooledPacket {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.buffer[..self.len]
     }
@@ -45,7 +45,7 @@ impl Buffers {
     }
 
     /// Copies a packet, given in parts; `None` if it is longer than any.
-    pub(super) fn copy<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]> + Clone) -> Option<Kept> {
+    pub(super) fn copy<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]> + Clone) -> Option<PooledPacket> {
         let len = parts.clone().map(<[u8]>::len).sum();
         let mut buffer = self.take(Self::room_for(len)?);
         let mut at = 0;
@@ -53,24 +53,24 @@ impl Buffers {
             buffer[at..at + part.len()].copy_from_slice(part);
             at += part.len();
         }
-        Some(Kept { buffer, len })
+        Some(PooledPacket { buffer, len })
     }
 
     /// Keeps the first `len` bytes of a buffer of [`MAX_PACKET`] + 1 bytes, which gets another one in its place if they are many.
-    pub(super) fn keep(&mut self, buffer: &mut Box<[u8]>, len: usize) -> Kept {
+    pub(super) fn take_from(&mut self, buffer: &mut Box<[u8]>, len: usize) -> PooledPacket {
         if len <= SIZES[0] {
             let mut small = self.take(SIZES[0]);
             small[..len].copy_from_slice(&buffer[..len]);
-            return Kept { buffer: small, len };
+            return PooledPacket { buffer: small, len };
         }
         let other = self.take(SIZES[1]);
-        Kept { buffer: std::mem::replace(buffer, other), len }
+        PooledPacket { buffer: std::mem::replace(buffer, other), len }
     }
 
-    pub(super) fn give_back(&mut self, kept: Kept) {
-        let class = usize::from(kept.room() > SIZES[0]);
+    pub(super) fn recycle(&mut self, packet: PooledPacket) {
+        let class = usize::from(packet.room() > SIZES[0]);
         if self.0[class].len() < SPARE[class] {
-            self.0[class].push(kept.buffer);
+            self.0[class].push(packet.buffer);
         }
     }
 }
@@ -85,13 +85,13 @@ mod tests {
         let mut read = vec![1; MAX_PACKET + 1].into_boxed_slice();
         for len in [0, 1, 2048, 2049, MAX_PACKET] {
             read.fill(7);
-            let kept = buffers.keep(&mut read, len);
-            assert_eq!(kept.bytes(), vec![7; len]);
-            assert_eq!((read.len(), Some(kept.room())), (MAX_PACKET + 1, Buffers::room_for(len)));
-            buffers.give_back(kept);
+            let packet = buffers.take_from(&mut read, len);
+            assert_eq!(packet.bytes(), vec![7; len]);
+            assert_eq!((read.len(), Some(packet.room())), (MAX_PACKET + 1, Buffers::room_for(len)));
+            buffers.recycle(packet);
             let copied = buffers.copy([&[3][..], &vec![4; len]].into_iter()).unwrap();
             assert_eq!((copied.bytes().len(), copied.bytes()[0]), (len + 1, 3));
-            buffers.give_back(copied);
+            buffers.recycle(copied);
         }
         assert_eq!(buffers.0.each_ref().map(Vec::len), [1, 1]);
         assert!(buffers.copy(std::iter::once(&vec![0; MAX_PACKET + 2][..])).is_none(), "longer than any");

@@ -40,7 +40,7 @@ impl Decisions {
     }
 
     /// How long the worker may sleep, so that nothing stays untold when no more packets come.
-    pub(super) fn patience(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn timeout(&self, now: Instant) -> Option<Duration> {
         // Sleeps end with a whole millisecond, and not before the time.
         self.next.map(|next| next.saturating_duration_since(now) + Duration::from_millis(1))
     }
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn first_decision_is_told_at_once_and_a_flood_once_a_second_to_its_end() {
         let (mut decisions, start) = (Decisions::default(), Instant::now());
-        assert_eq!((decisions.due(start, |_| 0), decisions.patience(start)), (None, None));
+        assert_eq!((decisions.due(start, |_| 0), decisions.timeout(start)), (None, None));
         let (mut waiting, mut told) = (0, Vec::new());
         for ms in 0..2500 {
             waiting += 1;
@@ -63,10 +63,10 @@ mod tests {
         assert_eq!(told, [1, 1000, 1000]);
         // No packet comes any more: the worker wakes for the rest, and then sleeps on.
         let end = start + Duration::from_millis(2500);
-        let woken = end + decisions.patience(end).expect("something may wait");
+        let woken = end + decisions.timeout(end).expect("something may wait");
         assert_eq!(decisions.due(woken, |_| std::mem::take(&mut waiting)), Some((Vec::new(), 499)));
-        let woken = woken + decisions.patience(woken).expect("something may wait");
-        assert_eq!((decisions.due(woken, |_| 0), decisions.patience(woken)), (None, None));
+        let woken = woken + decisions.timeout(woken).expect("something may wait");
+        assert_eq!((decisions.due(woken, |_| 0), decisions.timeout(woken)), (None, None));
     }
 
     #[test]

@@ -15,14 +15,14 @@ use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex};
 
 use super::Worker;
-use super::buffers::{Buffers, Kept};
+use super::buffers::{Buffers, PooledPacket};
 use crate::peers::Peer;
 use crate::snapshot::Snapshot;
 
 /// Bytes of buffers in use, at most.
-const MOST: usize = 32 << 20;
+const MAX_BYTES: usize = 32 << 20;
 /// Packets sent in one turn.
-const TURN: usize = 64;
+const PER_TURN: usize = 64;
 /// Pairs of addresses told apart. Those that meet in one place only wait for a turn more.
 const PAIRS: usize = 256;
 
@@ -37,31 +37,31 @@ pub(super) enum Target {
 
 /// A packet that waits.
 #[derive(Debug)]
-struct Late {
+struct DeferredPacket {
     leaves: Instant,
     /// Those that leave at the same time keep their order.
     number: u64,
     pair: u8,
     target: Target,
     vnet: VnetHeader,
-    packet: Kept,
+    packet: PooledPacket,
 }
 
-impl PartialEq for Late {
+impl PartialEq for DeferredPacket {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Late {}
+impl Eq for DeferredPacket {}
 
-impl PartialOrd for Late {
+impl PartialOrd for DeferredPacket {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Late {
+impl Ord for DeferredPacket {
     /// The first to leave is the greatest.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.leaves, other.number).cmp(&(self.leaves, self.number))
@@ -70,19 +70,19 @@ impl Ord for Late {
 
 /// All packets of a worker that wait.
 #[derive(Debug)]
-pub(super) struct Lates {
-    waiting: BinaryHeap<Late>,
+pub(super) struct DeferredQueue {
+    heap: BinaryHeap<DeferredPacket>,
     /// Those for peers whose turn came while nothing could be sent.
-    aside: Vec<Late>,
+    aside: Vec<DeferredPacket>,
     used: usize,
     number: u64,
     /// How many wait, by their addresses.
     pairs: [u16; PAIRS],
 }
 
-impl Default for Lates {
+impl Default for DeferredQueue {
     fn default() -> Self {
-        Self { waiting: BinaryHeap::new(), aside: Vec::new(), used: 0, number: 0, pairs: [0; PAIRS] }
+        Self { heap: BinaryHeap::new(), aside: Vec::new(), used: 0, number: 0, pairs: [0; PAIRS] }
     }
 }
 
@@ -93,10 +93,10 @@ fn pair_of(packet: &[u8]) -> u8 {
     addresses.iter().fold(0, |pair: u8, byte| pair.rotate_left(3) ^ byte)
 }
 
-impl Lates {
+impl DeferredQueue {
     /// When the next one leaves.
     pub(super) fn next(&self) -> Option<Instant> {
-        self.waiting.peek().map(|late| late.leaves)
+        self.heap.peek().map(|entry| entry.leaves)
     }
 
     /// Whether one may leave.
@@ -110,7 +110,7 @@ impl Lates {
     }
 
     /// Keeps a packet; whether there was room.
-    fn keep(
+    fn insert(
         &mut self,
         buffers: &mut Buffers,
         leaves: Instant,
@@ -119,7 +119,7 @@ impl Lates {
         parts: &[IoSlice<'_>],
     ) -> bool {
         let room = Buffers::room_for(parts.iter().map(|part| part.len()).sum());
-        if room.is_none_or(|room| self.used + room > MOST) {
+        if room.is_none_or(|room| self.used + room > MAX_BYTES) {
             return false;
         }
         let Some(packet) = buffers.copy(parts.iter().map(|part| &**part)) else { return false };
@@ -127,44 +127,44 @@ impl Lates {
         self.pairs[usize::from(pair)] += 1;
         self.used += packet.room();
         self.number += 1;
-        self.waiting.push(Late { leaves, number: self.number, pair, target, vnet, packet });
+        self.heap.push(DeferredPacket { leaves, number: self.number, pair, target, vnet, packet });
         true
     }
 
-    fn due(&mut self, now: Instant) -> Option<Late> {
+    fn pop_due(&mut self, now: Instant) -> Option<DeferredPacket> {
         if !self.is_due(now) {
             return None;
         }
-        let late = self.waiting.pop()?;
-        self.pairs[usize::from(late.pair)] -= 1;
-        self.used -= late.packet.room();
-        Some(late)
+        let entry = self.heap.pop()?;
+        self.pairs[usize::from(entry.pair)] -= 1;
+        self.used -= entry.packet.room();
+        Some(entry)
     }
 
     /// Sets aside what is due for peers, so that what is due for the device behind it can leave.
     fn set_aside(&mut self, now: Instant) {
-        let is_stuck = |late: &Late| late.leaves <= now && matches!(late.target, Target::Peer(..));
-        while self.waiting.peek().is_some_and(is_stuck) {
-            self.aside.extend(self.waiting.pop());
+        let is_stuck = |entry: &DeferredPacket| entry.leaves <= now && matches!(entry.target, Target::Peer(..));
+        while self.heap.peek().is_some_and(is_stuck) {
+            self.aside.extend(self.heap.pop());
         }
     }
 
     /// Puts back what was set aside: it can be sent again.
     pub(super) fn resume(&mut self) {
-        self.waiting.extend(self.aside.drain(..));
+        self.heap.extend(self.aside.drain(..));
     }
 }
 
 impl Worker {
     /// Whether the packet that was decided last has to wait: for the limit on its rate, or behind those that waited for theirs.
     #[inline]
-    pub(super) fn has_to_wait(&self, packet: &[u8], now: Instant) -> bool {
-        !self.engine.delay().is_zero() || self.lates.would_overtake(packet, now)
+    pub(super) fn must_defer(&self, packet: &[u8], now: Instant) -> bool {
+        !self.engine.delay().is_zero() || self.deferred.would_overtake(packet, now)
     }
 
     /// Keeps a packet that was decided last while it has to wait; false when it may go now. A packet that there is no room for
     /// is dropped and counted.
-    pub(super) fn put_off(
+    pub(super) fn defer(
         &mut self,
         snapshot: &Snapshot,
         verdict: Verdict,
@@ -172,7 +172,7 @@ impl Worker {
         segments: u32,
         now: Instant,
     ) -> bool {
-        if parts.first().is_none_or(|first| !self.has_to_wait(first, now)) {
+        if parts.first().is_none_or(|first| !self.must_defer(first, now)) {
             return false;
         }
         let peer = |index, mtu| snapshot.peer(index).map(|path| Target::Peer(Arc::clone(&path.peer), index, mtu));
@@ -183,7 +183,7 @@ impl Worker {
             Verdict::Held | Verdict::Wait(_) | Verdict::Drop(_) | Verdict::DropWithReply(_) => return false,
         };
         if let Some(target) = target
-            && !self.lates.keep(&mut self.buffers, now + self.engine.delay(), target, vnet, parts)
+            && !self.deferred.insert(&mut self.buffers, now + self.engine.delay(), target, vnet, parts)
         {
             self.engine.count_no_room(segments);
         }
@@ -191,13 +191,13 @@ impl Worker {
     }
 
     /// Sends the packets whose turn has come; how many. Those for peers wait on while an underlay socket is full.
-    pub(super) fn send_late(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
+    pub(super) fn send_deferred(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let (mut held, mut count) = (None, 0);
-        while count < TURN {
+        while count < PER_TURN {
             if self.blocked {
-                self.lates.set_aside(now);
+                self.deferred.set_aside(now);
             }
-            let Some(Late { target, vnet, packet, .. }) = self.lates.due(now) else { break };
+            let Some(DeferredPacket { target, vnet, packet, .. }) = self.deferred.pop_due(now) else { break };
             count += 1;
             let bytes = packet.bytes();
             match target {
@@ -214,7 +214,7 @@ impl Worker {
                     }
                 }
             }
-            self.buffers.give_back(packet);
+            self.buffers.recycle(packet);
         }
         count
     }
@@ -238,35 +238,35 @@ mod tests {
     use super::*;
     use crate::peers::PeerKind;
 
-    fn keep(lates: &mut Lates, leaves: Instant, bytes: &[u8]) -> bool {
-        lates.keep(&mut Buffers::default(), leaves, Target::Device, VnetHeader::default(), &[IoSlice::new(bytes)])
+    fn insert(deferred: &mut DeferredQueue, leaves: Instant, bytes: &[u8]) -> bool {
+        deferred.insert(&mut Buffers::default(), leaves, Target::Device, VnetHeader::default(), &[IoSlice::new(bytes)])
     }
 
     #[test]
     fn packets_leave_in_time_and_in_order() {
-        let (mut lates, now) = (Lates::default(), Instant::now());
+        let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let ms = Duration::from_millis;
         for (leaves, byte) in [(20, 1), (10, 2), (10, 3), (30, 4)] {
-            assert!(keep(&mut lates, now + ms(leaves), &[byte]));
+            assert!(insert(&mut deferred, now + ms(leaves), &[byte]));
         }
-        assert_eq!(lates.next(), Some(now + ms(10)));
-        assert!(lates.due(now + ms(9)).is_none());
+        assert_eq!(deferred.next(), Some(now + ms(10)));
+        assert!(deferred.pop_due(now + ms(9)).is_none());
         let order: Vec<u8> =
-            std::iter::from_fn(|| lates.due(now + ms(20)).map(|late| late.packet.bytes()[0])).collect();
+            std::iter::from_fn(|| deferred.pop_due(now + ms(20)).map(|entry| entry.packet.bytes()[0])).collect();
         assert_eq!(order, [2, 3, 1]);
-        assert_eq!(lates.next(), Some(now + ms(30)));
+        assert_eq!(deferred.next(), Some(now + ms(30)));
     }
 
     #[test]
     fn only_packets_between_the_same_addresses_wait_for_each_other() {
-        let (mut lates, now) = (Lates::default(), Instant::now());
+        let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let (packet, leaves) = (datagram(0), now + Duration::from_millis(10));
         let mut other = packet.clone();
         other[15] += 1;
-        assert!(keep(&mut lates, leaves, &packet));
-        assert!(!lates.would_overtake(&packet, now), "a limit that lets it go first was lifted");
-        assert!(lates.would_overtake(&packet, leaves) && !lates.would_overtake(&other, leaves));
-        assert!(lates.due(leaves).is_some() && !lates.would_overtake(&packet, leaves));
+        assert!(insert(&mut deferred, leaves, &packet));
+        assert!(!deferred.would_overtake(&packet, now), "a limit that lets it go first was lifted");
+        assert!(deferred.would_overtake(&packet, leaves) && !deferred.would_overtake(&other, leaves));
+        assert!(deferred.pop_due(leaves).is_some() && !deferred.would_overtake(&packet, leaves));
     }
 
     #[test]
@@ -274,8 +274,8 @@ mod tests {
         let now = Instant::now();
         let (mut worker, device, _handle) = worker(now);
         // One more than leave in a turn.
-        let last = TURN as u8 + 1;
-        assert!((0..last).all(|number| keep(&mut worker.lates, now, &datagram(number))));
+        let last = PER_TURN as u8 + 1;
+        assert!((0..last).all(|number| insert(&mut worker.deferred, now, &datagram(number))));
         device.send(&datagram(last)).expect("room");
         worker.turn(now);
         worker.turn(now);
@@ -291,23 +291,23 @@ mod tests {
         for (number, target) in [(0, Target::Peer(peer, PeerIndex(0), None)), (1, Target::Device)] {
             let packet = datagram(number);
             let parts = [IoSlice::new(&packet)];
-            assert!(worker.lates.keep(&mut Buffers::default(), now, target, VnetHeader::default(), &parts));
+            assert!(worker.deferred.insert(&mut Buffers::default(), now, target, VnetHeader::default(), &parts));
         }
         worker.blocked = true;
         worker.turn(now);
         assert_eq!(written(&device), 1);
-        assert!(!worker.blocked && worker.lates.is_due(now), "the other one can leave now");
+        assert!(!worker.blocked && worker.deferred.is_due(now), "the other one can leave now");
     }
 
     #[test]
     fn room_is_bounded_and_free_again_afterwards() {
-        let (mut lates, now) = (Lates::default(), Instant::now());
+        let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let packet = vec![7; MAX_PACKET];
-        let kept = (0..1000).filter(|_| keep(&mut lates, now, &packet)).count();
-        assert_eq!(Some(kept), Buffers::room_for(MAX_PACKET).map(|room| MOST / room));
-        while lates.due(now).is_some() {}
-        assert_eq!(lates.used, 0);
-        assert!(keep(&mut lates, now, &packet));
-        assert!(!keep(&mut lates, now, &vec![0; MAX_PACKET + 2]), "larger than any packet");
+        let kept = (0..1000).filter(|_| insert(&mut deferred, now, &packet)).count();
+        assert_eq!(Some(kept), Buffers::room_for(MAX_PACKET).map(|room| MAX_BYTES / room));
+        while deferred.pop_due(now).is_some() {}
+        assert_eq!(deferred.used, 0);
+        assert!(insert(&mut deferred, now, &packet));
+        assert!(!insert(&mut deferred, now, &vec![0; MAX_PACKET + 2]), "larger than any packet");
     }
 }

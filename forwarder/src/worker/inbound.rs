@@ -15,9 +15,9 @@ use overlay_wire::offload::coalesce::{Coalescer, Entry, Joining, Trust, is_damag
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
-use super::transmit::{Held, Outgoing, hold};
+use super::transmit::{LockedPeer, Outgoing, hold};
 use super::{RawSocket, ReceiveSockets, Worker, inner_mtu, release};
-use crate::capture::Seen;
+use crate::capture::Observation;
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
 use crate::probe;
@@ -102,7 +102,7 @@ pub(super) struct Inbound {
     /// How long datagrams wait in the kernel for this worker.
     delay: QueueDelay,
     /// The next large packet of the batch whose source has its share tells that they wait too long.
-    is_late: bool,
+    must_mark: bool,
     /// More comes than this worker carries, by the last message of the batch.
     is_overloaded: bool,
     shares: EvenShares,
@@ -122,7 +122,7 @@ impl Inbound {
             used: 0,
             coalescer: Coalescer::new(),
             delay: QueueDelay::default(),
-            is_late: false,
+            must_mark: false,
             is_overloaded: false,
             shares: EvenShares::default(),
         }
@@ -135,12 +135,12 @@ impl Inbound {
 
     fn clear(&mut self) {
         self.used = 0;
-        (self.is_late, self.is_overloaded) = (false, false);
+        (self.must_mark, self.is_overloaded) = (false, false);
         self.coalescer.clear();
     }
 
     fn note_wait(&mut self, message: &Received<'_>, now: Instant) {
-        self.is_late |= self.delay.tells(message.waited, now);
+        self.must_mark |= self.delay.should_mark(message.waited, now);
         self.is_overloaded = self.delay.is_overloaded(message.waited, now);
     }
 
@@ -148,7 +148,7 @@ impl Inbound {
     fn take_udp<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         message: &Received<'_>,
         joining: Joining,
         now: Instant,
@@ -180,7 +180,7 @@ impl Inbound {
     fn take_data<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         datagram: &[u8],
         message: &Received<'_>,
         joining: Joining,
@@ -240,8 +240,8 @@ impl Inbound {
             return 1;
         };
         // This host's own queue marks as any hop on the way would.
-        if self.is_late && len >= BULK && !self.shares.is_modest(Place::of(&headers)) {
-            self.is_late = false;
+        if self.must_mark && len >= BULK && !self.shares.is_modest(Place::of(&headers)) {
+            self.must_mark = false;
             outer_tos |= ecn::CE;
         }
         // Only the ECN bits of the outer header count, and only when set (RFC 6040, section 4.2).
@@ -295,7 +295,7 @@ impl Inbound {
     fn take_raw<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         (message, joined): (&Received<'_>, Joined),
         (family, protocol): (Family, RawProtocol),
         joining: Joining,
@@ -480,13 +480,13 @@ impl Worker {
                         continue;
                     }
                     let header = entry.finish(&mut arena);
-                    if !self.give_back(snapshot, headers, &mut arena[entry.first()], &header, now) {
+                    if !self.translate_reply(snapshot, headers, &mut arena[entry.first()], &header, now) {
                         continue;
                     }
-                    if self.has_to_wait(&arena[entry.first()], now) {
+                    if self.must_defer(&arena[entry.first()], now) {
                         let mut parts = [IoSlice::new(&[]); 65];
                         let parts = gather(&mut parts, &arena, entry.first(), entry.payloads());
-                        self.put_off(snapshot, Verdict::Deliver, (header, parts), entry.segments, now);
+                        self.defer(snapshot, Verdict::Deliver, (header, parts), entry.segments, now);
                     } else {
                         self.write_entry(&header, &arena, entry.first(), entry.payloads());
                     }
@@ -540,7 +540,7 @@ impl Worker {
             *part = &arena[*at..at + len];
         }
         let count = payloads.len().min(parts.len() - 1);
-        self.shared.captures.see(&Seen {
+        self.shared.captures.record(&Observation {
             origin,
             verdict,
             notes: &notes,

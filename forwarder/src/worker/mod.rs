@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use overlay_dataplane::pending::Waiting;
+use overlay_dataplane::pending::PendingQueue;
 use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::{Engine, Reply};
 use overlay_wire::offload::coalesce::Joining;
@@ -36,15 +36,15 @@ use crate::device::{DeviceConfig, Queue, QueueIndex, clear_persistence};
 use crate::shared::{SharedRef, TurnCounters, WorkerCommand, WorkerEvent, WorkerReport};
 use crate::snapshot::Snapshot;
 use crate::underlay::{Family, RawProtocol};
-use backlog::Ahead;
+use backlog::Backlog;
 use buffers::Buffers;
 use decisions::Decisions;
-use deferred::Lates;
+use deferred::DeferredQueue;
 pub use handle::{WorkerHandle, Workers};
 use inbound::{Inbound, Ready};
-use pending::Kept;
+use pending::PendingPacket;
 pub(crate) use transmit::needs_fragments;
-use transmit::{Held, Transmitter};
+use transmit::{LockedPeer, Transmitter};
 pub use transmit::{Outgoing, SendSockets};
 use watch::Watch;
 
@@ -54,15 +54,15 @@ const ENOUGH_BYTES: usize = 128 * 1024;
 /// Largest packet or super-packet.
 const MAX_PACKET: usize = 65_535;
 /// Turns with work in a row after which everything is read, also what was empty last: nobody asks the kernel meanwhile.
-const LOOK_EVERY: u32 = 2;
+const READ_ALL_EVERY: u32 = 2;
 /// Longest sleep: timers of the flow table run at least this often.
 const SLEEP: Duration = Duration::from_secs(5);
 /// How often ended flows are looked for at most: a look goes through thousands of them, under locks that all workers take.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Longest sleep while packets wait for labels.
-const WAITING_LOOK: Duration = Duration::from_millis(100);
+const PENDING_SLEEP: Duration = Duration::from_millis(100);
 /// Longest sleep while containers have credit for what they may send: another worker may get what they send now.
-const GRANT_LOOK: Duration = Duration::from_millis(10);
+const THROTTLED_SLEEP: Duration = Duration::from_millis(10);
 /// How often connections through virtual addresses are looked at without a change of the services: time ends some.
 const SETTLE_EVERY: Duration = Duration::from_secs(1);
 /// How often a lost device is tried again.
@@ -104,8 +104,8 @@ pub struct Worker {
     watch: Watch,
     transmitter: Transmitter,
     inbound: Inbound,
-    lates: Lates,
-    ahead: Ahead,
+    deferred: DeferredQueue,
+    backlog: Backlog,
     buffers: Buffers,
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
@@ -123,9 +123,9 @@ pub struct Worker {
     decisions: Decisions,
     listen_port: u16,
     turns: TurnCounters,
-    waiting: Waiting<Kept>,
+    pending: PendingQueue<PendingPacket>,
     /// The tables that packets which wait were last decided with.
-    waiting_revision: u64,
+    pending_revision: u64,
     /// The services as they were when this turn began.
     services: Arc<ServiceTable>,
     /// The part of the flows through virtual addresses that is looked at next.
@@ -169,8 +169,8 @@ impl Worker {
             watch: Watch::new(parts.wake.as_raw_fd(), inbound.descriptors())?,
             inbound,
             index: parts.queue.index(),
-            lates: Lates::default(),
-            ahead: Ahead::default(),
+            deferred: DeferredQueue::default(),
+            backlog: Backlog::default(),
             buffers: Buffers::default(),
             shared,
             device: parts.device,
@@ -191,8 +191,8 @@ impl Worker {
             decisions: Decisions::default(),
             listen_port: parts.listen_port,
             turns: TurnCounters::default(),
-            waiting: Waiting::default(),
-            waiting_revision: 0,
+            pending: PendingQueue::default(),
+            pending_revision: 0,
             services: Arc::default(),
             settling: None,
             settled_at: now,
@@ -208,18 +208,18 @@ impl Worker {
             let work = self.turn(now);
             // The first turn after a sleep reads only what had something. Where it left nothing, another one would find nothing.
             let is_done = work == 0 || busy == 0 && self.has_read_everything(now);
-            if is_done && self.settling.is_none() && self.ahead.is_empty() || self.blocked {
+            if is_done && self.settling.is_none() && self.backlog.is_empty() || self.blocked {
                 self.turns.sleeps += 1;
                 self.sleep(now);
                 busy = 0;
             } else {
                 busy = busy.wrapping_add(1);
-                if busy.is_multiple_of(LOOK_EVERY) {
+                if busy.is_multiple_of(READ_ALL_EVERY) {
                     (self.inbound.ready, self.has_read_all) = (Ready::ALL, false);
                 }
             }
             while let Ok(command) = self.commands.try_recv() {
-                if !self.obey(command) {
+                if !self.handle_command(command) {
                     return;
                 }
             }
@@ -236,25 +236,25 @@ impl Worker {
         self.refresh_services(now);
         self.choose_joining(now);
         // Those that waited for their turn are before those that come now.
-        let late = self.send_late(&snapshot, now);
+        let deferred = self.send_deferred(&snapshot, now);
         let received = self.receive(&snapshot, now);
         let carried = self.turn_device(&snapshot, now);
-        let work = late + received + carried;
-        if !self.waiting.is_empty() {
-            self.look_at_waiting(&snapshot, now);
+        let work = deferred + received + carried;
+        if !self.pending.is_empty() {
+            self.retry_pending(&snapshot, now);
         }
         if !self.connects.is_empty() {
-            self.connect_again(&snapshot, now);
+            self.retry_connects(&snapshot, now);
         }
         if let Some(part) = self.settling {
             self.settle_services(&snapshot, part, now);
         }
-        self.tell_introductions();
+        self.report_introductions();
         self.turns.turns += 1;
         self.turns.received += received as u64;
         self.blocked = self.transmitter.flush();
         if !self.blocked {
-            self.lates.resume();
+            self.deferred.resume();
         }
         self.expire(now);
         self.report_rules(now);
@@ -275,24 +275,24 @@ impl Worker {
 
     /// Whether the device and the sockets were empty when they were read last, and nothing that waited may leave.
     fn has_read_everything(&self, now: Instant) -> bool {
-        self.has_read_all && self.inbound.ready == Ready::NONE && !self.lates.is_due(now)
+        self.has_read_all && self.inbound.ready == Ready::NONE && !self.deferred.is_due(now)
     }
 
     /// Sleeps until a descriptor has something, and notes which. `now` is when the last turn began.
     fn sleep(&mut self, now: Instant) {
-        let longest = match (&self.queue, self.waiting.is_empty()) {
+        let longest = match (&self.queue, self.pending.is_empty()) {
             (None, _) => REOPEN_EVERY,
-            (Some(_), false) => WAITING_LOOK,
-            (Some(_), true) if self.ahead.has_losers() => GRANT_LOOK,
+            (Some(_), false) => PENDING_SLEEP,
+            (Some(_), true) if self.backlog.has_heavy_sources() => THROTTLED_SLEEP,
             (Some(_), true) if self.is_first() && !self.shared.translator.is_empty() => SETTLE_EVERY,
             (Some(_), true) => SLEEP,
         };
-        let longest = self.decisions.patience(now).map_or(longest, |patience| patience.min(longest));
-        let next = self.lates.next();
+        let longest = self.decisions.timeout(now).map_or(longest, |timeout| timeout.min(longest));
+        let next = self.deferred.next();
         let next = next.map(|next| next.saturating_duration_since(Instant::now()));
         let device = self.queue.as_ref().map(Queue::raw_fd);
         let longest = next.map_or(longest, |next| next.min(longest));
-        let woken = self.watch.sleep(device, self.transmitter.waiting(), longest, next.is_some());
+        let woken = self.watch.sleep(device, self.transmitter.blocked_sockets(), longest, next.is_some());
         if woken.by_command {
             drain(self.wake.as_raw_fd());
         }
@@ -301,7 +301,7 @@ impl Worker {
     }
 
     /// Obeys one command; false to end.
-    fn obey(&mut self, command: WorkerCommand) -> bool {
+    fn handle_command(&mut self, command: WorkerCommand) -> bool {
         match command {
             WorkerCommand::Inject(mut packet) => {
                 let shared = self.shared.clone();
@@ -343,12 +343,12 @@ impl Worker {
         if self.queue.take().is_some() {
             self.watch.forget_device();
             self.reopen_at = Instant::now();
-            self.tell_of_device(WorkerEvent::DeviceLost);
+            self.report_device_event(WorkerEvent::DeviceLost);
         }
     }
 
     /// The first worker speaks for all queues.
-    fn tell_of_device(&self, event: WorkerEvent) {
+    fn report_device_event(&self, event: WorkerEvent) {
         if self.is_first() {
             let _ = self.shared.events.try_send(event);
         }
@@ -366,7 +366,7 @@ impl Worker {
         self.reopen_at = now + REOPEN_EVERY;
         if let Ok(queue) = Queue::open(&self.device, self.index) {
             self.queue = Some(queue);
-            self.tell_of_device(WorkerEvent::DeviceBack);
+            self.report_device_event(WorkerEvent::DeviceBack);
         }
     }
 }
@@ -390,7 +390,7 @@ pub fn inner_mtu(snapshot: &Snapshot, index: overlay_wire::PeerIndex) -> usize {
 }
 
 /// Drops a held lock: the name says why a call site does it.
-fn release(held: &mut Option<Held<'_>>) {
+fn release(held: &mut Option<LockedPeer<'_>>) {
     *held = None;
 }
 

@@ -10,9 +10,9 @@ use overlay_wire::offload::coalesce::is_damaged;
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader, complete_checksum};
 use overlay_wire::packet::{Headers, Transport};
 
-use super::transmit::{Held, Outgoing, hold};
+use super::transmit::{LockedPeer, Outgoing, hold};
 use super::{ENOUGH_BYTES, MAX_PACKET, READS, Worker, inner_mtu, release};
-use crate::capture::Seen;
+use crate::capture::Observation;
 use crate::counters::PathDrop;
 use crate::device;
 use crate::shared::WorkerEvent;
@@ -78,7 +78,7 @@ impl Worker {
     pub(super) fn outbound<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         packet: &mut [u8],
         mut vnet: VnetHeader,
         now: Instant,
@@ -89,8 +89,9 @@ impl Worker {
                 let verdict = self.engine.malformed(&error);
                 if self.shared.captures.is_active() {
                     let (notes, revision) = (&Notes::default(), snapshot.tables.revision);
-                    let seen = Seen { origin: Origin::Tun, verdict, notes, revision, headers: None, parts: &[packet] };
-                    self.shared.captures.see(&seen);
+                    let observation =
+                        Observation { origin: Origin::Tun, verdict, notes, revision, headers: None, parts: &[packet] };
+                    self.shared.captures.record(&observation);
                 }
                 return;
             }
@@ -102,7 +103,7 @@ impl Worker {
         }
         let Some(cut) = self.cut(packet, &headers, &mut vnet) else { return };
         let headers = if !self.services.is_empty() {
-            match self.lead_on(snapshot, headers, packet, &vnet, cut.1, now) {
+            match self.translate_outbound(snapshot, headers, packet, &vnet, cut.1, now) {
                 Some(headers) => headers,
                 None => return,
             }
@@ -141,7 +142,7 @@ impl Worker {
     pub(super) fn decide<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         (packet, headers): (&mut [u8], &Headers),
         vnet: VnetHeader,
         (segment_len, segments): (usize, u32),
@@ -155,15 +156,15 @@ impl Worker {
         };
         match verdict {
             // An instance on this host answers.
-            Verdict::Deliver if !self.give_back(snapshot, headers, packet, &vnet, now) => return,
-            Verdict::DropWithReply(_) => self.give_back_reply(snapshot, now),
+            Verdict::Deliver if !self.translate_reply(snapshot, headers, packet, &vnet, now) => return,
+            Verdict::DropWithReply(_) => self.translate_own_reply(snapshot, now),
             Verdict::Drop(reason) if !self.services.is_empty() => {
                 self.shared.translator.note_dropped(headers, reason, now);
             }
             _ => {}
         }
         let whole = &packet[..usize::from(headers.total_len)];
-        if !self.put_off(snapshot, verdict, (vnet, &[IoSlice::new(whole)]), segments, now) {
+        if !self.defer(snapshot, verdict, (vnet, &[IoSlice::new(whole)]), segments, now) {
             self.carry(snapshot, held, (whole, headers, &vnet, segments), verdict, now);
         }
         if headers.fragment.is_some() {
@@ -176,7 +177,7 @@ impl Worker {
     pub(super) fn carry<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         (packet, headers, vnet, segments): (&[u8], &Headers, &VnetHeader, u32),
         verdict: Verdict,
         now: Instant,
@@ -221,7 +222,7 @@ impl Worker {
     ) -> Verdict {
         let tables = &snapshot.tables;
         let (verdict, notes) = self.engine.explained(tables, question, packet, now, &mut self.reply);
-        self.shared.captures.see(&Seen {
+        self.shared.captures.record(&Observation {
             origin: question.origin,
             verdict,
             notes: &notes,
@@ -242,7 +243,7 @@ impl Worker {
     fn forward_fragmented<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         packet: &[u8],
         headers: &Headers,
         (peer, mtu): (PeerIndex, overlay_wire::Mtu),
@@ -265,7 +266,7 @@ impl Worker {
     fn forward_segments_fragmented<'s>(
         &mut self,
         snapshot: &'s Snapshot,
-        held: &mut Option<Held<'s>>,
+        held: &mut Option<LockedPeer<'s>>,
         packet: &[u8],
         headers: &Headers,
         vnet: &VnetHeader,
@@ -291,7 +292,7 @@ impl Worker {
             let Ok(headers) = Headers::parse(&fragment.packet) else { continue };
             let plain = VnetHeader::default();
             if fragment.verdict == Verdict::Deliver
-                && !self.give_back(snapshot, &headers, &mut fragment.packet, &plain, now)
+                && !self.translate_reply(snapshot, &headers, &mut fragment.packet, &plain, now)
             {
                 continue;
             }

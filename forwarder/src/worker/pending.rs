@@ -13,13 +13,13 @@ use overlay_wire::packet::Headers;
 
 use super::transmit::{Outgoing, hold};
 use super::{Worker, inner_mtu};
-use crate::capture::Seen;
+use crate::capture::Observation;
 use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
 /// A packet or super-packet that waits.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct PendingPacket {
     origin: Origin,
     vnet: VnetHeader,
     segments: u32,
@@ -38,10 +38,15 @@ impl Worker {
         segments: u32,
         now: Instant,
     ) {
-        if !self.waiting.has_room(address, packet.len(), now) {
+        if !self.pending.has_room(address, packet.len(), now) {
             return self.deny(snapshot, Origin::Tun, segments, packet, now);
         }
-        self.keep(snapshot, address, Kept { origin: Origin::Tun, vnet, segments, packet: packet.to_vec() }, now);
+        self.keep(
+            snapshot,
+            address,
+            PendingPacket { origin: Origin::Tun, vnet, segments, packet: packet.to_vec() },
+            now,
+        );
     }
 
     /// Keeps a packet or super-packet from a peer.
@@ -55,9 +60,9 @@ impl Worker {
         now: Instant,
     ) {
         let length = entry.headers.total_len.into();
-        if !self.waiting.has_room(address, length, now) && !self.shared.captures.is_active() {
+        if !self.pending.has_room(address, length, now) && !self.shared.captures.is_active() {
             // Nobody looks at it, so it need not be put together.
-            return self.engine.give_up(entry.segments);
+            return self.engine.count_unknown_labels(entry.segments);
         }
         let vnet = entry.finish(arena);
         let mut packet = arena[entry.first()].to_vec();
@@ -65,20 +70,20 @@ impl Worker {
             packet.extend_from_slice(&arena[*at..at + len]);
         }
         let origin = Origin::Peer(PeerIndex(entry.tag));
-        self.keep(snapshot, address, Kept { origin, vnet, segments: entry.segments, packet }, now);
+        self.keep(snapshot, address, PendingPacket { origin, vnet, segments: entry.segments, packet }, now);
     }
 
-    fn keep(&mut self, snapshot: &Snapshot, address: IpAddr, kept: Kept, now: Instant) {
+    fn keep(&mut self, snapshot: &Snapshot, address: IpAddr, kept: PendingPacket, now: Instant) {
         let bytes = kept.packet.len();
-        if let Err(kept) = self.waiting.keep(address, kept, bytes, now) {
+        if let Err(kept) = self.pending.insert(address, kept, bytes, now) {
             self.deny(snapshot, kept.origin, kept.segments, &kept.packet, now);
         }
-        self.tell_of_waiting();
-        self.ask_for_labels(now);
+        self.publish_pending_flag();
+        self.request_labels(now);
     }
 
-    fn ask_for_labels(&mut self, now: Instant) {
-        let questions = self.waiting.questions(now);
+    fn request_labels(&mut self, now: Instant) {
+        let questions = self.pending.poll_requests(now);
         if !questions.is_empty() {
             // Asked again in a second if there is no room.
             let _ = self.shared.events.try_send(WorkerEvent::LabelsWanted(questions));
@@ -87,13 +92,13 @@ impl Worker {
 
     /// Counts a packet that waited in vain.
     fn deny(&mut self, snapshot: &Snapshot, origin: Origin, segments: u32, packet: &[u8], now: Instant) {
-        self.engine.give_up(segments);
+        self.engine.count_unknown_labels(segments);
         if let (Origin::Tun, false, Ok(headers)) = (origin, self.services.is_empty(), Headers::parse(packet)) {
             self.shared.translator.note_dropped(&headers, DropReason::IdentityUnknown, now);
         }
         if self.shared.captures.is_active() {
             let headers = Headers::parse(packet).ok();
-            self.shared.captures.see(&Seen {
+            self.shared.captures.record(&Observation {
                 origin,
                 verdict: Verdict::Drop(DropReason::IdentityUnknown),
                 notes: &Notes::default(),
@@ -106,29 +111,29 @@ impl Worker {
 
     /// Decides again about packets that wait when the tables have moved, and denies those whose time is over.
     #[cold]
-    pub(super) fn look_at_waiting(&mut self, snapshot: &Snapshot, now: Instant) {
-        if self.waiting_revision != snapshot.tables.revision {
-            self.waiting_revision = snapshot.tables.revision;
-            for kept in self.waiting.take() {
+    pub(super) fn retry_pending(&mut self, snapshot: &Snapshot, now: Instant) {
+        if self.pending_revision != snapshot.tables.revision {
+            self.pending_revision = snapshot.tables.revision;
+            for kept in self.pending.take() {
                 match kept.origin {
                     Origin::Tun => self.send_kept(snapshot, kept, now),
                     Origin::Peer(peer) => self.deliver_kept(snapshot, peer, kept, now),
                 }
             }
-            self.waiting.settle(now);
+            self.pending.prune(now);
             self.blocked |= self.transmitter.flush();
         }
-        for kept in self.waiting.expire(now) {
+        for kept in self.pending.expire(now) {
             self.deny(snapshot, kept.origin, kept.segments, &kept.packet, now);
         }
-        self.ask_for_labels(now);
-        self.tell_of_waiting();
+        self.request_labels(now);
+        self.publish_pending_flag();
     }
 
     /// Says whether packets wait here.
-    fn tell_of_waiting(&self) {
+    fn publish_pending_flag(&self) {
         let bit = 1 << self.index.0;
-        if self.waiting.is_empty() {
+        if self.pending.is_empty() {
             self.shared.waits_for_labels.fetch_and(!bit, Ordering::Relaxed);
         } else {
             self.shared.waits_for_labels.fetch_or(bit, Ordering::Relaxed);
@@ -137,8 +142,8 @@ impl Worker {
 
     /// Decides again about a packet from the TUN. To an instance of a service it was led before it waited: doing that again would
     /// take it for another connection, whose answers come from the instance.
-    fn send_kept(&mut self, snapshot: &Snapshot, kept: Kept, now: Instant) {
-        let Kept { mut vnet, mut packet, .. } = kept;
+    fn send_kept(&mut self, snapshot: &Snapshot, kept: PendingPacket, now: Instant) {
+        let PendingPacket { mut vnet, mut packet, .. } = kept;
         let Ok(headers) = Headers::parse(&packet) else { return };
         let Some(cut) = self.cut(&mut packet, &headers, &mut vnet) else { return };
         let mut held = None;
@@ -146,7 +151,7 @@ impl Worker {
     }
 
     /// Decides again about a packet from a peer.
-    fn deliver_kept(&mut self, snapshot: &Snapshot, peer: PeerIndex, mut kept: Kept, now: Instant) {
+    fn deliver_kept(&mut self, snapshot: &Snapshot, peer: PeerIndex, mut kept: PendingPacket, now: Instant) {
         let Ok(headers) = Headers::parse(&kept.packet) else { return };
         let segments = kept.segments;
         let verdict = if self.shared.captures.is_active() {
@@ -156,10 +161,10 @@ impl Worker {
         };
         match verdict {
             Verdict::Deliver => {
-                if !self.give_back(snapshot, &headers, &mut kept.packet, &kept.vnet, now) {
+                if !self.translate_reply(snapshot, &headers, &mut kept.packet, &kept.vnet, now) {
                     return;
                 }
-                if self.put_off(snapshot, verdict, (kept.vnet, &[IoSlice::new(&kept.packet)]), segments, now) {
+                if self.defer(snapshot, verdict, (kept.vnet, &[IoSlice::new(&kept.packet)]), segments, now) {
                     return;
                 }
                 self.write_device(&kept.vnet, &[IoSlice::new(&kept.packet)]);
@@ -178,11 +183,17 @@ impl Worker {
         }
     }
 
-    fn decide_kept(&mut self, snapshot: &Snapshot, headers: &Headers, kept: &mut Kept, now: Instant) -> Verdict {
+    fn decide_kept(
+        &mut self,
+        snapshot: &Snapshot,
+        headers: &Headers,
+        kept: &mut PendingPacket,
+        now: Instant,
+    ) -> Verdict {
         let (tables, origin) = (&snapshot.tables, kept.origin);
         let question = overlay_dataplane::Question { origin, headers, segment_len: 0, segments: kept.segments };
         let (verdict, notes) = self.engine.explained(tables, &question, &mut kept.packet, now, &mut self.reply);
-        self.shared.captures.see(&Seen {
+        self.shared.captures.record(&Observation {
             origin,
             verdict,
             notes: &notes,
@@ -194,7 +205,7 @@ impl Worker {
     }
 
     /// Tells which containers began flows to peers, where the policy speaks of labels.
-    pub(super) fn tell_introductions(&mut self) {
+    pub(super) fn report_introductions(&mut self) {
         let pairs = self.engine.take_introductions();
         if !pairs.is_empty() {
             let _ = self.shared.events.try_send(WorkerEvent::FlowsBegan(pairs));

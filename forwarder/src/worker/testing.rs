@@ -18,9 +18,9 @@ pub(super) fn prefix(text: &str) -> Prefix {
     text.parse().expect("a prefix")
 }
 
-struct Known(Identities);
+struct FixedIdentities(Identities);
 
-impl HostResolver for Known {
+impl HostResolver for FixedIdentities {
     fn prefixes(&self, _name: &str) -> Option<Vec<Prefix>> {
         None
     }
@@ -44,7 +44,7 @@ pub(super) fn snapshot(revision: u64, rules: &str) -> Snapshot {
     let routes = vec![(prefix("10.42.1.0/24"), Route::Local), (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0)))];
     let tables = Tables {
         owners: Fib::build(routes),
-        policy: CompiledPolicy::compile(&set, &Known(identities)),
+        policy: CompiledPolicy::compile(&set, &FixedIdentities(identities)),
         revision,
         peers: vec![peer],
         ..Tables::default()

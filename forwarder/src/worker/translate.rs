@@ -11,7 +11,7 @@ use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::rewrite::Sums;
 
 use super::{Worker, release};
-use crate::capture::Seen;
+use crate::capture::Observation;
 use crate::snapshot::Snapshot;
 
 /// How a device header's packet has its checksum.
@@ -53,7 +53,7 @@ impl Worker {
 
     /// Leads a packet to a virtual address on to an instance, and keeps others apart from those; its headers then. `None`: it goes
     /// no further.
-    pub(super) fn lead_on(
+    pub(super) fn translate_outbound(
         &mut self,
         snapshot: &Snapshot,
         headers: Headers,
@@ -89,7 +89,7 @@ impl Worker {
             }
         };
         if self.shared.captures.is_active() {
-            self.shared.captures.see(&Seen {
+            self.shared.captures.record(&Observation {
                 origin: Origin::Tun,
                 verdict: Verdict::Drop(reason),
                 notes: &Notes::default(),
@@ -124,7 +124,7 @@ impl Worker {
     /// Makes what is about to be written to the device come from the virtual address that its flow was opened to; whether it
     /// is to be written.
     #[inline]
-    pub(super) fn give_back(
+    pub(super) fn translate_reply(
         &mut self,
         snapshot: &Snapshot,
         headers: &Headers,
@@ -150,7 +150,7 @@ impl Worker {
     }
 
     /// The same for what this host itself answers to a packet that was led on.
-    pub(super) fn give_back_reply(&mut self, snapshot: &Snapshot, now: Instant) {
+    pub(super) fn translate_own_reply(&mut self, snapshot: &Snapshot, now: Instant) {
         if self.services.is_empty() {
             return;
         }
@@ -162,7 +162,7 @@ impl Worker {
     }
 
     /// Sends the connects again whose instance refused them: another one has them now.
-    pub(super) fn connect_again(&mut self, snapshot: &Snapshot, now: Instant) {
+    pub(super) fn retry_connects(&mut self, snapshot: &Snapshot, now: Instant) {
         while let Some(mut syn) = self.connects.pop() {
             let mut held = None;
             self.outbound(snapshot, &mut held, &mut syn, VnetHeader::default(), now);

@@ -92,7 +92,7 @@ pub(crate) fn needs_fragments(first: Option<u8>, len: usize) -> OuterFragments {
 }
 
 /// A peer whose lock is held, for as long as packets go to or come from it without a break.
-pub(super) struct Held<'s> {
+pub(super) struct LockedPeer<'s> {
     pub index: PeerIndex,
     pub path: &'s PathPeer,
     pub state: MutexGuard<'s, PeerState>,
@@ -105,16 +105,16 @@ pub(super) struct Held<'s> {
 #[inline]
 pub(super) fn hold<'a, 's>(
     waits: &LockWaits,
-    slot: &'a mut Option<Held<'s>>,
+    slot: &'a mut Option<LockedPeer<'s>>,
     snapshot: &'s Snapshot,
     index: PeerIndex,
-) -> Option<&'a mut Held<'s>> {
+) -> Option<&'a mut LockedPeer<'s>> {
     if slot.as_ref().is_none_or(|held| held.index != index) {
         *slot = None;
         let path = snapshot.peer(index)?;
         let state = path.peer.state.try_lock().unwrap_or_else(|| waits.count(|| path.peer.state.lock()));
         let usable = state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
-        *slot = Some(Held { index, path, state, usable, sending: path.sending });
+        *slot = Some(LockedPeer { index, path, state, usable, sending: path.sending });
     }
     slot.as_mut()
 }
@@ -187,7 +187,7 @@ impl Transmitter {
     /// IPv6 may be fragmented outside.
     pub(super) fn send_to(
         &mut self,
-        held: &mut Held<'_>,
+        held: &mut LockedPeer<'_>,
         outgoing: &Outgoing<'_>,
         tos: u8,
         inner_mtu: usize,
@@ -229,14 +229,14 @@ impl Transmitter {
 
     fn wireguard(
         &mut self,
-        held: &mut Held<'_>,
+        held: &mut LockedPeer<'_>,
         outgoing: &Outgoing<'_>,
         tos: u8,
         inner_mtu: usize,
         now: Instant,
     ) -> (u64, u64) {
         while let Err(hindrance) = held.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
-            self.give_way(held, &hindrance);
+            self.wait_for_older(held, &hindrance);
         }
         let Some(path) = held.state.path.filter(|_| held.usable) else {
             self.wait_for_session(held, outgoing, now);
@@ -281,7 +281,7 @@ impl Transmitter {
 
     /// Lets datagrams with older counters leave first. The peer's lock is released meanwhile.
     #[cold]
-    fn give_way(&mut self, held: &mut Held<'_>, hindrance: &Hindrance) {
+    fn wait_for_older(&mut self, held: &mut LockedPeer<'_>, hindrance: &Hindrance) {
         MutexGuard::unlocked(&mut held.state, || {
             self.flush();
             if let Hindrance::Other(batch) = hindrance {
@@ -294,7 +294,7 @@ impl Transmitter {
         held.usable = held.state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
     }
 
-    fn wait_for_session(&mut self, held: &mut Held<'_>, outgoing: &Outgoing<'_>, now: Instant) {
+    fn wait_for_session(&mut self, held: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, now: Instant) {
         let mut dropped = 0;
         for i in 0..outgoing.count() {
             let len = outgoing.emit(i, &mut self.scratch);
@@ -307,7 +307,7 @@ impl Transmitter {
         held.state.ask_for_session(now, || self.shared.handshakes.try_send(wanted).is_ok());
     }
 
-    fn plain(&mut self, held: &mut Held<'_>, outgoing: &Outgoing<'_>, tos: u8, inner_mtu: usize) -> (u64, u64) {
+    fn plain(&mut self, held: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, tos: u8, inner_mtu: usize) -> (u64, u64) {
         let count = outgoing.count();
         let Some(path) = held.path.plain else {
             self.shared.counters.add(PathDrop::NoPath, count as u64);
@@ -453,7 +453,7 @@ impl Transmitter {
     }
 
     /// The sockets that have datagrams waiting, to poll for room.
-    pub(super) fn waiting(&self) -> impl Iterator<Item = i32> + '_ {
+    pub(super) fn blocked_sockets(&self) -> impl Iterator<Item = i32> + '_ {
         let raw = self.raw.iter().flatten();
         self.udp
             .iter()

@@ -68,11 +68,11 @@ fn connect_that_waits_here_in_vain_is_no_failure_of_the_instance() {
     for turn in 0..3 {
         let now = start + Duration::from_secs(10 * turn);
         worker.outbound(&unknown, &mut None, &mut connect(), VnetHeader::default(), now);
-        worker.look_at_waiting(&unknown, now);
-        assert!(!worker.waiting.is_empty());
+        worker.retry_pending(&unknown, now);
+        assert!(!worker.pending.is_empty());
         // Its address is forgotten only then, and the next connect waits anew.
-        worker.look_at_waiting(&unknown, now + WAIT + DENIED);
-        assert!(worker.waiting.is_empty());
+        worker.retry_pending(&unknown, now + WAIT + DENIED);
+        assert!(worker.pending.is_empty());
     }
     assert_eq!(failures(&worker), 0);
     // What was sent and is not answered is one.
@@ -89,8 +89,8 @@ fn packet_that_was_led_to_an_instance_is_not_led_on_again() {
     let mut worker = worker(services("10.42.2.5:8080"), now);
     let before = snapshot(1, "allow tcp/8080 from any to role=db\ndefault deny");
     worker.outbound(&before, &mut None, &mut connect(), VnetHeader::default(), now);
-    assert!(!worker.waiting.is_empty() && worker.engine.conntrack().is_empty());
-    worker.look_at_waiting(&snapshot(2, "default open"), now);
+    assert!(!worker.pending.is_empty() && worker.engine.conntrack().is_empty());
+    worker.retry_pending(&snapshot(2, "default open"), now);
     let flows = worker.engine.flows(&FlowSelector::default(), 10, now);
     let [flow] = flows.as_slice() else { panic!("{flows:?}") };
     assert_eq!((flow.tuple.src_port, flow.tuple.dst_port), (1000, 8080));
