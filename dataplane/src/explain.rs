@@ -5,48 +5,15 @@ use std::net::IpAddr;
 use overlay_wire::policy::Action;
 
 use crate::early;
+use crate::end::End;
 use crate::note::Stage;
-use crate::path::{self, End, Exit};
+use crate::path::{self, Exit};
 use crate::policy::{DecidedBy, LabelUse, Tuple};
 use crate::reason::DropReason;
+use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
-use crate::trace;
+use crate::trace::{self, owner_words};
 use crate::verdict::Origin;
-
-/// How a check ends.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Outcome {
-    /// The next check follows; after the last one the packet passes.
-    Pass,
-    /// The packet is dropped silently.
-    Drop(DropReason),
-    /// The packet is dropped and the sender told.
-    Reject(DropReason),
-}
-
-impl Outcome {
-    /// Why the packet is dropped, if it is.
-    #[must_use]
-    pub fn reason(self) -> Option<DropReason> {
-        match self {
-            Self::Pass => None,
-            Self::Drop(reason) | Self::Reject(reason) => Some(reason),
-        }
-    }
-}
-
-/// One check with its outcome.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Step {
-    /// Which check.
-    pub stage: Stage,
-    /// How it ends.
-    pub outcome: Outcome,
-    /// What was found, in words.
-    pub detail: String,
-    /// What decided, where the check is the packet filter.
-    pub decided_by: Option<DecidedBy>,
-}
 
 /// Explains what happens here to the first packet of a flow; the last step decides. The packet is taken to come from the
 /// owner of its source: from a peer if a peer owns it, else from the TUN. `is_own` tells addresses of this host that are
@@ -123,7 +90,8 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
         Some(Route::Peer(peer)) => Origin::Peer(peer),
         Some(Route::Local) | None => Origin::Tun,
     };
-    let owners = format!("{} is {}, {} is {}", tuple.src, owner(tables, source), tuple.dst, owner(tables, target));
+    let owners =
+        format!("{} is {}, {} is {}", tuple.src, owner_words(tables, source), tuple.dst, owner_words(tables, target));
     match path::find(tables, origin, tuple.src, tuple.dst) {
         Ok(path) => {
             let way = match (origin, path.exit) {
@@ -138,14 +106,6 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
         }
         Err(DropReason::NoOwner) => (Outcome::Reject(DropReason::NoOwner), owners, None),
         Err(reason) => (Outcome::Drop(reason), format!("{owners}: this host is not on the way ({reason})"), None),
-    }
-}
-
-fn owner(tables: &Tables, route: Option<Route>) -> String {
-    match route {
-        Some(Route::Local) => "on this host".to_owned(),
-        Some(route) => format!("owned by {}", tables.peer_name(route)),
-        None => "owned by nobody".to_owned(),
     }
 }
 

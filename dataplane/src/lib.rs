@@ -14,9 +14,11 @@ pub mod capture;
 pub mod conntrack;
 mod delay;
 mod early;
+mod end;
 mod engine;
 mod explain;
 mod fair;
+mod flow_state;
 mod fragment;
 mod introductions;
 mod limiter;
@@ -29,6 +31,7 @@ mod rate;
 mod reason;
 mod reply;
 pub mod service;
+mod step;
 mod tables;
 pub mod trace;
 mod verdict;
@@ -38,16 +41,17 @@ mod testing;
 
 pub use conntrack::{Conntrack, Cursor, FLOW_BYTES, FlowSelector, FlowSnapshot, FlowState, Pass, Restored, SavedWhile};
 pub use delay::QueueDelay;
+pub use end::End;
 pub use engine::{Engine, Limits, Question, rehearse};
-pub use explain::{Outcome, Step, direct, explain};
+pub use explain::{direct, explain};
 pub use fair::{EvenShares, FairQueue, Place};
 pub use note::{FlowNote, Notes, SizeNote, Stage};
-pub use path::End;
 pub use policy::{
     Addresses, CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostPolicy, HostRule, HostWay, LabelUse, Opening,
     Published, RuleEvent, Served, Tuple, Warning,
 };
 pub use rate::{Limit, MAX_RATE, MIN_BURST, MIN_RATE, Rate, RateTable};
 pub use reason::{Counters, DropReason, Traffic};
+pub use step::{Outcome, Step};
 pub use tables::{LocalAddresses, PeerInfo, Route, Tables};
 pub use verdict::{Origin, Released, Reply, Verdict};

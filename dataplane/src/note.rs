@@ -4,8 +4,9 @@ use std::fmt;
 
 use overlay_wire::Mtu;
 
-use crate::conntrack::{Direction, Entry, FlowState, state_of};
-use crate::path::{End, Exit, Path};
+use crate::end::End;
+use crate::flow_state::FlowState;
+use crate::path::{Exit, Path};
 use crate::policy::Decision;
 use crate::tables::Route;
 
@@ -53,12 +54,6 @@ pub struct FlowNote {
     pub state: FlowState,
     /// Whether the packet goes against the direction of the flow's first one.
     pub is_reply: bool,
-}
-
-impl FlowNote {
-    pub(crate) fn of(entry: &Entry, direction: Direction) -> Self {
-        Self { state: state_of(entry), is_reply: direction == Direction::Reply }
-    }
 }
 
 /// How a packet compares to the size its peer takes.

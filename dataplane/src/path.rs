@@ -8,25 +8,11 @@ use std::net::IpAddr;
 
 use overlay_wire::PeerIndex;
 
+use crate::end::End;
 use crate::policy::LabelUse;
 use crate::reason::DropReason;
 use crate::tables::{Route, Tables};
 use crate::verdict::Origin;
-
-/// What kind of place one end of a packet is; the default policy speaks of these.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum End {
-    /// This host itself.
-    Host,
-    /// A container of a member, this host included, or another member's host.
-    Member,
-    /// A network behind a member, this host included, by a route that it announces.
-    Behind,
-    /// A foreign peer.
-    Foreign,
-    /// Beyond the overlay.
-    Outside,
-}
 
 /// Where an accepted packet goes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -66,9 +52,9 @@ pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) ->
                 Ok(path(Exit::Peer(peer)))
             }
             (Some(Route::Local), Some(Route::Local)) => Ok(path(Exit::Tun)),
-            (Some(Route::Local), None) if in_pool(tables, dst) => Err(DropReason::NoOwner),
+            (Some(Route::Local), None) if tables.in_pool(dst) => Err(DropReason::NoOwner),
             (Some(Route::Local), None) => Ok(path(Exit::Tun)),
-            (None, Some(Route::Local)) if !in_pool(tables, src) => Ok(path(Exit::Tun)),
+            (None, Some(Route::Local)) if !tables.in_pool(src) => Ok(path(Exit::Tun)),
             _ => Err(DropReason::SpoofedSource),
         },
         Origin::Peer(peer) => {
@@ -100,7 +86,7 @@ fn label_use(tables: &Tables, owners: [Option<Route>; 2]) -> LabelUse {
 #[inline]
 pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End {
     // All containers are in the pool.
-    let of_member = || if in_pool(tables, address) { End::Member } else { End::Behind };
+    let of_member = || if tables.in_pool(address) { End::Member } else { End::Behind };
     match owner {
         Some(Route::Local) if tables.local.host.contains(&address) => End::Host,
         Some(Route::Local) => of_member(),
@@ -108,12 +94,6 @@ pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End
         Some(Route::Peer(_)) => End::Foreign,
         None => End::Outside,
     }
-}
-
-/// Whether an address belongs to the overlay, owned or not.
-pub(crate) fn in_pool(tables: &Tables, address: IpAddr) -> bool {
-    let local = &tables.local;
-    local.pool.iter().chain(&local.prefixes).any(|prefix| prefix.contains(address))
 }
 
 /// Slots of the path cache.

@@ -77,7 +77,12 @@ impl Tables {
     #[inline]
     #[must_use]
     pub fn is_kept(&self, address: IpAddr) -> bool {
-        !self.kept.is_empty() && !crate::path::in_pool(self, address) && self.kept.lookup(address).is_some()
+        !self.kept.is_empty() && !self.in_pool(address) && self.kept.lookup(address).is_some()
+    }
+
+    /// Whether an address belongs to the overlay, owned or not.
+    pub(crate) fn in_pool(&self, address: IpAddr) -> bool {
+        self.local.pool.iter().chain(&self.local.prefixes).any(|prefix| prefix.contains(address))
     }
 
     /// The peer at `index`.

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use overlay_wire::packet::{Headers, protocol};
 use overlay_wire::{Mtu, checksum};
 
-use crate::explain::{Outcome, Step};
+use crate::end::End;
 use crate::note::{Notes, Stage};
-use crate::path::End;
 use crate::pending;
 use crate::policy::{DecidedBy, Tuple};
 use crate::reason::DropReason;
+use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
 use crate::verdict::{Origin, Verdict};
 
@@ -113,9 +113,9 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
     let owners = format!(
         "{} is {}, {} is {}",
         tuple.src,
-        owner(tables, notes.source.flatten()),
+        owner_words(tables, notes.source.flatten()),
         tuple.dst,
-        owner(tables, notes.target.flatten()),
+        owner_words(tables, notes.target.flatten()),
     );
     if let Some(reason) = outcome.reason() {
         return match origin {
@@ -143,7 +143,7 @@ pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
         DecidedBy::Default(grounds) => grounds.to_string(),
         DecidedBy::Labels { rule, of } => {
             let address = of.of(tuple);
-            let host = owner(tables, tables.owner(address));
+            let host = owner_words(tables, tables.owner(address));
             let rule = policy_words(tables, tuple, DecidedBy::Rule(rule));
             format!(
                 "{rule}: the labels of {address}, {host}, are not known here; packets wait up to {} s for them, then they are \
@@ -190,7 +190,8 @@ fn rate_words(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String
     }
 }
 
-fn owner(tables: &Tables, route: Option<Route>) -> String {
+/// The owner of an address, in words.
+pub(crate) fn owner_words(tables: &Tables, route: Option<Route>) -> String {
     match route {
         Some(Route::Local) => "on this host".to_owned(),
         Some(route) => format!("owned by {}", tables.peer_name(route)),

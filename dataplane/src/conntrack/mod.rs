@@ -28,12 +28,14 @@ use overlay_wire::policy::Action;
 use parking_lot::Mutex;
 
 pub use saved::{Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
-pub(crate) use snapshot::state_of;
-pub use snapshot::{FlowSelector, FlowSnapshot, FlowState};
+pub use snapshot::{FlowSelector, FlowSnapshot};
+
+pub use crate::flow_state::FlowState;
 
 use crate::early;
+use crate::end::End;
 use crate::note::{FlowNote, Recorder, Stage};
-use crate::path::{End, Exit, Path};
+use crate::path::{Exit, Path};
 use crate::policy::{DecidedBy, Decision, RuleLog, Tuple};
 use crate::reason::DropReason;
 use crate::tables::Tables;
@@ -264,7 +266,7 @@ impl Conntrack {
             shard.remove(handle.slot, &self.shares);
             return None;
         }
-        recorder.note(|notes| notes.flow = Some(FlowNote::of(entry, direction)));
+        recorder.note(|notes| notes.flow = Some(flow_note(entry, direction)));
         if entry.revision != packet.tables.revision
             && let Err(admission) = recheck(entry, direction, recorder, packet, now)
         {
@@ -467,7 +469,7 @@ impl Conntrack {
         let Some(entry) = shard.get(handle).filter(|entry| entry.expires > now) else {
             return Admission::Drop(DropReason::IcmpUnrelated);
         };
-        recorder.note(|notes| notes.flow = Some(FlowNote::of(entry, direction.opposite())));
+        recorder.note(|notes| notes.flow = Some(flow_note(entry, direction.opposite())));
         if entry.revision != packet.tables.revision {
             // The error travels against the packet it quotes.
             match recheck(entry, direction.opposite(), recorder, packet, now) {
@@ -567,4 +569,9 @@ fn ends(direction: Direction, path: &Path) -> (End, End) {
 /// Whether `ip` matches an optional prefix.
 fn selected(prefix: Option<overlay_wire::Prefix>, ip: IpAddr) -> bool {
     prefix.is_none_or(|prefix| prefix.contains(ip))
+}
+
+/// Describes the flow of a packet for a trace or a capture.
+fn flow_note(entry: &Entry, direction: Direction) -> FlowNote {
+    FlowNote { state: snapshot::state_of(entry), is_reply: direction == Direction::Reply }
 }

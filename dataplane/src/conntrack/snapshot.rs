@@ -7,55 +7,9 @@ use overlay_wire::{PeerIndex, Prefix};
 use super::entry::{Entry, TICKS_PER_SECOND, Tick, Track};
 use super::tcp::TcpState;
 use super::{Conntrack, selected};
+use crate::flow_state::FlowState;
 use crate::policy::Tuple;
 use crate::reason::Traffic;
-
-/// The state of a flow.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum FlowState {
-    /// TCP: SYN sent.
-    SynSent,
-    /// TCP: SYN answered.
-    SynReceived,
-    /// TCP: open.
-    Established,
-    /// TCP: one side has closed.
-    FinWait,
-    /// TCP: both sides have closed, not all acknowledged.
-    LastAck,
-    /// TCP: closed.
-    TimeWait,
-    /// TCP: reset.
-    Closed,
-    /// Other protocols: nothing came back yet.
-    Unreplied,
-    /// Other protocols: both sides have spoken.
-    Replied,
-}
-
-impl FlowState {
-    /// The stable name used in output.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::SynSent => "syn-sent",
-            Self::SynReceived => "syn-received",
-            Self::Established => "established",
-            Self::FinWait => "fin-wait",
-            Self::LastAck => "last-ack",
-            Self::TimeWait => "time-wait",
-            Self::Closed => "closed",
-            Self::Unreplied => "unreplied",
-            Self::Replied => "replied",
-        }
-    }
-}
-
-impl std::fmt::Display for FlowState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.name())
-    }
-}
 
 /// One flow at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -119,7 +73,7 @@ fn span(from: Tick, to: Tick) -> Duration {
 }
 
 /// The state of a flow as people see it.
-pub(crate) fn state_of(entry: &Entry) -> FlowState {
+pub(super) fn state_of(entry: &Entry) -> FlowState {
     match (&entry.track, entry.replied) {
         (Track::Tcp(tcp), _) => match tcp.state {
             TcpState::SynSent => FlowState::SynSent,

@@ -5,7 +5,7 @@ use std::fmt;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy};
 
-use crate::path::End;
+use crate::end::End;
 
 /// Why the default policy decided as it did.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

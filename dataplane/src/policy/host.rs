@@ -10,7 +10,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol
 
 use super::selector::{Addresses, resolve};
 use super::{HostResolver, Served, default};
-use crate::path::End;
+use crate::end::End;
 
 /// Which end opened a flow between this host and one of its containers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

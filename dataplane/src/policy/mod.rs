@@ -35,7 +35,7 @@ pub use published::{Opening, Published};
 pub use selector::Addresses;
 pub use served::Served;
 
-use crate::path::End;
+use crate::end::End;
 use matcher::Matcher;
 use networks::NetworkIndex;
 pub use record::RuleEvent;

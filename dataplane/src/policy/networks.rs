@@ -8,7 +8,7 @@ use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 
 use super::{Grounds, Tuple};
-use crate::path::End;
+use crate::end::End;
 
 /// What the networks of the cluster mean to the filter.
 #[derive(Clone, Debug, Default)]

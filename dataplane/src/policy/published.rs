@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 
 use super::Tuple;
-use crate::path::End;
+use crate::end::End;
 
 /// One published port: protocol, address, port.
 pub type Opening = (u8, IpAddr, u16);

@@ -59,7 +59,7 @@ impl Served {
 mod tests {
     use super::super::{CompiledPolicy, HostPolicy, HostWay};
     use super::*;
-    use crate::path::End;
+    use crate::end::End;
     use crate::testing::ip;
 
     /// Whether a flow to the host passes, and how many rules the kernel gets for the host's own containers.

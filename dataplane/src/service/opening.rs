@@ -12,7 +12,7 @@ use super::Scene;
 use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, Name, Shard};
 use super::table::{Backend, Frontend};
-use crate::path::End;
+use crate::end::End;
 use crate::policy::{Decision, Tuple};
 use crate::reason::DropReason;
 use crate::tables::Route;

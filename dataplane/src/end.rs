@@ -1,0 +1,16 @@
+//! The kinds of place that an end of a packet can be. Path lookup finds them, and the policy decides by them.
+
+/// What kind of place one end of a packet is; the default policy speaks of these.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum End {
+    /// This host itself.
+    Host,
+    /// A container of a member, this host included, or another member's host.
+    Member,
+    /// A network behind a member, this host included, by a route that it announces.
+    Behind,
+    /// A foreign peer.
+    Foreign,
+    /// Beyond the overlay.
+    Outside,
+}

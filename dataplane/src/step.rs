@@ -1,0 +1,40 @@
+//! One check of the packet path and its outcome, as explanations and traces list them.
+
+use crate::note::Stage;
+use crate::policy::DecidedBy;
+use crate::reason::DropReason;
+
+/// How a check ends.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Outcome {
+    /// The next check follows; after the last one the packet passes.
+    Pass,
+    /// The packet is dropped silently.
+    Drop(DropReason),
+    /// The packet is dropped and the sender told.
+    Reject(DropReason),
+}
+
+impl Outcome {
+    /// Why the packet is dropped, if it is.
+    #[must_use]
+    pub fn reason(self) -> Option<DropReason> {
+        match self {
+            Self::Pass => None,
+            Self::Drop(reason) | Self::Reject(reason) => Some(reason),
+        }
+    }
+}
+
+/// One check with its outcome.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Step {
+    /// Which check.
+    pub stage: Stage,
+    /// How it ends.
+    pub outcome: Outcome,
+    /// What was found, in words.
+    pub detail: String,
+    /// What decided, where the check is the packet filter.
+    pub decided_by: Option<DecidedBy>,
+}
