@@ -440,8 +440,7 @@ impl Conntrack {
         }
     }
 
-    /// Decides an ICMP error by the packet it quotes, which must have been sent by the error's receiver in a live flow.
-    /// Whether there is a flow from one end to another whose ends still talk.
+    /// Whether a flow from `src` to `dst` exists and has neither expired nor closed.
     pub(crate) fn is_live(&self, protocol: u8, src: SocketAddr, dst: SocketAddr, now: Instant) -> bool {
         let key = FlowKey::new(src.ip(), dst.ip(), protocol, src.port(), dst.port());
         let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
@@ -454,6 +453,7 @@ impl Conntrack {
         })
     }
 
+    /// Decides an ICMP error by the packet it quotes, which must have been sent by the error's receiver in a live flow.
     pub(crate) fn icmp_error<R: Recorder>(&self, recorder: &mut R, packet: &Packet<'_>, bytes: &[u8]) -> Admission {
         recorder.note(|notes| notes.reached = Stage::Flow);
         let quote = Quote::parse(bytes, packet.headers).filter(|quote| quote.src == packet.headers.dst);
