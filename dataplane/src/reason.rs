@@ -1,15 +1,20 @@
 //! Why packets are dropped, and the counters: one per reason, and what was accepted.
+//!
+//! To add a reason, add a row to the table below and regenerate `docs/drop-reasons.md` with
+//! `UPDATE_GOLDEN=1 cargo test -p overlay-forwarder --lib counters`.
 
-macro_rules! reasons {
-    ($($(#[$doc:meta])* $variant:ident => $name:literal,)*) => {
-        /// Why a packet was dropped; each reason is a counter.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-        #[repr(u8)]
-        pub enum DropReason {
-            $($(#[$doc])* $variant,)*
+/// Defines an enum of drop reasons from rows of the form `Variant => "label", "Description.";`.
+///
+/// The description is both the variant's documentation and its row in the manual.
+#[macro_export]
+macro_rules! drop_reasons {
+    ($(#[$attribute:meta])* pub enum $name:ident { $($variant:ident => $label:literal, $description:literal;)* }) => {
+        $(#[$attribute])*
+        pub enum $name {
+            $(#[doc = $description] $variant,)*
         }
 
-        impl DropReason {
+        impl $name {
             /// Every reason, in the order of their counters.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
@@ -17,115 +22,87 @@ macro_rules! reasons {
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
-                    $(Self::$variant => $name,)*
+                    $(Self::$variant => $label,)*
+                }
+            }
+
+            /// What the reason means, as the manual says it.
+            #[must_use]
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $description,)*
                 }
             }
         }
     };
 }
 
-impl DropReason {
-    /// Whether the filter's rules refuse such packets.
-    #[must_use]
-    pub fn is_denial(self) -> bool {
-        matches!(self, Self::PolicyDeny | Self::PolicyReject | Self::PolicyDefault | Self::PolicyRevoked)
+drop_reasons! {
+    /// Why a packet was dropped; each reason is a counter.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+    #[repr(u8)]
+    pub enum DropReason {
+        Malformed => "malformed", "The headers are cut off or contradict each other.";
+        SourceRoute => "source_route", "An IPv4 source route or an IPv6 routing header that still routes.";
+        IpOptions => "ip_options", "IPv4 options, which have no use on the overlay.";
+        Land => "land", "Source and destination are the same address.";
+        Multicast => "multicast", "A multicast source or destination.";
+        Broadcast => "broadcast", "A broadcast source or destination.";
+        LinkLocal => "link_local", "A link-local source or destination.";
+        Metadata => "metadata", "A cloud metadata address.";
+        Martian => "martian",
+            "Any other address that never belongs on the wire: loopback, unspecified, reserved, IPv4-mapped.";
+        NestedTunnel => "nested_tunnel", "IPIP, 6in4 or GRE sent by a workload.";
+        IcmpControl => "icmp_control",
+            "An ICMP message that configures hosts: redirect, router advertisement, neighbour discovery, group membership.";
+        IcmpType => "icmp_type", "An ICMP message that is neither echo nor an error.";
+        SpoofedSource => "spoofed_source",
+            "From the TUN: the source is owned by another host, or by nobody and not on its way to a local container.";
+        ForeignSource => "foreign_source", "From a peer: the source is not owned by that peer.";
+        Transit => "transit", "From a peer: the destination is not on this host.";
+        NoOwner => "no_owner", "The destination lies in the overlay and nobody owns it.";
+        UnknownPeer => "unknown_peer", "The peer is not in the tables.";
+        PolicyDeny => "policy_deny", "A rule denies the packet.";
+        PolicyReject => "policy_reject", "A rule rejects the packet.";
+        PolicyDefault => "policy_default", "No rule matches and the default refuses the packet.";
+        PolicyRevoked => "policy_revoked", "The flow was allowed once and no longer is.";
+        IdentityUnknown => "identity_unknown", "A rule needs the labels of an address, and its host did not send them in time.";
+        TcpFlags => "tcp_flags", "A combination of TCP flags that no stack sends.";
+        TcpNoFlow => "tcp_no_flow", "A TCP segment other than SYN that belongs to no flow.";
+        TcpState => "tcp_state", "A TCP segment that does not fit the state of its flow.";
+        TcpWindow => "tcp_window", "A TCP segment outside the windows of its flow.";
+        TcpReset => "tcp_reset", "A TCP reset outside the window.";
+        IcmpNoFlow => "icmp_no_flow", "An ICMP echo reply nobody asked for, or against the direction of its flow.";
+        IcmpUnrelated => "icmp_unrelated", "An ICMP error that quotes no live flow.";
+        IcmpRate => "icmp_rate", "More ICMP errors for one flow than 10 in a second.";
+        ConntrackFull => "conntrack_full", "The flow table is full of flows that may not be evicted.";
+        SourceShare => "source_share", "The source has used up its share of the flow table.";
+        FragmentOverlap => "fragment_overlap",
+            "A fragment overlaps another of its datagram, or contradicts its length.";
+        FragmentLimit => "fragment_limit", "Too many fragments are waiting for their first fragment.";
+        FragmentTimeout => "fragment_timeout", "A pending fragment whose first fragment did not come in time.";
+        FragmentRefused => "fragment_refused", "A fragment of a datagram whose first fragment was dropped.";
+        TooBig => "too_big", "The packet exceeds the peer's inner MTU and must not be fragmented.";
+        RateLimit => "rate_limit", "More bits per second than a limit allows.";
+        PacketRateLimit => "packet_rate_limit", "More packets per second than a limit allows.";
+        NoService => "no_service", "To a virtual address or port that no service has.";
+        NoBackend => "no_backend", "To a service that has no backend left.";
+        BackendGone => "backend_gone", "The backend of the flow is no longer in its service.";
+        ServiceLimit => "service_limit", "The service has as many flows as it may.";
+        ServiceFlowsFull => "service_flows_full",
+            "The table of flows through virtual addresses is full, or the client's share of it.";
     }
-}
-
-reasons! {
-    /// The headers are cut off or contradict each other.
-    Malformed => "malformed",
-    /// An IPv4 source route or an IPv6 routing header that still routes.
-    SourceRoute => "source_route",
-    /// IPv4 options, which have no use on the overlay.
-    IpOptions => "ip_options",
-    /// Source and destination are the same address.
-    Land => "land",
-    /// A multicast source or destination.
-    Multicast => "multicast",
-    /// A broadcast source or destination.
-    Broadcast => "broadcast",
-    /// A link-local source or destination.
-    LinkLocal => "link_local",
-    /// A cloud metadata address.
-    Metadata => "metadata",
-    /// Any other address that never belongs on the wire: loopback, unspecified, reserved, IPv4-mapped.
-    Martian => "martian",
-    /// IPIP, 6in4 or GRE sent by a workload.
-    NestedTunnel => "nested_tunnel",
-    /// An ICMP message that configures hosts: redirect, router advertisement, neighbour discovery, group membership.
-    IcmpControl => "icmp_control",
-    /// An ICMP message that is neither echo nor an error.
-    IcmpType => "icmp_type",
-    /// From the TUN: the source is owned by another host, or by nobody and not on its way to a local container.
-    SpoofedSource => "spoofed_source",
-    /// From a peer: the source is not owned by that peer.
-    ForeignSource => "foreign_source",
-    /// From a peer: the destination is not on this host.
-    Transit => "transit",
-    /// The destination lies in the overlay and nobody owns it.
-    NoOwner => "no_owner",
-    /// The peer is not in the tables.
-    UnknownPeer => "unknown_peer",
-    /// A rule denies the packet.
-    PolicyDeny => "policy_deny",
-    /// A rule rejects the packet.
-    PolicyReject => "policy_reject",
-    /// No rule matches and the default refuses the packet.
-    PolicyDefault => "policy_default",
-    /// The flow was allowed once and no longer is.
-    PolicyRevoked => "policy_revoked",
-    /// A rule needs labels of an address that its host has not told in time.
-    IdentityUnknown => "identity_unknown",
-    /// A combination of TCP flags that no stack sends.
-    TcpFlags => "tcp_flags",
-    /// A TCP segment other than SYN that belongs to no flow.
-    TcpNoFlow => "tcp_no_flow",
-    /// A TCP segment that does not fit the state of its flow.
-    TcpState => "tcp_state",
-    /// A TCP segment outside the windows of its flow.
-    TcpWindow => "tcp_window",
-    /// A TCP reset outside the window.
-    TcpReset => "tcp_reset",
-    /// An ICMP echo reply nobody asked for, or against the direction of its flow.
-    IcmpNoFlow => "icmp_no_flow",
-    /// An ICMP error that quotes no live flow.
-    IcmpUnrelated => "icmp_unrelated",
-    /// More ICMP errors for one flow than 10 in a second.
-    IcmpRate => "icmp_rate",
-    /// The flow table is full of flows that may not be evicted.
-    ConntrackFull => "conntrack_full",
-    /// The source holds its whole share of the flow table.
-    SourceShare => "source_share",
-    /// A fragment overlaps another of its datagram, or contradicts its length.
-    FragmentOverlap => "fragment_overlap",
-    /// More fragments than may be held.
-    FragmentLimit => "fragment_limit",
-    /// A held fragment whose first fragment did not come in time.
-    FragmentTimeout => "fragment_timeout",
-    /// A fragment of a datagram whose first fragment was dropped.
-    FragmentRefused => "fragment_refused",
-    /// The packet exceeds the peer's inner MTU and must not be fragmented.
-    TooBig => "too_big",
-    /// More bits per second than a limit allows.
-    RateLimit => "rate_limit",
-    /// More packets per second than a limit allows.
-    PacketRateLimit => "packet_rate_limit",
-    /// To a virtual address or port that no service has.
-    NoService => "no_service",
-    /// To a service that has no backend left.
-    NoBackend => "no_backend",
-    /// The backend of the flow is no longer in its service.
-    BackendGone => "backend_gone",
-    /// The service has as many flows as it may.
-    ServiceLimit => "service_limit",
-    /// The table of flows through virtual addresses is full, or the client's share of it.
-    ServiceFlowsFull => "service_flows_full",
 }
 
 impl DropReason {
     /// How many reasons there are.
     pub const COUNT: usize = Self::ALL.len();
+
+    /// Whether the filter's rules refuse such packets.
+    #[must_use]
+    pub fn is_denial(self) -> bool {
+        matches!(self, Self::PolicyDeny | Self::PolicyReject | Self::PolicyDefault | Self::PolicyRevoked)
+    }
 }
 
 impl std::fmt::Display for DropReason {

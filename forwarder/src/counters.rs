@@ -1,82 +1,47 @@
 //! What the packet path dropped outside the packet filter, one counter per reason.
+//!
+//! To add a reason, add a row to the table below and regenerate `docs/drop-reasons.md` with
+//! `UPDATE_GOLDEN=1 cargo test -p overlay-forwarder --lib counters`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-macro_rules! path_drops {
-    ($($(#[$doc:meta])* $variant:ident => $name:literal,)*) => {
-        /// Why a datagram or packet was dropped before the filter saw it, or after it let it pass.
-        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        #[repr(usize)]
-        pub enum PathDrop {
-            $($(#[$doc])* $variant,)*
-        }
-
-        impl PathDrop {
-            /// Every reason, in the order of their counters.
-            pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
-
-            /// The stable name used as a counter label.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $name,)*
-                }
-            }
-        }
-    };
-}
-
-path_drops! {
-    /// A datagram longer than the receive buffer.
-    Truncated => "underlay_truncated",
-    /// A datagram that is neither WireGuard nor gossip by its form.
-    Malformed => "underlay_malformed",
-    /// A data message for a session we do not have.
-    UnknownSession => "wireguard_unknown_session",
-    /// A data message that did not authenticate.
-    Authentication => "wireguard_authentication",
-    /// A data message seen before, too old, or at the end of the counter's range.
-    Replay => "wireguard_replay",
-    /// A handshake message refused by form, rate, first MAC or authentication.
-    Handshake => "wireguard_handshake",
-    /// A handshake message with no room in the queue to the control thread.
-    HandshakeQueue => "wireguard_handshake_queue",
-    /// A gossip datagram with no room in the queue to the gossip task.
-    GossipQueue => "gossip_queue",
-    /// A plain packet from an address that is no validated peer's.
-    UnknownSource => "plain_unknown_source",
-    /// A plain packet from a peer whose packets are carried otherwise.
-    WrongEncapsulation => "plain_wrong_encapsulation",
-    /// A GRE packet without, with a surplus, or with a wrong key.
-    GreKey => "gre_key",
-    /// A GRE packet with a wrong, missing or surplus checksum or sequence number.
-    GreHeader => "gre_header",
-    /// An inner packet that is no valid IP packet.
-    Inner => "inner_malformed",
-    /// Congestion on the way, or at this host's own queue, and a packet that cannot carry the mark (RFC 6040, RFC 8289).
-    Congestion => "ecn_not_capable",
-    /// No session yet, and the held packets were too many or too old.
-    NoSession => "no_session",
-    /// The peer's address is not known, or its plain source is not validated.
-    NoPath => "no_path",
-    /// The underlay socket's buffer is full.
-    UnderlayFull => "underlay_full",
-    /// The kernel refused to send.
-    UnderlayRefused => "underlay_refused",
-    /// The datagram exceeds the underlay's MTU.
-    UnderlayTooBig => "underlay_too_big",
-    /// The TUN device refused a packet, because it is down or gone.
-    Device => "device",
-    /// More came from containers than could be carried, and this one's source had most waiting.
-    Share => "share",
-    /// One of our own underlay datagrams, read from the TUN: the underlay is routed into the overlay.
-    Loop => "loop",
-    /// A packet from the TUN that was damaged on its way there. The other host would join it to others, with a right checksum.
-    Checksum => "checksum",
-    /// UDP datagrams in GRE or IPIP that a network interface joined and that could not be separated again.
-    UdpJoined => "udp_joined",
-    /// A super-packet that cannot be cut as the device says.
-    Offload => "offload",
+overlay_dataplane::drop_reasons! {
+    /// Why a datagram or packet was dropped before the filter saw it, or after it let it pass.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    #[repr(usize)]
+    pub enum PathDrop {
+        Truncated => "underlay_truncated", "A datagram longer than the receive buffer.";
+        Malformed => "underlay_malformed", "A datagram that is neither WireGuard nor gossip by its form.";
+        UnknownSession => "wireguard_unknown_session", "A data message for a session that this host does not have.";
+        Authentication => "wireguard_authentication", "A data message that did not authenticate.";
+        Replay => "wireguard_replay", "A data message seen before, too old, or at the end of the counter's range.";
+        Handshake => "wireguard_handshake", "A handshake message refused by form, rate, first MAC or authentication.";
+        HandshakeQueue => "wireguard_handshake_queue",
+            "A handshake message with no room in the queue to the control thread.";
+        GossipQueue => "gossip_queue", "A gossip datagram with no room in the queue to the gossip task.";
+        UnknownSource => "plain_unknown_source", "A plain packet from an address that is no validated peer's.";
+        WrongEncapsulation => "plain_wrong_encapsulation",
+            "A plain packet from a peer whose packets are carried otherwise.";
+        GreKey => "gre_key", "A GRE packet without, with a surplus, or with a wrong key.";
+        GreHeader => "gre_header", "A GRE packet with a wrong, missing or surplus checksum or sequence number.";
+        Inner => "inner_malformed", "An inner packet that is no valid IP packet.";
+        Congestion => "ecn_not_capable",
+            "Congestion on the way, or at this host's own queue, and a packet that cannot carry the mark (RFC 6040, RFC 8289).";
+        NoSession => "no_session", "No session yet, and the pending packets were too many or too old.";
+        NoPath => "no_path", "The peer's address is not known, or its plain source is not validated.";
+        UnderlayFull => "underlay_full", "The underlay socket's buffer is full.";
+        UnderlayRefused => "underlay_refused", "The kernel refused to send.";
+        UnderlayTooBig => "underlay_too_big", "The datagram exceeds the underlay's MTU.";
+        Device => "device", "The TUN device refused a packet, because it is down or gone.";
+        Share => "share", "The host is overloaded, and the packet's source has used up its fair share.";
+        Loop => "loop",
+            "One of this host's own underlay datagrams, read from the TUN: the underlay is routed into the overlay.";
+        Checksum => "checksum",
+            "A packet from the TUN that was damaged on its way there. The other host would join it to others, with a right checksum.";
+        UdpJoined => "udp_joined",
+            "UDP datagrams in GRE or IPIP that a network interface joined and that could not be separated again.";
+        Offload => "offload", "A super-packet that cannot be cut as the device says.";
+    }
 }
 
 /// The counters, shared by all workers.
@@ -98,5 +63,51 @@ impl PathCounters {
     /// Every reason with its count.
     pub fn all(&self) -> impl Iterator<Item = (PathDrop, u64)> + '_ {
         PathDrop::ALL.iter().map(|reason| (*reason, self.0[*reason as usize].load(Ordering::Relaxed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use overlay_dataplane::DropReason;
+
+    use super::*;
+
+    const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/drop-reasons.md");
+
+    /// Replaces the first table after `heading` and leaves the rest of the page as it is.
+    fn with_table(page: &str, heading: &str, rows: impl Iterator<Item = (&'static str, &'static str)>) -> String {
+        let section = page.find(heading).expect("the page has the heading");
+        let start = section + page[section..].find("\n|").expect("a table follows the heading") + 1;
+        let old: usize =
+            page[start..].split_inclusive('\n').take_while(|line| line.starts_with('|')).map(str::len).sum();
+        let rows: String = rows.map(|(label, description)| format!("| `{label}` | {description} |\n")).collect();
+        format!("{}| reason | meaning |\n| --- | --- |\n{rows}{}", &page[..start], &page[start + old..])
+    }
+
+    fn regenerated(page: &str) -> String {
+        let filter = DropReason::ALL.iter().map(|reason| (reason.name(), reason.description()));
+        let path = PathDrop::ALL.iter().map(|reason| (reason.name(), reason.description()));
+        with_table(&with_table(page, "## In the filter", filter), "## Before and after the filter", path)
+    }
+
+    #[test]
+    fn manual_lists_every_drop_reason() {
+        let mut page = std::fs::read_to_string(PAGE).expect("the page exists");
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            page = regenerated(&page);
+            std::fs::write(PAGE, &page).expect("the page can be written");
+        }
+        assert!(page == regenerated(&page), "docs/drop-reasons.md is stale; UPDATE_GOLDEN=1 rewrites it");
+        let stale = page.replace("| `no_session` |", "| `renamed` |");
+        assert!(stale != page && regenerated(&stale) == page, "a stale row is noticed and repaired");
+    }
+
+    #[test]
+    fn labels_are_distinct_across_both_tables() {
+        let filter = DropReason::ALL.iter().map(|reason| reason.name());
+        let labels: BTreeSet<_> = filter.chain(PathDrop::ALL.iter().map(|reason| reason.name())).collect();
+        assert_eq!(labels.len(), DropReason::COUNT + PathDrop::ALL.len());
     }
 }
