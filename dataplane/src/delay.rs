@@ -46,8 +46,8 @@ impl QueueDelay {
         self.last.is_some_and(|last| now.saturating_duration_since(last) < 16 * INTERVAL)
     }
 
-    /// Takes note of how long a packet waited; whether its sender, or that of the next large one, is to be told: by a mark, or by a
-    /// loss where it does not know marks (RFC 3168).
+    /// Records how long a packet waited, and returns whether to signal congestion with this packet or the next large one: by an ECN
+    /// mark, or by a drop if the sender does not support ECN (RFC 3168).
     #[inline]
     pub fn should_mark(&mut self, waited: Duration, now: Instant) -> bool {
         let was_empty = self.seen.replace(now).is_none_or(|seen| now.saturating_duration_since(seen) > PAUSE);

@@ -172,7 +172,7 @@ impl Engine {
         self.delay
     }
 
-    /// Counts packets that there was no room to keep for their delay.
+    /// Counts packets that had to be deferred and found the queue full.
     pub fn count_no_room(&mut self, segments: u32) {
         self.counters.count_drop(DropReason::RateLimit, segments);
     }
@@ -286,7 +286,7 @@ impl Engine {
             match self.fragments.first(origin, bytes, packet.headers, now_ms) {
                 Ok(()) => {
                     let fate = match self.admit(recorder, packet, bytes) {
-                        // Nobody keeps a datagram in pieces.
+                        // Fragmented datagrams do not wait for labels.
                         Fate::Wait(_) => Fate::Drop(DropReason::IdentityUnknown),
                         fate => fate,
                     };
@@ -307,7 +307,7 @@ impl Engine {
         }
     }
 
-    /// Hands out held fragments whose first fragment has passed since; call after a batch. Fragments that have become
+    /// Hands out pending fragments whose first fragment has passed since; call after a batch. Fragments that have become
     /// too big for their peer are dropped and counted.
     pub fn take_released(&mut self, tables: &Tables, now: Instant, out: &mut Vec<Released>) {
         for freed in self.fragments.freed() {
@@ -325,7 +325,7 @@ impl Engine {
                 Origin::Peer(_) => &mut self.counters.inbound,
             };
             traffic.add(1, freed.packet.len());
-            // Held before, so it is charged and not refused: the debt is paid by what follows.
+            // The fragment has already waited, so it is charged but never refused; later packets pay the debt.
             if !tables.rates.is_empty() {
                 tables.rates.charge(
                     (headers.src, headers.dst),
@@ -388,7 +388,7 @@ impl Engine {
         self.counters.count_drop(reason, packets);
     }
 
-    /// Counts packets that waited for labels in vain.
+    /// Counts packets that are denied because their labels did not arrive in time.
     pub fn count_unknown_labels(&mut self, packets: u32) {
         self.counters.count_drop(DropReason::IdentityUnknown, packets);
     }

@@ -1,25 +1,24 @@
-//! Packets that wait for the labels of an address: a bounded queue and a bounded time, then they are denied.
+//! The queue of packets that wait for the labels of an address, and are denied when the labels do not come in time.
 //!
-//! The daemon keeps here what [`Verdict::Wait`](crate::Verdict::Wait) asks it to keep, hands all of it in again when the tables
-//! have moved, and asks the address's host for its labels meanwhile. Everything is bounded: addresses, packets of one address,
-//! bytes in all, and time. Once an address's time is over its packets are denied at once for a while, so that a host that
-//! says nothing cannot fill the queue again and again.
+//! A worker inserts a packet on [`Verdict::Wait`](crate::Verdict::Wait), requests the labels from the address's host, and decides all
+//! pending packets again when the tables change. Everything is bounded: addresses, packets per address, total bytes and time. After
+//! an address times out, its packets are denied at once for a while, so that a silent host cannot fill the queue again and again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// How long packets wait for the labels of an address: three questions to its host, and a TCP client's second SYN.
+/// How long packets wait for the labels of an address: three requests to its host, and a TCP client's second SYN.
 pub const WAIT: Duration = Duration::from_secs(3);
 /// How long the packets of an address are denied at once after that.
 pub const DENIED: Duration = Duration::from_secs(3);
-/// Pause between two questions about one address.
+/// The interval between two requests for the labels of one address.
 pub const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Addresses waited for at once.
+/// Most addresses with pending packets.
 const MAX_ADDRESSES: usize = 256;
-/// Packets kept for one address.
+/// Most pending packets per address.
 const MAX_PACKETS: usize = 16;
-/// Bytes kept in all.
+/// Most pending bytes in total.
 const MAX_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -29,7 +28,7 @@ struct Entry<T> {
     packets: Vec<(T, usize)>,
 }
 
-/// The packets that wait, by the address whose labels they need.
+/// Pending packets, by the address whose labels they need.
 #[derive(Debug)]
 pub struct PendingQueue<T> {
     entries: BTreeMap<IpAddr, Entry<T>>,
@@ -43,14 +42,14 @@ impl<T> Default for PendingQueue<T> {
 }
 
 impl<T> PendingQueue<T> {
-    /// Whether nothing is waited for.
+    /// Whether no address is being waited for.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Whether a packet of this length would be kept: there is room, and the time of its address is not over.
+    /// Whether a packet of this length would be accepted: there is room, and its address has not timed out.
     #[must_use]
     pub fn has_room(&self, address: IpAddr, bytes: usize, now: Instant) -> bool {
         let has_place = match self.entries.get(&address) {
@@ -60,10 +59,10 @@ impl<T> PendingQueue<T> {
         has_place && self.bytes + bytes <= MAX_BYTES
     }
 
-    /// Keeps a packet of this length.
+    /// Queues a packet of this length.
     ///
     /// # Errors
-    /// Gives it back unless [`Self::has_room`] says that it can be kept: it is denied.
+    /// Returns the packet when [`Self::has_room`] is false; the caller denies it.
     pub fn insert(&mut self, address: IpAddr, packet: T, bytes: usize, now: Instant) -> Result<(), T> {
         if !self.has_room(address, bytes, now) {
             return Err(packet);
@@ -75,19 +74,19 @@ impl<T> PendingQueue<T> {
         Ok(())
     }
 
-    /// Takes every packet out, those of one address in the order they came, to be decided again. Time runs on for those
-    /// that come back.
+    /// Removes all packets, in order of arrival per address, so that they can be decided again. Inserting a packet again does
+    /// not restart its timeout.
     pub fn take(&mut self) -> Vec<T> {
         self.bytes = 0;
         self.entries.values_mut().flat_map(|entry| entry.packets.drain(..)).map(|(packet, _)| packet).collect()
     }
 
-    /// Forgets addresses for which nothing waits any more; for use after [`Self::take`], when what still waits is back.
+    /// Forgets addresses without pending packets. Call it after [`Self::take`], once the packets that still wait are back.
     pub fn prune(&mut self, now: Instant) {
         self.entries.retain(|_, entry| !entry.packets.is_empty() || now.saturating_duration_since(entry.since) >= WAIT);
     }
 
-    /// The addresses that must be asked about now.
+    /// The addresses whose labels must be requested now.
     pub fn poll_requests(&mut self, now: Instant) -> Vec<IpAddr> {
         let is_due = |entry: &Entry<T>| {
             !entry.packets.is_empty()
@@ -101,7 +100,7 @@ impl<T> PendingQueue<T> {
         .collect()
     }
 
-    /// Takes out the packets whose time is over; they are denied.
+    /// Removes the packets that have timed out; the caller denies them.
     pub fn expire(&mut self, now: Instant) -> Vec<T> {
         let mut over = Vec::new();
         for entry in self.entries.values_mut() {

@@ -26,8 +26,8 @@ pub enum Verdict {
     Deliver,
     /// The engine keeps a copy of the fragment until the first one decides; see [`crate::Engine::take_released`].
     Held,
-    /// A rule needs the labels of this address, which are not known: the caller keeps the packet for a while and hands it in
-    /// again when the tables have moved, or has it counted by [`crate::Engine::count_unknown_labels`]; see [`crate::pending`].
+    /// A rule needs the labels of this address, which are not known yet. The caller queues the packet in [`crate::pending`] and has
+    /// it decided again when the tables change, or counts it with [`crate::Engine::count_unknown_labels`].
     Wait(IpAddr),
     /// Drop silently.
     Drop(DropReason),
@@ -46,7 +46,7 @@ impl Verdict {
     }
 }
 
-/// A held fragment that may go on its way.
+/// A pending fragment whose first fragment has passed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Released {
     /// The fragment, an IP packet.

@@ -455,7 +455,7 @@ fn forward_ends(flow: &Flow) -> Ends {
     Ends { src: flow.mask, dst: Some(flow.backend) }
 }
 
-/// Whether a flow's backend may have it still.
+/// Whether a flow may go on using its backend.
 fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
     if flow.is_detour() {
         return true;
