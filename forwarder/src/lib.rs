@@ -19,6 +19,7 @@ pub mod probe;
 pub mod shared;
 pub mod sizes;
 pub mod snapshot;
+mod tuntap;
 pub mod underlay;
 pub mod wireguard;
 pub mod worker;

@@ -5,16 +5,14 @@
 
 #![allow(unsafe_code)]
 
-use std::fs::OpenOptions;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
 
 use overlay_wire::offload::VnetHeader;
 
 use super::{DeviceError, Offload};
+use crate::tuntap::{attach, ioctl, open_driver, request};
 
-const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
 const TUNSETPERSIST: libc::c_ulong = 0x4004_54cb;
 const TUNSETOFFLOAD: libc::c_ulong = 0x4004_54d0;
 const TUNSETVNETHDRSZ: libc::c_ulong = 0x4004_54d8;
@@ -56,22 +54,6 @@ pub(super) fn classify(step: &'static str, name: &str, source: io::Error) -> Dev
         (_, Some(libc::EPERM | libc::EACCES)) => DeviceError::NotPermitted { name },
         ("attach", Some(libc::EBUSY)) => DeviceError::Busy { name },
         _ => DeviceError::Io { step, name, source },
-    }
-}
-
-fn open_driver() -> io::Result<OwnedFd> {
-    let flags = libc::O_NONBLOCK | libc::O_CLOEXEC;
-    Ok(OpenOptions::new().read(true).write(true).custom_flags(flags).open("/dev/net/tun")?.into())
-}
-
-pub(super) fn open_tap(name: &str) -> io::Result<(OwnedFd, u32)> {
-    let fd = open_driver()?;
-    let mut request = request(name)?;
-    attach(&fd, &mut request, libc::IFF_TAP | libc::IFF_NO_PI)?;
-    // SAFETY: the name of an ifreq ends with a zero.
-    match unsafe { libc::if_nametoindex(request.ifr_name.as_ptr()) } {
-        0 => Err(io::Error::last_os_error()),
-        index => Ok((fd, index)),
     }
 }
 
@@ -121,31 +103,10 @@ pub(super) fn discard_left(name: &str, many: bool) -> io::Result<bool> {
     Ok(true)
 }
 
-fn attach(fd: &OwnedFd, request: &mut libc::ifreq, flags: libc::c_int) -> io::Result<()> {
-    request.ifr_ifru.ifru_flags = flags as libc::c_short;
-    // SAFETY: TUNSETIFF reads and writes one ifreq, which `request` is and outlives the call.
-    ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETIFF, request) })
-}
-
 /// Whether there is an interface of this name.
 pub(super) fn exists(name: &str) -> bool {
     // SAFETY: the name of an ifreq ends with a zero.
     request(name).is_ok_and(|request| unsafe { libc::if_nametoindex(request.ifr_name.as_ptr()) } != 0)
-}
-
-fn request(name: &str) -> io::Result<libc::ifreq> {
-    let odd = name.is_empty()
-        || name.len() >= libc::IFNAMSIZ
-        || !name.bytes().all(|b| b.is_ascii_graphic() && b != b'/' && b != b'%');
-    if odd {
-        return Err(io::Error::from_raw_os_error(libc::EINVAL));
-    }
-    // SAFETY: all-zero bytes are a valid ifreq.
-    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
-        *to = from as libc::c_char;
-    }
-    Ok(request)
 }
 
 /// Makes the device outlive its descriptor, or not.
@@ -159,10 +120,6 @@ pub(super) fn set_filter(fd: &OwnedFd, program: Option<BorrowedFd<'_>>) -> io::R
     let program: libc::c_int = program.map_or(-1, |program| program.as_raw_fd());
     // SAFETY: TUNSETFILTEREBPF reads one int.
     ioctl(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETFILTEREBPF, &program) })
-}
-
-fn ioctl(result: libc::c_int) -> io::Result<()> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 pub(super) fn read(fd: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {

@@ -187,14 +187,6 @@ pub fn vanished(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EBADFD | libc::EBADF | libc::ENODEV))
 }
 
-/// Makes an Ethernet device that lasts as long as the descriptor, and has carrier; also returns the number of its interface.
-///
-/// # Errors
-/// When the driver or permission is missing, or the name is taken.
-pub fn open_tap(name: &str) -> io::Result<(OwnedFd, u32)> {
-    fast::open_tap(name)
-}
-
 /// Whether there is an interface of this name, as an earlier run leaves its own.
 #[must_use]
 pub fn exists(name: &str) -> bool {

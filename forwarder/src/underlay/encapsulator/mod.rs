@@ -25,7 +25,7 @@ use rtnetlink::packet_route::tc::{
 pub use batch::EncapsulatorBatch;
 
 use super::socket::open_packet;
-use crate::{device, netlink};
+use crate::{netlink, tuntap};
 
 /// Largest packet that the device takes whole: none is refused for its size here.
 const MTU: u32 = 65_521;
@@ -54,7 +54,7 @@ impl Encapsulator {
     /// When the kernel lacks something of it or does not permit it.
     pub fn new(name: &str, mark: u32) -> io::Result<Self> {
         let program = program::load()?;
-        let (tap, index) = device::open_tap(name)?;
+        let (tap, index) = tuntap::open_tap(name)?;
         let mut link = LinkMessage::default();
         link.header.index = index;
         // The kernel has nothing to say there: no address of its own, so no questions for routers.
