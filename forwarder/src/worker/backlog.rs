@@ -13,7 +13,8 @@ use overlay_wire::packet::Headers;
 
 use super::buffers::{Buffers, PooledPacket};
 use super::outbound::Read;
-use super::{ENOUGH_BYTES, READS, Worker, release};
+use super::turn::Turn;
+use super::{ENOUGH_BYTES, READS, Worker};
 use crate::counters::PathDrop;
 use crate::device::Credits;
 use crate::snapshot::Snapshot;
@@ -185,16 +186,16 @@ impl Worker {
     }
 
     fn send_backlog(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
-        let (mut held, mut count, mut bytes) = (None, 0, 0);
+        let mut turn = Turn::new(snapshot, now);
+        let (mut count, mut bytes) = (0, 0);
         while count < READS
             && bytes < ENOUGH_BYTES
             && let Some(QueuedPacket { mut packet, vnet, .. }) = self.backlog.pop()
         {
             (count, bytes) = (count + 1, bytes + packet.bytes().len());
-            self.outbound(snapshot, &mut held, packet.bytes_mut(), vnet, now);
+            self.outbound(&mut turn, packet.bytes_mut(), vnet);
             self.buffers.recycle(packet);
         }
-        release(&mut held);
         count
     }
 }

@@ -9,13 +9,16 @@ use std::io::IoSlice;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_dataplane::Verdict;
+use overlay_dataplane::Origin;
 use overlay_wire::offload::{Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex};
 
 use super::Worker;
 use super::buffers::{Buffers, PooledPacket};
+use super::packet::{Segmentation, SuperPacket};
+use super::turn::Turn;
+use super::verdict::NextHop;
 use crate::peers::Peer;
 use crate::snapshot::Snapshot;
 
@@ -110,19 +113,19 @@ impl DeferredQueue {
     }
 
     /// Keeps a packet; whether there was room.
-    fn insert(
+    fn insert<'a>(
         &mut self,
         buffers: &mut Buffers,
         leaves: Instant,
         target: Target,
         vnet: VnetHeader,
-        parts: &[IoSlice<'_>],
+        parts: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> bool {
-        let room = Buffers::room_for(parts.iter().map(|part| part.len()).sum());
+        let room = Buffers::room_for(parts.clone().map(<[u8]>::len).sum());
         if room.is_none_or(|room| self.used + room > MAX_BYTES) {
             return false;
         }
-        let Some(packet) = buffers.copy(parts.iter().map(|part| &**part)) else { return false };
+        let Some(packet) = buffers.copy(parts) else { return false };
         let pair = pair_of(packet.bytes());
         self.pairs[usize::from(pair)] += 1;
         self.used += packet.room();
@@ -156,61 +159,47 @@ impl DeferredQueue {
 }
 
 impl Worker {
-    /// Whether the packet that was decided last has to wait: for the limit on its rate, or behind those that waited for theirs.
+    /// Whether the packet that was decided last must be deferred: because of a rate limit, or to stay behind deferred packets.
     #[inline]
     pub(super) fn must_defer(&self, packet: &[u8], now: Instant) -> bool {
         !self.engine.delay().is_zero() || self.deferred.would_overtake(packet, now)
     }
 
-    /// Keeps a packet that was decided last while it has to wait; false when it may go now. A packet that there is no room for
-    /// is dropped and counted.
-    pub(super) fn defer(
-        &mut self,
-        snapshot: &Snapshot,
-        verdict: Verdict,
-        (vnet, parts): (VnetHeader, &[IoSlice<'_>]),
-        segments: u32,
-        now: Instant,
-    ) -> bool {
-        if parts.first().is_none_or(|first| !self.must_defer(first, now)) {
-            return false;
-        }
-        let peer = |index, mtu| snapshot.peer(index).map(|path| Target::Peer(Arc::clone(&path.peer), index, mtu));
-        let target = match verdict {
-            Verdict::Deliver => Some(Target::Device),
-            Verdict::Forward(index) => peer(index, None),
-            Verdict::ForwardFragmented(index, mtu) => peer(index, Some(mtu)),
-            Verdict::Held | Verdict::Wait(_) | Verdict::Drop(_) | Verdict::DropWithReply(_) => return false,
+    /// Queues the packet that was decided last until its delay is over. If the queue is full, the packet is dropped and counted.
+    pub(super) fn defer(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
+        let target = match hop {
+            NextHop::Device => Target::Device,
+            NextHop::Peer(index, mtu) => {
+                let Some(path) = turn.snapshot.peer(index) else { return };
+                Target::Peer(Arc::clone(&path.peer), index, mtu)
+            }
         };
-        if let Some(target) = target
-            && !self.deferred.insert(&mut self.buffers, now + self.engine.delay(), target, vnet, parts)
-        {
+        let Segmentation { vnet, segments, .. } = packet.segmentation;
+        if !self.deferred.insert(&mut self.buffers, turn.now + self.engine.delay(), target, vnet, packet.parts()) {
             self.engine.count_no_room(segments);
         }
-        true
     }
 
-    /// Sends the packets whose turn has come; how many. Those for peers wait on while an underlay socket is full.
+    /// Sends the packets that are due and returns how many. Packets for peers stay queued while an underlay socket is full.
     pub(super) fn send_deferred(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
-        let (mut held, mut count) = (None, 0);
+        let (mut turn, mut count) = (Turn::new(snapshot, now), 0);
         while count < PER_TURN {
             if self.blocked {
                 self.deferred.set_aside(now);
             }
-            let Some(DeferredPacket { target, vnet, packet, .. }) = self.deferred.pop_due(now) else { break };
+            let Some(DeferredPacket { target, vnet, mut packet, .. }) = self.deferred.pop_due(now) else { break };
             count += 1;
-            let bytes = packet.bytes();
+            let bytes = packet.bytes_mut();
             match target {
                 Target::Device => self.write_device(&vnet, &[IoSlice::new(bytes)]),
                 Target::Peer(peer, index, mtu) => {
-                    let verdict =
-                        |index| mtu.map_or(Verdict::Forward(index), |mtu| Verdict::ForwardFragmented(index, mtu));
-                    // Peers may have moved in the snapshot since, and one that is gone gets nothing.
-                    let place = place_of(snapshot, &peer, index);
-                    if let (Some(index), Ok(headers)) = (place, Headers::parse(bytes)) {
-                        let segments = Segments::new(bytes, &headers, &vnet).map_or(1, |segments| segments.count());
-                        let packet = (bytes, &headers, &vnet, segments as u32);
-                        self.carry(snapshot, &mut held, packet, verdict(index), now);
+                    if let (Some(index), Ok(headers)) = (current_index(snapshot, &peer, index), Headers::parse(bytes)) {
+                        let segmentation = Segments::new(bytes, &headers, &vnet).map_or_else(
+                            |_| Segmentation::single(&headers),
+                            |cut| Segmentation { vnet, segment_len: cut.segment_len(), segments: cut.count() as u32 },
+                        );
+                        let packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
+                        self.forward(&mut turn, &packet, index, mtu);
                     }
                 }
             }
@@ -220,7 +209,8 @@ impl Worker {
     }
 }
 
-fn place_of(snapshot: &Snapshot, peer: &Arc<Peer>, index: PeerIndex) -> Option<PeerIndex> {
+/// Finds a peer whose index may have changed since the packet was deferred; `None` if the peer is gone.
+fn current_index(snapshot: &Snapshot, peer: &Arc<Peer>, index: PeerIndex) -> Option<PeerIndex> {
     let is_same = |path: &crate::snapshot::PathPeer| Arc::ptr_eq(&path.peer, peer);
     if snapshot.peer(index).is_some_and(is_same) {
         return Some(index);
@@ -239,7 +229,7 @@ mod tests {
     use crate::peers::PeerKind;
 
     fn insert(deferred: &mut DeferredQueue, leaves: Instant, bytes: &[u8]) -> bool {
-        deferred.insert(&mut Buffers::default(), leaves, Target::Device, VnetHeader::default(), &[IoSlice::new(bytes)])
+        deferred.insert(&mut Buffers::default(), leaves, Target::Device, VnetHeader::default(), std::iter::once(bytes))
     }
 
     #[test]
@@ -290,8 +280,8 @@ mod tests {
         let peer = Arc::new(Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([1; 32]), "h2".to_owned(), 1));
         for (number, target) in [(0, Target::Peer(peer, PeerIndex(0), None)), (1, Target::Device)] {
             let packet = datagram(number);
-            let parts = [IoSlice::new(&packet)];
-            assert!(worker.deferred.insert(&mut Buffers::default(), now, target, VnetHeader::default(), &parts));
+            let parts = std::iter::once(&packet[..]);
+            assert!(worker.deferred.insert(&mut Buffers::default(), now, target, VnetHeader::default(), parts));
         }
         worker.blocked = true;
         worker.turn(now);

@@ -8,11 +8,12 @@ use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 
 use super::Worker;
+use super::packet::{MAX_PARTS, SuperPacket};
 use crate::counters::PathDrop;
 use crate::device;
 
-/// The device header, the first packet, and the further payloads of 64 segments.
-const PARTS: usize = 66;
+/// The device header and the parts of a super-packet.
+const PARTS: usize = 1 + MAX_PARTS;
 /// Every kernel takes a super-packet of so many UDP datagrams (`UDP_MAX_SEGMENTS`). Refusing a longer one is no fault.
 const SURE_DATAGRAMS: usize = 64;
 
@@ -22,6 +23,22 @@ impl Worker {
     pub(super) fn choose_joining(&mut self, now: Instant) {
         let offered = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
         self.joining = self.shared.offload_faults.allow(offered, || self.shared.millis(now));
+    }
+
+    /// Writes an accepted packet to the device, straight from where its parts lie.
+    #[inline]
+    pub(super) fn deliver(&mut self, packet: &SuperPacket<'_>) {
+        let vnet = &packet.segmentation.vnet;
+        if packet.is_contiguous() {
+            return self.write_device(vnet, &[IoSlice::new(packet.head())]);
+        }
+        let mut parts = [IoSlice::new(&[]); MAX_PARTS];
+        let mut count = 0;
+        for (slot, part) in parts.iter_mut().zip(packet.parts()) {
+            *slot = IoSlice::new(part);
+            count += 1;
+        }
+        self.write_device(vnet, &parts[..count]);
     }
 
     /// Writes one packet or super-packet to the device; drops and counts when it is down or gone.

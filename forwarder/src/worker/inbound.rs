@@ -1,23 +1,21 @@
 //! From the peers to the TUN: receive, open or strip, join, decide once per super-packet, write.
 
-use std::io::IoSlice;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_dataplane::{EvenShares, Origin, Place, Question, QueueDelay, Verdict};
+use overlay_dataplane::{EvenShares, Place, QueueDelay, Verdict};
 use overlay_wire::checksum;
 use overlay_wire::gre::{GreHeader, ReceiveSequence};
 use overlay_wire::ipip::{self, Outer};
-use overlay_wire::offload::VnetHeader;
-use overlay_wire::offload::coalesce::{Coalescer, Entry, Joining, Trust, is_damaged, joined_by_kernel};
+use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joined_by_kernel};
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
-use super::transmit::{LockedPeer, Outgoing, hold};
-use super::{RawSocket, ReceiveSockets, Worker, inner_mtu, release};
-use crate::capture::Observation;
+use super::packet::SuperPacket;
+use super::turn::Turn;
+use super::{RawSocket, ReceiveSockets, Worker};
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
 use crate::probe;
@@ -67,7 +65,7 @@ impl Ready {
 /// How an inner packet came, and so who has verified its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Carrier {
-    /// In WireGuard, from a member, which has (`Worker::cut`).
+    /// In WireGuard, from a member, which has (`Worker::check_offload`).
     Member,
     /// In WireGuard, from a foreign peer; nobody has.
     Foreign,
@@ -84,6 +82,13 @@ enum Joined {
     NoNote,
     /// It cannot be asked.
     Unknown,
+}
+
+/// What a raw socket receives.
+#[derive(Clone, Copy, Debug)]
+struct RawKind {
+    family: Family,
+    protocol: RawProtocol,
 }
 
 /// The receiving half of a worker.
@@ -145,22 +150,15 @@ impl Inbound {
     }
 
     /// Takes every datagram of a UDP message.
-    fn take_udp<'s>(
-        &mut self,
-        snapshot: &'s Snapshot,
-        held: &mut Option<LockedPeer<'s>>,
-        message: &Received<'_>,
-        joining: Joining,
-        now: Instant,
-    ) {
+    fn take_udp(&mut self, turn: &mut Turn<'_>, message: &Received<'_>, joining: Joining) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
-        self.note_wait(message, now);
+        self.note_wait(message, turn.now);
         for datagram in message.bytes.chunks(message.segment) {
             match message_kind(datagram) {
-                Some(4) => self.take_data(snapshot, held, datagram, message, joining, now),
+                Some(4) => self.take_data(turn, datagram, message, joining),
                 Some(_) => {
                     let message = HandshakeMessage::Received(copy(datagram, message));
                     if self.shared.handshakes.try_send(message).is_err() {
@@ -177,22 +175,15 @@ impl Inbound {
         }
     }
 
-    fn take_data<'s>(
-        &mut self,
-        snapshot: &'s Snapshot,
-        held: &mut Option<LockedPeer<'s>>,
-        datagram: &[u8],
-        message: &Received<'_>,
-        joining: Joining,
-        now: Instant,
-    ) {
+    fn take_data(&mut self, turn: &mut Turn<'_>, datagram: &[u8], message: &Received<'_>, joining: Joining) {
+        let (snapshot, now) = (turn.snapshot, turn.now);
         let peer = receiver_index(datagram).and_then(|index| snapshot.by_receiver.get(&(index >> 8)).copied());
-        let Some(held) = peer.and_then(|peer| hold(&self.shared.lock_waits, held, snapshot, peer)) else {
+        let Some(locked) = peer.and_then(|peer| turn.lock_peer(peer, &self.shared.lock_waits)) else {
             self.shared.counters.add(PathDrop::UnknownSession, 1);
             return;
         };
-        let index = held.index;
-        let Some(tunnel) = held.state.tunnel.as_mut() else {
+        let index = locked.index;
+        let Some(tunnel) = locked.state.tunnel.as_mut() else {
             self.shared.counters.add(PathDrop::UnknownSession, 1);
             return;
         };
@@ -211,13 +202,13 @@ impl Inbound {
             }
         };
         // A responder's first session becomes usable with the first packet opened.
-        held.usable = true;
+        locked.usable = true;
         if opened.newest {
-            Peer::learn_path(&mut held.state, message.from, message.local);
+            Peer::learn_path(&mut locked.state, message.from, message.local);
         }
-        held.path.peer.counters.received(1, opened.len as u64, self.shared.millis(now));
+        locked.path.peer.counters.received(1, opened.len as u64, self.shared.millis(now));
         if opened.len > 0 {
-            let is_member = matches!(held.path.peer.kind, PeerKind::Member(_));
+            let is_member = matches!(locked.path.peer.kind, PeerKind::Member(_));
             let carrier = if is_member { Carrier::Member } else { Carrier::Foreign };
             self.take_inner(start, opened.len, index, message.tos, joining, carrier);
         }
@@ -292,21 +283,21 @@ impl Inbound {
     }
 
     /// Takes one message of a raw socket.
-    fn take_raw<'s>(
+    fn take_raw(
         &mut self,
-        snapshot: &'s Snapshot,
-        held: &mut Option<LockedPeer<'s>>,
-        (message, joined): (&Received<'_>, Joined),
-        (family, protocol): (Family, RawProtocol),
+        turn: &mut Turn<'_>,
+        message: &Received<'_>,
+        joined: Joined,
+        kind: RawKind,
         joining: Joining,
-        now: Instant,
     ) {
         if message.truncated {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
+        let (snapshot, now, RawKind { family, protocol }) = (turn.snapshot, turn.now, kind);
         self.note_wait(message, now);
-        // Before any look inside: is the sender a validated peer? (An IPv6 raw socket delivers the payload alone.)
+        // The sender must be a validated peer before anything is parsed. An IPv6 raw socket delivers only the payload.
         let source: IpAddr = message.from.ip();
         let kind = if protocol == RawProtocol::Gre { Encapsulation::Gre } else { Encapsulation::Ipip };
         let Some(index) = snapshot.by_source.get(&(source, kind)).copied() else {
@@ -323,13 +314,13 @@ impl Inbound {
             },
             Family::V6 => (message.bytes, message.tos),
         };
-        let Some(held) = hold(&self.shared.lock_waits, held, snapshot, index) else { return };
-        if held.path.accepts_plain != Some(kind) {
+        let Some(locked) = turn.lock_peer(index, &self.shared.lock_waits) else { return };
+        if locked.path.accepts_plain != Some(kind) {
             self.shared.counters.add(PathDrop::WrongEncapsulation, 1);
             return;
         }
         let inner = match protocol {
-            RawProtocol::Gre => match strip_gre(payload, joined, &held.path.gre, &mut held.state.gre_received) {
+            RawProtocol::Gre => match strip_gre(payload, joined, &locked.path.gre, &mut locked.state.gre_received) {
                 Ok(inner) => inner,
                 Err(reason) => {
                     self.shared.counters.add(reason, 1);
@@ -353,22 +344,8 @@ impl Inbound {
         let packets = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
         // A packet that was taken counts without its padding.
         let len = if self.used > start { self.used - start } else { inner.len() };
-        held.path.peer.counters.received(packets.into(), len as u64, self.shared.millis(now));
+        locked.path.peer.counters.received(packets.into(), len as u64, self.shared.millis(now));
     }
-}
-
-/// The parts of a packet or super-packet that lie in the arena.
-fn gather<'p, 'a>(
-    parts: &'p mut [IoSlice<'a>; 65],
-    arena: &'a [u8],
-    first: std::ops::Range<usize>,
-    payloads: &[(usize, usize)],
-) -> &'p [IoSlice<'a>] {
-    parts[0] = IoSlice::new(&arena[first]);
-    for (part, (at, len)) in parts[1..].iter_mut().zip(payloads) {
-        *part = IoSlice::new(&arena[*at..at + len]);
-    }
-    &parts[..=payloads.len()]
 }
 
 fn copy(datagram: &[u8], message: &Received<'_>) -> Datagram {
@@ -414,11 +391,11 @@ impl Worker {
             let mut batch = std::mem::replace(&mut self.inbound.udp_batch, ReceiveBatch::new(0, 0));
             let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
             if count > 0 {
-                let mut held = None;
+                let mut turn = Turn::new(snapshot, now);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
-                    self.inbound.take_udp(snapshot, &mut held, &message, joining, now);
+                    self.inbound.take_udp(&mut turn, &message, joining);
                 }
-                release(&mut held);
+                turn.unlock_peer();
                 self.deliver_batch(snapshot, now);
                 total += count;
             }
@@ -433,19 +410,19 @@ impl Worker {
                 continue;
             }
             let (raw, _) = &self.inbound.raw[i];
-            let (fd, kind) = (raw.fd.as_raw_fd(), (raw.family, raw.protocol));
+            let (fd, kind) = (raw.fd.as_raw_fd(), RawKind { family: raw.family, protocol: raw.protocol });
             let mut batch = std::mem::replace(&mut self.inbound.raw_batch, ReceiveBatch::new(0, 0));
             let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
             if count > 0 {
-                let mut held = None;
+                let mut turn = Turn::new(snapshot, now);
                 self.inbound.raw[i].1.iter_mut().for_each(SegmentSizes::expect_more);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
                     let sizes = self.inbound.raw[i].1.as_mut();
                     let joined = sizes
                         .map_or(Joined::Unknown, |sizes| sizes.find(&message).map_or(Joined::NoNote, Joined::From));
-                    self.inbound.take_raw(snapshot, &mut held, (&message, joined), kind, joining, now);
+                    self.inbound.take_raw(&mut turn, &message, joined, kind, joining);
                 }
-                release(&mut held);
+                turn.unlock_peer();
                 self.deliver_batch(snapshot, now);
                 total += count;
             }
@@ -461,51 +438,21 @@ impl Worker {
     fn deliver_batch(&mut self, snapshot: &Snapshot, now: Instant) {
         let mut arena = std::mem::take(&mut self.inbound.arena);
         let coalescer = std::mem::take(&mut self.inbound.coalescer);
+        let mut turn = Turn::new(snapshot, now);
         for entry in coalescer.entries() {
-            let peer = PeerIndex(entry.tag);
-            let headers = &entry.headers;
-            let packet = &mut arena[entry.first()];
-            let verdict = if self.shared.captures.is_active() {
-                self.decide_joined(snapshot, entry, &mut arena, now)
-            } else {
-                self.engine.inbound(&snapshot.tables, peer, headers, packet, entry.segments, now, &mut self.reply)
-            };
-            match verdict {
-                Verdict::Deliver => {
-                    if self.consume_probe(snapshot, peer, headers, &arena[entry.first()], now) {
-                        continue;
-                    }
-                    if self.exceeds_share(headers, now) {
-                        self.shared.counters.add(PathDrop::Share, entry.segments.into());
-                        continue;
-                    }
-                    let header = entry.finish(&mut arena);
-                    if !self.translate_reply(snapshot, headers, &mut arena[entry.first()], &header, now) {
-                        continue;
-                    }
-                    if self.must_defer(&arena[entry.first()], now) {
-                        let mut parts = [IoSlice::new(&[]); 65];
-                        let parts = gather(&mut parts, &arena, entry.first(), entry.payloads());
-                        self.defer(snapshot, Verdict::Deliver, (header, parts), entry.segments, now);
-                    } else {
-                        self.write_entry(&header, &arena, entry.first(), entry.payloads());
-                    }
+            let mut packet = SuperPacket::joined(entry, &mut arena);
+            let verdict = self.decide(&turn, &mut packet);
+            // These two checks concern only packets that have just arrived, not those that waited for labels.
+            if verdict == Verdict::Deliver {
+                if self.consume_probe(&turn, PeerIndex(entry.tag), &packet) {
+                    continue;
                 }
-                Verdict::DropWithReply(_) => {
-                    let reply = std::mem::take(&mut self.reply);
-                    let mut held = None;
-                    if let Some(held) = hold(&self.shared.lock_waits, &mut held, snapshot, peer) {
-                        let mtu = inner_mtu(snapshot, peer);
-                        self.transmitter.send_to(held, &Outgoing::Packet(reply.packet()), 0, mtu, now);
-                    }
-                    self.reply = reply;
+                if self.exceeds_share(packet.headers, now) {
+                    self.shared.counters.add(PathDrop::Share, entry.segments.into());
+                    continue;
                 }
-                Verdict::Wait(address) => self.keep_inbound(snapshot, address, entry, &mut arena, now),
-                Verdict::Forward(_) | Verdict::ForwardFragmented(..) | Verdict::Held | Verdict::Drop(_) => {}
             }
-            if headers.fragment.is_some() {
-                self.release_fragments(snapshot, now);
-            }
+            self.carry_out(&mut turn, &mut packet, verdict);
         }
         self.inbound.arena = arena;
         self.inbound.coalescer = coalescer;
@@ -524,54 +471,10 @@ impl Worker {
         false
     }
 
-    /// Decides a packet or super-packet while somebody captures.
-    #[cold]
-    fn decide_joined(&mut self, snapshot: &Snapshot, entry: &Entry, arena: &mut [u8], now: Instant) -> Verdict {
-        let (tables, origin) = (&snapshot.tables, Origin::Peer(PeerIndex(entry.tag)));
-        let question = Question { origin, headers: &entry.headers, segment_len: 0, segments: entry.segments };
-        let (verdict, notes) =
-            self.engine.explained(tables, &question, &mut arena[entry.first()], now, &mut self.reply);
-        // Shown as the one packet that it is now.
-        entry.finish(arena);
-        let mut parts = [&[][..]; 65];
-        parts[0] = &arena[entry.first()];
-        let payloads = entry.payloads();
-        for (part, (at, len)) in parts[1..].iter_mut().zip(payloads) {
-            *part = &arena[*at..at + len];
-        }
-        let count = payloads.len().min(parts.len() - 1);
-        self.shared.captures.record(&Observation {
-            origin,
-            verdict,
-            notes: &notes,
-            revision: tables.revision,
-            headers: Some(&entry.headers),
-            parts: &parts[..=count],
-        });
-        verdict
-    }
-
-    fn write_entry(
-        &mut self,
-        header: &VnetHeader,
-        arena: &[u8],
-        first: std::ops::Range<usize>,
-        payloads: &[(usize, usize)],
-    ) {
-        let mut parts = [IoSlice::new(&[]); 65];
-        self.write_device(header, gather(&mut parts, arena, first, payloads));
-    }
-
-    /// Takes the answer to one of our data-path probes; whether it was one.
-    fn consume_probe(
-        &mut self,
-        snapshot: &Snapshot,
-        peer: PeerIndex,
-        headers: &Headers,
-        packet: &[u8],
-        now: Instant,
-    ) -> bool {
-        let Some((id, sequence)) = probe::reply_ids(headers, packet) else { return false };
+    /// Consumes the packet if it answers one of our probes or pings, and returns whether it did.
+    fn consume_probe(&mut self, turn: &Turn<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
+        let (snapshot, now, headers) = (turn.snapshot, turn.now, packet.headers);
+        let Some((id, sequence)) = probe::reply_ids(headers, packet.head()) else { return false };
         if !snapshot.tables.local.host.contains(&headers.dst) {
             return false;
         }

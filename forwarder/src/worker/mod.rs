@@ -15,11 +15,14 @@ mod deliver;
 mod handle;
 mod inbound;
 mod outbound;
+mod packet;
 mod pending;
 #[cfg(test)]
 mod testing;
 mod translate;
 mod transmit;
+mod turn;
+mod verdict;
 mod watch;
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -43,8 +46,8 @@ use deferred::DeferredQueue;
 pub use handle::{WorkerHandle, Workers};
 use inbound::{Inbound, Ready};
 use pending::PendingPacket;
+use transmit::Transmitter;
 pub(crate) use transmit::needs_fragments;
-use transmit::{LockedPeer, Transmitter};
 pub use transmit::{Outgoing, SendSockets};
 use watch::Watch;
 
@@ -387,11 +390,6 @@ fn drain(fd: RawFd) {
 #[must_use]
 pub fn inner_mtu(snapshot: &Snapshot, index: overlay_wire::PeerIndex) -> usize {
     snapshot.tables.peer(index).map_or(0, |peer| usize::from(peer.inner_mtu.get()))
-}
-
-/// Drops a held lock: the name says why a call site does it.
-fn release(held: &mut Option<LockedPeer<'_>>) {
-    *held = None;
 }
 
 #[cfg(test)]

@@ -4,14 +4,15 @@ use std::io::IoSlice;
 use std::time::Instant;
 
 use overlay_dataplane::service::{Back, Scene, Way};
-use overlay_dataplane::{DropReason, Notes, Origin, Verdict};
+use overlay_dataplane::{DropReason, Origin, Verdict};
 use overlay_wire::icmp;
 use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::rewrite::Sums;
 
-use super::{Worker, release};
-use crate::capture::Observation;
+use super::Worker;
+use super::packet::{Segmentation, SuperPacket};
+use super::turn::Turn;
 use crate::snapshot::Snapshot;
 
 /// How a device header's packet has its checksum.
@@ -51,53 +52,37 @@ impl Worker {
         }
     }
 
-    /// Leads a packet to a virtual address on to an instance, and keeps others apart from those; its headers then. `None`: it goes
-    /// no further.
-    pub(super) fn translate_outbound(
-        &mut self,
-        snapshot: &Snapshot,
-        headers: Headers,
-        packet: &mut [u8],
-        vnet: &VnetHeader,
-        segments: u32,
-        now: Instant,
-    ) -> Option<Headers> {
-        let scene = Scene { tables: &snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
-        let translator = &self.shared.translator;
+    /// Translates a packet for a virtual address to one for an instance, and keeps direct flows from colliding with translated
+    /// ones. Returns the packet's new headers, or `None` if it was dropped or answered here.
+    pub(super) fn translate_outbound(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Option<Headers> {
+        let (tables, now, headers) = (&turn.snapshot.tables, turn.now, packet.headers);
+        let Segmentation { vnet, segments, .. } = packet.segmentation;
+        let bytes = packet.head_mut();
         let way = if self.services.is_virtual(headers.dst) {
-            translator.forward(scene, &headers, packet, sums(vnet), now)
+            self.shared.translator.forward(self.scene(turn), headers, bytes, sums(&vnet), now)
         } else {
-            translator.direct(scene, &headers, packet, sums(vnet), now)
+            self.shared.translator.direct(self.scene(turn), headers, bytes, sums(&vnet), now)
         };
         let reason = match way {
-            Way::Direct => return Some(headers),
-            Way::Translated => return Headers::parse(packet).ok(),
+            Way::Direct => return Some(*headers),
+            Way::Translated => return Headers::parse(bytes).ok(),
             Way::Dropped(reason) => {
                 self.engine.count_drop(reason, segments);
                 reason
             }
             Way::Refused(reason) => {
-                if reason == DropReason::NoService && self.answer_echo(&headers, packet) {
+                if reason == DropReason::NoService && self.answer_echo(headers, bytes) {
                     return None;
                 }
-                let tables = &snapshot.tables;
-                let verdict = self.engine.refuse(tables, &headers, packet, segments, reason, now, &mut self.reply);
+                let verdict = self.engine.refuse(tables, headers, bytes, segments, reason, now, &mut self.reply);
+                // The packet was not translated, so neither is the reply.
                 if let Verdict::DropWithReply(_) = verdict {
                     self.write_reply();
                 }
                 reason
             }
         };
-        if self.shared.captures.is_active() {
-            self.shared.captures.record(&Observation {
-                origin: Origin::Tun,
-                verdict: Verdict::Drop(reason),
-                notes: &Notes::default(),
-                revision: snapshot.tables.revision,
-                headers: Some(&headers),
-                parts: &[packet],
-            });
-        }
+        self.capture_drop(turn, packet, reason);
         None
     }
 
@@ -115,28 +100,22 @@ impl Worker {
         len > 0
     }
 
-    fn write_reply(&mut self) {
-        let reply = std::mem::take(&mut self.reply);
-        self.write_device(&VnetHeader::default(), &[IoSlice::new(reply.packet())]);
-        self.reply = reply;
-    }
-
-    /// Makes what is about to be written to the device come from the virtual address that its flow was opened to; whether it
-    /// is to be written.
+    /// Gives a packet from an instance the virtual address that its client connected to. Returns whether the packet is still to
+    /// be delivered.
     #[inline]
-    pub(super) fn translate_reply(
-        &mut self,
-        snapshot: &Snapshot,
-        headers: &Headers,
-        packet: &mut [u8],
-        vnet: &VnetHeader,
-        now: Instant,
-    ) -> bool {
+    pub(super) fn translate_reply(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> bool {
         if self.services.is_empty() {
             return true;
         }
-        let scene = Scene { tables: &snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
-        match self.shared.translator.backward(scene, headers, packet, sums(vnet), false, now) {
+        let (headers, vnet) = (packet.headers, packet.segmentation.vnet);
+        match self.shared.translator.backward(
+            self.scene(turn),
+            headers,
+            packet.head_mut(),
+            sums(&vnet),
+            false,
+            turn.now,
+        ) {
             Back::Direct | Back::Translated => true,
             Back::Dropped(reason) => {
                 self.engine.count_drop(reason, vnet.segments(headers.total_len.into()) as u32);
@@ -149,24 +128,36 @@ impl Worker {
         }
     }
 
-    /// The same for what this host itself answers to a packet that was led on.
-    pub(super) fn translate_own_reply(&mut self, snapshot: &Snapshot, now: Instant) {
+    /// Does the same for the engine's reply to a packet that was translated and then dropped.
+    pub(super) fn translate_own_reply(&mut self, turn: &Turn<'_>) {
         if self.services.is_empty() {
             return;
         }
-        let scene = Scene { tables: &snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
+        let scene =
+            Scene { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
         let packet = self.reply.packet_mut();
         if let Ok(headers) = Headers::parse(packet) {
-            self.shared.translator.backward(scene, &headers, packet, Sums::Complete, true, now);
+            self.shared.translator.backward(scene, &headers, packet, Sums::Complete, true, turn.now);
         }
     }
 
-    /// Sends the connects again whose instance refused them: another one has them now.
+    /// Tells the translator that this host dropped an outbound packet, so that the missing answer is not blamed on the instance.
+    #[inline]
+    pub(super) fn report_drop_to_services(&self, turn: &Turn<'_>, packet: &SuperPacket<'_>, reason: DropReason) {
+        if packet.origin == Origin::Tun && !self.services.is_empty() {
+            self.shared.translator.note_dropped(packet.headers, reason, turn.now);
+        }
+    }
+
+    /// Sends the SYNs that an instance refused again; the translator has chosen another instance for each.
     pub(super) fn retry_connects(&mut self, snapshot: &Snapshot, now: Instant) {
         while let Some(mut syn) = self.connects.pop() {
-            let mut held = None;
-            self.outbound(snapshot, &mut held, &mut syn, VnetHeader::default(), now);
-            release(&mut held);
+            self.inject(snapshot, &mut syn, now);
         }
+    }
+
+    #[inline]
+    fn scene<'a>(&'a self, turn: &Turn<'a>) -> Scene<'a> {
+        Scene { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() }
     }
 }

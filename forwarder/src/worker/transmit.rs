@@ -11,11 +11,11 @@ use overlay_wire::packet::Headers;
 use overlay_wire::{Encapsulation, Mtu, PeerIndex, ecn};
 use parking_lot::MutexGuard;
 
+use super::turn::{LockedPeer, Turn};
 use crate::counters::PathDrop;
-use crate::peers::PeerState;
-use crate::shared::{HandshakeMessage, LockWaits, SharedRef, WorkerEvent};
+use crate::shared::{HandshakeMessage, SharedRef, WorkerEvent};
 use crate::sizes::PADDING;
-use crate::snapshot::{PathPeer, Sending, Snapshot};
+use crate::snapshot::{Sending, Snapshot};
 use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, Flushed, OuterFragments, RawProtocol, SendBatch};
 use crate::wireguard::order::{Hindrance, Sender};
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX};
@@ -91,34 +91,6 @@ pub(crate) fn needs_fragments(first: Option<u8>, len: usize) -> OuterFragments {
     if ipv6 && len <= usize::from(Mtu::IPV6_MIN.get()) { OuterFragments::Allowed } else { OuterFragments::Never }
 }
 
-/// A peer whose lock is held, for as long as packets go to or come from it without a break.
-pub(super) struct LockedPeer<'s> {
-    pub index: PeerIndex,
-    pub path: &'s PathPeer,
-    pub state: MutexGuard<'s, PeerState>,
-    pub usable: bool,
-    /// As the path says, except for probes.
-    sending: Sending,
-}
-
-/// Takes a peer's lock unless it is the one held already; counts the time it waited for another worker.
-#[inline]
-pub(super) fn hold<'a, 's>(
-    waits: &LockWaits,
-    slot: &'a mut Option<LockedPeer<'s>>,
-    snapshot: &'s Snapshot,
-    index: PeerIndex,
-) -> Option<&'a mut LockedPeer<'s>> {
-    if slot.as_ref().is_none_or(|held| held.index != index) {
-        *slot = None;
-        let path = snapshot.peer(index)?;
-        let state = path.peer.state.try_lock().unwrap_or_else(|| waits.count(|| path.peer.state.lock()));
-        let usable = state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
-        *slot = Some(LockedPeer { index, path, state, usable, sending: path.sending });
-    }
-    slot.as_mut()
-}
-
 /// One socket and what waits for it.
 struct Outlet {
     fd: Arc<OwnedFd>,
@@ -187,18 +159,18 @@ impl Transmitter {
     /// IPv6 may be fragmented outside.
     pub(super) fn send_to(
         &mut self,
-        held: &mut LockedPeer<'_>,
+        locked: &mut LockedPeer<'_>,
         outgoing: &Outgoing<'_>,
         tos: u8,
         inner_mtu: usize,
         now: Instant,
     ) {
-        let (packets, bytes) = match held.path.encapsulation {
-            Encapsulation::Wireguard => self.wireguard(held, outgoing, tos, inner_mtu, now),
-            Encapsulation::Ipip | Encapsulation::Gre => self.plain(held, outgoing, tos, inner_mtu),
+        let (packets, bytes) = match locked.path.encapsulation {
+            Encapsulation::Wireguard => self.wireguard(locked, outgoing, tos, inner_mtu, now),
+            Encapsulation::Ipip | Encapsulation::Gre => self.plain(locked, outgoing, tos, inner_mtu),
         };
         if packets > 0 {
-            held.path.peer.counters.sent(packets, bytes);
+            locked.path.peer.counters.sent(packets, bytes);
         }
     }
 
@@ -209,19 +181,19 @@ impl Transmitter {
             if self.flush() {
                 return true;
             }
-            let mut held = None;
-            let Some(held) = hold(&self.shared.lock_waits, &mut held, snapshot, peer) else { break };
-            held.sending = Sending::InRuns;
+            let mut turn = Turn::new(snapshot, Instant::now());
+            let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { break };
+            locked.sending = Sending::InRuns;
             for packet in run {
                 let (outgoing, size) = (Outgoing::Packet(packet), packet.len());
-                let (sent, _) = match held.path.encapsulation {
-                    Encapsulation::Wireguard if !held.usable => break,
-                    Encapsulation::Wireguard => self.wireguard(held, &outgoing, 0, size, Instant::now()),
-                    Encapsulation::Ipip | Encapsulation::Gre => self.plain(held, &outgoing, 0, size),
+                let (sent, _) = match locked.path.encapsulation {
+                    Encapsulation::Wireguard if !locked.usable => break,
+                    Encapsulation::Wireguard => self.wireguard(locked, &outgoing, 0, size, Instant::now()),
+                    Encapsulation::Ipip | Encapsulation::Gre => self.plain(locked, &outgoing, 0, size),
                 };
                 // Padding is not counted, here as elsewhere.
                 let bytes = Headers::parse(packet).map_or(0, |headers| u64::from(headers.total_len));
-                held.path.peer.counters.sent(sent, sent * bytes);
+                locked.path.peer.counters.sent(sent, sent * bytes);
             }
         }
         self.flush()
@@ -229,17 +201,17 @@ impl Transmitter {
 
     fn wireguard(
         &mut self,
-        held: &mut LockedPeer<'_>,
+        locked: &mut LockedPeer<'_>,
         outgoing: &Outgoing<'_>,
         tos: u8,
         inner_mtu: usize,
         now: Instant,
     ) -> (u64, u64) {
-        while let Err(hindrance) = held.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
-            self.wait_for_older(held, &hindrance);
+        while let Err(hindrance) = locked.state.order.reserve(&mut self.sender, outgoing.count() as u64) {
+            self.wait_for_older(locked, &hindrance);
         }
-        let Some(path) = held.state.path.filter(|_| held.usable) else {
-            self.wait_for_session(held, outgoing, now);
+        let Some(path) = locked.state.path.filter(|_| locked.usable) else {
+            self.wait_for_session(locked, outgoing, now);
             return (0, 0);
         };
         let destination = Destination { tos: ecn::encapsulate(tos), ..path };
@@ -247,7 +219,7 @@ impl Transmitter {
             self.shared.counters.add(PathDrop::NoPath, outgoing.count() as u64);
             return (0, 0);
         };
-        let Some(tunnel) = held.state.tunnel.as_mut() else { return (0, 0) };
+        let Some(tunnel) = locked.state.tunnel.as_mut() else { return (0, 0) };
         let fragments = outgoing.fragments(inner_mtu);
         let (mut packets, mut bytes) = (0, 0);
         for i in 0..outgoing.count() {
@@ -265,12 +237,12 @@ impl Transmitter {
             };
             match tunnel.seal(&self.scratch[..padded], out) {
                 Ok(sealed) => {
-                    outlet.commit(sealed, &destination, fragments, held.sending);
+                    outlet.commit(sealed, &destination, fragments, locked.sending);
                     packets += 1;
                     bytes += len as u64;
                 }
                 Err(_) => {
-                    held.usable = false;
+                    locked.usable = false;
                     self.shared.counters.add(PathDrop::NoSession, (outgoing.count() - i) as u64);
                     break;
                 }
@@ -281,47 +253,47 @@ impl Transmitter {
 
     /// Lets datagrams with older counters leave first. The peer's lock is released meanwhile.
     #[cold]
-    fn wait_for_older(&mut self, held: &mut LockedPeer<'_>, hindrance: &Hindrance) {
-        MutexGuard::unlocked(&mut held.state, || {
+    fn wait_for_older(&mut self, locked: &mut LockedPeer<'_>, hindrance: &Hindrance) {
+        MutexGuard::unlocked(&mut locked.state, || {
             self.flush();
             if let Hindrance::Other(batch) = hindrance {
                 self.shared.lock_waits.count(|| batch.wait());
             }
         });
         if let Hindrance::Other(batch) = hindrance {
-            held.state.order.forget(batch);
+            locked.state.order.forget(batch);
         }
-        held.usable = held.state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
+        locked.usable = locked.state.tunnel.as_ref().is_some_and(|tunnel| tunnel.has_session());
     }
 
-    fn wait_for_session(&mut self, held: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, now: Instant) {
+    fn wait_for_session(&mut self, locked: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, now: Instant) {
         let mut dropped = 0;
         for i in 0..outgoing.count() {
             let len = outgoing.emit(i, &mut self.scratch);
-            dropped += held.state.hold(&self.scratch[..len], now);
+            dropped += locked.state.hold(&self.scratch[..len], now);
         }
         if dropped > 0 {
             self.shared.counters.add(PathDrop::NoSession, dropped);
         }
-        let wanted = HandshakeMessage::Wanted(held.index);
-        held.state.ask_for_session(now, || self.shared.handshakes.try_send(wanted).is_ok());
+        let wanted = HandshakeMessage::Wanted(locked.index);
+        locked.state.ask_for_session(now, || self.shared.handshakes.try_send(wanted).is_ok());
     }
 
-    fn plain(&mut self, held: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, tos: u8, inner_mtu: usize) -> (u64, u64) {
+    fn plain(&mut self, locked: &mut LockedPeer<'_>, outgoing: &Outgoing<'_>, tos: u8, inner_mtu: usize) -> (u64, u64) {
         let count = outgoing.count();
-        let Some(path) = held.path.plain else {
+        let Some(path) = locked.path.plain else {
             self.shared.counters.add(PathDrop::NoPath, count as u64);
             return (0, 0);
         };
         let inner_v4 = outgoing.first_byte().is_some_and(|byte| byte >> 4 == 4);
-        let gre = (held.path.encapsulation == Encapsulation::Gre).then_some(held.path.gre);
+        let gre = (locked.path.encapsulation == Encapsulation::Gre).then_some(locked.path.gre);
         let protocol = match (gre, inner_v4) {
             (Some(_), _) => RawProtocol::Gre,
             (None, true) => RawProtocol::Ipv4,
             (None, false) => RawProtocol::Ipv6,
         };
         let fragments = outgoing.fragments(inner_mtu);
-        if let (Some(interface), Some(source), OuterFragments::Never) = (held.path.interface, path.source, fragments)
+        if let (Some(interface), Some(source), OuterFragments::Never) = (locked.path.interface, path.source, fragments)
             && self.encapsulator.is_some()
             && gre.is_none_or(|gre| !gre.checksum && !gre.sequence)
         {
@@ -346,7 +318,7 @@ impl Transmitter {
             let header = gre.map(|options| GreHeader {
                 protocol: if inner_v4 { 0x0800 } else { 0x86dd },
                 key: options.key,
-                sequence: options.sequence.then_some(held.state.gre_sequence),
+                sequence: options.sequence.then_some(locked.state.gre_sequence),
                 checksum: options.checksum,
             });
             let header_len = header.map_or(0, |header| header.buffer_len());
@@ -362,14 +334,14 @@ impl Transmitter {
             let len = outgoing.emit(i, &mut out[header_len..]);
             if let Some(header) = header {
                 header.emit(&mut out[..header_len + len]);
-                held.state.gre_sequence = held.state.gre_sequence.wrapping_add(1);
+                locked.state.gre_sequence = locked.state.gre_sequence.wrapping_add(1);
             }
-            outlet.commit(header_len + len, &destination, fragments, held.sending);
+            outlet.commit(header_len + len, &destination, fragments, locked.sending);
             packets += 1;
             bytes += len as u64;
         }
         if gre.is_some_and(|options| options.sequence) {
-            // While the peer is held: another worker with later numbers would be first, and these were dropped as old.
+            // Flush while the peer is locked. Otherwise another worker could send later numbers first, and the peer would drop these.
             let flushed = outlet.batch.flush(outlet.fd.as_raw_fd());
             report(&self.shared, flushed);
         }
@@ -474,7 +446,7 @@ fn report(shared: &SharedRef, flushed: Flushed) {
     if let Some(source) = flushed.source_lost {
         let snapshot = shared.snapshot.load();
         for path in &snapshot.peers {
-            // A peer whose lock is held by this worker has its source cleared at its next packet.
+            // A peer that this worker has locked has its source cleared at its next packet.
             if let Some(mut state) = path.peer.state.try_lock()
                 && let Some(destination) = &mut state.path
                 && destination.source == Some(source)

@@ -67,11 +67,11 @@ fn damaged_packet_of_a_foreign_peer_is_not_joined() {
         let (ours, mut theirs) = tunnels(now);
         let snapshot = snapshot(kind, Some(ours));
         let mut inbound = worker(ServiceTable::default(), now).inbound;
-        let mut held = None;
+        let mut turn = Turn::new(&snapshot, now);
         for packet in [&segment(1, 100)[..], second] {
             let mut sealed = [0; 300];
             let len = theirs.seal(packet, &mut sealed).expect("a session");
-            inbound.take_udp(&snapshot, &mut held, &message(&sealed[..len]), Joining::Tcp, now);
+            inbound.take_udp(&mut turn, &message(&sealed[..len]), Joining::Tcp);
         }
         inbound.coalescer.entries().iter().map(|entry| entry.segments).collect::<Vec<_>>()
     };
@@ -98,8 +98,8 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     let outer = Outer { src: from, dst: to, protocol: 4, tos: 0, ttl: 64, payload_len: headers.total_len };
     assert_eq!(outer.emit(&mut bytes), Some(20));
     let mut inbound = worker(ServiceTable::default(), now).inbound;
-    let kind = (Family::V4, RawProtocol::Ipv4);
-    inbound.take_raw(&snapshot, &mut None, (&message(&bytes), Joined::NoNote), kind, Joining::Tcp, now);
+    let kind = RawKind { family: Family::V4, protocol: RawProtocol::Ipv4 };
+    inbound.take_raw(&mut Turn::new(&snapshot, now), &message(&bytes), Joined::NoNote, kind, Joining::Tcp);
     let counters = &snapshot.peers[0].peer.counters;
     assert_eq!(counters.rx_packets.load(Ordering::Relaxed), 3);
     assert_eq!(counters.rx_bytes.load(Ordering::Relaxed), inner.len() as u64);

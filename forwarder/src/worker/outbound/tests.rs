@@ -1,8 +1,10 @@
 //! What packets leave, and how. Their device headers may be a container's work (packet(7), `PACKET_VNET_HDR`).
 
+use std::io::IoSlice;
+
 use etherparse::PacketBuilder;
 use overlay_dataplane::service::ServiceTable;
-use overlay_wire::checksum;
+use overlay_wire::{PeerIndex, checksum};
 
 use super::*;
 use crate::peers::{Peer, PeerKind};
@@ -37,7 +39,7 @@ fn sent(mut packet: Vec<u8>, vnet: VnetHeader) -> Result<Vec<u8>, &'static str> 
     let rules = "allow udp/53 from any to any\ndefault deny";
     let snapshot = Snapshot { peers: vec![peer], ..snapshot(1, rules) };
     let mut worker = worker(ServiceTable::default(), now);
-    worker.outbound(&snapshot, &mut None, &mut packet, vnet, now);
+    worker.outbound(&mut Turn::new(&snapshot, now), &mut packet, vnet);
     // Without a session it waits.
     let left = snapshot.peers[0].peer.state.lock().next_held();
     let judged = DropReason::ALL.iter().filter(|reason| worker.engine.counters().dropped(**reason) > 0);
@@ -82,12 +84,12 @@ fn super_packet_goes_on_with_a_header_of_our_own() {
         csum_offset: 16,
     };
     // Whoever cuts it later would write a checksum over the destination port.
-    let mut vnet = VnetHeader { header_len: 7, csum_offset: 2, ..ours };
+    let vnet = VnetHeader { header_len: 7, csum_offset: 2, ..ours };
     let mut worker = worker(ServiceTable::default(), Instant::now());
-    let cut = worker.cut(&mut packet, &headers, &mut vnet);
-    assert_eq!((cut, vnet), (Some((1040, 3)), ours));
+    let segmentation = worker.check_offload(&mut packet, &headers, &vnet);
+    assert_eq!(segmentation, Some(Segmentation { vnet: ours, segment_len: 1040, segments: 3 }));
     // The device is gone, and each segment counts.
-    worker.write_device(&vnet, &[IoSlice::new(&packet[..1040]), IoSlice::new(&packet[1040..])]);
+    worker.write_device(&ours, &[IoSlice::new(&packet[..1040]), IoSlice::new(&packet[1040..])]);
     let refused = worker.shared.counters.all().find(|(reason, _)| *reason == PathDrop::Device);
     assert_eq!(refused, Some((PathDrop::Device, 3)));
 }

@@ -1,4 +1,4 @@
-//! What becomes of packets to services that the filter keeps or denies.
+//! What becomes of packets to services that the filter makes wait or denies.
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::FlowSelector;
@@ -49,7 +49,7 @@ fn connect_that_the_filter_denies_is_no_failure_of_the_instance() {
     let denied = snapshot(1, "default deny");
     for seconds in 0..4 {
         let now = now + Duration::from_secs(seconds);
-        worker.outbound(&denied, &mut None, &mut connect(), VnetHeader::default(), now);
+        worker.inject(&denied, &mut connect(), now);
     }
     assert_eq!(worker.engine.counters().dropped(DropReason::PolicyDefault), 4);
     let failures = |frontend: &Arc<Frontend>| frontend.backends()[0].state.failures.load(Ordering::Relaxed);
@@ -67,7 +67,7 @@ fn connect_that_waits_here_in_vain_is_no_failure_of_the_instance() {
     let unknown = snapshot(1, "allow tcp/8080 from any to role=db\ndefault deny");
     for turn in 0..3 {
         let now = start + Duration::from_secs(10 * turn);
-        worker.outbound(&unknown, &mut None, &mut connect(), VnetHeader::default(), now);
+        worker.inject(&unknown, &mut connect(), now);
         worker.retry_pending(&unknown, now);
         assert!(!worker.pending.is_empty());
         // Its address is forgotten only then, and the next connect waits anew.
@@ -78,17 +78,17 @@ fn connect_that_waits_here_in_vain_is_no_failure_of_the_instance() {
     // What was sent and is not answered is one.
     for seconds in [30, 33] {
         let now = start + Duration::from_secs(seconds);
-        worker.outbound(&snapshot(2, "default open"), &mut None, &mut connect(), VnetHeader::default(), now);
+        worker.inject(&snapshot(2, "default open"), &mut connect(), now);
     }
     assert_eq!(failures(&worker), 1);
 }
 
 #[test]
-fn packet_that_was_led_to_an_instance_is_not_led_on_again() {
+fn pending_packet_to_a_service_is_not_translated_again() {
     let now = Instant::now();
     let mut worker = worker(services("10.42.2.5:8080"), now);
     let before = snapshot(1, "allow tcp/8080 from any to role=db\ndefault deny");
-    worker.outbound(&before, &mut None, &mut connect(), VnetHeader::default(), now);
+    worker.inject(&before, &mut connect(), now);
     assert!(!worker.pending.is_empty() && worker.engine.conntrack().is_empty());
     worker.retry_pending(&snapshot(2, "default open"), now);
     let flows = worker.engine.flows(&FlowSelector::default(), 10, now);

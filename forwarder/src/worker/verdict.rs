@@ -1,0 +1,242 @@
+//! Getting the verdict on a packet and carrying it out.
+//!
+//! Packets from the device, from peers and from the pending queue all pass [`Worker::decide`] and [`Worker::carry_out`]. Only
+//! [`Worker::resolve`] says what each verdict does.
+
+use std::io::IoSlice;
+
+use overlay_dataplane::{DropReason, Notes, Origin, Question, Verdict};
+use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
+use overlay_wire::packet::Headers;
+use overlay_wire::{Mtu, PeerIndex, fragment};
+
+use super::packet::{MAX_PARTS, Segmentation, SuperPacket};
+use super::transmit::Outgoing;
+use super::turn::Turn;
+use super::{Worker, inner_mtu};
+use crate::capture::Observation;
+use crate::counters::PathDrop;
+
+/// Where an accepted packet goes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NextHop {
+    /// To the TUN device.
+    Device,
+    /// To a peer; in fragments of this size, if one is given.
+    Peer(PeerIndex, Option<Mtu>),
+}
+
+impl Worker {
+    /// Asks the engine for the verdict on a packet.
+    #[inline]
+    pub(super) fn decide(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
+        if self.shared.captures.is_active() {
+            return self.decide_and_capture(turn, packet);
+        }
+        let (tables, headers, reply) = (&turn.snapshot.tables, packet.headers, &mut self.reply);
+        let Segmentation { segment_len, segments, .. } = packet.segmentation;
+        match packet.origin {
+            Origin::Tun => {
+                self.engine.outbound(tables, headers, packet.head_mut(), segment_len, segments, turn.now, reply)
+            }
+            Origin::Peer(peer) => {
+                self.engine.inbound(tables, peer, headers, packet.head_mut(), segments, turn.now, reply)
+            }
+        }
+    }
+
+    /// Carries out the verdict on the packet that was decided last: the engine's delay and the reply buffer belong to that packet.
+    #[inline]
+    pub(super) fn carry_out(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) {
+        packet.trim_padding();
+        if let Some(hop) = self.resolve(turn, packet, verdict) {
+            if self.must_defer(packet.head(), turn.now) {
+                self.defer(turn, packet, hop);
+            } else {
+                self.send(turn, packet, hop);
+            }
+        }
+        if packet.headers.fragment.is_some() {
+            self.release_fragments(turn);
+        }
+    }
+
+    /// Does everything that a verdict asks for except sending the packet. Returns the next hop if the packet is to be sent.
+    #[inline]
+    fn resolve(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) -> Option<NextHop> {
+        match verdict {
+            // A host never relays between peers. The engine does not ask for it either.
+            Verdict::Forward(_) | Verdict::ForwardFragmented(..) if packet.origin != Origin::Tun => None,
+            Verdict::Forward(peer) => Some(NextHop::Peer(peer, None)),
+            Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer(peer, Some(mtu))),
+            Verdict::Deliver => {
+                packet.finish();
+                self.translate_reply(turn, packet).then_some(NextHop::Device)
+            }
+            Verdict::DropWithReply(_) => {
+                self.send_reply(turn, packet.origin);
+                None
+            }
+            Verdict::Drop(reason) => {
+                self.report_drop_to_services(turn, packet, reason);
+                None
+            }
+            Verdict::Wait(address) => {
+                self.wait_for_labels(turn, packet, address);
+                None
+            }
+            // The engine has a copy of the fragment.
+            Verdict::Held => None,
+        }
+    }
+
+    #[inline]
+    fn send(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
+        match hop {
+            NextHop::Device => self.deliver(packet),
+            NextHop::Peer(peer, mtu) => self.forward(turn, packet, peer, mtu),
+        }
+    }
+
+    /// Sends the fragments whose first fragment has passed. They are never deferred: the engine has already charged them to the
+    /// rate limits.
+    fn release_fragments(&mut self, turn: &mut Turn<'_>) {
+        let mut released = Vec::new();
+        turn.unlock_peer();
+        self.engine.take_released(&turn.snapshot.tables, turn.now, &mut released);
+        for mut fragment in released {
+            let Ok(headers) = Headers::parse(&fragment.packet) else { continue };
+            let single = Segmentation::single(&headers);
+            let mut packet = SuperPacket::contiguous(fragment.origin, &mut fragment.packet, &headers, single);
+            if let Some(hop) = self.resolve(turn, &mut packet, fragment.verdict) {
+                self.send(turn, &packet, hop);
+            }
+        }
+        turn.unlock_peer();
+    }
+
+    /// Sends the engine's reply back to where the dropped packet came from.
+    fn send_reply(&mut self, turn: &mut Turn<'_>, origin: Origin) {
+        match origin {
+            Origin::Tun => {
+                self.translate_own_reply(turn);
+                self.write_reply();
+            }
+            Origin::Peer(peer) => {
+                let (mtu, now) = (inner_mtu(turn.snapshot, peer), turn.now);
+                if let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) {
+                    self.transmitter.send_to(locked, &Outgoing::Packet(self.reply.packet()), 0, mtu, now);
+                }
+                // The rest of an inbound batch goes to the device and does not need the lock.
+                turn.unlock_peer();
+            }
+        }
+    }
+
+    /// Writes the engine's reply to the device as it is.
+    pub(super) fn write_reply(&mut self) {
+        let reply = std::mem::take(&mut self.reply);
+        self.write_device(&VnetHeader::default(), &[IoSlice::new(reply.packet())]);
+        self.reply = reply;
+    }
+
+    /// Encapsulates a contiguous packet to a peer, in fragments if `fragment_to` is given.
+    #[inline]
+    pub(super) fn forward(
+        &mut self,
+        turn: &mut Turn<'_>,
+        packet: &SuperPacket<'_>,
+        peer: PeerIndex,
+        fragment_to: Option<Mtu>,
+    ) {
+        if let Some(mtu) = fragment_to {
+            return self.forward_fragmented(turn, packet, peer, mtu);
+        }
+        let (bytes, vnet) = (packet.head(), &packet.segmentation.vnet);
+        let (mtu, now) = (inner_mtu(turn.snapshot, peer), turn.now);
+        let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return };
+        let outgoing = match (vnet.gso, Segments::new(bytes, packet.headers, vnet)) {
+            (GsoKind::None, _) | (_, Err(_)) => Outgoing::Packet(bytes),
+            (_, Ok(segments)) => Outgoing::Segments(segments),
+        };
+        self.transmitter.send_to(locked, &outgoing, packet.headers.tos, mtu, now);
+    }
+
+    /// Fragments a packet for a peer. A super-packet is first cut into its segments.
+    fn forward_fragmented(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>, peer: PeerIndex, mtu: Mtu) {
+        let now = turn.now;
+        let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return };
+        let mut send_fragments = |bytes: &[u8], headers: &Headers| {
+            let split = fragment::split(bytes, headers, mtu, &mut self.fragment_buffer, |piece| {
+                self.transmitter.send_to(locked, &Outgoing::Packet(piece), headers.tos, usize::from(mtu.get()), now);
+            });
+            if split.is_err() {
+                self.shared.counters.add(PathDrop::Offload, 1);
+            }
+        };
+        if packet.segmentation.segments <= 1 {
+            return send_fragments(packet.head(), packet.headers);
+        }
+        let Ok(segments) = Segments::new(packet.head(), packet.headers, &packet.segmentation.vnet) else { return };
+        let mut segment = vec![0; segments.segment_len()];
+        for i in 0..segments.count() {
+            let len = segments.emit(i, &mut segment);
+            if let Ok(headers) = Headers::parse(&segment[..len]) {
+                send_fragments(&segment[..len], &headers);
+            }
+        }
+    }
+
+    /// Decides a packet while a capture runs, with notes on how it was decided.
+    #[cold]
+    fn decide_and_capture(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
+        let Segmentation { segment_len, segments, .. } = packet.segmentation;
+        let question = Question { origin: packet.origin, headers: packet.headers, segment_len, segments };
+        let tables = &turn.snapshot.tables;
+        let (verdict, notes) = self.engine.explained(tables, &question, packet.head_mut(), turn.now, &mut self.reply);
+        self.capture(turn, packet, verdict, &notes);
+        verdict
+    }
+
+    /// Shows captures a packet that is dropped outside the engine, and so has no notes.
+    #[inline]
+    pub(super) fn capture_drop(&self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>, reason: DropReason) {
+        if self.shared.captures.is_active() {
+            self.capture(turn, packet, Verdict::Drop(reason), &Notes::default());
+        }
+    }
+
+    /// Shows a packet to the captures; a joined one appears as a single packet.
+    #[cold]
+    fn capture(&self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict, notes: &Notes) {
+        packet.finish();
+        let mut parts = [&[][..]; MAX_PARTS];
+        let mut count = 0;
+        for (slot, part) in parts.iter_mut().zip(packet.parts()) {
+            *slot = part;
+            count += 1;
+        }
+        self.shared.captures.record(&Observation {
+            origin: packet.origin,
+            verdict,
+            notes,
+            revision: turn.snapshot.tables.revision,
+            headers: Some(packet.headers),
+            parts: &parts[..count],
+        });
+    }
+
+    /// Shows captures a packet from the device whose headers cannot be parsed.
+    #[inline]
+    pub(super) fn capture_malformed(&self, turn: &Turn<'_>, bytes: &[u8], verdict: Verdict) {
+        if self.shared.captures.is_active() {
+            let (notes, revision) = (&Notes::default(), turn.snapshot.tables.revision);
+            let observation =
+                Observation { origin: Origin::Tun, verdict, notes, revision, headers: None, parts: &[bytes] };
+            self.shared.captures.record(&observation);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
