@@ -115,7 +115,7 @@ pub enum WorkerCommand {
     Inject(Vec<u8>),
     /// Send padded probes to a peer, each inner list as one run.
     Probe(PeerIndex, Vec<Vec<Vec<u8>>>),
-    /// Decide about the packets that wait for labels again: the tables moved.
+    /// The tables changed: decide the pending packets again.
     LookAgain,
     /// What it did so far.
     Counters(tokio::sync::oneshot::Sender<WorkerReport>),
@@ -143,7 +143,7 @@ pub struct Shared {
     pub start: Instant,
     /// The identifier of our data-path probes.
     pub probe_id: u16,
-    /// The workers that keep packets which wait for labels, a bit each.
+    /// One bit for each worker that has packets waiting for labels.
     pub waits_for_labels: AtomicU32,
     /// What several workers cost each other.
     pub lock_waits: LockWaits,

@@ -1,9 +1,8 @@
-//! Reading ahead of sending, while the device has more than can be carried.
+//! The backlog: packets read ahead of sending, while the device has more than the worker can carry.
 //!
-//! The device's queue is one for all: a container that fills it delays the packets of the others, and has them dropped. So as
-//! soon as a turn leaves packets in it, the worker reads faster than it sends, and what waits takes turns by container and
-//! flow ([`FairQueue`]). Who has most waiting loses packets when there is no more room. A worker that keeps up sends each
-//! packet as it reads it.
+//! All containers share the device's queue, so one that fills it causes delay and loss for the others. As soon as a turn leaves
+//! packets in that queue, the worker reads faster than it sends and serves containers and flows in turn ([`FairQueue`]). When the
+//! backlog is full, the source with the most queued loses packets. A worker that keeps up sends each packet as it reads it.
 
 use std::time::{Duration, Instant};
 
@@ -19,24 +18,24 @@ use crate::counters::PathDrop;
 use crate::device::Credits;
 use crate::snapshot::Snapshot;
 
-/// Memory for packets that wait, in bytes: more than the largest window of a TCP connection that nobody tuned (6 MiB), so that
+/// Memory for the backlog, in bytes: more than the largest window of a TCP connection that nobody tuned (6 MiB), so that
 /// one stream alone loses nothing.
 const MAX_BYTES: usize = 8 << 20;
-/// Packets read ahead in one turn: as many as the device's queue holds, so that it has room for who comes next.
+/// Packets read ahead in one turn: as many as the device's queue holds, so that it has room for the next sender.
 const AHEAD_READS: usize = 1000;
 
-/// What a segment counts for in the shares, in bytes, if it is smaller: each becomes a datagram.
+/// A segment counts as at least this many bytes, because each becomes a datagram.
 const MIN_SEGMENT_WEIGHT: usize = 1024;
 
-/// A source that lost more bytes than this is limited at the device's entry. A TCP stream that finds the end of the queue loses less.
+/// A source that lost more bytes than this is throttled at the device's entry. A TCP stream that finds the end of the queue loses less.
 const THROTTLE_AFTER_BYTES: u64 = MAX_BYTES as u64;
-/// What a limited source may put into the device at once, and what of it may wait before it may again: a few milliseconds' worth.
+/// The credit that a throttled source gets at a time, and the backlog below which it gets more: a few milliseconds' worth.
 const GRANT: u32 = 1 << 20;
 const REGRANT_BELOW_BYTES: u64 = 1 << 19;
 /// A source that loses nothing, or does not use what it was granted, is free again after this long.
 const CALM: Duration = Duration::from_millis(200);
 
-/// A packet that waits.
+/// A packet in the backlog.
 #[derive(Debug)]
 struct QueuedPacket {
     place: Place,
@@ -44,7 +43,7 @@ struct QueuedPacket {
     vnet: VnetHeader,
 }
 
-/// What was read and not sent yet.
+/// Packets that were read and are not yet decided.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     queue: FairQueue<QueuedPacket>,
@@ -56,7 +55,7 @@ pub(super) struct Backlog {
     heavy_sources: Vec<HeavySource>,
 }
 
-/// A source that lost packets because it had most waiting.
+/// A source that lost packets because it had the most queued.
 #[derive(Debug)]
 struct HeavySource {
     source: u8,
@@ -66,7 +65,7 @@ struct HeavySource {
 }
 
 impl Backlog {
-    /// Whether sources are held back, or were until now.
+    /// Whether any source is throttled or has lost packets recently.
     pub(super) fn has_heavy_sources(&self) -> bool {
         !self.heavy_sources.is_empty()
     }
@@ -77,7 +76,7 @@ impl Backlog {
     }
 
     fn push(&mut self, buffers: &mut Buffers, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
-        // What cannot be parsed is dropped when its turn comes, and counted there.
+        // A packet that cannot be parsed is dropped when its turn comes, and counted there.
         let place = Headers::parse(&read[..len]).map_or_else(|_| Place::default(), |headers| Place::of(&headers));
         let packet = buffers.take_from(read, len);
         self.used += packet.room();
@@ -90,7 +89,7 @@ impl Backlog {
         Some(queued)
     }
 
-    /// Makes room where there is too little; how many packets were dropped.
+    /// Drops packets until the backlog fits its memory. Returns how many.
     fn make_room(&mut self, buffers: &mut Buffers, now: Instant) -> u64 {
         let mut dropped = 0;
         while self.used > MAX_BYTES
@@ -110,7 +109,7 @@ impl Backlog {
         dropped
     }
 
-    /// Limits those that lost much to what is sent of them, and forgets those that have been calm.
+    /// Throttles sources that lost a lot to the rate at which their packets are sent, and forgets those that have calmed down.
     fn throttle_heavy_sources(&mut self, credits: Option<&Credits>, now: Instant) {
         let queue = &self.queue;
         self.heavy_sources.retain_mut(|heavy| {
@@ -147,7 +146,7 @@ fn weight(len: usize, vnet: &VnetHeader) -> usize {
 }
 
 impl Worker {
-    /// Reads the device and sends what one turn takes; how many packets and super-packets were read or sent.
+    /// Reads from the device and sends one turn's share. Returns how many packets and super-packets were read or sent.
     pub(super) fn turn_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let is_direct = !self.blocked && !self.backlog.is_behind && self.backlog.is_empty();
         let read = match self.has_read_all {

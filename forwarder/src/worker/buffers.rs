@@ -1,13 +1,13 @@
-//! Buffers for packets that are kept for a moment, used again so that a steady stream allocates nothing.
+//! A pool of buffers for queued packets, so that a steady stream allocates nothing.
 
 use super::MAX_PACKET;
 
 /// Buffers for single packets and for super-packets, in bytes.
 const SIZES: [usize; 2] = [2048, MAX_PACKET + 1];
-/// Buffers of each size kept for use again: 5 MiB in all.
+/// Most spare buffers of each size: 5 MiB in all.
 const SPARE: [usize; 2] = [512, 64];
 
-/// A packet in a buffer that has its size or more.
+/// A packet in a buffer from the pool.
 #[derive(Debug)]
 pub(super) struct PooledPacket {
     buffer: Box<[u8]>,
@@ -56,7 +56,7 @@ impl Buffers {
         Some(PooledPacket { buffer, len })
     }
 
-    /// Keeps the first `len` bytes of a buffer of [`MAX_PACKET`] + 1 bytes, which gets another one in its place if they are many.
+    /// Takes the packet at the front of a buffer of [`MAX_PACKET`] + 1 bytes. A small one is copied; for a large one the buffer is swapped.
     pub(super) fn take_from(&mut self, buffer: &mut Box<[u8]>, len: usize) -> PooledPacket {
         if len <= SIZES[0] {
             let mut small = self.take(SIZES[0]);
@@ -67,6 +67,7 @@ impl Buffers {
         PooledPacket { buffer: std::mem::replace(buffer, other), len }
     }
 
+    /// Returns a packet's buffer to the pool.
     pub(super) fn recycle(&mut self, packet: PooledPacket) {
         let class = usize::from(packet.room() > SIZES[0]);
         if self.0[class].len() < SPARE[class] {

@@ -1,5 +1,5 @@
-//! When a worker tells what rules with `log` or `audit` decided: at once where that is rare, else once a second. What comes
-//! meanwhile is kept in the packet filter, in fixed memory, and counted where there is more.
+//! The pacing of reports about rules with `log` or `audit`: at once while they are rare, otherwise once a second. In between, the
+//! filter collects them in fixed memory and counts those that do not fit.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ const EVERY: Duration = Duration::from_secs(1);
 /// The reports of one worker.
 #[derive(Debug, Default)]
 pub(super) struct Decisions {
-    /// Set after a report: there may be more to tell then.
+    /// Set after a report: when the next one may be sent.
     next: Option<Instant>,
     /// Decisions in reports that did not arrive.
     lost: u64,
@@ -34,12 +34,12 @@ impl Decisions {
         is_any.then_some((events, more))
     }
 
-    /// Nobody took a report of so many decisions: the next one counts them.
+    /// Records that a report of this many decisions was lost; the next report counts them.
     pub(super) fn note_lost(&mut self, decisions: u64) {
         self.lost += decisions;
     }
 
-    /// How long the worker may sleep, so that nothing stays untold when no more packets come.
+    /// How long the worker may sleep, so that the last report is sent even if no more packets come.
     pub(super) fn timeout(&self, now: Instant) -> Option<Duration> {
         // Sleeps end with a whole millisecond, and not before the time.
         self.next.map(|next| next.saturating_duration_since(now) + Duration::from_millis(1))

@@ -1,7 +1,7 @@
-//! Packets over a limited rate, kept until their turn, which the limit named when it let them pass.
+//! Packets that a rate limit delays, queued until the time that the limit set for them.
 //!
-//! What is kept is bounded here for all limits together; each of them bounds how long its own packets wait. Packets between the same
-//! addresses keep their order: one that need not wait stays behind those whose turn has come and that are not sent yet.
+//! Memory is bounded here for all limits together; each limit bounds the delay of its own packets. Packets between the same
+//! addresses stay in order: a packet without a delay is queued behind those that are due but not yet sent.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -22,27 +22,27 @@ use super::verdict::NextHop;
 use crate::peers::Peer;
 use crate::snapshot::Snapshot;
 
-/// Bytes of buffers in use, at most.
+/// Most bytes of buffers in use.
 const MAX_BYTES: usize = 32 << 20;
-/// Packets sent in one turn.
+/// Most packets sent in one turn.
 const PER_TURN: usize = 64;
-/// Pairs of addresses told apart. Those that meet in one place only wait for a turn more.
+/// Slots for pairs of addresses. A collision only costs a packet one more turn.
 const PAIRS: usize = 256;
 
-/// Where a packet goes.
+/// A next hop that stays valid when the snapshot changes.
 #[derive(Debug, Clone)]
 pub(super) enum Target {
     /// Into the TUN.
     Device,
-    /// To a peer: the place it had, and what its inner packets are fragmented to.
+    /// To a peer, with the index that it had and the size of fragments, if any.
     Peer(Arc<Peer>, PeerIndex, Option<Mtu>),
 }
 
-/// A packet that waits.
+/// A packet and the time at which it is due.
 #[derive(Debug)]
 struct DeferredPacket {
     leaves: Instant,
-    /// Those that leave at the same time keep their order.
+    /// Keeps packets in order that are due at the same time.
     number: u64,
     pair: u8,
     target: Target,
@@ -71,15 +71,15 @@ impl Ord for DeferredPacket {
     }
 }
 
-/// All packets of a worker that wait.
+/// The deferred packets of one worker.
 #[derive(Debug)]
 pub(super) struct DeferredQueue {
     heap: BinaryHeap<DeferredPacket>,
-    /// Those for peers whose turn came while nothing could be sent.
+    /// Packets for peers that became due while an underlay socket was full.
     aside: Vec<DeferredPacket>,
     used: usize,
     number: u64,
-    /// How many wait, by their addresses.
+    /// The number of queued packets per pair of addresses.
     pairs: [u16; PAIRS],
 }
 
@@ -89,7 +89,7 @@ impl Default for DeferredQueue {
     }
 }
 
-/// The place of a packet's addresses among [`PAIRS`].
+/// The slot of a packet's addresses among [`PAIRS`].
 fn pair_of(packet: &[u8]) -> u8 {
     let is_ipv6 = packet.first().is_some_and(|byte| byte >> 4 == 6);
     let addresses = packet.get(if is_ipv6 { 8..40 } else { 12..20 }).unwrap_or_default();
@@ -97,12 +97,12 @@ fn pair_of(packet: &[u8]) -> u8 {
 }
 
 impl DeferredQueue {
-    /// When the next one leaves.
+    /// When the next packet is due.
     pub(super) fn next(&self) -> Option<Instant> {
         self.heap.peek().map(|entry| entry.leaves)
     }
 
-    /// Whether one may leave.
+    /// Whether a packet is due.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.next().is_some_and(|next| next <= now)
     }
@@ -112,7 +112,7 @@ impl DeferredQueue {
         self.is_due(now) && self.pairs[usize::from(pair_of(packet))] > 0
     }
 
-    /// Keeps a packet; whether there was room.
+    /// Queues a copy of a packet. Returns whether there was room.
     fn insert<'a>(
         &mut self,
         buffers: &mut Buffers,
@@ -144,7 +144,7 @@ impl DeferredQueue {
         Some(entry)
     }
 
-    /// Sets aside what is due for peers, so that what is due for the device behind it can leave.
+    /// Sets aside due packets for peers, so that packets for the device behind them can leave.
     fn set_aside(&mut self, now: Instant) {
         let is_stuck = |entry: &DeferredPacket| entry.leaves <= now && matches!(entry.target, Target::Peer(..));
         while self.heap.peek().is_some_and(is_stuck) {
@@ -152,7 +152,7 @@ impl DeferredQueue {
         }
     }
 
-    /// Puts back what was set aside: it can be sent again.
+    /// Puts back the packets that were set aside, once the underlay has room again.
     pub(super) fn resume(&mut self) {
         self.heap.extend(self.aside.drain(..));
     }

@@ -18,7 +18,7 @@ const PARTS: usize = 1 + MAX_PARTS;
 const SURE_DATAGRAMS: usize = 64;
 
 impl Worker {
-    /// Settles what may be written joined in this turn.
+    /// Chooses which kinds of super-packet may be written whole in this turn.
     #[inline]
     pub(super) fn choose_joining(&mut self, now: Instant) {
         let offered = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
@@ -84,7 +84,7 @@ impl Worker {
         }
     }
 
-    /// Cuts a super-packet and writes its segments; whether the device took them all.
+    /// Cuts a super-packet and writes its segments. Returns whether the device took them all.
     fn write_cut(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>]) -> bool {
         let (mut gathered, mut buffer) = (std::mem::take(&mut self.gathered), std::mem::take(&mut self.segment_buffer));
         gathered.clear();

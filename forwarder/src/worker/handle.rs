@@ -35,7 +35,7 @@ impl Workers {
         self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Probe(peer, runs)))
     }
 
-    /// Has all look at what waits, and at the services: the tables moved.
+    /// Wakes all workers after the tables or services changed, so that they decide pending packets again.
     pub fn look_again(&self) {
         self.0.iter().for_each(|worker| _ = worker.send(WorkerCommand::LookAgain));
     }

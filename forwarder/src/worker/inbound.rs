@@ -65,11 +65,11 @@ impl Ready {
 /// How an inner packet came, and so who has verified its checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Carrier {
-    /// In WireGuard, from a member, which has (`Worker::check_offload`).
+    /// In WireGuard from a member, which has verified it (`Worker::check_offload`).
     Member,
-    /// In WireGuard, from a foreign peer; nobody has.
+    /// In WireGuard from a foreign peer; nobody has verified it.
     Foreign,
-    /// By a raw socket. The kernel has if it joined several.
+    /// On a raw socket. The kernel has verified it only if it joined several packets.
     Raw(Joined),
 }
 
@@ -93,7 +93,7 @@ struct RawKind {
 
 /// The receiving half of a worker.
 pub(super) struct Inbound {
-    /// Others are not read: a call for nothing costs as much as one for a packet.
+    /// Only these are read: a call that finds nothing costs as much as one that finds a packet.
     pub(super) ready: Ready,
     shared: SharedRef,
     udp: Vec<Arc<OwnedFd>>,
@@ -106,9 +106,9 @@ pub(super) struct Inbound {
     coalescer: Coalescer,
     /// How long datagrams wait in the kernel for this worker.
     delay: QueueDelay,
-    /// The next large packet of the batch whose source has its share tells that they wait too long.
+    /// Datagrams wait too long, so the next large packet from a source that uses its full share gets a congestion mark.
     must_mark: bool,
-    /// More comes than this worker carries, by the last message of the batch.
+    /// More arrives than this worker can carry, judging by the last message of the batch.
     is_overloaded: bool,
     shares: EvenShares,
 }
@@ -379,7 +379,7 @@ fn strip_gre<'a>(
 }
 
 impl Worker {
-    /// Receives and delivers at most a batch per socket; how many messages came.
+    /// Receives and delivers at most one batch per socket. Returns the number of messages.
     pub(super) fn receive(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let joining = self.joining;
         let mut total = 0;
@@ -459,8 +459,8 @@ impl Worker {
         self.inbound.clear();
     }
 
-    /// Whether a packet has to leave its place to others, because more comes than is carried and its source has had its share. TCP
-    /// never does: its senders are told, and slow down.
+    /// Whether to drop a packet because the worker is overloaded and its source has used up its share. TCP is exempt: its senders
+    /// get congestion signals and slow down.
     fn exceeds_share(&mut self, headers: &Headers, now: Instant) -> bool {
         let place = Place::of(headers);
         let Inbound { shares, is_overloaded, .. } = &mut self.inbound;

@@ -1,9 +1,15 @@
 //! A worker: one thread that owns a TUN queue, its receive buffers and its part of the flow table, in both directions.
 //!
-//! One turn: receive at most a batch from every socket, read at most a batch of super-packets, flush. After the first turn that
-//! found nothing, or the first after a sleep if it left nothing to read, the worker sleeps until a descriptor has something: more
-//! empty turns before that gained nothing (docs/performance.md). What is read while more comes than can be sent, or while an underlay
-//! socket is full, waits in a queue that is fair to containers.
+//! In one turn the worker receives at most a batch from every socket, reads at most a batch of super-packets, and flushes. It sleeps
+//! after the first turn that finds nothing, or after the first turn following a sleep if that left nothing to read; more empty
+//! turns gained nothing (docs/performance.md).
+//!
+//! `outbound` and `inbound` turn bytes into packets, and `verdict` decides each packet and carries out the result. A packet may
+//! wait in one of three queues:
+//!
+//! - `backlog`: read from the device but not yet decided, while more arrives than can be sent or an underlay socket is full;
+//! - `pending`: waiting for the labels of an address;
+//! - `deferred`: accepted, but delayed by a rate limit.
 
 #![allow(unsafe_code)]
 
@@ -51,22 +57,22 @@ pub(crate) use transmit::needs_fragments;
 pub use transmit::{Outgoing, SendSockets};
 use watch::Watch;
 
-/// Packets and super-packets read in one turn, and bytes after which no more are: those that were read wait for the rest.
+/// A turn stops reading after this many packets or bytes, because nothing is flushed until the turn ends.
 const READS: usize = 16;
 const ENOUGH_BYTES: usize = 128 * 1024;
 /// Largest packet or super-packet.
 const MAX_PACKET: usize = 65_535;
-/// Turns with work in a row after which everything is read, also what was empty last: nobody asks the kernel meanwhile.
+/// A busy worker does not poll, so after this many turns it also reads the descriptors that were empty last time.
 const READ_ALL_EVERY: u32 = 2;
 /// Longest sleep: timers of the flow table run at least this often.
 const SLEEP: Duration = Duration::from_secs(5);
-/// How often ended flows are looked for at most: a look goes through thousands of them, under locks that all workers take.
+/// The shortest interval between sweeps for expired flows. A sweep visits thousands of flows, under locks that all workers take.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Longest sleep while packets wait for labels.
 const PENDING_SLEEP: Duration = Duration::from_millis(100);
-/// Longest sleep while containers have credit for what they may send: another worker may get what they send now.
+/// Longest sleep while containers are throttled: their packets may go to another worker, and they still need new credit.
 const THROTTLED_SLEEP: Duration = Duration::from_millis(10);
-/// How often connections through virtual addresses are looked at without a change of the services: time ends some.
+/// How often connections through virtual addresses are checked when the services have not changed; some end by a timeout.
 const SETTLE_EVERY: Duration = Duration::from_secs(1);
 /// How often a lost device is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(100);
@@ -95,7 +101,7 @@ pub struct ReceiveSockets {
 
 /// Everything a worker is made of.
 pub struct Worker {
-    /// Its place among the workers. What is needed once for all of them is done by the first.
+    /// Its index among the workers. The first worker does the jobs that are needed only once.
     index: QueueIndex,
     shared: SharedRef,
     device: DeviceConfig,
@@ -127,14 +133,14 @@ pub struct Worker {
     listen_port: u16,
     turns: TurnCounters,
     pending: PendingQueue<PendingPacket>,
-    /// The tables that packets which wait were last decided with.
+    /// The revision of the tables with which the pending packets were last decided.
     pending_revision: u64,
     /// The services as they were when this turn began.
     services: Arc<ServiceTable>,
-    /// The part of the flows through virtual addresses that is looked at next.
+    /// The shard of the translator to check next, while a check is under way.
     settling: Option<usize>,
     settled_at: Instant,
-    /// Connects that an instance refused, to be sent to another.
+    /// SYNs that an instance refused, to be sent to another one.
     connects: Vec<Box<[u8]>>,
 }
 
@@ -232,13 +238,13 @@ impl Worker {
         }
     }
 
-    /// Receives, reads and sends what one turn takes; how much there was. The snapshot is given back at the end: whoever replaces it
-    /// while the worker sleeps frees it, and not the worker before its next packet.
+    /// Runs one turn and returns how much work it found. The snapshot is released at the end, so that a replaced one is freed by
+    /// the thread that replaces it and not by the worker just before its next packet.
     fn turn(&mut self, now: Instant) -> usize {
         let snapshot = self.shared.snapshot.load();
         self.refresh_services(now);
         self.choose_joining(now);
-        // Those that waited for their turn are before those that come now.
+        // Deferred packets go before those that arrive now.
         let deferred = self.send_deferred(&snapshot, now);
         let received = self.receive(&snapshot, now);
         let carried = self.turn_device(&snapshot, now);
@@ -264,7 +270,7 @@ impl Worker {
         work
     }
 
-    /// Ends flows whose time is over, if that was not done a moment ago.
+    /// Removes expired flows, unless that was done a moment ago.
     fn expire(&mut self, now: Instant) {
         if now.saturating_duration_since(self.expired_at) < EXPIRE_EVERY {
             return;
@@ -276,7 +282,7 @@ impl Worker {
         }
     }
 
-    /// Whether the device and the sockets were empty when they were read last, and nothing that waited may leave.
+    /// Whether the device and the sockets were empty when they were read last, and no deferred packet is due.
     fn has_read_everything(&self, now: Instant) -> bool {
         self.has_read_all && self.inbound.ready == Ready::NONE && !self.deferred.is_due(now)
     }
@@ -303,7 +309,7 @@ impl Worker {
         self.inbound.ready = woken.sockets;
     }
 
-    /// Obeys one command; false to end.
+    /// Handles one command. Returns false if the worker is to stop.
     fn handle_command(&mut self, command: WorkerCommand) -> bool {
         match command {
             WorkerCommand::Inject(mut packet) => {
@@ -316,7 +322,7 @@ impl Worker {
                 let snapshot = self.shared.snapshot.load();
                 self.blocked = self.transmitter.probe(&snapshot, peer, &runs);
             }
-            // The next turn looks.
+            // Waking up is enough: the next turn sees the new tables.
             WorkerCommand::LookAgain => {}
             WorkerCommand::Counters(answer) => {
                 let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.turns });
@@ -350,7 +356,7 @@ impl Worker {
         }
     }
 
-    /// The first worker speaks for all queues.
+    /// Only the first worker reports, on behalf of all queues.
     fn report_device_event(&self, event: WorkerEvent) {
         if self.is_first() {
             let _ = self.shared.events.try_send(event);
@@ -386,7 +392,7 @@ fn drain(fd: RawFd) {
     unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) };
 }
 
-/// Loads the snapshot's inner MTU of a peer.
+/// The inner MTU of a peer; zero if the snapshot has no such peer.
 #[must_use]
 pub fn inner_mtu(snapshot: &Snapshot, index: overlay_wire::PeerIndex) -> usize {
     snapshot.tables.peer(index).map_or(0, |peer| usize::from(peer.inner_mtu.get()))

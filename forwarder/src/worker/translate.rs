@@ -1,4 +1,4 @@
-//! Packets to virtual addresses and their answers, before and after the filter.
+//! Address translation for services: packets to virtual addresses before the filter, and their replies after it.
 
 use std::io::IoSlice;
 use std::time::Instant;
@@ -15,13 +15,13 @@ use super::packet::{Segmentation, SuperPacket};
 use super::turn::Turn;
 use crate::snapshot::Snapshot;
 
-/// How a device header's packet has its checksum.
+/// What the checksum field holds in a packet with this device header.
 fn sums(vnet: &VnetHeader) -> Sums {
     if vnet.gso == GsoKind::None { Sums::Complete } else { Sums::Pseudo }
 }
 
 impl Worker {
-    /// Takes the services as they are now, and begins to end the connections that lost their instance. Once a turn.
+    /// Loads the current services, once per turn, and starts a check for connections that have lost their instance.
     pub(super) fn refresh_services(&mut self, now: Instant) {
         let latest = self.shared.services.load();
         if !std::sync::Arc::ptr_eq(&latest, &self.services) {
