@@ -9,8 +9,9 @@ use domain::base::name::{ParsedName, ToLabelIter};
 use domain::base::{CharStr, Message, MessageBuilder, Question, Serial, ToName, Ttl};
 use domain::rdata::{A, Aaaa, Hinfo, Ns, Ptr, Soa, Srv};
 
+use crate::addresses::Addresses;
 use crate::service_names::{Record, Target};
-use crate::zone::{Addresses, Found, Wire, Zone, below};
+use crate::zone::{Found, Wire, Zone, below};
 
 /// The largest answer over TCP, in bytes.
 pub const MAX_TCP_BYTES: usize = 65_535;

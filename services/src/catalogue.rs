@@ -12,7 +12,9 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::services::{Place, Said};
 use overlay_wire::service::{Definition, Health, Instance, ServiceMode, ServicePort};
 
-use crate::vip::{self, Resting};
+mod vip;
+
+pub use vip::Resting;
 
 /// Whether a host is there, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

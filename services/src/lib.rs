@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod answer;
 pub mod catalogue;
 pub mod consul;
@@ -21,17 +22,16 @@ pub mod prometheus;
 pub mod registrant;
 mod reverse;
 mod service_names;
-mod vip;
 mod watch;
 mod zone;
 
+pub use addresses::Addresses;
 pub use answer::{Answered, Asker, MAX_TCP_BYTES, Transport, answer, failure};
-pub use catalogue::Catalogue;
+pub use catalogue::{Catalogue, Resting};
 pub use forward::{
     NAME_BITS_BYTES, Question, as_asked, essence, is_answer, is_spelled_alike, question, with_case, with_id,
 };
 pub use guard::Guard;
 pub use service_names::{Record, Target};
-pub use vip::Resting;
 pub use watch::{Part, Watched};
-pub use zone::{Addresses, Found, Zone, ZoneError};
+pub use zone::{Found, Zone, ZoneError};

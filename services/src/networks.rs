@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use crate::zone::Addresses;
+use crate::addresses::Addresses;
 
 /// Where the containers of networks are.
 #[derive(Clone, Debug, Default)]

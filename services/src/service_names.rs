@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use overlay_wire::service::{Instance, PortProtocol, ServicePort};
 
+use crate::addresses::Addresses;
 use crate::catalogue::{Catalogue, Service};
 use crate::locality::shares;
-use crate::zone::Addresses;
 
 /// One instance as an SRV record tells it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

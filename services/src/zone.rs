@@ -20,6 +20,7 @@ use domain::base::Name;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::names::is_label;
 
+use crate::addresses::Addresses;
 use crate::catalogue::Catalogue;
 use crate::networks::Networks;
 use crate::reverse;
@@ -27,49 +28,6 @@ use crate::service_names::{Lookup, Record, ServiceNames};
 
 /// A name in wire form.
 pub(crate) type Wire = Name<Vec<u8>>;
-
-/// The addresses behind a name.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Addresses {
-    pub(crate) v4: Vec<Ipv4Addr>,
-    pub(crate) v6: Vec<Ipv6Addr>,
-}
-
-impl Addresses {
-    /// Sorted by family, each once.
-    pub(crate) fn of(list: &[IpAddr]) -> Self {
-        let mut addresses = Self::default();
-        list.iter().for_each(|ip| addresses.add(*ip));
-        addresses
-    }
-
-    /// Those for which something holds.
-    pub(crate) fn only(&self, holds: impl Fn(IpAddr) -> bool) -> Self {
-        Self {
-            v4: self.v4.iter().copied().filter(|ip| holds((*ip).into())).collect(),
-            v6: self.v6.iter().copied().filter(|ip| holds((*ip).into())).collect(),
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.v4.is_empty() && self.v6.is_empty()
-    }
-
-    fn contains(&self, ip: IpAddr) -> bool {
-        match ip {
-            IpAddr::V4(v4) => self.v4.contains(&v4),
-            IpAddr::V6(v6) => self.v6.contains(&v6),
-        }
-    }
-
-    fn add(&mut self, ip: IpAddr) {
-        match ip {
-            IpAddr::V4(v4) if !self.v4.contains(&v4) => self.v4.push(v4),
-            IpAddr::V6(v6) if !self.v6.contains(&v6) => self.v6.push(v6),
-            _ => {}
-        }
-    }
-}
 
 /// Why a zone cannot be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

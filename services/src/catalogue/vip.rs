@@ -11,7 +11,7 @@ use overlay_wire::Prefix;
 use overlay_wire::service::Definition;
 use siphasher::sip::SipHasher13;
 
-use crate::catalogue::{Author, Catalogue, Service};
+use super::{Author, Catalogue, Service};
 
 /// Addresses at the start of a range that no service gets: the network's own, and some for later.
 const RESERVED: u128 = 4;
@@ -120,9 +120,9 @@ fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, resting: &BTre
 
 #[cfg(test)]
 mod tests {
+    use super::Resting;
     use crate::catalogue::tests::{instance, voice};
     use crate::catalogue::{Catalogue, Voice};
-    use crate::vip::Resting;
     use overlay_wire::Prefix;
     use overlay_wire::gossip::services::Said;
     use overlay_wire::service::{Definition, Health};
