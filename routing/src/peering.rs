@@ -1,1 +1,10 @@
 //! What this host decides about each peer: which encapsulation the two use, and who keeps a contested WireGuard key.
+//!
+//! Both decisions are functions of plain values. The daemon makes them whenever it rebuilds the snapshot, and the simulator makes
+//! them on every simulated host.
+
+mod encapsulation;
+mod keys;
+
+pub use encapsulation::{Choice, Negotiation, PlainPath, PlainRules, Underlay};
+pub use keys::{KeyHolders, WireguardKey};
