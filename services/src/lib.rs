@@ -9,6 +9,7 @@
 
 mod addresses;
 mod answer;
+pub mod assembly;
 pub mod catalogue;
 pub mod consul;
 pub mod eureka;

@@ -1,0 +1,216 @@
+//! How the services of all hosts become one catalogue.
+//!
+//! [`Catalogue`] merges what the hosts publish. This module decides what goes into the merge: which hosts count as present, which
+//! definitions count yet, and which addresses are in their cooldown. It also decides which copies this host stores for others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_wire::Prefix;
+use overlay_wire::gossip::services::{MAX_SKEW, Place, Said, counts_in};
+use overlay_wire::service::Instance;
+
+use crate::catalogue::{Catalogue, Presence, Resting, Voice};
+use crate::guard::Guard;
+use crate::keeping;
+
+/// What one host publishes about services.
+#[derive(Clone, Debug, Default)]
+pub struct HostServices {
+    /// The host's name.
+    pub name: Arc<str>,
+    /// Its identity, as text.
+    pub id: Arc<str>,
+    /// Its own addresses in the overlay.
+    pub addresses: Vec<IpAddr>,
+    /// Its zone and region.
+    pub place: Place,
+    /// The instances that it has the right to publish.
+    pub instances: Vec<Instance>,
+    /// Its definitions, by service.
+    pub definitions: BTreeMap<String, Said>,
+    /// Which of the definitions are copies that it stores for another host.
+    pub copies: BTreeSet<String>,
+    /// Whether it has the right to define services.
+    pub may_define: bool,
+}
+
+/// Another member: what it publishes, and how this host sees it.
+#[derive(Clone, Debug)]
+pub struct MemberServices {
+    /// What it publishes.
+    pub host: HostServices,
+    /// Whether gossip reaches it and its data path is not known to be down.
+    pub is_reachable: bool,
+    /// Whether it announced that it is stopping.
+    pub has_left: bool,
+}
+
+/// Everything that a catalogue is made from.
+#[derive(Debug)]
+pub struct Input<'a> {
+    /// This host.
+    pub own: HostServices,
+    /// Every other member.
+    pub members: Vec<MemberServices>,
+    /// The ranges of virtual addresses.
+    pub ranges: &'a [Prefix],
+    /// The catalogue that has been in force until now.
+    pub previous: &'a Catalogue,
+    /// Whether this host has run long enough to have heard from the others. Until then it does not change its copies.
+    pub is_settled: bool,
+    /// The wall clock, in milliseconds since 1970.
+    pub unix_ms: u64,
+}
+
+/// The result of one assembly.
+#[derive(Debug)]
+pub struct Assembled {
+    /// The new catalogue.
+    pub catalogue: Catalogue,
+    /// By service, the copy that this host is to store and publish from now on, or `None` for a definition that it is to remove.
+    pub copy_changes: BTreeMap<String, Option<Said>>,
+}
+
+/// Builds each catalogue from the one before and from what the hosts publish now.
+#[derive(Debug, Default)]
+pub struct Assembler {
+    guard: Guard,
+    cooldown: Resting,
+    /// When to check again on definitions that are dated in the future.
+    early_deadline: Option<Instant>,
+}
+
+impl Assembler {
+    /// Builds the catalogue. Call it whenever the input changes, and at [`Self::poll_timeout`].
+    pub fn handle_input(&mut self, input: Input<'_>, now: Instant) -> Assembled {
+        let Input { mut own, members, ranges, previous, is_settled, unix_ms } = input;
+        if !own.may_define {
+            own.definitions.clear();
+            own.copies.clear();
+        }
+        let reachable = || members.iter().filter(|member| member.is_reachable).map(|member| &member.host);
+        let definers = reachable().chain([&own]).filter(|host| host.may_define);
+        let definers: BTreeSet<Arc<str>> = definers.map(|host| Arc::clone(&host.id)).collect();
+        let present: BTreeSet<String> = reachable().map(|host| host.name.to_string()).collect();
+        members.iter().filter(|member| member.has_left).for_each(|member| self.guard.handle_left(&member.host.name));
+        let doubted = self.guard.handle_present(present.clone(), now);
+        self.early_deadline = None;
+        let mut reports = vec![own.into_report(Presence::Here)];
+        for MemberServices { mut host, .. } in members {
+            let presence = match &*host.name {
+                name if present.contains(name) => Presence::Here,
+                name if doubted.contains(name) => Presence::Doubted,
+                _ => Presence::Gone,
+            };
+            self.remove_early(&mut host.definitions, unix_ms, now);
+            reports.push(host.into_report(presence));
+        }
+        let copy_changes = if is_settled { keeping::changes(&reports, &definers, unix_ms) } else { BTreeMap::new() };
+        let catalogue = Catalogue::following(&reports, ranges, previous, &mut self.cooldown, now);
+        Assembled { catalogue, copy_changes }
+    }
+
+    /// When the same input may give another catalogue.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        [self.early_deadline, self.guard.poll_timeout(), self.cooldown.poll_timeout()].into_iter().flatten().min()
+    }
+
+    /// Leaves out definitions until their time has come. One from a clock that runs ahead would otherwise overrule all others for long.
+    fn remove_early(&mut self, definitions: &mut BTreeMap<String, Said>, unix_ms: u64, now: Instant) {
+        definitions.retain(|_, said| {
+            let wait = counts_in(said.at_ms, unix_ms);
+            if !wait.is_zero() {
+                // This host's clock may be the wrong one, and may be corrected in the meantime.
+                let deadline = now + wait.min(MAX_SKEW.duration());
+                self.early_deadline = Some(self.early_deadline.map_or(deadline, |other| other.min(deadline)));
+            }
+            wait.is_zero()
+        });
+    }
+}
+
+impl HostServices {
+    fn into_report(self, presence: Presence) -> Voice {
+        let Self { name, id, addresses, place, instances, definitions, copies, may_define: _ } = self;
+        Voice { name, id, addresses, presence, place, instances, definitions, copies }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use overlay_wire::service::Definition;
+
+    use super::*;
+
+    const NOW_MS: u64 = 1_000_000;
+
+    fn host(name: &str) -> HostServices {
+        HostServices { name: name.into(), id: name.into(), may_define: true, ..HostServices::default() }
+    }
+
+    fn defining(name: &str, at_ms: u64) -> HostServices {
+        let said = Said { at_ms, definition: Some(Definition::default()) };
+        HostServices { definitions: BTreeMap::from([("web".to_owned(), said)]), ..host(name) }
+    }
+
+    fn up(host: HostServices) -> MemberServices {
+        MemberServices { host, is_reachable: true, has_left: false }
+    }
+
+    fn input(own: HostServices, members: Vec<MemberServices>, previous: &Catalogue) -> Input<'_> {
+        Input { own, members, ranges: &[], previous, is_settled: true, unix_ms: NOW_MS }
+    }
+
+    #[test]
+    fn definition_from_the_future_counts_when_its_time_has_come() {
+        let (mut assembler, empty, now) = (Assembler::default(), Catalogue::default(), Instant::now());
+        let mut assemble = |unix_ms| {
+            let input = Input { unix_ms, ..input(host("a"), vec![up(defining("b", NOW_MS + 200_000))], &empty) };
+            let count = assembler.handle_input(input, now).catalogue.services.len();
+            (count, assembler.poll_timeout().map(|deadline| (deadline - now).as_secs()))
+        };
+        assert_eq!(assemble(NOW_MS), (0, Some(60)), "the clock may be corrected in the meantime");
+        assert_eq!(assemble(NOW_MS + 130_000), (0, Some(10)));
+        assert_eq!(assemble(NOW_MS + 140_000), (1, None));
+    }
+
+    #[test]
+    fn own_definition_counts_at_once_but_only_with_the_right() {
+        for (may_define, count) in [(true, 1), (false, 0)] {
+            let (own, empty) = (HostServices { may_define, ..defining("a", NOW_MS + 200_000) }, Catalogue::default());
+            let assembled = Assembler::default().handle_input(input(own, Vec::new(), &empty), Instant::now());
+            assert_eq!(assembled.catalogue.services.len(), count);
+        }
+    }
+
+    #[test]
+    fn members_that_vanish_together_are_doubted_for_a_minute_unless_they_left() {
+        let (mut assembler, empty, start) = (Assembler::default(), Catalogue::default(), Instant::now());
+        let mut presence = |is_reachable: bool, now| {
+            let member =
+                |name| MemberServices { host: host(name), is_reachable, has_left: !is_reachable && name == "f" };
+            let members = ["b", "c", "d", "e", "f"].map(member).to_vec();
+            let catalogue = assembler.handle_input(input(host("a"), members, &empty), now).catalogue;
+            (["a", "b", "f"].map(|name| catalogue.nodes[name].presence), assembler.poll_timeout())
+        };
+        let end = start + Duration::from_secs(60);
+        assert_eq!(presence(true, start), ([Presence::Here; 3], None));
+        assert_eq!(presence(false, start), ([Presence::Here, Presence::Doubted, Presence::Gone], Some(end)));
+        assert_eq!(presence(false, end), ([Presence::Here, Presence::Gone, Presence::Gone], None));
+    }
+
+    #[test]
+    fn only_a_settled_host_with_the_right_stores_a_copy() {
+        for (is_settled, may_define, count) in [(true, true, 1), (false, true, 0), (true, false, 0)] {
+            let (own, empty) = (HostServices { may_define, ..host("a") }, Catalogue::default());
+            let input = Input { is_settled, ..input(own, vec![up(defining("b", NOW_MS))], &empty) };
+            assert_eq!(Assembler::default().handle_input(input, Instant::now()).copy_changes.len(), count);
+        }
+    }
+}
