@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::catalogue::Catalogue;
-use crate::catalogue::tests::{instance, voice};
+use crate::catalogue::tests::{instance, report};
 use crate::zone::tests::zone;
 use crate::{is_answer, question, with_id};
 
@@ -82,7 +82,7 @@ fn each_question_has_its_code_and_sections() {
 fn targets_of_a_service_can_be_asked_for_below_the_same_domain() {
     // One is outside the overlay.
     let instances = ["10.42.1.4", "192.0.2.50"].map(|ip| instance("web", ip, 80, Health::Passing));
-    let catalogue = Catalogue::new(&[voice("h1", instances.into())], &[], &Catalogue::default());
+    let catalogue = Catalogue::new(&[report("h1", instances.into())], &[], &Catalogue::default());
     let mut zone = zone();
     zone.set_services(Arc::new(catalogue), "h1", Some("dc1".to_owned()));
     let ask = |name: &str, kind: Rtype| match answer(&zone, &query(name, kind, None), UDP, 0) {
@@ -108,7 +108,7 @@ fn targets_of_a_service_can_be_asked_for_below_the_same_domain() {
 fn denials_are_what_another_host_may_know_better() {
     let instances =
         vec![instance("web", "10.42.1.4", 80, Health::Passing), instance("sick", "10.42.1.5", 80, Health::Critical)];
-    let catalogue = Catalogue::new(&[voice("h1", instances)], &[], &Catalogue::default());
+    let catalogue = Catalogue::new(&[report("h1", instances)], &[], &Catalogue::default());
     let mut zone = zone();
     zone.set_services(Arc::new(catalogue), "h1", Some("dc1".to_owned()));
     for (name, kind, is_denial) in [

@@ -1,6 +1,6 @@
 //! Every service of the cluster with its instances, put together from what each host says.
 //!
-//! It is an order-free function of the hosts' words and of which hosts are there, so hosts that heard the same know the same.
+//! The catalogue depends only on what the hosts publish and on which hosts are present, not on the order in which they were heard.
 //! What a failed host said is kept and does not count until it is back.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,7 +107,7 @@ pub struct Author {
 pub struct Service {
     /// Its name.
     pub name: Arc<str>,
-    /// What it is: the newest word, or what follows from its instances.
+    /// What it is: the newest definition, or what follows from its instances.
     pub definition: Definition,
     /// Who said so; `None`: nobody, it has only instances.
     pub author: Option<Author>,
@@ -159,55 +159,55 @@ pub struct Catalogue {
 impl Catalogue {
     /// Puts together what hosts say. Virtual addresses come from `ranges`; what did not change since `before` is shared.
     #[must_use]
-    pub fn new(voices: &[Voice], ranges: &[Prefix], before: &Self) -> Self {
-        Self::put_together(voices, ranges, before, |_| BTreeSet::new())
+    pub fn new(reports: &[Voice], ranges: &[Prefix], before: &Self) -> Self {
+        Self::merge(reports, ranges, before, |_| BTreeSet::new())
     }
 
     /// The same where `before` was in force until `now`: addresses of services that have ended rest for a while.
     #[must_use]
-    pub fn following(voices: &[Voice], ranges: &[Prefix], before: &Self, resting: &mut Resting, now: Instant) -> Self {
-        Self::put_together(voices, ranges, before, |services| resting.handle_services(&before.services, services, now))
+    pub fn following(reports: &[Voice], ranges: &[Prefix], before: &Self, resting: &mut Resting, now: Instant) -> Self {
+        Self::merge(reports, ranges, before, |services| resting.handle_services(&before.services, services, now))
     }
 
-    fn put_together(
-        voices: &[Voice],
+    fn merge(
+        reports: &[Voice],
         ranges: &[Prefix],
         before: &Self,
         resting: impl FnOnce(&BTreeMap<Arc<str>, Service>) -> BTreeSet<IpAddr>,
     ) -> Self {
         let mut nodes = BTreeMap::new();
-        let mut words: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
+        let mut versions: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
         let mut members: BTreeMap<&str, Vec<Member>> = BTreeMap::new();
-        for voice in voices {
-            let Voice { name, id, addresses, presence, place, .. } = voice.clone();
+        for report in reports {
+            let Voice { name, id, addresses, presence, place, .. } = report.clone();
             let node = Node { name, id, addresses, presence, place };
-            nodes.insert(Arc::clone(&voice.name), shared(before.nodes.get(&voice.name), node));
-            for (name, said) in &voice.definitions {
-                words.entry(name).or_default().push((voice, said));
+            nodes.insert(Arc::clone(&report.name), shared(before.nodes.get(&report.name), node));
+            for (name, said) in &report.definitions {
+                versions.entry(name).or_default().push((report, said));
             }
-            for said in &voice.instances {
-                let (node, instance) = (Arc::clone(&voice.name), said.clone());
-                members.entry(&said.service).or_default().push(Member { node, instance, presence: voice.presence });
+            for said in &report.instances {
+                let (node, instance) = (Arc::clone(&report.name), said.clone());
+                members.entry(&said.service).or_default().push(Member { node, instance, presence: report.presence });
             }
         }
         let mut services: BTreeMap<Arc<str>, Service> = BTreeMap::new();
         let mut removed = BTreeMap::new();
-        for (name, mut words) in words {
-            // The newest word counts; of two at one time the larger, whoever is asked. Its author is who said it first.
-            let is_copy = |voice: &Voice| voice.copies.contains(name);
-            words.sort_by(|(a, x), (b, y)| {
+        for (name, mut versions) in versions {
+            // The newest version counts, and the larger of two with the same time. Its author is the host that has the original.
+            let is_copy = |report: &Voice| report.copies.contains(name);
+            versions.sort_by(|(a, x), (b, y)| {
                 (y.at_ms, &y.definition, is_copy(a), &b.id).cmp(&(x.at_ms, &x.definition, is_copy(b), &a.id))
             });
-            let Some(((author, said), rest)) = words.split_first() else { continue };
-            let by = |voice: &Voice, said: &Said| Author { node: Arc::clone(&voice.name), at_ms: said.at_ms };
+            let Some(((author, said), rest)) = versions.split_first() else { continue };
+            let by = |report: &Voice, said: &Said| Author { node: Arc::clone(&report.name), at_ms: said.at_ms };
             let Some(definition) = &said.definition else {
                 removed.insert(name.into(), said.at_ms);
                 continue;
             };
-            let rivals = rest.iter().filter(|(voice, other)| {
-                !is_copy(voice) && other.definition.is_some() && other.definition != said.definition
+            let rivals = rest.iter().filter(|(report, other)| {
+                !is_copy(report) && other.definition.is_some() && other.definition != said.definition
             });
-            let rivals = rivals.map(|(voice, said)| by(voice, said)).collect();
+            let rivals = rivals.map(|(report, said)| by(report, said)).collect();
             let service = Service::new(name, definition.clone(), Some(by(author, said)), rivals, members.remove(name));
             services.insert(Arc::clone(&service.name), service);
         }
@@ -224,7 +224,7 @@ impl Catalogue {
         Self { nodes, services: services.collect(), removed }
     }
 
-    /// When the word about a service that counts was said, Unix time in milliseconds; 0: nobody said anything.
+    /// When a service was last defined or removed, Unix time in milliseconds; 0 if it never was.
     #[must_use]
     pub fn said_at(&self, name: &str) -> u64 {
         let author = self.services.get(name).and_then(|service| service.author.as_ref());
@@ -290,7 +290,7 @@ pub(crate) mod tests {
         Instance { health, id: format!("{service}-{address}"), ..registration.complete().unwrap().instance(|_| health) }
     }
 
-    pub(crate) fn voice(name: &str, instances: Vec<Instance>) -> Voice {
+    pub(crate) fn report(name: &str, instances: Vec<Instance>) -> Voice {
         Voice {
             name: name.into(),
             id: format!("id-{name}").into(),
@@ -303,11 +303,11 @@ pub(crate) mod tests {
         }
     }
 
-    fn says(mut voice: Voice, at_ms: u64, service: &str, ports: &[&str]) -> Voice {
+    fn says(mut report: Voice, at_ms: u64, service: &str, ports: &[&str]) -> Voice {
         let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
         let definition = Some(Definition { ports, ..Definition::default() });
-        voice.definitions.insert(service.to_owned(), Said { at_ms, definition });
-        voice
+        report.definitions.insert(service.to_owned(), Said { at_ms, definition });
+        report
     }
 
     fn ranges() -> Vec<Prefix> {
@@ -316,9 +316,9 @@ pub(crate) mod tests {
 
     #[test]
     fn newest_word_counts_whoever_is_heard_first_and_losers_are_named() {
-        let a = says(voice("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]), 5, "web", &["80:8080"]);
-        let b = says(voice("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]), 7, "web", &["81:8080"]);
-        let c = says(voice("c", Vec::new()), 3, "web", &["81:8080"]);
+        let a = says(report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]), 5, "web", &["80:8080"]);
+        let b = says(report("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]), 7, "web", &["81:8080"]);
+        let c = says(report("c", Vec::new()), 3, "web", &["81:8080"]);
         let one = Catalogue::new(&[a.clone(), b.clone(), c.clone()], &ranges(), &Catalogue::default());
         let other = Catalogue::new(&[c, b.clone(), a.clone()], &ranges(), &Catalogue::default());
         assert_eq!(one, other);
@@ -326,7 +326,7 @@ pub(crate) mod tests {
         assert_eq!((web.ports[0].port, &*web.author.as_ref().unwrap().node), (81, "b"));
         assert_eq!(web.rivals.iter().map(|rival| &*rival.node).collect::<Vec<_>>(), ["a"]);
         assert_eq!((web.members.len(), web.vips.len()), (2, 2));
-        // Taken back by a newer word: what is left are instances.
+        // The definition is removed later: only the instances are left.
         let mut gone = b;
         gone.definitions.insert("web".into(), Said { at_ms: 8, definition: None });
         let left = Catalogue::new(&[a, gone], &ranges(), &one);
@@ -337,10 +337,10 @@ pub(crate) mod tests {
 
     #[test]
     fn failed_host_hides_its_instances_and_keeps_them() {
-        let up = voice("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
-        let mut down = voice("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
-        let usable = |voices: &[Voice]| {
-            let catalogue = Catalogue::new(voices, &ranges(), &Catalogue::default());
+        let up = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
+        let mut down = report("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
+        let usable = |reports: &[Voice]| {
+            let catalogue = Catalogue::new(reports, &ranges(), &Catalogue::default());
             let web = &catalogue.services["web"];
             (web.members.len(), web.usable().count())
         };
@@ -353,10 +353,10 @@ pub(crate) mod tests {
 
     #[test]
     fn panic_threshold_uses_the_sick_but_not_those_of_failed_hosts() {
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 80, Health::Critical)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 80, Health::Critical)]);
         a.instances.push(instance("web", "10.42.1.5", 80, Health::Passing));
         a.instances.push(instance("web", "10.42.1.6", 80, Health::Critical));
-        let mut b = voice("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
+        let mut b = report("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
         b.presence = Presence::Gone;
         for (panic_threshold, usable) in [(0, 1), (25, 1), (26, 3)] {
             let definition = Some(Definition { panic_threshold, ..Definition::default() });
@@ -369,7 +369,7 @@ pub(crate) mod tests {
     #[test]
     fn instances_that_were_taken_out_are_neither_used_nor_counted_in_a_panic() {
         let web = |address: &str, health| instance("web", address, 80, health);
-        let mut a = voice("a", vec![web("10.42.1.4", Health::Passing), web("10.42.1.5", Health::Critical)]);
+        let mut a = report("a", vec![web("10.42.1.4", Health::Passing), web("10.42.1.5", Health::Critical)]);
         a.instances.push(Instance { draining: true, ..web("10.42.1.6", Health::Passing) });
         a.instances.push(Instance { weight: 0, ..web("10.42.1.7", Health::Passing) });
         // One of two is healthy.
@@ -383,8 +383,8 @@ pub(crate) mod tests {
 
     #[test]
     fn what_did_not_change_is_shared() {
-        let a = voice("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
-        let mut b = voice("b", vec![instance("db", "10.42.2.4", 80, Health::Passing)]);
+        let a = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
+        let mut b = report("b", vec![instance("db", "10.42.2.4", 80, Health::Passing)]);
         let before = Catalogue::new(&[a.clone(), b.clone()], &ranges(), &Catalogue::default());
         b.instances[0].health = Health::Critical;
         let after = Catalogue::new(&[a, b], &ranges(), &before);
@@ -394,11 +394,11 @@ pub(crate) mod tests {
 
     #[test]
     fn ports_lead_to_the_instances_that_have_them() {
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances.push(instance("web", "10.42.1.5", 0, Health::Passing));
         a.instances.push(instance("web", "10.42.1.6", 9090, Health::Passing));
-        let targets = |voice: &Voice, port: usize| {
-            let catalogue = Catalogue::new(std::slice::from_ref(voice), &ranges(), &Catalogue::default());
+        let targets = |report: &Voice, port: usize| {
+            let catalogue = Catalogue::new(std::slice::from_ref(report), &ranges(), &Catalogue::default());
             let web = &catalogue.services["web"];
             web.members.iter().map(|member| web.target(&web.ports[port], &member.instance)).collect::<Vec<_>>()
         };

@@ -20,7 +20,7 @@ pub use details::secure_port;
 /// How long an instance may be silent when it does not say.
 const LEASE: Span = Span::from_secs(90);
 /// How long an instance stays at least once its lease has run out: no check takes one away sooner.
-const LEAST_PATIENCE: Span = Span::from_secs(60);
+const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
 
 /// One instance of one application.
 #[derive(Clone, Copy, Debug)]
@@ -247,7 +247,7 @@ pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Regis
         id: heartbeat(&id),
         name: "Heartbeat".to_owned(),
         initial: if is_up { Health::Passing } else { Health::Critical },
-        deregister_after: lease.max(LEAST_PATIENCE),
+        deregister_after: lease.max(MIN_DEREGISTER_AFTER),
         ..CheckSpec::new(Probe::Ttl(lease))
     };
     let meta = instance["metadata"].as_object().into_iter().flatten();
@@ -265,7 +265,7 @@ fn number(value: &Value) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
     use crate::registrant::tests::H1;
 
     fn registration(app: &str, bytes: &[u8]) -> Result<Registration, SpecError> {
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn applications_are_told_in_both_forms() {
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances[0].id = "a<b&c".to_owned();
         a.instances[0].meta = [("k".to_owned(), "<v>".to_owned()), ("no name".to_owned(), "x".to_owned())].into();
         a.instances.push(instance("db", "10.42.1.5", 5432, Health::Critical));
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn characters_that_xml_forbids_are_left_out() {
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances[0].meta = [("k".to_owned(), "a\u{fffe}é\u{ffff}\u{1f600}".to_owned())].into();
         assert_eq!(a.instances[0].check(), Ok(()), "records with them are still read");
         let catalogue = Catalogue::new(&[a], &[], &Catalogue::default());
@@ -343,7 +343,7 @@ mod tests {
             let read = registration("WEB", body.to_string().as_bytes()).unwrap();
             assert_eq!(read.port, listed);
             let catalogue =
-                Catalogue::new(&[voice("a", vec![read.instance(|_| Health::Passing)])], &[], &Catalogue::default());
+                Catalogue::new(&[report("a", vec![read.instance(|_| Health::Passing)])], &[], &Catalogue::default());
             let told = instance_json(&instances(&catalogue, None)[0]);
             for field in ["port", "securePort"] {
                 assert_eq!(told["instance"][field], body["instance"][field]);

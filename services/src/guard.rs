@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Fewer peers than this tell nothing.
-const LEAST_PEERS: usize = 4;
+/// With fewer peers than this, nothing can be concluded.
+const MIN_PEERS: usize = 4;
 /// Failures within this time count together.
 const WINDOW: Duration = Duration::from_secs(10);
-/// How long one that vanished with others is kept.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long the instances of a peer that vanished together with others stay in use.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Remembers who was there.
 #[derive(Debug, Default)]
@@ -17,39 +17,39 @@ pub struct Guard {
     here: BTreeSet<String>,
     /// Who vanished lately, and when.
     lost: Vec<(String, Instant)>,
-    /// Who is kept, and until when.
-    kept: BTreeMap<String, Instant>,
+    /// Who is doubted, and until when.
+    doubted: BTreeMap<String, Instant>,
 }
 
 impl Guard {
-    /// Takes which peers answer now, and says which of the others are to be kept.
+    /// Takes which peers answer now, and returns those of the others that are doubted rather than gone.
     pub fn handle_present(&mut self, here: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.lost.retain(|(name, at)| !here.contains(name) && now.saturating_duration_since(*at) < WINDOW);
-        self.kept.retain(|name, until| !here.contains(name) && *until > now);
+        self.doubted.retain(|name, until| !here.contains(name) && *until > now);
         self.lost.extend(self.here.difference(&here).map(|name| (name.clone(), now)));
-        // Those that are kept are missing for the same reason: the last ones of a network that falls apart go with them.
-        let missing = self.lost.iter().map(|(name, _)| name).chain(self.kept.keys());
+        // Those that are doubted are missing for the same reason: the last ones of a network that falls apart go with them.
+        let missing = self.lost.iter().map(|(name, _)| name).chain(self.doubted.keys());
         let missing = missing.collect::<BTreeSet<_>>().len();
-        if missing + here.len() >= LEAST_PEERS && missing > here.len() {
+        if missing + here.len() >= MIN_PEERS && missing > here.len() {
             for (name, _) in &self.lost {
-                self.kept.entry(name.clone()).or_insert(now + PATIENCE);
+                self.doubted.entry(name.clone()).or_insert(now + DOUBT_TIMEOUT);
             }
         }
         self.here = here;
-        self.kept.keys().cloned().collect()
+        self.doubted.keys().cloned().collect()
     }
 
     /// Takes that a peer said that it leaves: it is not missed.
     pub fn handle_left(&mut self, name: &str) {
         self.here.remove(name);
         self.lost.retain(|(lost, _)| lost != name);
-        self.kept.remove(name);
+        self.doubted.remove(name);
     }
 
-    /// When the first of those that are kept is given up.
+    /// When the first of those that are doubted is given up.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.kept.values().min().copied()
+        self.doubted.values().min().copied()
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn most_at_once_are_kept_for_a_minute_and_one_alone_is_not() {
+    fn most_at_once_are_doubted_for_a_minute_and_one_alone_is_not() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut guard = Guard::default();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_goes_after_all_came_back_is_not_kept() {
+    fn one_that_goes_after_all_came_back_is_not_doubted() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut guard = Guard::default();
@@ -99,16 +99,16 @@ mod tests {
         // One stays away, and another goes by itself.
         assert_eq!(guard.handle_present(names(0..5), at(20)), names(5..6));
         assert_eq!(guard.handle_present(names(0..4), at(30)), names(5..6));
-        let mut kept = names(0..4);
-        kept.extend(names(5..6));
-        assert_eq!(guard.handle_present(names(0..0), at(50)), kept);
+        let mut doubted = names(0..4);
+        doubted.extend(names(5..6));
+        assert_eq!(guard.handle_present(names(0..0), at(50)), doubted);
         assert_eq!(guard.handle_present(names(0..0), at(61)), names(0..4));
         assert_eq!(guard.poll_timeout(), Some(at(110)));
         assert!(guard.handle_present(names(0..0), at(110)).is_empty());
     }
 
     #[test]
-    fn who_said_that_it_leaves_is_not_kept() {
+    fn who_said_that_it_leaves_is_not_doubted() {
         let start = Instant::now();
         let mut guard = Guard::default();
         guard.handle_present(names(0..5), start);

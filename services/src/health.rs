@@ -10,9 +10,9 @@ const MAX_CHANGES: usize = 6;
 /// The time in which changes are counted.
 const FLAP_WINDOW: Duration = Duration::from_secs(60);
 /// How long it is held the first time; each further time twice as long.
-const FIRST_HOLD: Duration = Duration::from_secs(10);
+const FIRST_DAMPING: Duration = Duration::from_secs(10);
 /// The longest it is held.
-const LONGEST_HOLD: Duration = Duration::from_secs(120);
+const MAX_DAMPING: Duration = Duration::from_secs(120);
 /// The most that is kept of what a check said.
 pub const MAX_OUTPUT_BYTES: usize = 4096;
 
@@ -40,8 +40,8 @@ pub struct CheckState {
     row: u8,
     output: String,
     changes: VecDeque<Instant>,
-    held_until: Option<Instant>,
-    hold: Duration,
+    damped_until: Option<Instant>,
+    damping: Duration,
     /// When it is too late to be told.
     expires: Option<Instant>,
     /// Since when it is critical.
@@ -62,8 +62,8 @@ impl CheckState {
             row: 0,
             output: String::new(),
             changes: VecDeque::new(),
-            held_until: None,
-            hold: FIRST_HOLD,
+            damped_until: None,
+            damping: FIRST_DAMPING,
             expires: ttl.map(|ttl| now + ttl),
             critical_since: (spec.initial == Health::Critical).then_some(now),
         }
@@ -79,7 +79,7 @@ impl CheckState {
     /// How it is.
     #[must_use]
     pub fn health(&self) -> Health {
-        if self.held_until.is_some() { Health::Critical } else { self.health }
+        if self.damped_until.is_some() { Health::Critical } else { self.health }
     }
 
     /// What the last run said.
@@ -129,13 +129,13 @@ impl CheckState {
 
     /// What the time does to it: nobody told it in time, or it was held long enough.
     pub fn handle_timeout(&mut self, now: Instant) -> Change {
-        if self.held_until.is_some_and(|until| until <= now) {
+        if self.damped_until.is_some_and(|until| until <= now) {
             self.forget_old_changes(now);
             if self.changes.len() > MAX_CHANGES {
-                return self.hold(now);
+                return self.damp(now);
             }
-            self.held_until = None;
-            self.hold = FIRST_HOLD;
+            self.damped_until = None;
+            self.damping = FIRST_DAMPING;
             if self.health != Health::Critical {
                 return Change::Turned(self.health);
             }
@@ -152,7 +152,7 @@ impl CheckState {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let expires = self.expires.filter(|_| self.health != Health::Critical);
-        expires.into_iter().chain(self.held_until).min()
+        expires.into_iter().chain(self.damped_until).min()
     }
 
     fn turn(&mut self, to: Health, now: Instant) -> Change {
@@ -160,18 +160,18 @@ impl CheckState {
         self.critical_since = if to == Health::Critical { self.critical_since.or(Some(now)) } else { None };
         self.forget_old_changes(now);
         self.changes.push_back(now);
-        if self.held_until.is_some() {
+        if self.damped_until.is_some() {
             return Change::None;
         }
-        if self.changes.len() > MAX_CHANGES { self.hold(now) } else { Change::Turned(to) }
+        if self.changes.len() > MAX_CHANGES { self.damp(now) } else { Change::Turned(to) }
     }
 
     /// Holds it critical, each time twice as long while it does not calm down.
-    fn hold(&mut self, now: Instant) -> Change {
-        let hold = self.hold;
-        self.hold = (hold * 2).min(LONGEST_HOLD);
-        self.held_until = Some(now + hold);
-        Change::Flapping(hold)
+    fn damp(&mut self, now: Instant) -> Change {
+        let damping = self.damping;
+        self.damping = (damping * 2).min(MAX_DAMPING);
+        self.damped_until = Some(now + damping);
+        Change::Flapping(damping)
     }
 
     fn forget_old_changes(&mut self, now: Instant) {

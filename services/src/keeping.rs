@@ -14,30 +14,30 @@ use crate::catalogue::{Presence, Voice};
 
 /// Hosts that say what a service is, the one where somebody did among them.
 pub const HOLDERS: usize = 3;
-/// How long the word that ends a service is kept at least, in milliseconds: a host that is away for so long may bring an older word back.
+/// How long the removal of a service is remembered at least, in milliseconds. A host that is away for longer may bring the service back.
 pub const ENDED_MS: u64 = 24 * 3600 * 1000;
 
-/// What this host, the first voice, has to change in what it says: by service the word that it keeps for others from now on, or `None`
-/// for one that it says no longer. `able` are the identities of the hosts that are there and may define services.
+/// What this host has to change in what it publishes: by service, the copy that it stores from now on, or `None` for a definition that
+/// it removes. The first report is its own. `definers` are the identities of the hosts that are present and may define services.
 #[must_use]
-pub fn changes(voices: &[Voice], able: &BTreeSet<Arc<str>>, now_ms: u64) -> BTreeMap<String, Option<Said>> {
-    let Some((here, others)) = voices.split_first() else { return BTreeMap::new() };
-    if !able.contains(&here.id) {
+pub fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: u64) -> BTreeMap<String, Option<Said>> {
+    let Some((here, others)) = reports.split_first() else { return BTreeMap::new() };
+    if !definers.contains(&here.id) {
         return here.copies.iter().map(|name| (name.clone(), None)).collect();
     }
     // Where half of them or more do not answer, this host may be the one that is cut off: it would copy everything, and bring back
     // what was ended meanwhile.
-    let is_cut_off = voices.iter().filter(|voice| voice.presence == Presence::Here).count() * 2 <= voices.len();
-    let mut words: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
-    for voice in voices {
-        for (name, said) in &voice.definitions {
-            words.entry(name).or_default().push((voice, said));
+    let is_cut_off = reports.iter().filter(|report| report.presence == Presence::Here).count() * 2 <= reports.len();
+    let mut versions: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
+    for report in reports {
+        for (name, said) in &report.definitions {
+            versions.entry(name).or_default().push((report, said));
         }
     }
-    let changes = words.into_iter().filter_map(|(name, words)| {
-        let newest = words.iter().map(|(_, said)| *said).max()?;
+    let changes = versions.into_iter().filter_map(|(name, versions)| {
+        let newest = versions.iter().map(|(_, said)| *said).max()?;
         let is_over =
-            newest.at_ms.saturating_add(ENDED_MS) < now_ms && words.iter().all(|(_, it)| it.definition.is_none());
+            newest.at_ms.saturating_add(ENDED_MS) < now_ms && versions.iter().all(|(_, it)| it.definition.is_none());
         let own = here.definitions.get(name);
         let is_copy = here.copies.contains(name);
         let change = match own {
@@ -45,9 +45,10 @@ pub fn changes(voices: &[Voice], able: &BTreeSet<Arc<str>>, now_ms: u64) -> BTre
             // What somebody said here stays, also where it does not count: the conflict is to be seen.
             Some(_) if !is_copy => return None,
             Some(own) => {
-                // One that is gone may be removed any time, and its word with it.
-                let holders = words.iter().filter(|(voice, said)| voice.presence != Presence::Gone && *said == newest);
-                let holders: Vec<&Arc<str>> = holders.map(|(voice, _)| &voice.id).collect();
+                // One that is gone may be removed any time, and its definition with it.
+                let holders =
+                    versions.iter().filter(|(report, said)| report.presence != Presence::Gone && *said == newest);
+                let holders: Vec<&Arc<str>> = holders.map(|(report, _)| &report.id).collect();
                 match (own == newest, place(name, &here.id, holders.iter().copied())) {
                     (true, before) if before < HOLDERS => return None,
                     (false, _) if holders.len() < HOLDERS => Some(newest.clone()),
@@ -55,12 +56,13 @@ pub fn changes(voices: &[Voice], able: &BTreeSet<Arc<str>>, now_ms: u64) -> BTre
                 }
             }
             None => {
-                let counted = words.iter().filter(|(voice, _)| is_cut_off || voice.presence != Presence::Gone);
-                let keeping = counted.filter(|(voice, said)| *said == newest || voice.copies.contains(name));
+                let counted = versions.iter().filter(|(report, _)| is_cut_off || report.presence != Presence::Gone);
+                let keeping = counted.filter(|(report, said)| *said == newest || report.copies.contains(name));
                 let missing = HOLDERS.saturating_sub(keeping.count());
-                let free =
-                    others.iter().filter(|voice| able.contains(&voice.id) && !voice.definitions.contains_key(name));
-                if is_over || missing == 0 || place(name, &here.id, free.map(|voice| &voice.id)) >= missing {
+                let free = others
+                    .iter()
+                    .filter(|report| definers.contains(&report.id) && !report.definitions.contains_key(name));
+                if is_over || missing == 0 || place(name, &here.id, free.map(|report| &report.id)) >= missing {
                     return None;
                 }
                 Some(newest.clone())
@@ -88,7 +90,7 @@ fn place<'a>(name: &str, own: &str, others: impl Iterator<Item = &'a Arc<str>>) 
 mod tests {
     use super::*;
     use crate::catalogue::Catalogue;
-    use crate::catalogue::tests::voice;
+    use crate::catalogue::tests::report;
     use overlay_wire::service::Definition;
 
     /// Hosts that hear each other at once.
@@ -96,7 +98,7 @@ mod tests {
 
     impl Hosts {
         fn new(count: usize) -> Self {
-            Self((0..count).map(|n| voice(&format!("h{n}"), Vec::new())).collect())
+            Self((0..count).map(|n| report(&format!("h{n}"), Vec::new())).collect())
         }
 
         fn say(&mut self, host: usize, at_ms: u64, port: Option<u16>) {
@@ -109,23 +111,23 @@ mod tests {
         /// Each host in turn does what it has to, until nobody has anything to do.
         fn settle(&mut self, now_ms: u64) {
             let here: Vec<usize> = (0..self.0.len()).filter(|at| self.0[*at].presence == Presence::Here).collect();
-            let able: BTreeSet<Arc<str>> = here.iter().map(|at| Arc::clone(&self.0[*at].id)).collect();
+            let definers: BTreeSet<Arc<str>> = here.iter().map(|at| Arc::clone(&self.0[*at].id)).collect();
             for _ in 0..10 {
                 let mut is_quiet = true;
                 for own in here.iter().copied() {
                     let mut heard = self.0.clone();
                     heard.swap(0, own);
-                    for (name, word) in changes(&heard, &able, now_ms) {
+                    for (name, change) in changes(&heard, &definers, now_ms) {
                         is_quiet = false;
-                        let voice = &mut self.0[own];
-                        match word {
+                        let report = &mut self.0[own];
+                        match change {
                             Some(said) => {
-                                voice.copies.insert(name.clone());
-                                voice.definitions.insert(name, said);
+                                report.copies.insert(name.clone());
+                                report.definitions.insert(name, said);
                             }
                             None => {
-                                voice.copies.remove(&name);
-                                voice.definitions.remove(&name);
+                                report.copies.remove(&name);
+                                report.definitions.remove(&name);
                             }
                         }
                     }
@@ -144,7 +146,7 @@ mod tests {
         }
 
         fn holders(&self) -> usize {
-            self.0.iter().filter(|voice| voice.definitions.contains_key("web")).count()
+            self.0.iter().filter(|report| report.definitions.contains_key("web")).count()
         }
     }
 
@@ -156,7 +158,7 @@ mod tests {
         assert_eq!((hosts.holders(), hosts.port()), (HOLDERS, Some((80, "h0".into(), 0))));
         // One after the other is removed from the cluster, the author first.
         for left in (1..9).rev() {
-            let holder = hosts.0.iter().position(|voice| voice.definitions.contains_key("web")).unwrap();
+            let holder = hosts.0.iter().position(|report| report.definitions.contains_key("web")).unwrap();
             hosts.0.remove(holder);
             hosts.settle(10);
             assert_eq!((hosts.holders(), hosts.port().map(|it| it.0)), (left.min(HOLDERS), Some(80)));
@@ -168,10 +170,10 @@ mod tests {
         let mut hosts = Hosts::new(9);
         hosts.say(0, 5, Some(80));
         hosts.settle(10);
-        let holding = hosts.0.iter_mut().filter(|voice| voice.definitions.contains_key("web"));
-        holding.for_each(|voice| voice.presence = Presence::Gone);
+        let holding = hosts.0.iter_mut().filter(|report| report.definitions.contains_key("web"));
+        holding.for_each(|report| report.presence = Presence::Gone);
         hosts.settle(10);
-        hosts.0.retain(|voice| voice.presence == Presence::Here);
+        hosts.0.retain(|report| report.presence == Presence::Here);
         assert_eq!((hosts.holders(), hosts.port().map(|it| it.0)), (HOLDERS, Some(80)));
     }
 
@@ -181,15 +183,15 @@ mod tests {
         hosts.say(0, 5, Some(80));
         hosts.settle(10);
         // The holders and one more are out of sight.
-        hosts.0.sort_by_key(|voice| !voice.definitions.contains_key("web"));
-        hosts.0[..=HOLDERS].iter_mut().for_each(|voice| voice.presence = Presence::Gone);
+        hosts.0.sort_by_key(|report| !report.definitions.contains_key("web"));
+        hosts.0[..=HOLDERS].iter_mut().for_each(|report| report.presence = Presence::Gone);
         hosts.settle(10);
         assert_eq!(hosts.holders(), HOLDERS);
         hosts.0[HOLDERS].presence = Presence::Here;
         hosts.settle(10);
         assert_eq!(hosts.holders(), 2 * HOLDERS, "the control");
         // One more goes, so that half are out of sight again, the first holders among them.
-        let other = hosts.0.iter().position(|voice| voice.definitions.is_empty()).unwrap();
+        let other = hosts.0.iter().position(|report| report.definitions.is_empty()).unwrap();
         hosts.0[other].presence = Presence::Gone;
         hosts.settle(10);
         assert_eq!(hosts.holders(), 2 * HOLDERS, "the copies that are left are not dropped");
@@ -204,12 +206,12 @@ mod tests {
         assert_eq!(hosts.port(), Some((81, "h0".into(), 0)), "copies that are behind are no rivals");
         hosts.settle(10);
         assert_eq!((hosts.holders(), hosts.port()), (HOLDERS, Some((81, "h0".into(), 0))));
-        let other = hosts.0.iter().position(|voice| voice.definitions.is_empty()).unwrap();
+        let other = hosts.0.iter().position(|report| report.definitions.is_empty()).unwrap();
         hosts.say(other, 7, Some(82));
         hosts.settle(10);
         assert_eq!(hosts.port(), Some((82, format!("h{other}"), 1)));
         hosts.0.remove(other);
-        assert_eq!(hosts.port().map(|it| it.0), Some(82), "the last word counts without its author");
+        assert_eq!(hosts.port().map(|it| it.0), Some(82), "the newest definition counts without its author");
     }
 
     #[test]
@@ -222,7 +224,7 @@ mod tests {
         assert_eq!(hosts.port(), None);
         let late = 7 + ENDED_MS;
         hosts.settle(late);
-        assert_eq!(hosts.port(), None, "h0 has not taken its word back");
+        assert_eq!(hosts.port(), None, "h0 has not withdrawn its removal");
         hosts.0.remove(1);
         hosts.settle(late);
         assert_eq!(hosts.port(), None, "nor does it count when who ended it is gone");
@@ -236,7 +238,7 @@ mod tests {
         let mut hosts = Hosts::new(2);
         hosts.say(0, 5, Some(80));
         hosts.settle(10);
-        let (heard, able) = ([hosts.0[1].clone(), hosts.0[0].clone()], [Arc::clone(&hosts.0[0].id)].into());
-        assert_eq!(changes(&heard, &able, 10), [("web".to_owned(), None)].into());
+        let (heard, definers) = ([hosts.0[1].clone(), hosts.0[0].clone()], [Arc::clone(&hosts.0[0].id)].into());
+        assert_eq!(changes(&heard, &definers, 10), [("web".to_owned(), None)].into());
     }
 }

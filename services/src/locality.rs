@@ -79,7 +79,7 @@ pub(crate) fn distance(own: &str, here: &Place, node: &str, there: &Place) -> Op
 mod tests {
     use super::*;
     use crate::catalogue::Voice;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
     use overlay_wire::gossip::services::Said;
     use overlay_wire::service::{Definition, Locality};
 
@@ -88,17 +88,17 @@ mod tests {
         let health = |n: u8| if n < healthy { Health::Passing } else { Health::Critical };
         let address = |n: u8| format!("10.42.{}.{}", name.as_bytes()[0], n + 4);
         let instances = (0..healthy + sick).map(|n| instance("web", &address(n), 80, health(n)));
-        let mut voice = voice(name, instances.collect());
-        voice.place = Place { zone: zone.into(), region: "r".into() };
-        voice
+        let mut report = report(name, instances.collect());
+        report.place = Place { zone: zone.into(), region: "r".into() };
+        report
     }
 
-    fn spread(mode: LocalityMode, mut voices: Vec<Voice>) -> Vec<(String, f64)> {
+    fn spread(mode: LocalityMode, mut reports: Vec<Voice>) -> Vec<(String, f64)> {
         let prefer = vec![Nearness::Node, Nearness::Zone];
         let locality = Locality { mode, prefer, ..Locality::default() };
         let definition = Some(Definition { locality, ..Definition::default() });
-        voices[0].definitions.insert("web".into(), Said { at_ms: 1, definition });
-        let catalogue = Catalogue::new(&voices, &[], &Catalogue::default());
+        reports[0].definitions.insert("web".into(), Said { at_ms: 1, definition });
+        let catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
         let found = shares(&catalogue.services["web"], &catalogue, "a");
         let sum: f64 = found.iter().map(|(_, share)| f64::from(*share)).sum();
         found.iter().map(|(member, share)| (member.node.to_string(), f64::from(*share) / sum)).collect()

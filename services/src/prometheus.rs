@@ -72,12 +72,12 @@ fn groups(service: &Service, member: &Member) -> Vec<Group> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
     use overlay_wire::service::Health;
 
     #[test]
     fn instances_are_targets_with_labels() {
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances[0].tags = vec!["v1".into()];
         a.instances[0].meta.insert("metrics-path".into(), "/m".into());
         a.instances.push(instance("db", "fd42::4", 0, Health::Critical));

@@ -244,12 +244,12 @@ fn has_tag(instance: &Instance, tag: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
     use overlay_wire::gossip::services::Said;
     use overlay_wire::service::{Definition, Health, ServiceMode};
 
     pub(crate) fn names() -> ServiceNames {
-        let mut a = voice("h1", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
+        let mut a = report("h1", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances.push(Instance { tags: vec!["v1".into()], ..instance("web", "10.42.1.5", 8081, Health::Passing) });
         a.instances.push(instance("web", "10.42.1.6", 8080, Health::Critical));
         a.instances.push(instance("sick", "10.42.1.7", 80, Health::Critical));

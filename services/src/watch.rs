@@ -95,18 +95,18 @@ impl Watched {
 mod tests {
     use super::*;
     use crate::catalogue::Voice;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
     use overlay_wire::service::Health;
 
-    fn step(watched: &Watched, voices: &[Voice]) -> Option<Watched> {
-        watched.next(Arc::new(Catalogue::new(voices, &[], &watched.catalogue)))
+    fn step(watched: &Watched, reports: &[Voice]) -> Option<Watched> {
+        watched.next(Arc::new(Catalogue::new(reports, &[], &watched.catalogue)))
     }
 
     #[test]
     fn service_has_another_number_when_the_host_of_an_instance_is_another() {
         let service = |name: &str| Part::Service(name.to_owned());
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
-        let b = voice("b", vec![instance("db", "10.42.2.4", 80, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
+        let b = report("b", vec![instance("db", "10.42.2.4", 80, Health::Passing)]);
         let first = step(&Watched::new(5, 1000), &[a.clone(), b.clone()]).unwrap();
         a.addresses.push("10.42.1.1".parse().unwrap());
         let second = step(&first, &[a, b]).unwrap();
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn numbers_move_with_their_part_only_and_never_back() {
         let service = |name: &str| Part::Service(name.to_owned());
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
         a.instances.push(instance("db", "10.42.1.5", 80, Health::Passing));
         let first = step(&Watched::new(5, 1000), &[a.clone()]).unwrap();
         assert!(first.index(&Part::All) > 1000 << 20);

@@ -17,9 +17,9 @@ use super::{Author, Catalogue, Service};
 const RESERVED: u128 = 4;
 /// How long the address of a service that has ended rests. Clients remember a name for 30 s, and the only container of a service may
 /// take minutes to be there again.
-const REST: Duration = Duration::from_secs(600);
+const COOLDOWN: Duration = Duration::from_secs(600);
 /// The most services whose addresses rest.
-const MAX_RESTING: usize = 4096;
+const MAX_IN_COOLDOWN: usize = 4096;
 
 /// Addresses of services that have ended. Meanwhile nobody else is given them, so that all others stay where they are and a client that
 /// still knows the address meets no stranger.
@@ -40,8 +40,8 @@ impl Resting {
         let has_ended = |name: &Arc<str>| services.get(name).is_none_or(|service| !service.has_vip());
         self.0.retain(|name, (_, until)| *until > now && has_ended(name));
         let ended = before.iter().filter(|(name, service)| !service.vips.is_empty() && has_ended(name));
-        for (name, service) in ended.take(MAX_RESTING.saturating_sub(self.0.len())) {
-            self.0.entry(Arc::clone(name)).or_insert_with(|| (service.vips.clone(), now + REST));
+        for (name, service) in ended.take(MAX_IN_COOLDOWN.saturating_sub(self.0.len())) {
+            self.0.entry(Arc::clone(name)).or_insert_with(|| (service.vips.clone(), now + COOLDOWN));
         }
         self.0.values().flat_map(|(addresses, _)| addresses.iter().copied()).collect()
     }
@@ -80,7 +80,7 @@ pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefi
 }
 
 impl Catalogue {
-    /// What to say of a service that is defined anew, so that it keeps its addresses: it asks for them where the new word, as the
+    /// What to say of a service that is defined anew, so that it keeps its addresses: it asks for them where the new definition, as the
     /// newest one, would lose them to another service whose name leads there too.
     #[must_use]
     pub fn keeping_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
@@ -95,10 +95,10 @@ impl Catalogue {
             all.remove(name).map(|service| service.vips)
         };
         let has_them_by_name = known.definition.vip.is_empty() || if_said_at(0).as_ref() == Some(&known.vips);
-        let kept = Definition { vip: known.vips.clone(), ..definition.clone() };
+        let pinned = Definition { vip: known.vips.clone(), ..definition.clone() };
         // Only services without a definition come behind the newest one.
         let loses_them = if_said_at(u64::MAX - 1).as_ref() != Some(&known.vips);
-        if has_them_by_name && loses_them && kept.check().is_ok() { kept } else { definition }
+        if has_them_by_name && loses_them && pinned.check().is_ok() { pinned } else { definition }
     }
 }
 
@@ -121,7 +121,7 @@ fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, resting: &BTre
 #[cfg(test)]
 mod tests {
     use super::Resting;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
     use crate::catalogue::{Catalogue, Voice};
     use overlay_wire::Prefix;
     use overlay_wire::gossip::services::Said;
@@ -130,16 +130,16 @@ mod tests {
     use std::net::IpAddr;
     use std::time::{Duration, Instant};
 
-    fn catalogue(voices: &[Voice], ranges: &[&str]) -> Catalogue {
+    fn catalogue(reports: &[Voice], ranges: &[&str]) -> Catalogue {
         let ranges: Vec<Prefix> = ranges.iter().map(|range| range.parse().unwrap()).collect();
-        Catalogue::new(voices, &ranges, &Catalogue::default())
+        Catalogue::new(reports, &ranges, &Catalogue::default())
     }
 
     #[test]
     fn addresses_are_apart_inside_and_stay_when_others_come() {
         let many = |count: u16| {
             let instances = (0..count).map(|n| instance(&format!("s{n}"), "10.42.1.4", 80, Health::Passing));
-            catalogue(&[voice("a", instances.collect())], &["10.96.0.0/16", "fd96::/112"])
+            catalogue(&[report("a", instances.collect())], &["10.96.0.0/16", "fd96::/112"])
         };
         let (few, more) = (many(100), many(500));
         let all: BTreeSet<IpAddr> = more.services.values().flat_map(|service| service.vips.clone()).collect();
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn the_older_one_keeps_an_address_and_a_full_range_gives_none() {
-        let mut a = voice("a", Vec::new());
+        let mut a = report("a", Vec::new());
         for (name, at_ms) in [("new", 9), ("old", 3)] {
             let definition = Definition { vip: vec!["10.96.0.9".parse().unwrap()], ..Definition::default() };
             a.definitions.insert(name.into(), Said { at_ms, definition: Some(definition) });
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(both.services["old"].vips, ["10.96.0.9".parse::<IpAddr>().unwrap()]);
         assert!(both.services["new"].vips.len() == 1 && both.services["new"].vips != both.services["old"].vips);
         let instances = (0..9).map(|n| instance(&format!("s{n}"), "10.42.1.4", 80, Health::Passing)).collect();
-        let tight = catalogue(&[voice("a", instances)], &["10.96.0.0/29"]);
+        let tight = catalogue(&[report("a", instances)], &["10.96.0.0/29"]);
         let given: Vec<IpAddr> = tight.services.values().flat_map(|service| service.vips.clone()).collect();
         assert_eq!(given.len(), 3, "{given:?}");
     }
@@ -172,11 +172,11 @@ mod tests {
         let mut vips = |names: &[&str], seconds: u64| {
             let instances = names.iter().map(|name| instance(name, "10.42.1.4", 80, Health::Passing)).collect();
             let now = start + Duration::from_secs(seconds);
-            last = Catalogue::following(&[voice("a", instances)], &ranges, &last, &mut resting, now);
+            last = Catalogue::following(&[report("a", instances)], &ranges, &last, &mut resting, now);
             last.services.values().map(|service| service.vips[0]).collect::<Vec<_>>()
         };
         let home = |name: &str| {
-            let alone = voice("a", vec![instance(name, "10.42.1.4", 80, Health::Passing)]);
+            let alone = report("a", vec![instance(name, "10.42.1.4", 80, Health::Passing)]);
             catalogue(&[alone], &["10.96.0.0/28"]).services[name].vips[0]
         };
         let other = (0..).map(|n| format!("s{n}")).find(|name| home(name) == home("cache")).unwrap();
@@ -199,14 +199,14 @@ mod tests {
         let mut last = Catalogue::default();
         for round in 0..3 {
             let instances = (0..3).map(|n| instance(&format!("r{round}-{n}"), "10.42.1.4", 80, Health::Passing));
-            last = Catalogue::following(&[voice("a", instances.collect())], &ranges, &last, &mut resting, now);
+            last = Catalogue::following(&[report("a", instances.collect())], &ranges, &last, &mut resting, now);
             assert!(last.services.values().all(|service| service.vips.len() == 1), "{round}");
         }
     }
 
     #[test]
     fn address_that_was_asked_for_goes_with_its_range() {
-        let mut a = voice("a", Vec::new());
+        let mut a = report("a", Vec::new());
         let definition = Definition { vip: vec!["10.96.0.9".parse().unwrap()], ..Definition::default() };
         a.definitions.insert("web".into(), Said { at_ms: 3, definition: Some(definition) });
         let vips = |range: &str| catalogue(std::slice::from_ref(&a), &[range]).services["web"].vips.clone();
@@ -219,13 +219,13 @@ mod tests {
     fn service_that_is_defined_anew_keeps_its_address() {
         const RANGE: &str = "10.96.0.0/28";
         let ranges: [Prefix; 1] = [RANGE.parse().unwrap()];
-        let said = |words: &[(&str, u64, &Definition)]| {
-            let mut voice = voice("a", Vec::new());
-            for (name, at_ms, definition) in words {
+        let said = |definitions: &[(&str, u64, &Definition)]| {
+            let mut report = report("a", Vec::new());
+            for (name, at_ms, definition) in definitions {
                 let said = Said { at_ms: *at_ms, definition: Some(Definition::clone(definition)) };
-                voice.definitions.insert((*name).to_owned(), said);
+                report.definitions.insert((*name).to_owned(), said);
             }
-            catalogue(&[voice], &[RANGE])
+            catalogue(&[report], &[RANGE])
         };
         let vip = |catalogue: &Catalogue, name: &str| catalogue.services[name].vips[0];
         let plain = Definition::default();
@@ -240,8 +240,8 @@ mod tests {
         let mut last = first.clone();
         for at_ms in [3, 4] {
             changed.connect_retries += 1;
-            let kept = last.keeping_vips("web", changed.clone(), &ranges);
-            last = said(&[("web", at_ms, &kept), (other, 2, &plain)]);
+            let pinned = last.keeping_vips("web", changed.clone(), &ranges);
+            last = said(&[("web", at_ms, &pinned), (other, 2, &plain)]);
             assert_eq!((vip(&last, "web"), vip(&last, other)), (own, vip(&first, other)));
         }
         // Without need nothing is asked for, and an address that somebody chose goes with the choice.

@@ -452,19 +452,19 @@ pub fn meta(node: &catalogue::Node) -> BTreeMap<&'static str, &str> {
 mod tests {
     use super::*;
     use crate::catalogue::Voice;
-    use crate::catalogue::tests::{instance, voice};
+    use crate::catalogue::tests::{instance, report};
 
     fn catalogue() -> Catalogue {
-        let mut a = voice("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
+        let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.place.zone = "z1".to_owned();
         a.addresses.push("10.42.1.1".parse().unwrap());
         a.instances.push(Instance { draining: true, ..instance("web", "10.42.1.5", 8080, Health::Passing) });
-        let mut b = voice("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]);
+        let mut b = report("b", vec![instance("web", "10.42.2.4", 8080, Health::Passing)]);
         b.instances[0].tags.push("V2".to_owned());
-        let mut c = voice("c", vec![instance("web", "10.42.3.4", 8080, Health::Passing)]);
+        let mut c = report("c", vec![instance("web", "10.42.3.4", 8080, Health::Passing)]);
         c.presence = Presence::Gone;
-        let voices: [Voice; 3] = [a, b, c];
-        Catalogue::new(&voices, &[], &Catalogue::default())
+        let reports: [Voice; 3] = [a, b, c];
+        Catalogue::new(&reports, &[], &Catalogue::default())
     }
 
     fn count(filter: &Filter) -> [usize; 2] {
@@ -516,12 +516,12 @@ mod tests {
     #[test]
     fn near_puts_the_host_first_then_its_zone_then_its_region() {
         let host = |(name, zone, region): (&str, &str, &str)| {
-            let mut voice = voice(name, vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
-            (voice.place.zone, voice.place.region) = (zone.to_owned(), region.to_owned());
-            voice
+            let mut report = report(name, vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
+            (report.place.zone, report.place.region) = (zone.to_owned(), region.to_owned());
+            report
         };
-        let voices = [("a", "", "far"), ("b", "y", "r"), ("c", "x", "r"), ("d", "x", "r")].map(host);
-        let catalogue = Catalogue::new(&voices, &[], &Catalogue::default());
+        let reports = [("a", "", "far"), ("b", "y", "r"), ("c", "x", "r"), ("d", "x", "r")].map(host);
+        let catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
         for (near, expected) in [("d", "dcba"), ("b", "bcda"), ("nobody", "abcd")] {
             let filter = Filter { near: Some(near.to_owned()), ..Filter::default() };
             let reader = Reader { catalogue: &catalogue, datacenter: "overlay", index: 7, filter: &filter };

@@ -14,12 +14,12 @@ use crate::registrant::{Registrant, shown};
 
 /// What Consul waits for an answer when a check does not say.
 const TIMEOUT: Span = Span::from_secs(10);
-/// The shortest patience with a critical instance; a shorter one is raised, as Consul does.
-const LEAST_PATIENCE: Span = Span::from_secs(60);
+/// The shortest time after which a critical instance is removed; a shorter one is raised, as Consul does.
+const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
 
-/// What a check with a TTL is told.
+/// The result that a client sends for a check with a TTL.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Told {
+pub struct CheckUpdate {
     /// How it is.
     pub health: Health,
     /// Anything for people.
@@ -80,14 +80,14 @@ pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckS
     Ok((instance, spec))
 }
 
-/// Reads what a check with a TTL is told.
+/// Reads the result that a client sends for a check with a TTL.
 ///
 /// # Errors
 /// As [`service`].
-pub fn told(bytes: &[u8]) -> Result<Told, SpecError> {
+pub fn told(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let health = fields.health("Status")?.ok_or_else(|| refused("Status", "it is passing, warning or critical"))?;
-    Ok(Told { health, output: fields.text("Output")? })
+    Ok(CheckUpdate { health, output: fields.text("Output")? })
 }
 
 /// Reads an instance; one without an address is at that of its node.
@@ -178,8 +178,8 @@ fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<
     spec.fall = row(fields.number("FailuresBeforeCritical")?);
     spec.rise = row(fields.number("SuccessBeforePassing")?);
     spec.initial = fields.health("Status")?.unwrap_or_default();
-    let patience = fields.time("DeregisterCriticalServiceAfter")?.filter(|patience| !patience.is_zero());
-    spec.deregister_after = patience.map_or(Span::ZERO, |patience| patience.max(LEAST_PATIENCE));
+    let timeout = fields.time("DeregisterCriticalServiceAfter")?.filter(|timeout| !timeout.is_zero());
+    spec.deregister_after = timeout.map_or(Span::ZERO, |timeout| timeout.max(MIN_DEREGISTER_AFTER));
     spec.id = fields.text("CheckID")?;
     if spec.id.is_empty() {
         spec.id = fields.text("ID")?;
