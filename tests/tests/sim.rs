@@ -89,3 +89,32 @@ fn no_invariant_breaks_whatever_the_faults() {
         hold("chaos", Request { minutes: Some(2.0), ..request(24, 10.0, seed) });
     }
 }
+
+#[test]
+fn both_ends_agree_on_an_encapsulation_that_both_allow() {
+    for seed in 1..=3 {
+        let outcome = hold("encapsulation", request(6, 20.0, seed));
+        // The control: every encapsulation was in use.
+        for kind in ["wireguard", "gre", "ipip"] {
+            assert!(value(&outcome, &format!("paths over {kind}")) > 0.0, "{outcome}");
+        }
+    }
+}
+
+#[test]
+fn contested_key_ends_with_one_holder() {
+    for seed in 1..=3 {
+        let outcome = hold("contested-key", request(6, 20.0, seed));
+        // The control: each of the four thefts was seen by at least three hosts.
+        assert!(value(&outcome, "tunnels refused to a thief") >= 12.0, "{outcome}");
+    }
+}
+
+#[test]
+fn all_hosts_end_with_the_same_catalogue() {
+    for seed in 1..=3 {
+        let outcome = hold("catalogue", request(6, 20.0, seed));
+        // The control: hosts stored copies for each other.
+        assert!(value(&outcome, "copies of definitions") > 0.0, "{outcome}");
+    }
+}

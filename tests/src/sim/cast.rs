@@ -58,6 +58,11 @@ pub(crate) fn grants(index: usize) -> Vec<Grant> {
     vec![Grant::explicit(subnet(index)), Grant::explicit(prefix([172, 16 + high, low, 0], 24))]
 }
 
+/// The range of the virtual addresses of services.
+pub(crate) fn service_range() -> Prefix {
+    prefix([10, 200, 0, 0], 16)
+}
+
 fn prefix(octets: [u8; 4], len: u8) -> Prefix {
     Prefix::new(Ipv4Addr::from(octets).into(), len).expect("host bits are zero and the length is in range")
 }

@@ -2,8 +2,14 @@
 
 use std::time::Duration;
 
+use overlay_wire::gossip::services::Said;
+use overlay_wire::service::Definition;
+use overlay_wire::{Encapsulation, Prefix};
+
 use super::cast;
+use super::director::HostConfig;
 use super::disk::Damage;
+use super::errors::{EQUIVOCATION, LOW_ORDER_KEY, REVOKED};
 use super::fault::Fault;
 use super::world::{Members, Settings, Start, World};
 
@@ -157,6 +163,7 @@ fn revoked_host_is_gone_and_dead_to_nobody() {
         Settings { members: Members::Certified, nodes: 4, loss: 0.0, seed: 1, start: Start::Introduced, liars: 0 };
     let mut world = World::new(settings).expect("a sound start");
     world.run_for(Duration::from_secs(2)).expect("nothing wrong yet");
+    world.referee.expect_error(REVOKED);
     world.apply(Fault::Revoke(2)).expect("a fault");
     world.run_for(Duration::from_secs(30)).expect("nobody knows it any more");
     world.require_equal_tables().expect("equal");
@@ -168,4 +175,85 @@ fn revoked_host_is_gone_and_dead_to_nobody() {
         assert!(engine.revoked().contains(&out) && engine.member(out).is_none());
         assert_eq!(engine.members_answering(), 2, "the control: the others are there");
     }
+}
+
+#[test]
+fn error_that_is_not_expected_by_name_breaks_s7() {
+    let run = |expected| {
+        let mut world = World::new(Settings { liars: 1, ..world(5).settings }).expect("a sound start");
+        world.referee.expect_error(expected);
+        world.run_for(Duration::from_secs(20))
+    };
+    run(EQUIVOCATION).expect("the liar's error is expected");
+    let violation = run(REVOKED).expect_err("another error is expected");
+    assert_eq!(violation.invariant, "S7");
+    assert!(violation.what.contains(EQUIVOCATION), "{violation}");
+}
+
+/// Four hosts with directors that agree.
+fn deciding(change: impl Fn(&mut HostConfig)) -> World {
+    let mut world = world(4);
+    (0..4).try_for_each(|host| world.configure(host, &change)).expect("nothing wrong yet");
+    world.require_agreement().expect("all hosts hear each other");
+    world
+}
+
+fn ask_for_gre(config: &mut HostConfig) {
+    config.encapsulation = Encapsulation::Gre;
+    config.trusted_underlay = (0..4).map(|host| Prefix::host(cast::address(host).ip())).collect();
+}
+
+#[test]
+fn low_order_key_breaks_s7() {
+    let mut world = deciding(|_| ());
+    world.configure(0, |config| config.wireguard_key = [0; 32]).expect("its own key is not looked at");
+    let violation = world.run_for(Duration::from_secs(2)).expect_err("the others log an error");
+    assert_eq!(violation.invariant, "S7");
+    assert!(violation.what.contains(LOW_ORDER_KEY), "{violation}");
+}
+
+#[test]
+fn plain_packets_that_one_end_does_not_allow_break_s8() {
+    let mut world = deciding(ask_for_gre);
+    world.model.ever_allowed.remove(&(1, 0));
+    assert_eq!(world.configure(0, |_| ()).expect_err("it still uses GRE").invariant, "S8");
+}
+
+#[test]
+fn ends_with_different_encapsulations_break_s8() {
+    let mut world = deciding(ask_for_gre);
+    world.apply(Fault::Partition(vec![0, 0, 1, 1])).expect("a fault");
+    world.configure(3, |config| config.encapsulation = Encapsulation::Wireguard).expect("nothing wrong yet");
+    world.run_for(Duration::from_secs(1)).expect("nothing wrong yet");
+    assert_eq!(world.check_agreement().expect_err("the other side still sends GRE").0, "S8");
+    world.apply(Fault::Heal).expect("the end of it");
+    world.require_agreement().expect("they agree again");
+}
+
+#[test]
+fn two_tunnels_with_one_key_break_s9() {
+    let mut world = deciding(|_| ());
+    let director = world.nodes[0].director.as_mut().expect("it runs");
+    director.tunnels.insert(cast::identity(9).host_id(), cast::own_host(1).wireguard_key);
+    assert_eq!(world.configure(0, |_| ()).expect_err("a second holder").invariant, "S9");
+}
+
+#[test]
+fn key_without_a_holder_breaks_s9() {
+    let mut world = deciding(|_| ());
+    world.configure(3, |config| config.wireguard_key = [9; 32]).expect("nothing wrong yet");
+    assert_eq!(world.check_agreement().expect_err("nobody has heard of the key").0, "S9");
+    world.require_agreement().expect("now all have");
+}
+
+#[test]
+fn different_catalogues_break_s10() {
+    let mut world = deciding(|_| ());
+    let said = Said { at_ms: world.unix_ms(0), definition: Some(Definition::default()) };
+    world.configure(0, |config| _ = config.definitions.insert("web".to_owned(), said)).expect("nothing wrong yet");
+    assert_eq!(world.check_agreement().expect_err("only one host knows the service").0, "S10");
+    world.require_agreement().expect("now all do");
+    world.apply(Fault::Partition(vec![0, 0, 1, 1])).expect("a fault");
+    world.run_for(Duration::from_secs(20)).expect("each side declares the other down");
+    assert_eq!(world.require_agreement().expect_err("the sides differ in who is there").invariant, "S10");
 }

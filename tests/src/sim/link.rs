@@ -36,7 +36,7 @@ pub struct Link {
 }
 
 /// The longest time a datagram is held back by reordering.
-const HELD_BACK: Duration = Duration::from_millis(50);
+const MAX_REORDER_DELAY: Duration = Duration::from_millis(50);
 
 impl Link {
     /// Links without any fault but this loss.
@@ -90,9 +90,10 @@ impl Link {
         if !self.passes(from, to) || chance(rng, self.loss) {
             return None;
         }
-        let held = if chance(rng, self.reorder) { HELD_BACK.mul_f64(fraction(rng)) } else { Duration::ZERO };
+        let reordering =
+            if chance(rng, self.reorder) { MAX_REORDER_DELAY.mul_f64(fraction(rng)) } else { Duration::ZERO };
         let jitter = self.delay.jitter.mul_f64(-(1.0 - fraction(rng)).ln());
-        Some(self.base_delay(from, to) + jitter + held)
+        Some(self.base_delay(from, to) + jitter + reordering)
     }
 
     /// The shortest time from one host to another, the same both ways.

@@ -8,7 +8,10 @@ mod calm;
 mod cast;
 #[cfg(test)]
 mod controls;
+mod decisions;
+mod director;
 mod disk;
+mod errors;
 mod fault;
 mod liar;
 mod link;

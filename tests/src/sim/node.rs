@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::Gossip;
 
+use super::director::{Director, HostConfig};
 use super::disk::Disk;
 use super::liar::Liar;
 
@@ -33,6 +34,9 @@ pub(crate) struct Traffic {
 pub(crate) struct Node {
     pub(crate) role: Role,
     pub(crate) disk: Disk,
+    /// Its configuration, if it runs a director. Most scenarios measure gossip alone.
+    pub(crate) config: Option<HostConfig>,
+    pub(crate) director: Option<Director>,
     /// How far its clock is ahead of virtual time.
     pub(crate) ahead: Duration,
     /// Its process stands still until then.
@@ -52,6 +56,8 @@ impl Node {
         Self {
             role,
             disk,
+            config: None,
+            director: None,
             ahead: Duration::ZERO,
             stalled_until: None,
             inbox: VecDeque::new(),
@@ -87,8 +93,14 @@ impl Node {
         base + now + self.ahead
     }
 
-    /// Keeps a datagram for a stalled process, as long as the socket has room.
-    pub(crate) fn keep(&mut self, from: SocketAddr, bytes: Vec<u8>) {
+    /// When gossip or the director next has to run, by its own clock.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let director = self.director.as_ref().and_then(Director::poll_timeout);
+        self.engine().and_then(Gossip::poll_timeout).into_iter().chain(director).min()
+    }
+
+    /// Queues a datagram for a stalled process, as long as the socket has room.
+    pub(crate) fn enqueue(&mut self, from: SocketAddr, bytes: Vec<u8>) {
         // The kernel counts more than the payload.
         let charge = bytes.len() + 576;
         if self.inbox_bytes + charge <= SOCKET_BUFFER {

@@ -2,7 +2,8 @@
 //!
 //! S1 owners only inside their grants; S2 versions never go back, and none that its owner did not publish; S3 equal
 //! records give equal tables; S4 a quiet network becomes quiet; S5 no honest host that lives and can be reached stays
-//! dead for long; S6 caps. S3 and S4 are asked once the faults have ended.
+//! dead for long; S6 caps; S7 no host logs an error that is not expected. S3 and S4 are asked once the faults have ended.
+//! S8 to S10 concern the director and are in `decisions`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,6 +15,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Grant, Record, RecordKey, RecordKind};
 
 use super::cast;
+use super::errors::error_name;
 use super::link::Link;
 use super::node::{Node, Role};
 use super::watch::{Wanted, Watch};
@@ -36,7 +38,7 @@ pub(crate) struct Caps {
 /// A broken invariant, with what is needed to see it again.
 #[derive(Debug, Clone)]
 pub struct Violation {
-    /// Which, `S1` to `S6`.
+    /// Which, `S1` to `S10`.
     pub invariant: &'static str,
     /// What was seen.
     pub what: String,
@@ -78,6 +80,8 @@ pub struct Referee {
     /// When the path of two hosts was last mended.
     mended: BTreeMap<(usize, usize), Duration>,
     all_mended: Option<Duration>,
+    /// The names of the errors that do not end the run.
+    expected_errors: BTreeSet<&'static str>,
     /// Whether a false death ends the run instead of being counted.
     pub(crate) is_strict: bool,
     pub(crate) false_deaths: u64,
@@ -107,6 +111,7 @@ impl Referee {
             down: BTreeMap::new(),
             mended: BTreeMap::new(),
             all_mended: None,
+            expected_errors: BTreeSet::new(),
             is_strict: false,
             false_deaths: 0,
             deaths: 0,
@@ -163,9 +168,25 @@ impl Referee {
         self.published.retain(|key, _| key.owner != host);
     }
 
+    /// Lets hosts log the error of this name from now on.
+    pub(crate) fn expect_error(&mut self, name: &'static str) {
+        self.expected_errors.insert(name);
+    }
+
+    /// Looks at an error that a host logs.
+    pub(crate) fn error(&self, at: usize, name: &str, cause: &dyn fmt::Debug) -> Result<(), Broken> {
+        if self.expected_errors.contains(name) {
+            return Ok(());
+        }
+        Err(("S7", format!("h{} logs the error {name}: {cause:?}", at + 1)))
+    }
+
     /// Looks at one event of an honest host.
     pub(crate) fn event(&mut self, at: usize, event: &GossipEvent, scene: &Scene<'_>) -> Result<(), Broken> {
         let Some(engine) = scene.nodes[at].engine() else { return Ok(()) };
+        if let Some(name) = error_name(event) {
+            self.error(at, name, event)?;
+        }
         match event {
             GossipEvent::RecordChanged { key } => self.record_changed(at, *key, engine, scene),
             GossipEvent::RoutesChanged => self.routes_changed(at, engine, scene),

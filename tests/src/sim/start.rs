@@ -68,10 +68,14 @@ impl World {
 
     /// A state machine with empty tables.
     pub(super) fn engine(&self, index: usize, seed: [u8; 32], epoch: u64, clock: Instant) -> Gossip {
+        let mut own = cast::own_host(index);
+        if let Some(config) = self.nodes.get(index).and_then(|node| node.config.as_ref()) {
+            (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
+        }
         let config = GossipConfig {
             identity: cast::identity(index),
             cluster: cluster_id(cast::CLUSTER),
-            own: cast::own_host(index),
+            own,
             members: self.members.clone(),
             foreign: Vec::new(),
         };

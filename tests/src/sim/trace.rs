@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Lines kept.
-const KEPT: usize = 120;
+/// How many lines the ring has.
+const MAX_LINES: usize = 120;
 
 /// A ring of lines.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) enum Line {
 
 impl Trace {
     pub(crate) fn push(&mut self, at: Duration, line: Line) {
-        if self.lines.len() == KEPT {
+        if self.lines.len() == MAX_LINES {
             self.lines.pop_front();
         }
         self.lines.push_back((at, line));

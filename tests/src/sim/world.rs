@@ -12,6 +12,8 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
 use super::cast;
+use super::decisions::DecisionModel;
+use super::director::Director;
 use super::disk::Damage;
 use super::fault::Fault;
 use super::liar::LIE_GAP;
@@ -102,12 +104,13 @@ pub struct World {
     pub(crate) nodes: Vec<Node>,
     pub(crate) link: Link,
     pub(crate) referee: Referee,
+    pub(super) model: DecisionModel,
     pub(crate) settings: Settings,
     queue: BinaryHeap<Reverse<Entry>>,
     serial: u64,
     pub(super) rng: ChaCha8Rng,
     faults: Vec<Fault>,
-    trace: Trace,
+    pub(super) trace: Trace,
     /// What every configuration says.
     pub(super) members: Vec<StaticMember>,
     /// The authority of certified members.
@@ -129,6 +132,7 @@ impl World {
             nodes: Vec::with_capacity(nodes),
             link: Link::new(nodes, settings.loss, settings.seed),
             referee: Referee::new(nodes),
+            model: DecisionModel::default(),
             settings,
             queue: BinaryHeap::new(),
             serial: 0,
@@ -293,7 +297,7 @@ impl World {
         let (base, now) = (self.base, self.now);
         let node = &mut self.nodes[to];
         if node.stalled_until.is_some() {
-            node.keep(from, bytes);
+            node.enqueue(from, bytes);
             return Ok(());
         }
         let clock = node.clock(base, now);
@@ -335,22 +339,37 @@ impl World {
 
     /// Takes everything out of a state machine, and sets its next wake-up.
     pub(super) fn drain(&mut self, index: usize) -> Result<(), Box<Violation>> {
-        while let Some(event) = self.nodes[index].engine_mut().and_then(Gossip::poll_event) {
-            self.trace.push(self.now, Line::Event(index, event.clone()));
-            self.judge(|referee, scene| referee.event(index, &event, scene))?;
+        let node = &self.nodes[index];
+        let deadline = node.director.as_ref().and_then(Director::poll_timeout);
+        let is_due = deadline.is_some_and(|deadline| deadline <= node.clock(self.base, self.now));
+        // As in the daemon, what an answer says about this host is in force before the answer leaves.
+        if self.take_events(index)? || is_due {
+            self.decide(index)?;
+            self.take_events(index)?;
         }
         while let Some(Transmit { to, bytes, .. }) = self.nodes[index].engine_mut().and_then(Gossip::poll_transmit) {
             self.judge(|referee, _| referee.datagram(index, bytes.len()))?;
             self.carry(index, to, bytes);
         }
         let node = &self.nodes[index];
-        let Some(due) = node.engine().and_then(Gossip::poll_timeout) else { return Ok(()) };
+        let Some(due) = node.poll_timeout() else { return Ok(()) };
         let at = due.saturating_duration_since(self.base + node.ahead).max(self.now);
         if node.wake.is_none_or(|wake| at < wake) {
             self.nodes[index].wake = Some(at);
             self.schedule(at, What::Wake(index));
         }
         Ok(())
+    }
+
+    /// Shows a host's events to the referee; returns whether there were any.
+    fn take_events(&mut self, index: usize) -> Result<bool, Box<Violation>> {
+        let mut has_events = false;
+        while let Some(event) = self.nodes[index].engine_mut().and_then(Gossip::poll_event) {
+            self.trace.push(self.now, Line::Event(index, event.clone()));
+            self.judge(|referee, scene| referee.event(index, &event, scene))?;
+            has_events = true;
+        }
+        Ok(has_events)
     }
 
     fn carry(&mut self, from: usize, address: SocketAddr, mut bytes: Vec<u8>) {
@@ -460,7 +479,7 @@ impl World {
         self.referee.started(index, &engine).map_err(|broken| self.violation(broken))?;
         self.nodes[index].role = Role::Honest(Box::new(engine));
         self.nodes[index].wake = None;
-        self.drain(index)
+        if self.nodes[index].config.is_some() { self.configure(index, |_| ()) } else { self.drain(index) }
     }
 
     fn crash(&mut self, index: usize, damage: Damage) {
@@ -469,6 +488,7 @@ impl World {
             return;
         }
         node.role = Role::Dead;
+        node.director = None;
         node.disk.crash(damage);
         node.stalled_until = None;
         node.take_inbox();

@@ -7,6 +7,7 @@ use rand_core::SeedableRng as _;
 
 use super::Request;
 use crate::sim::calm::{LONGEST, QUIET_RATE};
+use crate::sim::errors::EQUIVOCATION;
 use crate::sim::fault::{Fault, Swarm};
 use crate::sim::outcome::{Outcome, Row};
 use crate::sim::referee::Violation;
@@ -17,6 +18,9 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     let swarm = Swarm::draw(&mut rng);
     let mut world = World::new(request.settings(Start::Introduced, swarm.liars))?;
     world.referee.is_strict = true;
+    if swarm.liars > 0 {
+        world.referee.expect_error(EQUIVOCATION);
+    }
     let honest = request.nodes - swarm.liars;
     let length = request.length(10.0);
     swarm.spoil(&mut world.link, request.loss.max(0.1), &mut rng);

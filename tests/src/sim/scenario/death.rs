@@ -8,6 +8,7 @@ use rand_core::SeedableRng as _;
 use super::Request;
 use crate::sim::cast;
 use crate::sim::disk::Damage;
+use crate::sim::errors::EQUIVOCATION;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
@@ -17,6 +18,7 @@ use crate::sim::world::{Start, World};
 
 pub(super) fn run_false(request: &Request) -> Result<Outcome, Box<Violation>> {
     let mut world = World::new(request.settings(Start::Introduced, 1))?;
+    world.referee.expect_error(EQUIVOCATION);
     // The last host is the liar; the one before it sees host 0 only.
     let rows = watch_for_false(&mut world, request.length(10.0))?;
     Ok(request.outcome("false-deaths", &world, rows))

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{Request, death, healing, quiet, spreading};
+use crate::sim::errors::EQUIVOCATION;
 use crate::sim::outcome::{Outcome, Row};
 use crate::sim::referee::Violation;
 use crate::sim::world::{Start, World};
@@ -24,6 +25,7 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     add("convergence, 10 %", spreading::measure(&mut world, runs)?);
     add("true death, 10 %", death::measure(&mut world, (runs / 4).max(1))?);
     add("partition, 10 %", healing::measure(&mut world, (runs / 20).max(1))?);
+    world.referee.expect_error(EQUIVOCATION);
     world.let_liars_lie(true);
     add("liar and half-connected host, 10 %", death::watch_for_false(&mut world, request.length(1.0))?);
     world.let_liars_lie(false);

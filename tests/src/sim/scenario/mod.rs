@@ -8,6 +8,7 @@ use super::world::{Members, Settings, Start, World};
 
 mod chaos;
 mod death;
+mod deciding;
 mod figures;
 mod healing;
 mod quiet;
@@ -69,7 +70,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 11] = [
+pub const SCENARIOS: [Scenario; 14] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -95,6 +96,21 @@ pub const SCENARIOS: [Scenario; 11] = [
         name: "services",
         about: "a hundred instances on every host, all at once; then how long until all hosts know of a change",
         run: serving::run,
+    },
+    Scenario {
+        name: "encapsulation",
+        about: "hosts change their encapsulation and trusted underlay during partitions: both ends of every pair must agree",
+        run: deciding::run_encapsulation,
+    },
+    Scenario {
+        name: "contested-key",
+        about: "a member publishes another's WireGuard key during a partition: every host must end with one holder",
+        run: deciding::run_contested_key,
+    },
+    Scenario {
+        name: "catalogue",
+        about: "both sides of a partition change instances and definitions: all hosts must end with the same catalogue",
+        run: deciding::run_catalogue,
     },
     Scenario { name: "idle", about: "nothing happens: what each host sends", run: quiet::run },
     Scenario { name: "cold-start", about: "all hosts start for the first time within 10 s", run: starting::run_cold },

@@ -7,6 +7,7 @@ use rand_core::SeedableRng as _;
 
 use super::Request;
 use crate::sim::cast;
+use crate::sim::errors::REVOKED;
 use crate::sim::fault::Fault;
 use crate::sim::link::below;
 use crate::sim::outcome::{Outcome, Row, percentile};
@@ -22,6 +23,7 @@ const LONGEST: Duration = Duration::from_secs(30);
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     let settings = Settings { members: Members::Certified, ..request.settings(Start::Introduced, 0) };
     let mut world = World::new(settings)?;
+    world.referee.expect_error(REVOKED);
     world.run_for(Duration::from_secs(5))?;
     // The control: before, every host gives every other its subnet.
     world.require_equal_tables()?;

@@ -19,8 +19,8 @@ use crate::sim::world::{Start, World};
 const EACH: usize = 100;
 /// How long a change may take until every host knows it, for 99 of 100 changes.
 const CHANGE: f64 = 5.0;
-/// For what does not come.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// How long to wait for a change that does not arrive.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The instances of a host, another one of double weight from turn to turn.
 fn instances(host: usize, turn: usize) -> BTreeMap<String, Instance> {
@@ -54,17 +54,17 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         publish(&mut world, host, 0)?;
     }
     let step = Duration::from_millis(50);
-    let all = world.run_to(PATIENCE, step, World::same_records)?;
+    let all = world.run_to(TIMEOUT, step, World::same_records)?;
     let mut rng = ChaCha8Rng::seed_from_u64(request.seed ^ 2);
     let mut took = Vec::new();
     for turn in 1..=request.runs(100) {
         let origin = below(&mut rng, request.nodes);
         publish(&mut world, origin, turn)?;
-        took.push(world.run_to(PATIENCE, step, World::same_records)?.unwrap_or(PATIENCE));
+        took.push(world.run_to(TIMEOUT, step, World::same_records)?.unwrap_or(TIMEOUT));
     }
     let rows = vec![
         Row::shown("instances", (request.nodes * EACH) as f64, ""),
-        Row::limited("all registered at once, known to all", all.unwrap_or(PATIENCE).as_secs_f64(), "s", 60.0),
+        Row::limited("all registered at once, known to all", all.unwrap_or(TIMEOUT).as_secs_f64(), "s", 60.0),
         Row::shown("changes", took.len() as f64, ""),
         Row::shown("known to all, p50", percentile(&took, 50.0), "s"),
         Row::limited("known to all, p99", percentile(&took, 99.0), "s", CHANGE),
