@@ -3,7 +3,6 @@
 
 mod endpoints;
 mod journal;
-pub(crate) mod key_holders;
 mod labels;
 mod membership;
 mod names;

@@ -24,6 +24,7 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::identities::{HostIdentities, Identities};
 use overlay_routing::networks::{Announcement, Networks};
 use overlay_routing::ownership::Owner;
+use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;
 use overlay_wire::gossip::{NetworkEntry, PlainStatus};
@@ -31,7 +32,6 @@ use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use crate::director::DirectorParts;
-use crate::director::key_holders::KeyHolders;
 use crate::gossip_view::announced_in_use;
 use crate::host_facts::host_address;
 use crate::peer_table::PeerTable;
@@ -73,10 +73,14 @@ pub(crate) fn rebuild(
     members: &[MemberInput<'_>],
     known: Known<'_>,
 ) -> Rebuilt {
+    let has_kernel_tunnels = !parts.host_facts.kernel_tunnels.is_empty();
+    let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
+    let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = Builder {
         parts,
         config,
-        holders: KeyHolders::new(parts, config, members),
+        holders: key_holders(&parts.peer_table, config, members),
+        plain_rules: PlainRules::new(underlay, validated_sources.map(|source| source.ip())),
         paths: HashMap::new(),
         infos: HashMap::new(),
         by_source: HashMap::new(),
@@ -87,9 +91,8 @@ pub(crate) fn rebuild(
         may_redirect: config.overlay.offload && config.may_send_plain() && !has_ipsec_policies(),
         untested: sending_where_untested(&parts.peer_table, members),
     };
-    let shared_sources = duplicate_sources(members);
     for member in members {
-        builder.member(member, &shared_sources);
+        builder.member(member);
     }
     for (place, foreign) in config.peers.iter().enumerate() {
         builder.foreign(place as u32, foreign);
@@ -110,14 +113,14 @@ pub struct Known<'a> {
     pub services: &'a Catalogue,
 }
 
-/// Underlay addresses from which more than one member answers: plain packets from them cannot be told apart.
-fn duplicate_sources(members: &[MemberInput<'_>]) -> Vec<IpAddr> {
-    let mut seen: Vec<IpAddr> =
-        members.iter().filter_map(|member| member.view.validated_source).map(|source| source.ip()).collect();
-    seen.sort_unstable();
-    let mut twice: Vec<IpAddr> = seen.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-    twice.dedup();
-    twice
+/// Decides who holds each WireGuard key, given the tunnels that exist now.
+fn key_holders<'a>(peer_table: &PeerTable, config: &'a Config, members: &[MemberInput<'a>]) -> KeyHolders<'a> {
+    let foreign = config.peers.iter().filter_map(|peer| match &peer.kind {
+        ForeignKind::Wireguard { public_key, .. } => Some((peer.name.as_str(), public_key.0)),
+        ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,
+    });
+    let tunnel_key = |host| peer_table.find_peer(&PeerKind::Member(host)).and_then(|peer| peer.state.lock().public_key);
+    KeyHolders::new(foreign, members.iter().map(|member| (member.view, tunnel_key(member.view.host))))
 }
 
 /// Runs are spoiled by this host's kernel or card, so paths that were not probed go by the majority of those that were. One member
@@ -133,6 +136,7 @@ struct Builder<'a> {
     parts: &'a DirectorParts,
     config: &'a Config,
     holders: KeyHolders<'a>,
+    plain_rules: PlainRules<'a>,
     paths: HashMap<PeerIndex, PathPeer>,
     infos: HashMap<PeerIndex, PeerInfo>,
     by_source: HashMap<(IpAddr, Encapsulation), PeerIndex>,
@@ -151,46 +155,32 @@ impl Builder<'_> {
         route_to(to, self.config.plumbing.mark_socket).ok()
     }
 
-    fn member(&mut self, input: &MemberInput<'_>, shared_sources: &[IpAddr]) {
+    fn member(&mut self, input: &MemberInput<'_>) {
         let view = input.view;
         let peer = self.parts.peer_table.peer(&PeerKind::Member(view.host), &view.name);
         let endpoint = view.validated_source.or(view.endpoint);
         let route = endpoint.and_then(|endpoint| self.route(endpoint));
         if let Some(record) = &view.host_record {
-            match self.holders.other(&record.wireguard_key, view.host) {
+            match self.holders.other_holder(&record.wireguard_key, view.host) {
                 Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
                 None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
             }
             self.hosts.extend(record.prefixes.iter().map(|prefix| (host_address(prefix), peer.index)));
         }
-        let asked = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
-        let ends = plain_ends(input.source, route, view.validated_source);
-        let (ours, plain_to) = if self.parts.host_facts.kernel_tunnels.is_empty() {
-            judge_plain(self.config, asked, ends, shared_sources)
-        } else {
-            (PlainStatus::Refused, None)
-        };
-        self.plain.insert(view.host, ours);
-        let theirs = asked_for(view.plain);
-        let mine = asked_for(ours);
-        // Both ends must ask for a plain kind, and then the stronger of the two is used.
-        let plain_kind = mine.zip(theirs).map(|(mine, theirs)| mine.max(theirs));
-        // Accepted as soon as both have asked, sent only when the other has heard us ask: so it accepts by then.
-        let heard = view.plain_heard == ours;
-        let (encapsulation, plain) = match (plain_kind, plain_to) {
-            (Some(kind), Some(destination)) if heard => (kind, Some(destination)),
-            _ => (Encapsulation::Wireguard, None),
-        };
+        let wanted = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
+        let negotiation = Negotiation::with_member(view, wanted, route.map(|route| route.source), input.source);
+        let choice = self.plain_rules.choose(&negotiation);
+        self.plain.insert(view.host, choice.status);
+        if let Some(path) = choice.inbound {
+            self.by_source.insert((path.remote, path.encapsulation), peer.index);
+        }
+        let (encapsulation, accepts_plain) = (choice.encapsulation(), choice.inbound.map(|path| path.encapsulation));
+        let plain = choice.outbound.map(|path| plain_destination(path.local, path.remote));
         let gre = GreOptions {
             key: input.gre.map(|(key, _)| key),
             previous_key: input.gre.and_then(|(_, previous)| previous),
             ..GreOptions::default()
         };
-        // What the other end will use once it hears that we accept: the stronger of both, as it computes it too.
-        let accepts_plain = plain_kind.filter(|_| plain_to.is_some());
-        if let (Some(kind), Some(destination)) = (accepts_plain, plain_to) {
-            self.by_source.insert((destination.to.ip(), kind), peer.index);
-        }
         let theirs_mtu = view.host_record.as_ref().map(|record| record.mtu);
         self.owners.insert(Owner::Member(view.host), peer.index);
         let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
@@ -217,13 +207,11 @@ impl Builder<'_> {
         let asked = whereabouts(&peer, endpoint);
         let route = asked.and_then(|endpoint| self.route(endpoint));
         let mut plain = None;
-        if let ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } = &foreign.kind {
-            let local_trusted = route.is_some_and(|route| is_trusted(self.config, route.source));
-            if is_trusted(self.config, *endpoint) && local_trusted && self.parts.host_facts.kernel_tunnels.is_empty() {
-                let source = route.map(|route| route.source);
-                plain = Some(Destination { to: SocketAddr::new(*endpoint, 0), source, tos: 0 });
-                self.by_source.insert((*endpoint, encapsulation), peer.index);
-            }
+        if let ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } = &foreign.kind
+            && let Some(route) = route.filter(|route| self.plain_rules.allows(route.source, *endpoint))
+        {
+            plain = Some(plain_destination(route.source, *endpoint));
+            self.by_source.insert((*endpoint, encapsulation), peer.index);
         }
         let accepts_plain = plain.map(|_| encapsulation);
         self.owners.insert(Owner::Foreign(place), peer.index);
@@ -493,45 +481,9 @@ pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -
     )
 }
 
-fn is_trusted(config: &Config, ip: IpAddr) -> bool {
-    config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(ip))
-}
-
-/// The own address that plain packets to a member leave from, and where they go. The member knows this host by the address that
-/// gossip sends from, which is the kernel's choice unless there is another `source`.
-fn plain_ends(
-    source: Option<IpAddr>,
-    route: Option<UnderlayRoute>,
-    to: Option<SocketAddr>,
-) -> Option<(IpAddr, SocketAddr)> {
-    Some((source.unwrap_or(route?.source), to?))
-}
-
-/// Whether packets between an own address and a member's may be carried in clear, and where to.
-fn judge_plain(
-    config: &Config,
-    asked: Encapsulation,
-    ends: Option<(IpAddr, SocketAddr)>,
-    shared_sources: &[IpAddr],
-) -> (PlainStatus, Option<Destination>) {
-    let wish = match asked {
-        Encapsulation::Wireguard => return (PlainStatus::Refused, None),
-        Encapsulation::Ipip => PlainStatus::Ipip,
-        Encapsulation::Gre => PlainStatus::Gre,
-    };
-    let Some((own, to)) = ends.map(|(own, to)| (own, to.ip())) else { return (PlainStatus::Unknown, None) };
-    if !is_trusted(config, to) || !is_trusted(config, own) || shared_sources.contains(&to) {
-        return (PlainStatus::Refused, None);
-    }
-    (wish, Some(Destination { to: SocketAddr::new(to, 0), source: Some(own), tos: 0 }))
-}
-
-fn asked_for(status: PlainStatus) -> Option<Encapsulation> {
-    match status {
-        PlainStatus::Ipip => Some(Encapsulation::Ipip),
-        PlainStatus::Gre => Some(Encapsulation::Gre),
-        PlainStatus::Unknown | PlainStatus::Refused => None,
-    }
+/// Where plain packets go. They have no port.
+fn plain_destination(local: IpAddr, remote: IpAddr) -> Destination {
+    Destination { to: SocketAddr::new(remote, 0), source: Some(local), tos: 0 }
 }
 
 /// Where a foreign peer is on the underlay, as far as that is known.
@@ -593,23 +545,6 @@ mod tests {
         for (name, place) in [("h1", Some(2)), ("h2", Some(1)), ("h3", None), ("old", None), ("new", Some(4))] {
             assert_eq!(snapshot.named(name), place.map(PeerIndex), "{name}");
         }
-    }
-
-    #[test]
-    fn plain_packets_leave_from_the_address_by_which_the_member_knows_this_host() {
-        let mut config = Config::parse("", "empty").expect("an empty file is one of a host in standby");
-        config.overlay.trusted_underlay = vec!["192.0.2.0/24".parse().expect("a prefix")];
-        let [trusted, other] = [[192, 0, 2, 1], [198, 51, 100, 1]].map(IpAddr::from);
-        let judged = |source: Option<IpAddr>, kernel: IpAddr| {
-            let route = UnderlayRoute { source: kernel, mtu: 1500 };
-            let ends = plain_ends(source, Some(route), Some(SocketAddr::from(([192, 0, 2, 9], 51821))));
-            let (status, way) = judge_plain(&config, Encapsulation::Gre, ends, &[]);
-            (status, way.and_then(|way| way.source))
-        };
-        assert_eq!(judged(Some(trusted), other), (PlainStatus::Gre, Some(trusted)));
-        assert_eq!(judged(Some(other), trusted), (PlainStatus::Refused, None));
-        assert_eq!(judged(None, trusted), (PlainStatus::Gre, Some(trusted)));
-        assert_eq!(judged(None, other), (PlainStatus::Refused, None));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Services: publishing what is registered here, putting it together with what members say, and giving the outcome to the
 //! packet path, to the server of names and to those who watch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -12,11 +12,10 @@ use overlay_control::api::Problem;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
 use overlay_routing::gossip::{DEFINING_RIGHT, DownReason, GossipEvent, MemberView, ungranted_name};
-use overlay_services::catalogue::{Presence, Voice};
-use overlay_services::{Catalogue, keeping};
+use overlay_services::Catalogue;
+use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices};
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_COPIES, FEATURE_ON_FAIL};
-use overlay_wire::gossip::services::{MAX_SKEW, Place, Said, counts_in};
+use overlay_wire::gossip::services::Place;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
 use overlay_wire::service::{Definition, Instance};
@@ -39,15 +38,12 @@ pub(super) const MAX_LOST: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct ServiceDriver {
     tables: TableBuilder,
-    guard: overlay_services::Guard,
-    resting: overlay_services::Resting,
+    assembler: Assembler,
     /// When the catalogue is to be put together anew.
     pub(super) due: Option<Instant>,
     left_out: usize,
     /// Members whose data path was lost.
     pub(super) lost: BTreeSet<HostId>,
-    /// Whether a member's release cannot read what becomes of the connections of failed instances: then nobody is told.
-    is_on_fail_hidden: bool,
 }
 
 impl ServiceDriver {
@@ -111,7 +107,7 @@ impl Director {
         let instances = self.own_instances();
         let all = instances.iter().map(|instance| (instance.id.clone(), instance.clone())).collect();
         let mut left_out = self.gossip.publish_services(&all, now);
-        let (definitions, copies) = self.own_definitions();
+        let (definitions, copies) = self.parts.service_state.registry.definitions();
         left_out += self.gossip.publish_definitions(&place, &definitions, &copies, now);
         if left_out > self.services.left_out {
             let told = format!(
@@ -127,19 +123,49 @@ impl Director {
         Place { zone: services.zone.clone(), region: services.region.clone() }
     }
 
-    /// What this host says services are, as every member can read it, and which of them it keeps for others.
-    fn own_definitions(&self) -> (BTreeMap<String, Said>, BTreeSet<String>) {
-        let (mut definitions, copies) = self.parts.service_state.registry.definitions();
-        if self.services.is_on_fail_hidden {
-            definitions.values_mut().for_each(|said| *said = said.for_all());
-        }
-        (definitions, copies)
-    }
-
     fn own_instances(&self) -> Vec<Instance> {
         let granted = self.gossip.service_patterns(self.parts.host_facts.id);
         let all = self.parts.service_state.registry.published().into_values();
         all.filter(|instance| ungranted_name(granted, &instance.service, &instance.meta).is_none()).collect()
+    }
+
+    /// What this host publishes about services.
+    fn own_services(&self, name: &str) -> HostServices {
+        let (definitions, copies) = self.parts.service_state.registry.definitions();
+        HostServices {
+            name: name.into(),
+            id: self.parts.host_facts.id.to_string().into(),
+            addresses: self.parts.host_facts.addresses.clone(),
+            place: self.own_place(),
+            instances: self.own_instances(),
+            definitions,
+            copies,
+            may_define: self.gossip.may_define_services(self.parts.host_facts.id),
+        }
+    }
+
+    /// What each member publishes about services, and whether this host reaches it.
+    fn member_services(&mut self, members: &[MemberView]) -> Vec<MemberServices> {
+        let heard = self.gossip.services();
+        let one = |member: &MemberView| {
+            let heard = heard.get(&member.host).cloned().unwrap_or_default();
+            let record = member.host_record.as_ref();
+            let host = HostServices {
+                name: member.name.as_str().into(),
+                id: member.host.to_string().into(),
+                addresses: record.map(|record| host_addresses(&record.prefixes)).unwrap_or_default(),
+                place: heard.place.clone(),
+                instances: heard.instances.clone(),
+                definitions: heard.definitions.clone(),
+                copies: heard.copies.clone(),
+                may_define: self.gossip.may_define_services(member.host),
+            };
+            let peer = self.parts.peer_table.find_peer(&PeerKind::Member(member.host));
+            let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
+            let has_left = member.down_reason == Some(DownReason::Left);
+            MemberServices { host, is_reachable: member.state.is_reachable() && !is_cut, has_left }
+        };
+        members.iter().map(one).collect()
     }
 
     /// Puts the catalogue together and puts it in force.
@@ -153,82 +179,25 @@ impl Director {
             .grant
             .store(self.gossip.service_patterns(parts.host_facts.id).map(|text| Arc::new(text.to_owned())));
         let members = self.gossip.members();
-        // Hosts of an earlier release refuse records in which there is more than they know.
-        let all_read = |feature: u64| {
-            let reads = |it: &MemberView| it.host_record.as_ref().is_none_or(|record| record.features & feature != 0);
-            members.iter().filter(|member| member.state.is_reachable()).all(reads)
-        };
-        let is_hidden = !all_read(FEATURE_ON_FAIL);
-        if self.services.is_on_fail_hidden != is_hidden {
-            self.services.is_on_fail_hidden = is_hidden;
-            self.publish_services();
-        }
-        let (definitions, copies) =
-            if parts.service_state.may_define.load(Relaxed) { self.own_definitions() } else { Default::default() };
-        let mut voices = vec![Voice {
-            name: config.node.name.as_str().into(),
-            id: parts.host_facts.id.to_string().into(),
-            addresses: parts.host_facts.addresses.clone(),
-            presence: Presence::Here,
-            place: self.own_place(),
-            instances: self.own_instances(),
-            definitions,
-            copies,
-        }];
-        let heard = self.gossip.services();
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.services.lost.retain(|host| known.contains(host));
-        let is_here = |member: &MemberView| {
-            let peer = parts.peer_table.find_peer(&PeerKind::Member(member.host));
-            let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
-            member.state.is_reachable() && !is_cut
+        let before = parts.service_state.catalogue.load();
+        let input = Input {
+            own: self.own_services(&config.node.name),
+            members: self.member_services(&members),
+            ranges: &config.services.cidr,
+            previous: &before.catalogue,
+            is_settled: self.is_settled(now),
+            unix_ms: unix_ms(),
         };
-        let here: BTreeSet<String> = members.iter().filter(|it| is_here(it)).map(|it| it.name.clone()).collect();
-        let left = members.iter().filter(|it| it.down_reason == Some(DownReason::Left));
-        left.for_each(|it| self.services.guard.handle_left(&it.name));
-        let doubted = self.services.guard.handle_present(here.clone(), now);
-        // A word from a clock that runs ahead would overrule all others for long. It counts when its time has come.
-        let now_ms = unix_ms();
-        for member in &members {
-            let said = heard.get(&member.host).cloned().unwrap_or_default();
-            let presence = match &member.name {
-                name if here.contains(name) => Presence::Here,
-                name if doubted.contains(name) => Presence::Doubted,
-                _ => Presence::Gone,
-            };
-            let waits = said.definitions.values().map(|said| counts_in(said.at_ms, now_ms));
-            if let Some(wait) = waits.filter(|wait| !wait.is_zero()).min() {
-                // This clock may be the wrong one, and be set meanwhile.
-                self.services.wake_at(now + wait.min(MAX_SKEW.duration()));
-            }
-            let definitions = said.definitions.iter().filter(|(_, said)| counts_in(said.at_ms, now_ms).is_zero());
-            let record = member.host_record.as_ref();
-            voices.push(Voice {
-                name: member.name.as_str().into(),
-                id: member.host.to_string().into(),
-                addresses: record.map(|record| host_addresses(&record.prefixes)).unwrap_or_default(),
-                presence,
-                place: said.place.clone(),
-                instances: said.instances.clone(),
-                definitions: definitions.map(|(name, said)| (name.clone(), said.clone())).collect(),
-                copies: said.copies.clone(),
-            });
+        let assembled = self.services.assembler.handle_input(input, now);
+        if !assembled.copy_changes.is_empty() {
+            parts.service_state.registry.keep_copies(assembled.copy_changes);
         }
-        if self.is_settled(now) && all_read(FEATURE_COPIES) {
-            let is_able = |member: &&MemberView| is_here(member) && self.gossip.may_define_services(member.host);
-            let able = members.iter().filter(is_able).map(|member| member.host);
-            let own = parts.service_state.may_define.load(Relaxed).then_some(parts.host_facts.id);
-            let able = able.chain(own).map(|host| host.to_string().into()).collect();
-            let copies = keeping::changes(&voices, &able, unix_ms());
-            if !copies.is_empty() {
-                parts.service_state.registry.keep_copies(copies);
-            }
+        if let Some(deadline) = self.services.assembler.poll_timeout() {
+            self.services.wake_at(deadline);
         }
-        let (before, ranges) = (parts.service_state.catalogue.load(), &config.services.cidr);
-        let resting = &mut self.services.resting;
-        let catalogue = Arc::new(Catalogue::following(&voices, ranges, &before.catalogue, resting, now));
-        let timeouts = [self.services.guard.poll_timeout(), self.services.resting.poll_timeout()];
-        timeouts.into_iter().flatten().for_each(|at| self.services.wake_at(at));
+        let catalogue = Arc::new(assembled.catalogue);
         // One rebuild, at the end: before that the catalogue and its ports are those of the last time, or none at the start.
         let mut must_rebuild = self.balance(&catalogue, &config, now);
         must_rebuild |= parts
@@ -391,6 +360,10 @@ fn has_moved(policy: &PolicySet, before: &Catalogue, now: &Catalogue) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use overlay_services::catalogue::{Presence, Voice};
+    use overlay_wire::gossip::services::Said;
     use overlay_wire::service::Registration;
 
     use super::*;
