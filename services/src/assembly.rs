@@ -12,9 +12,9 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::services::{MAX_SKEW, Place, Said, counts_in};
 use overlay_wire::service::Instance;
 
-use crate::catalogue::{Catalogue, Presence, Resting, Voice};
+use crate::catalogue::{Catalogue, Cooldown, Presence, Voice};
+use crate::copies;
 use crate::guard::Guard;
-use crate::keeping;
 
 /// What one host publishes about services.
 #[derive(Clone, Debug, Default)]
@@ -78,7 +78,7 @@ pub struct Assembled {
 #[derive(Debug, Default)]
 pub struct Assembler {
     guard: Guard,
-    cooldown: Resting,
+    cooldown: Cooldown,
     /// When to check again on definitions that are dated in the future.
     early_deadline: Option<Instant>,
 }
@@ -108,7 +108,7 @@ impl Assembler {
             self.remove_early(&mut host.definitions, unix_ms, now);
             reports.push(host.into_report(presence));
         }
-        let copy_changes = if is_settled { keeping::changes(&reports, &definers, unix_ms) } else { BTreeMap::new() };
+        let copy_changes = if is_settled { copies::changes(&reports, &definers, unix_ms) } else { BTreeMap::new() };
         let catalogue = Catalogue::following(&reports, ranges, previous, &mut self.cooldown, now);
         Assembled { catalogue, copy_changes }
     }

@@ -14,7 +14,7 @@ use overlay_wire::service::{Definition, Health, Instance, ServiceMode, ServicePo
 
 mod vip;
 
-pub use vip::Resting;
+pub(crate) use vip::Cooldown;
 
 /// Whether a host is there, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -165,15 +165,21 @@ impl Catalogue {
 
     /// The same where `before` was in force until `now`: addresses of services that have ended rest for a while.
     #[must_use]
-    pub fn following(reports: &[Voice], ranges: &[Prefix], before: &Self, resting: &mut Resting, now: Instant) -> Self {
-        Self::merge(reports, ranges, before, |services| resting.handle_services(&before.services, services, now))
+    pub(crate) fn following(
+        reports: &[Voice],
+        ranges: &[Prefix],
+        before: &Self,
+        cooldown: &mut Cooldown,
+        now: Instant,
+    ) -> Self {
+        Self::merge(reports, ranges, before, |services| cooldown.handle_services(&before.services, services, now))
     }
 
     fn merge(
         reports: &[Voice],
         ranges: &[Prefix],
         before: &Self,
-        resting: impl FnOnce(&BTreeMap<Arc<str>, Service>) -> BTreeSet<IpAddr>,
+        cooldown: impl FnOnce(&BTreeMap<Arc<str>, Service>) -> BTreeSet<IpAddr>,
     ) -> Self {
         let mut nodes = BTreeMap::new();
         let mut versions: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
@@ -215,8 +221,8 @@ impl Catalogue {
             let service = Service::new(name, Definition::default(), None, Vec::new(), Some(members));
             services.insert(Arc::clone(&service.name), service);
         }
-        let resting = resting(&services);
-        vip::assign(&mut services, ranges, &resting);
+        let cooldown = cooldown(&services);
+        vip::assign(&mut services, ranges, &cooldown);
         let services = services.into_iter().map(|(name, service)| {
             let service = shared(before.services.get(&name), service);
             (name, service)

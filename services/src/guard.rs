@@ -13,7 +13,7 @@ const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Remembers who was there.
 #[derive(Debug, Default)]
-pub struct Guard {
+pub(crate) struct Guard {
     here: BTreeSet<String>,
     /// Who vanished lately, and when.
     lost: Vec<(String, Instant)>,
@@ -23,7 +23,7 @@ pub struct Guard {
 
 impl Guard {
     /// Takes which peers answer now, and returns those of the others that are doubted rather than gone.
-    pub fn handle_present(&mut self, here: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
+    pub(crate) fn handle_present(&mut self, here: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.lost.retain(|(name, at)| !here.contains(name) && now.saturating_duration_since(*at) < WINDOW);
         self.doubted.retain(|name, until| !here.contains(name) && *until > now);
         self.lost.extend(self.here.difference(&here).map(|name| (name.clone(), now)));
@@ -40,7 +40,7 @@ impl Guard {
     }
 
     /// Takes that a peer said that it leaves: it is not missed.
-    pub fn handle_left(&mut self, name: &str) {
+    pub(crate) fn handle_left(&mut self, name: &str) {
         self.here.remove(name);
         self.lost.retain(|(lost, _)| lost != name);
         self.doubted.remove(name);
@@ -48,7 +48,7 @@ impl Guard {
 
     /// When the first of those that are doubted is given up.
     #[must_use]
-    pub fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.doubted.values().min().copied()
     }
 }

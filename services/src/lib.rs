@@ -12,11 +12,11 @@ mod answer;
 pub mod assembly;
 pub mod catalogue;
 pub mod consul;
+mod copies;
 pub mod eureka;
 mod forward;
 mod guard;
 pub mod health;
-pub mod keeping;
 pub mod locality;
 mod networks;
 pub mod prometheus;
@@ -28,11 +28,10 @@ mod zone;
 
 pub use addresses::Addresses;
 pub use answer::{Answered, Asker, MAX_TCP_BYTES, Transport, answer, failure};
-pub use catalogue::{Catalogue, Resting};
+pub use catalogue::Catalogue;
 pub use forward::{
     NAME_BITS_BYTES, Question, as_asked, essence, is_answer, is_spelled_alike, question, with_case, with_id,
 };
-pub use guard::Guard;
 pub use service_names::{Record, Target};
 pub use watch::{Part, Watched};
 pub use zone::{Found, Zone, ZoneError};

@@ -27,9 +27,9 @@ const MAX_IN_COOLDOWN: usize = 4096;
 /// Each host remembers them by itself. One that started since a service ended does not know of it, and may have another address for one
 /// whose name leads to the same, until the time is over. That one moves then: where it stayed, hosts would differ for good.
 #[derive(Debug, Default)]
-pub struct Resting(BTreeMap<Arc<str>, (Vec<IpAddr>, Instant)>);
+pub(crate) struct Cooldown(BTreeMap<Arc<str>, (Vec<IpAddr>, Instant)>);
 
-impl Resting {
+impl Cooldown {
     /// Takes which services there were and which there are; the addresses that rest now.
     pub(crate) fn handle_services(
         &mut self,
@@ -48,7 +48,7 @@ impl Resting {
 
     /// When the next one has rested.
     #[must_use]
-    pub fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.0.values().map(|(_, until)| *until).min()
     }
 }
@@ -56,7 +56,7 @@ impl Resting {
 /// Gives services their addresses: first what definitions ask for, then by name. Where two want one address, the one that
 /// was defined earlier has it; one that nobody defined comes after those. An address outside the ranges leads nowhere: it was
 /// asked for when they were others. One that rests is given to who asks for it, and where no other is left.
-pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefix], resting: &BTreeSet<IpAddr>) {
+pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefix], cooldown: &BTreeSet<IpAddr>) {
     let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
     let mut order: Vec<(bool, u64, Arc<str>)> = services
         .values()
@@ -73,7 +73,7 @@ pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefi
         let asked = service.definition.vip.iter().copied().filter(is_inside);
         let asked: Vec<IpAddr> = asked.filter(|ip| taken.insert(*ip)).collect();
         let missing = ranges.iter().filter(|range| !asked.iter().any(|ip| ip.is_ipv4() == range.is_ipv4()));
-        let found: Vec<IpAddr> = missing.filter_map(|range| free(&name, range, &mut taken, resting)).collect();
+        let found: Vec<IpAddr> = missing.filter_map(|range| free(&name, range, &mut taken, cooldown)).collect();
         service.vips = asked.into_iter().chain(found).collect();
         service.vips.sort_unstable();
     }
@@ -103,24 +103,24 @@ impl Catalogue {
 }
 
 /// The first free address from where the name's hash says.
-fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, resting: &BTreeSet<IpAddr>) -> Option<IpAddr> {
+fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, cooldown: &BTreeSet<IpAddr>) -> Option<IpAddr> {
     let bits = u32::from(if range.is_ipv4() { 32 - range.len() } else { 128 - range.len() });
     // The last address of an IPv4 network is its broadcast address.
     let size = (1u128.checked_shl(bits).unwrap_or(u128::MAX)).checked_sub(RESERVED + 1).filter(|size| *size > 0)?;
     let mut hasher = SipHasher13::new();
     hasher.write(name.as_bytes());
     let start = u128::from(hasher.finish()) % size;
-    let tries = size.min((taken.len() + resting.len()) as u128 + 1);
+    let tries = size.min((taken.len() + cooldown.len()) as u128 + 1);
     let addresses = (0..tries).filter_map(|step| range.nth(RESERVED + (start + step) % size));
     let mut free = addresses.filter(|address| !taken.contains(address));
-    let found = free.clone().find(|address| !resting.contains(address)).or_else(|| free.next())?;
+    let found = free.clone().find(|address| !cooldown.contains(address)).or_else(|| free.next())?;
     taken.insert(found);
     Some(found)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Resting;
+    use super::Cooldown;
     use crate::catalogue::tests::{instance, report};
     use crate::catalogue::{Catalogue, Voice};
     use overlay_wire::Prefix;
@@ -167,12 +167,12 @@ mod tests {
     #[test]
     fn address_of_a_service_that_has_ended_rests_before_another_has_it() {
         let ranges: [Prefix; 1] = ["10.96.0.0/28".parse().unwrap()];
-        let (mut resting, start) = (Resting::default(), Instant::now());
+        let (mut cooldown, start) = (Cooldown::default(), Instant::now());
         let mut last = Catalogue::default();
         let mut vips = |names: &[&str], seconds: u64| {
             let instances = names.iter().map(|name| instance(name, "10.42.1.4", 80, Health::Passing)).collect();
             let now = start + Duration::from_secs(seconds);
-            last = Catalogue::following(&[report("a", instances)], &ranges, &last, &mut resting, now);
+            last = Catalogue::following(&[report("a", instances)], &ranges, &last, &mut cooldown, now);
             last.services.values().map(|service| service.vips[0]).collect::<Vec<_>>()
         };
         let home = |name: &str| {
@@ -195,11 +195,11 @@ mod tests {
     #[test]
     fn addresses_that_rest_are_given_before_there_is_none() {
         let ranges: [Prefix; 1] = ["10.96.0.0/29".parse().unwrap()];
-        let (mut resting, now) = (Resting::default(), Instant::now());
+        let (mut cooldown, now) = (Cooldown::default(), Instant::now());
         let mut last = Catalogue::default();
         for round in 0..3 {
             let instances = (0..3).map(|n| instance(&format!("r{round}-{n}"), "10.42.1.4", 80, Health::Passing));
-            last = Catalogue::following(&[report("a", instances.collect())], &ranges, &last, &mut resting, now);
+            last = Catalogue::following(&[report("a", instances.collect())], &ranges, &last, &mut cooldown, now);
             assert!(last.services.values().all(|service| service.vips.len() == 1), "{round}");
         }
     }

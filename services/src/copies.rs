@@ -13,14 +13,14 @@ use siphasher::sip::SipHasher13;
 use crate::catalogue::{Presence, Voice};
 
 /// Hosts that say what a service is, the one where somebody did among them.
-pub const HOLDERS: usize = 3;
+const HOLDERS: usize = 3;
 /// How long the removal of a service is remembered at least, in milliseconds. A host that is away for longer may bring the service back.
-pub const ENDED_MS: u64 = 24 * 3600 * 1000;
+const ENDED_MS: u64 = 24 * 3600 * 1000;
 
 /// What this host has to change in what it publishes: by service, the copy that it stores from now on, or `None` for a definition that
 /// it removes. The first report is its own. `definers` are the identities of the hosts that are present and may define services.
 #[must_use]
-pub fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: u64) -> BTreeMap<String, Option<Said>> {
+pub(crate) fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: u64) -> BTreeMap<String, Option<Said>> {
     let Some((here, others)) = reports.split_first() else { return BTreeMap::new() };
     if !definers.contains(&here.id) {
         return here.copies.iter().map(|name| (name.clone(), None)).collect();
