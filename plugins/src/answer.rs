@@ -1,4 +1,4 @@
-//! The outcome of one call of a plugin that is a short-lived program.
+//! The outcome of one call to a short-lived plugin.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Writes it to standard output; the program's exit code.
+    /// Writes the answer to standard output and returns the program's exit code.
     #[must_use]
     pub fn print(&self) -> ExitCode {
         let written = self.text.is_empty() || writeln!(io::stdout(), "{}", self.text).is_ok();

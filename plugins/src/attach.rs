@@ -1,9 +1,9 @@
 //! Configures the container's end of a link inside its network namespace.
 //!
-//! The daemon made the link pair and the host side. Here the other end is moved into the namespace and named by one `ip`,
-//! and given its addresses and routes by another. A thread enters the namespace for that, because starting programs is what an
-//! attachment's time would go to. Any failure is reported
-//! with the command and what it said; the caller then aborts the lease, which removes the pair.
+//! The daemon has already created the veth pair and configured the host's end. Here one run of `ip` moves the other end
+//! into the namespace and names it, and a second run adds its addresses and routes. A thread enters the namespace to do
+//! this, because starting programs would otherwise take up most of an attachment's time. A failure is reported with the
+//! command and its output; the caller then aborts the lease, which removes the pair.
 
 mod sharing;
 mod turn;
@@ -24,16 +24,16 @@ pub(crate) use sharing::Company;
 pub use sharing::{Looking, Sharing};
 pub use turn::Turn;
 
-/// Priority of the rules inside containers; any before that of the main table does.
+/// The priority of routing rules inside containers. Any value ahead of the main table's rule would do.
 const RULE_PRIORITY: u32 = 4242;
 
-/// Where locks and the claims of links are kept, for root alone. They end with the boot, as containers do.
+/// The root-only directory for locks and the claims of links. Like containers, they do not survive a reboot.
 pub(crate) const RUN_DIRECTORY: &str = "/run/overlay-cni";
 
 /// Where `ip netns` keeps named namespaces.
 const NAMED: &str = "/run/netns";
 
-/// A network namespace, by the file that stands for it.
+/// A network namespace, identified by its file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namespace(PathBuf);
 
@@ -56,20 +56,20 @@ impl Namespace {
         &self.0
     }
 
-    /// Whether a name or path stands for this very namespace.
+    /// Whether a name or path refers to this namespace.
     #[must_use]
     pub fn is(&self, text: &str) -> bool {
         let identity = |path: &Path| std::fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
         identity(&self.0).is_some_and(|own| identity(&Self::named(text).0) == Some(own))
     }
 
-    /// Those of the host's endpoints that are in this namespace.
+    /// Keeps only the endpoints that are in this namespace.
     pub(crate) fn links(&self, mut endpoints: Vec<EndpointInfo>) -> Vec<EndpointInfo> {
         endpoints.retain(|one| self.is(&one.netns));
         endpoints
     }
 
-    /// Whether it has no interface but the loopback device, or is gone.
+    /// Whether the namespace is gone or has only the loopback device.
     pub(crate) fn is_bare(&self) -> bool {
         // Two lines of headings come first.
         let is_bare =
@@ -77,7 +77,7 @@ impl Namespace {
         self.enter(is_bare).unwrap_or(true)
     }
 
-    /// Does some work on a thread inside the namespace. Programs that it starts are inside too.
+    /// Runs `work` on a thread inside the namespace. Any program that it starts runs inside too.
     pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
         let file = std::fs::File::open(&self.0)?;
         std::thread::scope(|scope| {
@@ -89,10 +89,10 @@ impl Namespace {
         })
     }
 
-    /// Checks that the file is there, so that nothing is begun for a mistyped name.
+    /// Checks that the namespace's file exists, so that a mistyped name fails before any work starts.
     ///
     /// # Errors
-    /// When it is not there.
+    /// When the file does not exist.
     pub fn check(&self) -> Result<(), ApiError> {
         std::fs::metadata(&self.0).map(drop).map_err(|error| {
             ApiError::new(
@@ -105,7 +105,7 @@ impl Namespace {
     }
 }
 
-/// The endpoint that a lease is about to become; the caller knows its namespace, owner and labels.
+/// Describes the endpoint that a lease is about to become. The caller fills in its namespace, owner and labels.
 pub(crate) fn endpoint_of(lease: &EndpointLease) -> EndpointInfo {
     EndpointInfo {
         name: lease.name.clone(),
@@ -126,11 +126,11 @@ pub fn base_name(text: &str) -> String {
     text.rsplit('/').next().unwrap_or(text).to_owned()
 }
 
-/// Moves the link's end into the namespace and configures it, with the given hardware address if there is one. Commands run
-/// in order.
+/// Moves the container's end of the link into the namespace and configures it, using the given hardware address if
+/// there is one. Commands run in order.
 ///
 /// # Errors
-/// The first command that fails ends it.
+/// Stops at the first command that fails.
 pub fn configure(
     namespace: &Namespace,
     lease: &EndpointLease,
@@ -156,7 +156,7 @@ pub fn configure(
     inside.map_err(|error| failure(&format!("setns {path}"), error.to_string()))?
 }
 
-/// The interface that is in the way of a new one, and a name that is free.
+/// The error for an interface name that is already taken, with a free name to use instead.
 fn name_taken(namespace: &Namespace, name: &str) -> ApiError {
     let listed = namespace.enter(|| Command::new("ip").args(["-o", "link", "show"]).output()).flatten();
     let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
@@ -170,7 +170,7 @@ fn name_taken(namespace: &Namespace, name: &str) -> ApiError {
     )
 }
 
-/// Removes the pair by its host end when the daemon could not be asked to; a missing link is fine.
+/// Removes the veth pair through its host end, for when the daemon could not be asked to. A missing link is fine.
 pub fn remove_link(lease: &EndpointLease) {
     let _ = Command::new("ip")
         .args(["link", "delete", "dev", &lease.host_interface])
@@ -179,7 +179,7 @@ pub fn remove_link(lease: &EndpointLease) {
         .status();
 }
 
-/// What `ip` is told inside the namespace.
+/// The `ip` commands to run inside the namespace.
 fn commands(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<String> {
     let name = lease.interface.as_str();
     let mut commands = Vec::new();
@@ -197,18 +197,19 @@ fn commands(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<
     commands
 }
 
-/// The table of a link by which answers leave, in a namespace with more than one way out.
+/// The routing table that sends replies out through a link, in a namespace with more than one default route.
 fn own_table(host_interface: &str) -> u32 {
     let digits = host_interface.get(host_interface.len().saturating_sub(7)..).unwrap_or_default();
     0x1000_0000 | u32::from_str_radix(digits, 16).unwrap_or_default()
 }
 
-/// Takes the rules of a link out, of one family, also those of an earlier link of the same endpoint.
+/// The command that removes a link's rules in one family, including any left by an earlier link of the same endpoint.
 fn without_rules(family: &str, table: u32) -> String {
     format!("while ip {family} rule del table {table} 2>/dev/null; do :; done")
 }
 
-/// The commands that have packets from each link's addresses ask its own table. `ip` takes no family within a batch.
+/// The commands that route packets from each link's addresses through that link's own table. `ip` does not accept a
+/// family within a batch.
 fn rules(sharing: &Sharing) -> Vec<String> {
     let asks = |&(address, table): &(IpAddr, u32)| {
         let family = if address.is_ipv4() { "-4" } else { "-6" };
@@ -218,9 +219,10 @@ fn rules(sharing: &Sharing) -> Vec<String> {
     sharing.sources.iter().flat_map(asks).collect()
 }
 
-/// Removes what a link that is gone has left in its namespace; a namespace that is gone too is fine. Its routes went with it.
+/// Cleans up what a removed link left in its namespace; its routes disappeared with it. A missing namespace is fine.
 ///
-/// If one of the `known` endpoints is now the only way out in a family, it loses its rule too and uses the main table again.
+/// If one of the `known` endpoints now has the only default route in a family, its rule is removed too and it uses the
+/// main table again.
 pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
     let namespace = Namespace::named(&endpoint.netns);
     let table = own_table(&endpoint.host_interface);
@@ -248,7 +250,7 @@ fn failure(command: &str, why: String) -> ApiError {
     )
 }
 
-/// What a program said, in one line.
+/// A program's output, as one line.
 fn said(output: &Output) -> String {
     let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
     if said.is_empty() { output.status.to_string() } else { said }
@@ -265,7 +267,7 @@ fn run(command: &[&str]) -> Result<(), ApiError> {
     if output.status.success() { Ok(()) } else { Err(failure(&text, said(&output))) }
 }
 
-/// Runs a program such as `ip -batch -` and hands it its lines.
+/// Runs a program such as `ip -batch -` and feeds it the lines.
 fn batch(program: &[&str], lines: &[String]) -> Result<(), ApiError> {
     let not_run = |error: std::io::Error| failure(&program.join(" "), format!("{}: {error}", program[0]));
     let mut child = Command::new(program[0])

@@ -1,4 +1,4 @@
-//! Putting the CNI plugin where engines look for it, and taking it away again.
+//! Installs the CNI plugin where engines look for it, and uninstalls it.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -14,7 +14,7 @@ pub const PLUGIN: &str = "overlay-cni";
 pub const BIN_DIR: &str = "/opt/cni/bin";
 /// Where every engine looks for networks.
 pub const CONF_DIR: &str = "/etc/cni/net.d";
-/// Where containerd is told to look for plugins elsewhere, as by Debian's package.
+/// containerd's configuration, which may name another plugin directory, as Debian's package does.
 pub const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 
 /// Where engines of this host look for plugins: [`BIN_DIR`], and what containerd's configuration names.
@@ -42,9 +42,9 @@ pub struct CniInstall {
     pub program: PathBuf,
     /// The network's name, part of the file name too.
     pub network: String,
-    /// Where plugins lie; the program is linked in each.
+    /// The plugin directories; the program is linked into each.
     pub bin_dirs: Vec<PathBuf>,
-    /// Where network configurations lie.
+    /// The directory of network configurations.
     pub conf_dir: PathBuf,
     /// The daemon's control socket, where it is not the usual one.
     pub socket: Option<PathBuf>,
@@ -81,15 +81,15 @@ impl CniInstall {
         serde_json::to_string_pretty(&list).unwrap_or_default() + "\n"
     }
 
-    /// Links the program and writes the configuration; again is fine. What changed, a line each.
+    /// Links the program and writes the configuration. Safe to repeat. Returns one line per change.
     ///
     /// # Errors
-    /// When something else lies at one of the two paths, or a file cannot be written.
+    /// When something else is already at one of the two paths, or a file cannot be written.
     pub fn install(&self) -> Result<Vec<String>, ApiError> {
         check_network(&self.network)?;
         check_program(&self.program, PLUGIN)?;
         let file = self.file();
-        // All are looked at before one is touched.
+        // Check every path before changing any.
         let mut missing = Vec::new();
         for link in self.links() {
             match fs::read_link(&link) {
@@ -120,8 +120,8 @@ impl CniInstall {
         Ok(changes)
     }
 
-    /// Networks that pods get instead of the installed one, with what to do, a line each: containerd and CRI-O take the first
-    /// file by name.
+    /// Returns a line of advice for each network that pods would get instead of the installed one. containerd and CRI-O
+    /// use the first file by name.
     #[must_use]
     pub fn networks_before(&self) -> Vec<String> {
         // As libcni lists them.
@@ -150,10 +150,10 @@ impl CniInstall {
         told.collect()
     }
 
-    /// Removes what [`Self::install`] made and nothing else; again is fine. What changed, a line each.
+    /// Removes what [`Self::install`] created and nothing else. Safe to repeat. Returns one line per change.
     ///
     /// # Errors
-    /// When something else lies at one of the two paths, or a file cannot be removed.
+    /// When something else is at one of the two paths, or a file cannot be removed.
     pub fn remove(&self) -> Result<Vec<String>, ApiError> {
         check_network(&self.network)?;
         let file = self.file();
@@ -193,7 +193,7 @@ fn check_network(name: &str) -> Result<(), ApiError> {
     Err(ApiError::new(Code::Invalid, format!("{name:?} is no network name"), why, "choose another with --name"))
 }
 
-/// Refuses to link a program that is not there.
+/// Refuses to link to a program that does not exist.
 pub(crate) fn check_program(program: &Path, name: &str) -> Result<(), ApiError> {
     if program.is_file() {
         return Ok(());
@@ -202,7 +202,7 @@ pub(crate) fn check_program(program: &Path, name: &str) -> Result<(), ApiError> 
     Err(ApiError::new(Code::NotFound, format!("the program {name} is missing"), why, "install the package again"))
 }
 
-/// The text of a file; empty where it is no text.
+/// Reads a file if it exists. Content that is not text reads as empty.
 pub(crate) fn read_if_there(path: &Path) -> Result<Option<String>, ApiError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -212,7 +212,7 @@ pub(crate) fn read_if_there(path: &Path) -> Result<Option<String>, ApiError> {
     }
 }
 
-/// Writes a file so that a reader sees the old or the new one, whole.
+/// Replaces a file atomically, so that a reader sees either the old content or the new.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     // Engines read `.conf`, `.conflist` and `.json` only.
     let temporary = path.with_extension("new");

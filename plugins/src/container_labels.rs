@@ -1,4 +1,4 @@
-//! The labels that a container was run with, as Docker and podman have them: which of them count, and which rules may name.
+//! Selects which of a Docker or podman container's labels count, and which of those rules can match.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,19 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES};
 use overlay_wire::policy::is_label;
 
-/// An option of a network or link that begins with this gives a label: `overlay.label.role=web`.
+/// A network or link option with this prefix sets a label, as in `overlay.label.role=web`.
 pub(crate) const OPTION: &str = "overlay.label.";
-/// Labels that begin so are an engine's own, or ours and no words for rules.
+/// Labels with these prefixes belong to an engine or to us, and are not available to rules.
 const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", "overlay."];
 
-/// Leaves out the labels that the image brings. Whoever made an image is not who runs it, and would otherwise choose what the policy
-/// takes its containers for.
+/// Removes the labels inherited from the image. Otherwise the image's author, rather than the person who runs it, could
+/// decide how the policy treats its containers.
 pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTreeMap<String, String>) {
     labels.retain(|key, value| image.get(key) != Some(value));
 }
 
-/// The labels that rules may name: those of the driver's options, and of the container's what is acceptable and has room.
-/// What was left out comes second.
+/// Returns the labels that rules can match, followed by those that were left out. The former are the labels from the
+/// driver's options, plus the container's own that are valid and fit.
 pub(crate) fn for_rules(options: &Labels, container: &BTreeMap<String, String>) -> (Labels, Vec<String>) {
     let (mut labels, mut left_out) = (options.clone(), Vec::new());
     let mut used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();

@@ -1,4 +1,4 @@
-//! The daemon, asked within the time an engine waits.
+//! A client for the daemon that gives up before the engine does.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -17,9 +17,10 @@ use crate::attach::{Looking, Namespace, Sharing};
 
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
-/// All calls to the daemon together: an engine hears of a daemon that hangs within 3 s.
+/// The total time for all calls to the daemon, so that an engine learns of a hung daemon within 3 s.
 pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
-/// So few ports are published one by one: a daemon that still runs from before an upgrade knows no lists.
+/// Up to this many ports are published one at a time, because a daemon still running from before an upgrade does not
+/// accept lists.
 const FEW: usize = 4;
 
 /// A connection with a deadline.
@@ -35,12 +36,12 @@ impl Daemon {
         Self::connect_until(socket, Instant::now() + BUDGET)
     }
 
-    /// Connects; all calls together end at the deadline.
+    /// Connects. All calls on the connection share the deadline.
     pub(crate) fn connect_until(socket: &Path, deadline: Instant) -> Result<Self, ControlError> {
         Ok(Self { client: Client::connect(socket)?, deadline, engine_sockets: Vec::new() })
     }
 
-    /// Has ports published although these sockets, named by their inodes, listen on them.
+    /// Allows ports to be published even though these sockets, given by inode, are listening on them.
     pub(crate) fn beside(self, engine_sockets: &[u64]) -> Self {
         Self { engine_sockets: engine_sockets.to_vec(), ..self }
     }
@@ -61,7 +62,7 @@ impl Daemon {
         }
     }
 
-    /// How a link of a container shares its routes with those that are there.
+    /// Plans how a new link shares routes with the container's existing links.
     pub(crate) fn sharing(
         &mut self,
         looking: Looking,
@@ -71,7 +72,7 @@ impl Daemon {
         Sharing::find(looking, namespace, lease, |request| self.call(request))
     }
 
-    /// Publishes ports, all or none; they end with the endpoint. The ports that were taken, in order.
+    /// Publishes all of the ports or none, and returns them in order. They are removed with the endpoint.
     pub(crate) fn publish(&mut self, requests: Vec<PublishRequest>) -> Result<Vec<PublishedPort>, ControlError> {
         if !requests.is_empty() && !self.engine_sockets.is_empty() {
             return self.ports(NatRequest::PublishBeside { ports: requests, sockets: self.engine_sockets.clone() });
@@ -93,13 +94,13 @@ impl Daemon {
         }
     }
 
-    /// Gives an endpoint names; they end with it.
+    /// Sets an endpoint's names. They are removed with the endpoint.
     pub(crate) fn name(&mut self, endpoint: &str, names: Vec<String>) -> Result<(), ControlError> {
         let endpoint = endpoint.to_owned();
         self.call(Request::Dns(DnsRequest::SetNames { endpoint, names })).map(drop)
     }
 
-    /// The server of names.
+    /// The status of the DNS server.
     pub(crate) fn dns(&mut self) -> Result<DnsStatus, ControlError> {
         match self.call(Request::Dns(DnsRequest::Status))? {
             Response::Dns(status) => Ok(status),
@@ -107,7 +108,7 @@ impl Daemon {
         }
     }
 
-    /// Makes a network of the cluster or takes part in it; whether that is new to this host.
+    /// Creates or joins a cluster network. Returns whether it is new to this host.
     pub(crate) fn create_network(&mut self, create: NetworkCreate) -> Result<bool, ControlError> {
         match self.call(Request::Network(NetworkRequest::Create(create)))? {
             Response::Done { changed, .. } => Ok(changed),
@@ -115,7 +116,7 @@ impl Daemon {
         }
     }
 
-    /// Takes this host out of a network; that it is not in it, or that others on it use it, is fine.
+    /// Takes this host out of a network. Succeeds even if the host is not in it or others on the host still use it.
     pub(crate) fn leave_network(&mut self, name: &str) -> Result<(), ControlError> {
         let fine = [Code::NotFound.name(), Code::Conflict.name()];
         match self.call(Request::Network(NetworkRequest::Remove { name: name.to_owned() })) {
@@ -132,7 +133,7 @@ impl Daemon {
         }
     }
 
-    /// A network of the cluster; `None` where nobody knows it.
+    /// Looks up a cluster network; `None` if it is unknown.
     pub(crate) fn show_network(&mut self, name: &str) -> Result<Option<NetworkInfo>, ControlError> {
         match self.call(Request::Network(NetworkRequest::Show { name: name.to_owned() })) {
             Ok(Response::Networks(mut networks)) => Ok(networks.pop()),
@@ -148,7 +149,8 @@ impl Daemon {
         self.call(Request::EndpointLabel(change)).map(drop)
     }
 
-    /// Says which instances of services run in a container; they end with its endpoint. The daemon tells what it refuses.
+    /// Registers the service instances that run in a container. They are removed with its endpoint. The daemon reports
+    /// any that it rejects.
     pub(crate) fn serve(&mut self, services: EndpointServices) -> Result<(), ControlError> {
         self.call(Request::Service(ServiceRequest::Attach(Box::new(services)))).map(drop)
     }
@@ -176,13 +178,13 @@ impl Daemon {
         }
     }
 
-    /// Lets the services of an endpoint finish what they have.
+    /// Lets an endpoint's services finish their existing connections.
     pub(crate) fn drain(&mut self, endpoint: &str) -> Result<(), ControlError> {
         let endpoint = endpoint.to_owned();
         self.call(Request::Service(ServiceRequest::DrainEndpoint { endpoint })).map(drop)
     }
 
-    /// Takes back every port of an owner.
+    /// Unpublishes all of an owner's ports.
     pub(crate) fn unpublish(&mut self, owner: &str) -> Result<(), ControlError> {
         let selector = PortSelector { owner: Some(owner.to_owned()), ..PortSelector::default() };
         self.call(Request::Nat(NatRequest::Unpublish(selector))).map(drop)
@@ -199,7 +201,7 @@ impl Daemon {
         self.call(Request::EndpointCommit { lease }).map(drop)
     }
 
-    /// Limits what an endpoint sends and gets.
+    /// Limits the rates at which an endpoint sends and receives.
     pub(crate) fn limit(&mut self, selector: String, from: LimitRate, to: LimitRate) -> Result<(), ControlError> {
         self.call(Request::Limit(LimitRequest::Set { selector, from: Some(from), to: Some(to) })).map(drop)
     }

@@ -1,7 +1,8 @@
-//! dockerd's `daemon.json`: asks the server of names of this host, with the difference shown and a way back.
+//! Edits dockerd's `daemon.json` to use this host's DNS server, shows the difference, and can undo the edit.
 //!
-//! Beside the file lies what was there before and what was put in (`daemon.json.before-overlayd`). Taking the change back restores
-//! the file to the byte when nobody has touched it since, else takes out only what was put in and is still there.
+//! A backup next to the file (`daemon.json.before-overlayd`) records the original content and what was added. Undoing
+//! restores the file byte for byte if no one has edited it since. Otherwise it removes only those additions that are
+//! still there.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -15,24 +16,25 @@ use serde_json::{Map, Value, json};
 
 /// Where dockerd reads its configuration.
 pub const DAEMON_JSON: &str = "/etc/docker/daemon.json";
-/// The largest file taken, in bytes.
+/// The largest file accepted, in bytes.
 const MAX_BYTES: u64 = 1 << 20;
 /// The usual mode of dockerd's configuration.
 const OPEN: u32 = 0o666;
-/// The mode of what lies beside it, whatever that of the file.
+/// The mode of the backup, whatever the mode of the file itself.
 const SECRET: u32 = 0o600;
 
-/// What dockerd is to be told.
+/// The DNS settings for dockerd.
 #[derive(Debug, Clone)]
 pub struct Names {
-    /// The servers of names of this host.
+    /// This host's DNS servers.
     pub servers: Vec<IpAddr>,
     /// The domains that are searched.
     pub search: Vec<String>,
 }
 
 impl Names {
-    /// The servers, a domain of ours, and the domains that the host's resolv.conf has: Docker hands those out where it is told of none.
+    /// Combines the servers, our domain, and the search domains in the host's resolv.conf, which Docker uses when it is
+    /// given none.
     #[must_use]
     pub fn new(servers: Vec<IpAddr>, domain: String, resolv_conf: &str) -> Self {
         let mut of_host: Vec<String> = Vec::new();
@@ -49,10 +51,10 @@ impl Names {
     }
 }
 
-/// What lies beside the file.
+/// The backup kept next to the file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Kept {
-    /// The file as it was; absent where it was not there.
+    /// The original content; absent if the file did not exist.
     before: Option<String>,
     /// What was put in.
     put: Map<String, Value>,
@@ -75,10 +77,10 @@ impl DockerDns {
         self.file.with_file_name(name)
     }
 
-    /// Writes servers and search domain into the file; again is fine. The difference, a line each.
+    /// Writes the servers and search domain into the file. Safe to repeat. Returns the lines of the difference.
     ///
     /// # Errors
-    /// When the file is no JSON object, names other servers, or cannot be written; then nothing has changed.
+    /// When the file is not a JSON object, names other servers, or cannot be written. Nothing is changed in that case.
     pub fn install(&self, names: &Names) -> Result<Vec<String>, ApiError> {
         let current = self.read()?;
         let mut object = self.parse(current.as_deref().unwrap_or_default())?;
@@ -118,7 +120,7 @@ impl DockerDns {
         Ok(shown)
     }
 
-    /// Takes back what [`Self::install`] wrote and nothing else; again is fine. The difference, a line each.
+    /// Undoes what [`Self::install`] wrote and nothing else. Safe to repeat. Returns the lines of the difference.
     ///
     /// # Errors
     /// When a file cannot be read or written.
@@ -200,14 +202,14 @@ fn read(path: &Path) -> Result<Option<String>, ApiError> {
     }
 }
 
-/// Writes a file anew, which keeps its mode and owner: dockerd's may hold the password of a proxy. Where there is none yet it gets
-/// `mode`, less what the umask takes. A link stays one, and what it leads to is written.
+/// Rewrites a file, keeping its mode and owner, because dockerd's may contain a proxy password. A new file gets `mode`,
+/// less the umask. If the path is a symbolic link, its target is written and the link is kept.
 fn replace(path: &Path, text: &str, mode: u32) -> Result<(), ApiError> {
     let write = || -> io::Result<()> {
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let old = fs::metadata(&path).ok();
         let temporary = path.with_extension("overlayd-new");
-        // Left by somebody who was interrupted; its mode may be another.
+        // An interrupted run may have left this file, possibly with a different mode.
         let _ = fs::remove_file(&temporary);
         let first = if old.is_some() { 0o600 } else { mode };
         let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(first).open(&temporary)?;
@@ -291,7 +293,7 @@ mod tests {
         fs::write(&plan.file, edited).unwrap();
         plan.remove().unwrap();
         assert_eq!(now(&plan), json!({ "live-restore": true, "mtu": 1300 }));
-        // Servers that somebody put in the place of ours are his.
+        // Servers that someone put in place of ours are left alone.
         plan.install(&names("10.42.1.1")).unwrap();
         let edited = fs::read_to_string(&plan.file).unwrap().replace("10.42.1.1", "192.0.2.53");
         fs::write(&plan.file, edited).unwrap();

@@ -1,4 +1,4 @@
-//! Switching the Docker plugin on and off: the socket that systemd holds for it.
+//! Enables and disables the Docker plugin through its systemd socket unit.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ pub const PROGRAM: &str = "overlay-docker";
 pub const SOCKET_UNIT: &str = "overlay-docker.socket";
 /// The unit that the socket starts.
 pub const SERVICE_UNIT: &str = "overlay-docker.service";
-/// Where units may lie.
+/// The directories that may contain units.
 const UNIT_DIRS: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// What to switch on or off.
@@ -24,7 +24,8 @@ pub struct DockerInstall {
 }
 
 impl DockerInstall {
-    /// Has systemd hold the plugin's socket, now and at every start, before dockerd; again is fine. What changed, a line each.
+    /// Makes systemd hold the plugin's socket, now and at every boot, before dockerd starts. Safe to repeat. Returns
+    /// one line per change.
     ///
     /// # Errors
     /// When the program or its units are missing, or systemd refuses.
@@ -46,7 +47,8 @@ impl DockerInstall {
         ])
     }
 
-    /// Switches it off again; networks that use it stay, and do not work until it is on. What changed, a line each.
+    /// Disables the plugin. Networks that use it remain, but do not work until it is enabled again. Returns one line
+    /// per change.
     ///
     /// # Errors
     /// When systemd refuses.

@@ -1,4 +1,4 @@
-//! A daemon for tests: it answers as it is told to, and tells what it was asked.
+//! A fake daemon for tests, which gives canned answers and reports the requests that it receives.
 
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use overlay_control::api::{ApiError, Request, Response};
 use overlay_control::{Code, frame};
 
-/// Serves until the test ends; what has no answer is refused. Requests are told before they are answered.
+/// Serves until the test ends, refusing requests that have no answer. Each request is reported before it is answered.
 pub(crate) fn daemon(
     socket: &Path,
     answer: impl Fn(&Request) -> Option<Response> + Send + 'static,

@@ -1,8 +1,8 @@
-//! Whether the host's own firewall keeps containers from asking this host for names. dockerd must not be told of the server then: all of
-//! its containers would be without names.
+//! Checks whether the host's own firewall blocks DNS queries from containers to this host. If it does, dockerd must not
+//! be pointed at our server, or all of its containers would lose name resolution.
 //!
-//! Rules are followed as `nft` lists them, for a question by UDP as they see it: the daemon has led it from port 53 to a free port
-//! before. A condition that is not understood may hold or not.
+//! The rules are evaluated as `nft` lists them, against a UDP query as they would see it, after the daemon has
+//! redirected it from port 53 to a free port. A condition that we do not understand may be either true or false.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,24 +13,24 @@ use overlay_control::{ApiError, Code};
 use overlay_wire::Prefix;
 use overlay_wire::ruleset::{Destination, Link, Packet, Tracking, network, tables};
 
-/// From where the kernel takes free ports unless told otherwise.
+/// The kernel's default range of ephemeral ports.
 const FREE_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 /// Where Docker puts its first networks unless told otherwise.
 const DOCKER_POOLS: [&str; 2] = ["172.16.0.0/12", "fd00::/8"];
-/// How the names of Docker's bridges begin.
+/// The prefixes of the names of Docker's bridges.
 const DOCKER_BRIDGES: [&str; 2] = ["docker", "br-"];
 
-/// A question when it comes to the chains for incoming packets.
+/// A DNS query as the input chains see it.
 #[derive(Debug)]
 struct Question {
     server: IpAddr,
-    /// It goes to one of these, another one after each start of the daemon.
+    /// The possible destination ports. The daemon uses a different one after each start.
     ports: RangeInclusive<u16>,
     /// Where it may come from.
     clients: Vec<Prefix>,
 }
 
-/// Whose questions a chain drops.
+/// Whose queries a chain drops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Closed {
     /// A rule may let some in.
@@ -39,10 +39,11 @@ enum Closed {
     ToAll,
 }
 
-/// Refuses a server that a chain for incoming packets drops all questions to. Where it may let some in, what to tell the user.
+/// Refuses a server if an input chain drops all queries to it. If the chain may let only some through, returns advice
+/// for the user.
 ///
 /// # Errors
-/// With the chain and the rule that it lacks.
+/// Names the chain and the rule that it lacks.
 pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
     let free = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let question = Question {
@@ -64,7 +65,7 @@ pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
     Err(ApiError::new(Code::Conflict, "containers could not ask this host for names", why, next))
 }
 
-/// What a program says; nothing where it cannot: then nothing is known to stand in the way.
+/// A program's output, or nothing if it cannot run, in which case no obstacle is known.
 fn printed(program: &str, words: &[&str]) -> String {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::null()).stderr(Stdio::null());
@@ -72,7 +73,7 @@ fn printed(program: &str, words: &[&str]) -> String {
     command.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Where Docker's containers may be, by the host's interfaces, a line each with its addresses.
+/// The prefixes that Docker's containers may be in, given one line per host interface with its addresses.
 fn clients(interfaces: &str) -> Vec<Prefix> {
     let bridges = interfaces.lines().filter(|line| DOCKER_BRIDGES.iter().any(|start| line.starts_with(start)));
     DOCKER_POOLS.into_iter().chain(bridges.flat_map(str::split_whitespace)).filter_map(network).collect()
@@ -83,7 +84,7 @@ fn port_range(setting: &str) -> Option<RangeInclusive<u16>> {
     Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
-/// The chain for incoming packets that drops the most questions. firewalld is left out: it has a zone for Docker's interfaces.
+/// The input chain that drops the most queries. firewalld is skipped, because it has a zone for Docker's interfaces.
 fn closed_chain(ruleset: &str, question: &Question) -> Option<(Closed, String)> {
     let packet = Packet {
         input: Link::StartingWith(&DOCKER_BRIDGES),

@@ -1,4 +1,4 @@
-//! Which link leads in a container that is in several networks: one rule for all engines.
+//! Chooses the leading link of a container that is in several networks, by one rule for all engines.
 //!
 //! The leading link has the default route, and gets the ports and services that several links ask for. The rule looks only at
 //! the links themselves, never at the order in which an engine attached them. It follows the order in which dockerd chooses a

@@ -1,7 +1,9 @@
-//! How container engines reach the daemon: the plugins for CNI, Docker and podman, and the one function that configures a container's namespace.
+//! Connects container engines to the daemon: the CNI, Docker and podman plugins, and the one function that configures a
+//! container's namespace.
 //!
-//! All of them run as root and speak to the daemon over its control socket. Those for CNI and podman are short-lived and keep little;
-//! the Docker plugin is a service, because dockerd calls it at any time and never says again what it has said once.
+//! All of them run as root and talk to the daemon over its control socket. The CNI and podman plugins are short-lived
+//! and keep little state. The Docker plugin is a service, because dockerd may call it at any time and never repeats
+//! what it has sent.
 
 #![forbid(unsafe_code)]
 

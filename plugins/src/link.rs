@@ -1,7 +1,7 @@
-//! One link of a container, made or removed whole by one call of a short-lived plugin: CNI's and podman's.
+//! Creates or removes one link of a container in a single call, for the short-lived CNI and podman plugins.
 //!
-//! The daemon owns addresses, the pair of interfaces and the routes of the host. The container's end is configured here, where the
-//! rights for that are. Whatever fails on the way, everything done before it is undone.
+//! The daemon owns the addresses, the veth pair and the host's routes. The container's end is configured here, because
+//! this process has the privileges to do so. If a step fails, all earlier steps are undone.
 
 pub(crate) mod claims;
 mod error;
@@ -30,7 +30,7 @@ use inspect::Interface;
 /// How long a removal waits for other calls about the same container before it goes ahead.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A link as its engine wants it.
+/// A link as the engine requested it.
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) request: EndpointRequest,
@@ -61,14 +61,14 @@ pub(crate) struct Made {
 pub(crate) struct Control<'a> {
     /// The daemon's control socket.
     pub(crate) socket: &'a Path,
-    /// The inodes of the sockets by which the engine keeps the container's ports from others.
+    /// The inodes of the sockets that the engine uses to reserve the container's ports.
     pub(crate) engine_sockets: &'a [u64],
     /// How long all calls to the daemon may take together.
     pub(crate) budget: Duration,
 }
 
 impl<'a> Control<'a> {
-    /// With the usual time, for an engine that opens no sockets beforehand.
+    /// Uses the default time limit, for an engine that opens no sockets beforehand.
     pub(crate) fn at(socket: &'a Path) -> Self {
         Self { socket, engine_sockets: &[], budget: BUDGET }
     }
@@ -78,7 +78,7 @@ impl<'a> Control<'a> {
     }
 }
 
-/// Makes a link with its ports, services and names, or leaves nothing of it.
+/// Creates a link with its ports, services and names. On failure, nothing is left behind.
 pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkError> {
     let Wanted { request, claims, mac, names, limits } = wanted;
     let namespace = Namespace::named(&request.netns);
@@ -86,7 +86,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkEr
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
-    // It answers while the daemon makes the link.
+    // This query runs while the daemon creates the link.
     let looking = Looking::into(&namespace).beside(Company::of(request.owner.as_deref()));
     let lease = prepare(&mut daemon, request, &known)?;
     let link =
@@ -115,8 +115,8 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkEr
     })
 }
 
-/// Gives a link that was made with its labels awaited the labels and services of `wanted`. A link that is gone is fine, and services that
-/// cannot be are told as an event, because the container runs already.
+/// Gives the labels and services of `wanted` to a link that was created with its labels pending. A missing link is
+/// fine. Invalid services are reported as an event, because the container is already running.
 pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkError> {
     let Wanted { request, claims, .. } = wanted;
     let namespace = Namespace::named(&request.netns);
@@ -142,8 +142,8 @@ pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkEr
     claim(&mut daemon, link.clone(), &claims, &known)
 }
 
-/// Always ends with the container detached: without the daemon the link is removed here, and the daemon frees the
-/// addresses once it sees that.
+/// Detaches the container in every case. If the daemon is unreachable, the link is removed here, and the daemon
+/// releases the addresses once it notices.
 pub(crate) fn remove(
     control: Control<'_>,
     endpoint: &str,
@@ -164,7 +164,7 @@ pub(crate) fn remove(
         Err(ControlError::Api(api)) if api.code.as_str() != Code::NotMember.name() => {
             Err(ControlError::Api(api).into())
         }
-        // Gone already, or nobody there to ask.
+        // The link is already gone, or the daemon is unreachable.
         Ok(false) | Err(_) => {
             ClaimFiles::default().remove(endpoint);
             inspect::remove_link(&link_alias(endpoint, interface))
@@ -179,14 +179,15 @@ pub(crate) fn detach(daemon: &mut Daemon, link: &EndpointInfo, known: &[Endpoint
     Ok(())
 }
 
-/// Removes the rules of a link that is gone. Only a link beside others had any that matter.
+/// Removes the rules of a deleted link. They matter only if the container had other links.
 fn clean(link: &EndpointInfo, known: &[EndpointInfo]) {
     if !Namespace::named(&link.netns).is_bare() {
         attach::clean(link, known);
     }
 }
 
-/// Prepares an endpoint. What an earlier call about the same attachment left is replaced, unless a container uses it.
+/// Prepares an endpoint. Anything left by an earlier call for the same attachment is replaced, unless a container is
+/// using it.
 fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo]) -> Result<EndpointLease, LinkError> {
     if let Some(known) = known.iter().find(|one| one.name == request.name) {
         let there = Namespace::named(&known.netns);
@@ -202,7 +203,7 @@ fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo
     Ok(daemon.prepare(request.clone())?)
 }
 
-/// Configures the container's end and reads back both ends: the host's, which is as it will be, meanwhile.
+/// Configures the container's end and reads back both ends. The host's end is already final, so it is read in parallel.
 fn configure(
     namespace: &Namespace,
     lease: &EndpointLease,

@@ -1,7 +1,8 @@
-//! Services that a container's labels or its configuration ask for: `overlay.service.name=web`, `overlay.service.port=8080` and
-//! so on, with a number behind `service` where there are several (`overlay.service.2.name`).
+//! Parses the services declared in a container's labels or configuration: `overlay.service.name=web`,
+//! `overlay.service.port=8080` and so on. With several services, a number follows `service` (`overlay.service.2.name`).
 //!
-//! Checks go to the container's own address only: who may label a container may not have its host ask others.
+//! Checks can target only the container's own address, so that someone who can label a container cannot make its host
+//! send requests elsewhere.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,11 +10,11 @@ use std::str::FromStr;
 
 use overlay_wire::service::{CheckSpec, Probe, Registration, Span};
 
-/// What the words begin with.
+/// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
-/// The words there are.
+/// The recognised keys.
 const KNOWN: &str = "name, port, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
-/// Services of one container at most; what is behind is refused in one go.
+/// The maximum number of services per container. Any beyond that are rejected together.
 const MOST: usize = 16;
 /// How often a container is checked, and how long that may take.
 const INTERVAL: Span = Span::from_secs(2);
@@ -24,11 +25,11 @@ const TIMEOUT: Span = Span::from_secs(1);
 pub(crate) struct Asked {
     /// Its instances.
     pub(crate) instances: Vec<Registration>,
-    /// What cannot be, with the word.
+    /// The rejected declarations, each naming its key.
     pub(crate) refused: Vec<String>,
 }
 
-/// Reads the words among a container's labels; `container` makes the ids of its instances unique on the host.
+/// Parses the service keys among a container's labels. `container` makes its instance ids unique on the host.
 pub(crate) fn read<'w>(
     labels: impl IntoIterator<Item = (&'w String, &'w String)>,
     address: IpAddr,
@@ -87,7 +88,7 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
     Ok(instance)
 }
 
-/// The checks asked for; without any, a TCP port is connected to.
+/// The requested checks. The default for a TCP port is to connect to it.
 fn checks(words: &BTreeMap<&str, &str>, at: SocketAddr, is_tcp: bool) -> Result<Vec<CheckSpec>, String> {
     let at_port = |key, port: &str| match port {
         "" => Ok(at),

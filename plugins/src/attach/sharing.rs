@@ -1,12 +1,13 @@
-//! The routes of a container, for one link or several.
+//! Plans the routes of a container with one or more links.
 //!
-//! Every link of ours has a default route, with metrics in the order of [`crate::lead`], so the kernel itself lets the next link take
-//! over when one is gone. Each link also leads to the blocks of its network, so that the container speaks in each network from its
-//! address there. The routes of all links are written anew whenever one is added, so the order of arrival leaves no trace.
+//! Each of our links has a default route, with metrics in the order of [`crate::lead`], so the kernel itself fails over
+//! to the next link when one disappears. Each link also has routes to its network's blocks, so that the container uses
+//! the right source address in each network. The routes of all links are rewritten whenever one is added, so the result
+//! does not depend on the order of attachment.
 //!
-//! A default route of somebody else stays: that engine's ports and the way outside depend on it. Then ours lead to the overlay.
-//! Wherever there is more than one way out, what the container sends from an address of ours leaves by that address's link (a rule
-//! and a table of its own), as answers must.
+//! A default route that someone else added is left in place, because that engine's ports and outside access depend on
+//! it. Our routes then cover the overlay. Whenever there is more than one way out, a rule and a separate table make
+//! packets from one of our addresses leave through that address's link, as replies must.
 
 use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
@@ -53,7 +54,7 @@ impl Route {
     }
 }
 
-/// The metric of the link at a place of the order; the first has that of a route without one.
+/// The metric for the link at a given position in the order. The first link gets the kernel's default metric.
 fn metric_at(place: u32, family: IpAddr) -> u32 {
     if place == 0 && family.is_ipv4() { 0 } else { USUAL_METRIC.saturating_add(place) }
 }
@@ -68,10 +69,10 @@ fn is_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-/// Which default routes of others a link makes room for.
+/// Which default routes from other sources a link leaves room for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Company {
-    /// Those that are there.
+    /// Only those that already exist.
     #[default]
     AsFound,
     /// Also one that may come later. netavark sets up a container's networks in a random order, and podman's own must get the same
@@ -86,12 +87,12 @@ impl Company {
     }
 }
 
-/// A question for the routes of a namespace, under way.
+/// A running query for the routes of a namespace.
 #[derive(Debug)]
 pub struct Looking(Option<Child>, Company);
 
 impl Looking {
-    /// Asks. Where that cannot be done, configuring the namespace fails too and says why.
+    /// Starts the query. If that fails, configuring the namespace will fail too and report the reason.
     #[must_use]
     pub fn into(namespace: &Namespace) -> Self {
         if namespace.is_bare() {
@@ -108,7 +109,7 @@ impl Looking {
         Self(child.flatten().ok(), Company::AsFound)
     }
 
-    /// The same for a link that makes room for this company.
+    /// Sets which other default routes the link leaves room for.
     pub(crate) fn beside(self, company: Company) -> Self {
         Self(self.0, company)
     }
@@ -128,7 +129,7 @@ impl Looking {
     }
 }
 
-/// Reads the routes of IPv4, a comma, and those of IPv6; a kernel without a family says nothing of it.
+/// Parses the IPv4 routes, a comma, and the IPv6 routes. Nothing is printed for a family that the kernel lacks.
 fn read_routes(text: &str) -> Vec<Route> {
     /// A route as `ip -json route show` prints it.
     #[derive(Deserialize)]
@@ -153,19 +154,19 @@ fn read_routes(text: &str) -> Vec<Route> {
     text.split("\n,\n").zip([true, false]).flat_map(of_family).collect()
 }
 
-/// What a new link finds in its container and in the cluster.
+/// The existing state of the container and the cluster that a new link must fit into.
 #[derive(Debug, Default)]
 struct Found {
     company: Company,
     routes: Vec<Route>,
-    /// The container's other links of ours.
+    /// Our other links in the container.
     others: Vec<EndpointInfo>,
     networks: Vec<NetworkInfo>,
     /// The addresses of the overlay and of its services.
     overlay: Vec<Prefix>,
 }
 
-/// A link of ours in one family.
+/// One of our links, in one address family.
 #[derive(Debug)]
 struct Way<'a> {
     link: &'a EndpointInfo,
@@ -184,20 +185,20 @@ impl Way<'_> {
     }
 }
 
-/// The routes and rules that a container is to have with a new link.
+/// The routes and rules that a container should have once a new link is added.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharing {
-    /// What `ip` is told once the link is up.
+    /// The `ip` commands to run once the link is up.
     pub(super) commands: Vec<String>,
-    /// Addresses whose packets ask a table of their own, with that table.
+    /// Source addresses that have their own routing table, each with that table.
     pub(super) sources: Vec<(IpAddr, u32)>,
 }
 
 impl Sharing {
-    /// Waits for what is found in the namespace, and asks the daemon where there is a default route already.
+    /// Waits for the namespace's routes and, if there is already a default route, queries the daemon.
     ///
     /// # Errors
-    /// Those of `ask`.
+    /// Any error from `ask`.
     pub fn find<E>(
         looking: Looking,
         namespace: &Namespace,
@@ -239,7 +240,7 @@ impl Sharing {
             if ways.len() > 1 {
                 wanted.extend(found.block_routes(&ways));
             }
-            // New routes first, so that no packet finds none.
+            // Add the new routes first, so that no packet is left without one.
             sharing.commands.extend(wanted.iter().map(Route::replace).chain(stale));
             if ways.len() > 1 || foreign.is_some() {
                 ways.iter().for_each(|way| sharing.answer_by(way));
@@ -248,7 +249,7 @@ impl Sharing {
         sharing
     }
 
-    /// Has packets from a link's address leave by that link.
+    /// Makes packets from a link's address leave through that link.
     fn answer_by(&mut self, way: &Way<'_>) {
         let Way { link, gateway, on_link } = way;
         let (name, table, all) = (&link.interface, own_table(&link.host_interface), everything(gateway.is_ipv4()));
@@ -280,7 +281,8 @@ impl Found {
         Some(Way { link, gateway, on_link })
     }
 
-    /// Where the default route in force is somebody else's, or may become so: the metric from which ours stay behind all of theirs.
+    /// If the active default route is someone else's, or may become so, returns the lowest metric that keeps our routes
+    /// behind all of theirs.
     fn foreign_default(&self, family: IpAddr) -> Option<u32> {
         let defaults = || self.routes.iter().filter(|route| route.is_default() && route.is_of_family(family));
         if self.company == Company::AsFound {
@@ -290,7 +292,8 @@ impl Found {
         Some(theirs.fold(USUAL_METRIC, u32::max).saturating_add(1))
     }
 
-    /// The routes that every link has, each at the metric of its place: to the gateway, and everywhere by it.
+    /// The routes that every link has, at the metric of its position: one to the gateway and a default route through
+    /// it.
     fn ranked_routes(&self, ways: &[Way<'_>], foreign: Option<u32>) -> Vec<Route> {
         let (mut direct, mut onward) = (Vec::new(), Vec::new());
         for (way, place) in ways.iter().zip(0u32..) {
@@ -305,7 +308,8 @@ impl Found {
         [direct, onward].concat()
     }
 
-    /// The commands that remove what links had at places which nobody has now. A place that is taken again is replaced.
+    /// The commands that remove routes at positions that no link occupies now. Routes at a reused position are
+    /// replaced.
     fn stale(&self, wanted: &[Route]) -> Vec<String> {
         let is_stale = |route: &&Route| {
             let rivals = || wanted.iter().filter(|rival| rival.to == route.to);

@@ -1,8 +1,8 @@
-//! One change at a time in a container's namespace: engines may attach several networks at once, and each link is set up by what
-//! the others are.
+//! Serialises changes to a container's namespace. Engines may attach several networks at once, and each link's setup
+//! depends on the other links.
 //!
-//! The lock is `flock(2)` on a file that only root can open, so nothing in the container can hold it. The file is named after the
-//! namespace's inode, which is the same under every path, and its holder removes it.
+//! The lock is `flock(2)` on a file that only root can open, so nothing in the container can hold it. The file is named
+//! after the namespace's inode, which is the same whichever path is used, and the holder removes it.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -15,28 +15,28 @@ use overlay_control::codes::Code;
 
 use super::{Namespace, RUN_DIRECTORY};
 
-/// How long others are waited for: several calls in a row, each of which ends within 3 s.
+/// How long to wait for the lock: enough for several calls in a row, each of which ends within 3 s.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// How often the lock is tried.
+/// The interval between attempts to take the lock.
 const AGAIN: Duration = Duration::from_millis(5);
 
-/// The right to change the links of a namespace; it ends with this value.
+/// The lock on a namespace's links, released on drop.
 #[derive(Debug)]
 pub struct Turn {
     lock: Option<(PathBuf, File)>,
 }
 
 impl Turn {
-    /// Waits until nobody else changes the namespace. A namespace that is gone needs no lock, and a caller that cannot write
-    /// to `/run` goes ahead without one.
+    /// Waits until no one else is changing the namespace. A namespace that is gone needs no lock, and a caller that
+    /// cannot write to `/run` goes ahead without one.
     ///
     /// # Errors
-    /// When somebody else keeps it for too long.
+    /// When someone else holds the lock for too long.
     pub fn take(namespace: &Namespace) -> Result<Self, ApiError> {
         Self::take_within(namespace, PATIENCE)
     }
 
-    /// The same with a given patience.
+    /// Like `take`, with a given timeout.
     pub(crate) fn take_within(namespace: &Namespace, patience: Duration) -> Result<Self, ApiError> {
         Self::take_in(Path::new(RUN_DIRECTORY), namespace, patience)
     }
@@ -77,7 +77,7 @@ impl Drop for Turn {
     }
 }
 
-/// The locked file; `None` if somebody else has it, or removed it before we got the lock.
+/// Returns the locked file, or `None` if someone else holds the lock or removed the file before we got it.
 fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().append(true).create(true).mode(0o600).open(path)?;
     match file.try_lock() {

@@ -1,4 +1,5 @@
-//! overlay-docker: networks of Docker on the overlay (`docker network create -d overlayd --ipam-driver overlayd NAME`).
+//! overlay-docker: puts Docker networks on the overlay
+//! (`docker network create -d overlayd --ipam-driver overlayd NAME`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -21,12 +21,12 @@ use crate::link::{self, Control, Made, Wanted, naming};
 /// Versions of the specification, oldest first.
 pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// What is printed for VERSION, whatever the body was.
+/// The output of VERSION, which is printed whatever the body contains.
 pub(super) fn version(asked: &str) -> String {
     json!({ "cniVersion": asked, "supportedVersions": SUPPORTED }).to_string()
 }
 
-/// Carries out one command; what goes to standard output.
+/// Runs one command and returns the text for standard output.
 pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &Environment) -> Result<String, CniError> {
     let since = |version: &str| {
         if config.is_at_least(version) {
@@ -91,7 +91,7 @@ fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniEr
     Ok(link::remove(Control::at(&config.socket()), &name, interface, namespace.as_ref())?)
 }
 
-/// The owner of all endpoints of a network: GC looks at these only.
+/// The owner recorded on all of a network's endpoints. GC considers only these.
 fn owner(network: &str) -> String {
     format!("{CNI_OWNER}{network}")
 }
@@ -147,8 +147,8 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
     Ok(())
 }
 
-/// Whether every port that the engine asked for leads to the container still, by whichever link. ADD publishes none on an address of
-/// a family that the link lacks.
+/// Checks that every requested port still leads to the container, through any of its links. ADD publishes no port on an
+/// address whose family the link lacks.
 fn check_ports(
     config: &NetworkConfig,
     daemon: &mut Daemon,
@@ -172,7 +172,8 @@ fn check_ports(
     }
 }
 
-/// Removes the endpoints of this network that the engine does not list. No list at all means that it knows nothing.
+/// Removes this network's endpoints that the engine does not list. If the list is absent, the engine knows nothing and
+/// nothing is removed.
 fn collect(config: &NetworkConfig) -> Result<(), CniError> {
     let Some(valid) = &config.valid else { return Ok(()) };
     let keep: BTreeSet<String> =

@@ -13,12 +13,12 @@ use super::ports;
 use crate::link::claims::Mapping;
 use crate::link::naming::{check_id, mac};
 
-/// What belongs there.
+/// Describes the expected bandwidth settings, for error messages.
 const BANDWIDTH: &str = "it holds ingressRate, ingressBurst, egressRate and egressBurst, in bits";
-/// From here on a burst means none.
+/// A burst of this size or larger means that none was set.
 const NO_BURST: u64 = i32::MAX as u64;
 
-/// The parts of a configuration that this plugin reads; everything else is for others.
+/// The parts of a configuration that this plugin reads. Everything else is ignored.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct NetworkConfig {
     /// Version of the specification that the result must have.
@@ -27,13 +27,13 @@ pub(super) struct NetworkConfig {
     /// The network's name.
     #[serde(default)]
     pub(super) name: String,
-    /// Handed through to the result.
+    /// Passed through to the result.
     #[serde(default)]
     pub(super) dns: Option<Map<String, Value>>,
     /// Values the engine fills in per container; keys differ in case between engines.
     #[serde(rename = "runtimeConfig", default, deserialize_with = "or_default")]
     runtime: Map<String, Value>,
-    /// The result of the plugin before in the chain, or of ADD for CHECK and DEL.
+    /// The result of the previous plugin in the chain; for CHECK and DEL, the result of ADD.
     #[serde(rename = "prevResult", default)]
     pub(super) previous: Option<Value>,
     /// Attachments that GC must keep; absent means that nothing is known.
@@ -45,13 +45,13 @@ pub(super) struct NetworkConfig {
     /// Labels of all its containers.
     #[serde(default)]
     pub(super) labels: Option<Map<String, Value>>,
-    /// What else the overlay is told of all its containers: a service.
+    /// Further overlay settings for all its containers, namely a service.
     #[serde(default)]
     pub(super) overlay: Option<Map<String, Value>>,
     /// What engines and callers add for one container.
     #[serde(default)]
     pub(super) args: Option<Map<String, Value>>,
-    /// The overlay network of the containers; not the name of this list unless it says so.
+    /// The containers' overlay network. It does not default to the name of this list.
     #[serde(default)]
     network: Option<String>,
 }
@@ -75,7 +75,7 @@ fn listed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Valid
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
-/// The version a body names; the newest where it names none.
+/// The version that a body specifies, or the newest if it has none.
 pub(super) fn version_of(bytes: &[u8]) -> String {
     let body: Option<Value> = serde_json::from_slice(bytes).ok();
     let version = body.as_ref().and_then(|body| body.get("cniVersion")).and_then(Value::as_str);
@@ -107,7 +107,7 @@ impl NetworkConfig {
         self.socket.clone().unwrap_or_else(|| crate::daemon::SOCKET.into())
     }
 
-    /// The overlay network; absent: the default one.
+    /// The overlay network, or `None` for the default one.
     pub(super) fn network(&self) -> Result<Option<String>, CniError> {
         if let Some(network) = &self.network {
             check_id("network", network)?;
@@ -119,7 +119,8 @@ impl NetworkConfig {
         self.runtime.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)).map(|(_, value)| value)
     }
 
-    /// The addresses asked for by capability, else in `args`, else in `CNI_ARGS`; with or without a prefix length.
+    /// The requested addresses, taken from the capability, `args` or `CNI_ARGS`, in that order. A prefix length is
+    /// optional.
     pub(super) fn addresses(&self, environment: &Environment) -> Result<Vec<IpAddr>, CniError> {
         let list = |key: &str, value: Option<&Value>| match value {
             None | Some(Value::Null) => Ok(Vec::new()),
@@ -146,8 +147,8 @@ impl NetworkConfig {
         texts.iter().filter(|text| !text.trim().is_empty()).map(parse).collect()
     }
 
-    /// The rates asked for: what the container may send, and what may be sent to it. Bits and bits per second; a burst of
-    /// 2^31 - 1 or more is what engines write where none was asked for.
+    /// The requested limits on traffic from and to the container, in bits and bits per second. Engines write a burst of
+    /// 2^31 - 1 or more when none was requested.
     pub(super) fn bandwidth(&self) -> Result<Option<(LimitRate, LimitRate)>, CniError> {
         let value = match self.runtime("bandwidth") {
             None | Some(Value::Null) => return Ok(None),

@@ -8,7 +8,7 @@ use crate::link::{LinkError, naming};
 pub(super) struct Environment {
     /// Checked for its characters when it is not empty.
     pub(super) container: String,
-    /// Path of the namespace; empty when the engine has none any more.
+    /// The path of the namespace; empty if the engine no longer has one.
     pub(super) netns: String,
     /// The interface inside the container.
     pub(super) interface: String,

@@ -1,4 +1,4 @@
-//! Errors as the specification writes them, with its codes.
+//! Errors in the format of the CNI specification, with its codes.
 
 use overlay_control::{ApiError, ControlError};
 use serde_json::json;
@@ -7,11 +7,11 @@ use crate::link::{Cause, LinkError};
 
 /// The version of the configuration is not supported.
 pub(super) const VERSION: u32 = 1;
-/// A variable of the environment is missing or wrong.
+/// An environment variable is missing or invalid.
 pub(super) const ENVIRONMENT: u32 = 4;
 /// Reading or writing failed.
 pub(super) const IO: u32 = 5;
-/// The configuration is no JSON, or of the wrong types.
+/// The configuration is not JSON, or has values of the wrong type.
 pub(super) const DECODE: u32 = 6;
 /// A value of the configuration is not acceptable.
 pub(super) const CONFIG: u32 = 7;
@@ -19,7 +19,7 @@ pub(super) const CONFIG: u32 = 7;
 pub(super) const TRY_AGAIN: u32 = 11;
 /// Containers cannot be attached now (STATUS).
 pub(super) const UNAVAILABLE: u32 = 50;
-/// Containers cannot be attached now, and those that are may be cut off (STATUS).
+/// Containers cannot be attached now, and those already attached may be cut off (STATUS).
 pub(super) const UNAVAILABLE_AND_CUT_OFF: u32 = 51;
 /// The daemon refused.
 pub(super) const REFUSED: u32 = 100;
@@ -56,7 +56,7 @@ impl CniError {
         Self { code, ..LinkError::from_api(Cause::Refused, api).into() }
     }
 
-    /// As it goes to standard output.
+    /// The error as it is written to standard output.
     #[must_use]
     pub fn to_json(&self, version: &str) -> String {
         json!({ "cniVersion": version, "code": self.code, "msg": self.message, "details": self.details }).to_string()

@@ -1,9 +1,10 @@
-//! Labels of a container, which rules of the overlay's policy may name.
+//! A container's labels, which the overlay's policy rules can match.
 //!
-//! From the general to the particular, so that a later one replaces an earlier one: `labels` of the configuration, which all
-//! containers of the list get; the engine's pairs of `CNI_ARGS`; and `args.cni.labels`. What a pod's annotation `overlay/labels` says
-//! comes to that and replaces nothing: whoever may make pods in one namespace would otherwise name another. Words that the language
-//! of rules has no room for are left out where an engine chooses them, and refused where a person wrote them.
+//! Labels are read from the most general source to the most specific, and later ones override earlier ones: the
+//! configuration's `labels`, which apply to all containers of the list; the engine's pairs in `CNI_ARGS`; and
+//! `args.cni.labels`. A pod's `overlay/labels` annotation can add labels but not override any, or anyone allowed to
+//! create pods in one namespace could claim to be in another. A label that the rule language cannot express is skipped
+//! if the engine chose it, and rejected if a person wrote it.
 
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES, check_labels};
@@ -15,11 +16,11 @@ use super::environment::Environment;
 use super::error::{self, CniError};
 use crate::service_words::PREFIX;
 
-/// Arguments that say nothing of what a container is: words to plugins, and ids that nobody would write into a rule.
+/// Arguments that do not describe the container: instructions to plugins, and ids that no one would put in a rule.
 const OTHERS: [&str; 6] = ["IgnoreUnknown", "IP", "MAC", "K8S_POD_INFRA_CONTAINER_ID", "K8S_POD_UID", "NOMAD_ALLOC_ID"];
 /// The capability by which a CRI engine hands over annotations.
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
-/// How the names begin that CRI engines give what they say of a pod.
+/// The prefix of the keys that CRI engines use for information about a pod.
 const ENGINE: &str = "K8S_";
 /// The annotation with labels, as `role=web,tier=front`.
 const ANNOTATION: &str = "overlay/labels";
@@ -37,7 +38,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<La
     for (key, value) in listed(config.args.as_ref())?.into_iter().filter(|(key, _)| !key.starts_with(PREFIX)) {
         labels.insert(key.clone(), word("args.cni.labels", &key, &Value::String(value))?);
     }
-    // Also what the engine says and had no room.
+    // This includes keys that the engine set but that did not fit.
     let is_taken = |key: &str| key.starts_with(ENGINE) || environment.arguments.iter().any(|(own, _)| own == key);
     let said = labels.clone();
     for (key, value) in annotated(config)? {
@@ -51,7 +52,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<La
     Ok(labels)
 }
 
-/// Takes what an engine chose where it is a label and there is room.
+/// Adds a pair chosen by the engine, if it is a valid label and there is room for it.
 fn offer(labels: &mut Labels, key: &str, value: &str) {
     let used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
     let is_room = labels.len() < MAX_LABELS && used + 2 + key.len() + value.len() <= MAX_LABELS_BYTES;

@@ -1,8 +1,8 @@
 //! The CNI plugin (Container Network Interface specification, 0.3.0 to 1.1.0).
 //!
-//! One call: the parameters come in the environment, the network configuration on standard input, and the result or the error
-//! goes to standard output as JSON. The daemon owns addresses, links and routes of the host; the container's end is configured
-//! here, where the rights for it are.
+//! Each call receives its parameters in the environment and the network configuration on standard input, and writes the
+//! result or error to standard output as JSON. The daemon owns the host's addresses, links and routes. The container's
+//! end is configured here, because this process has the privileges to do so.
 
 mod command;
 mod config;

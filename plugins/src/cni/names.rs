@@ -1,4 +1,4 @@
-//! Names: those that a container gets, and what it is told of the server that knows names.
+//! A container's DNS names, and the DNS settings that it is given.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,9 @@ use super::config::NetworkConfig;
 use super::environment::Environment;
 use crate::link::naming;
 
-/// How much of a container id is a name, as engines show it.
+/// The length of a short container id, as engines show it. The short id also serves as a name.
 const SHORT_ID: usize = 12;
-/// The digits of a random container id.
+/// The number of digits in a random container id.
 const LONG_ID: usize = 64;
 
 /// The digits of a random id. nerdctl puts its namespace and a hyphen before them.
@@ -20,8 +20,8 @@ pub(super) fn random_id(container: &str) -> Option<&str> {
     Some(digits.unwrap_or(container)).filter(|digits| digits.chars().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// The names of a container: the pod's (podman: the container's, nerdctl: its host name), its aliases, and its short id; the whole id
-/// where it is no random one, as with `ctr`.
+/// A container's names: the pod's name (for podman the container's name, for nerdctl its host name), its aliases, and
+/// its short id. An id that is not random, as with `ctr`, is used in full.
 pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<String> {
     let own = ["K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME"].into_iter().filter_map(|key| environment.argument(key));
     // The convention is a list; podman and CRI-O send one for each network.
@@ -33,8 +33,8 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<Strin
     naming::dns_names(sorted.iter().map(String::as_str))
 }
 
-/// What the container is told: what the configuration says, else the server of this host. The engine's own choice for one
-/// container (`runtimeConfig.dns`) is for the engine to write.
+/// The container's DNS settings: those in the configuration, or else this host's server. Per-container settings
+/// (`runtimeConfig.dns`) are left for the engine to write.
 pub(super) fn dns(config: &NetworkConfig, status: &DnsStatus) -> Map<String, Value> {
     if let Some(dns) = &config.dns
         && !dns.is_empty()

@@ -1,4 +1,4 @@
-//! The capability `portMappings`: ports of the host that lead to the container.
+//! The `portMappings` capability: the host ports to publish for the container.
 
 use overlay_control::api::PortProtocol;
 use serde_json::{Map, Value};
@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::error::{self, CniError};
 use crate::link::claims::Mapping;
 
-/// Reads the value of the capability; keys differ in case between engines. Ports of the container alone are nothing to do.
+/// Parses the capability's value. Engines differ in the case of keys. Entries with only a container port are skipped.
 pub(super) fn parse(value: Option<&Value>) -> Result<Vec<Mapping>, CniError> {
     let list = match value {
         None | Some(Value::Null) => return Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! The result of ADD, in the form of the version asked for.
+//! The result of ADD, in the format of the requested version.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::config::NetworkConfig;
 use crate::link::inspect::Interface;
 
-/// Where the container's interface stands in `interfaces`.
+/// The index of the container's interface in `interfaces`.
 const INSIDE: usize = 1;
 
 pub(super) fn added(
@@ -53,7 +53,7 @@ pub(super) fn added(
     })
 }
 
-/// The prefix length of one address alone.
+/// The prefix length of a single address.
 pub(super) fn host_length(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }

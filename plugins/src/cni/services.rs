@@ -1,5 +1,5 @@
-//! Services of a container: what the key `overlay` of the configuration says of all containers of the list, and
-//! `args.cni.labels` of one. The words are those of Docker's labels; `{"service": {"name": "web"}}` is
+//! A container's services. The configuration's `overlay` key declares them for all containers of the list, and
+//! `args.cni.labels` for a single one. The keys are the same as in Docker labels: `{"service": {"name": "web"}}` means
 //! `overlay.service.name=web`.
 
 use std::collections::BTreeMap;
@@ -11,12 +11,12 @@ use super::error::{self, CniError};
 use super::{labels, names};
 use crate::service_words::PREFIX;
 
-/// How much of a container's id makes the ids of its instances unique.
+/// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
-/// How deep the configuration's words are nested.
+/// The maximum nesting depth of the configuration's keys.
 const DEPTH: usize = 5;
 
-/// The words that ask for services.
+/// The keys and values that declare services.
 pub(super) fn words(config: &NetworkConfig) -> Result<BTreeMap<String, String>, CniError> {
     let mut words = BTreeMap::new();
     for (key, value) in config.overlay.iter().flatten() {
@@ -29,7 +29,7 @@ pub(super) fn words(config: &NetworkConfig) -> Result<BTreeMap<String, String>, 
     Ok(words)
 }
 
-/// Nested objects become words with dots, lists their elements with commas.
+/// Flattens nested objects into dotted keys, and lists into comma-separated values.
 fn flatten(key: &str, value: &Value, depth: usize, words: &mut BTreeMap<String, String>) -> Result<(), CniError> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),

@@ -1,11 +1,11 @@
-//! A call of dockerd: which it is, and its body.
+//! Parses a call from dockerd into its kind and body.
 
 use serde::de::DeserializeOwned;
 
 use super::message::{AddressRequest, EndpointCall, NetworkRequest, PoolRequest};
 use super::refusal::Refusal;
 
-/// Every call there is.
+/// Every call that the plugin handles.
 #[derive(Debug)]
 pub(super) enum Call {
     Activate,
@@ -31,7 +31,7 @@ pub(super) enum Call {
 }
 
 impl Call {
-    /// Reads a call; the bodies of those that say nothing are not looked at.
+    /// Parses a call. The body is ignored for calls that carry no data.
     pub(super) fn read(path: &str, body: &[u8]) -> Result<Self, Refusal> {
         Ok(match path {
             "/Plugin.Activate" => Self::Activate,

@@ -1,8 +1,8 @@
-//! Which network of the cluster a Docker network is, and taking part in it.
+//! Maps each Docker network to a cluster network, and joins that network.
 //!
-//! Drivers are not told the names of Docker networks, and dockerd shows a network only after the driver has agreed to it. So
-//! the name is asked for afterwards, at once and at the latest when the first container wants an address; nothing is given to
-//! a container before it is known in which network it will be.
+//! Drivers are not told the names of Docker networks, and dockerd lists a network only after the driver has accepted
+//! it. So the plugin asks for the name right afterwards, or at the latest when the first container needs an address. A
+//! container is given nothing until its network is known.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,11 +19,11 @@ use crate::daemon::Daemon;
 
 /// The option that names the network of the cluster, for the address driver and the network driver alike.
 pub(super) const NETWORK_OPTION: &str = "network";
-/// How long dockerd may take to tell a name.
+/// How long dockerd may take to report a name.
 const NAME_WITHIN: Duration = Duration::from_millis(800);
 
 impl Cluster {
-    /// What an option says; without one, the name of the Docker network counts.
+    /// Interprets the option. Without one, the Docker network's name is used.
     pub(super) fn of(option: Option<&str>) -> Self {
         match option {
             None => Self::OfItsName,
@@ -32,7 +32,7 @@ impl Cluster {
         }
     }
 
-    /// The name, but for the default one.
+    /// The name, unless this is the default network.
     pub(super) fn name(&self) -> Option<&str> {
         match self {
             Self::Named(name) => Some(name),
@@ -53,7 +53,7 @@ pub(super) fn of_options(options: &BTreeMap<String, String>) -> Result<Option<St
     name.map(|name| if name == DEFAULT_NETWORK { Ok(name.clone()) } else { checked(name) }).transpose()
 }
 
-/// A name that a network of the cluster can have.
+/// Checks that a name is valid for a cluster network.
 pub(super) fn checked(name: &str) -> Result<String, Refusal> {
     if is_network_name(name) {
         return Ok(name.to_owned());
@@ -66,7 +66,7 @@ pub(super) fn checked(name: &str) -> Result<String, Refusal> {
 }
 
 impl Driver {
-    /// The network of the cluster that a Docker network is; `None`: the default one. Takes part in it first.
+    /// Joins and returns the cluster network for a Docker network; `None` means the default one.
     pub(super) fn bind(&self, network: &str, deadline: Deadline) -> Result<Option<String>, Refusal> {
         let unknown =
             || Refusal::new("overlayd: this network is not known; remove the Docker network and make it again");
@@ -105,7 +105,7 @@ impl Driver {
         }
     }
 
-    /// Takes part in the network of the cluster that `CreateNetwork` names; whether that is new to this host.
+    /// Joins the cluster network that `CreateNetwork` names. Returns whether it is new to this host.
     pub(super) fn join_named(&self, network: &Network, deadline: Deadline) -> Result<bool, Refusal> {
         match network.cluster.name() {
             None => Ok(false),
@@ -113,7 +113,7 @@ impl Driver {
         }
     }
 
-    /// Holds an address for a container of a Docker network.
+    /// Reserves an address for a container in a Docker network.
     pub(super) fn hold_for_container(
         &self,
         network: &str,
@@ -135,7 +135,7 @@ impl Driver {
         }
     }
 
-    /// Asks for the names of networks that are not known yet; whether none is left.
+    /// Asks for the network names that are still unknown. Returns whether all are now known.
     pub(super) fn bind_all(&self) -> bool {
         let is_unknown = |one: &Network| !one.deleted && (one.cluster == Cluster::OfItsName || one.name.is_none());
         let unknown: Vec<(String, Cluster)> = {
@@ -143,7 +143,7 @@ impl Driver {
             let unknown = state.networks.iter().filter(|(_, one)| is_unknown(one));
             unknown.map(|(id, one)| (id.clone(), one.cluster.clone())).collect()
         };
-        // What is refused is told to whoever starts the first container.
+        // A refusal is reported to whoever starts the first container.
         let failed = unknown.iter().filter(|(network, cluster)| match cluster {
             Cluster::OfItsName => self.bind(network, Deadline::of_an_attempt()).is_err(),
             Cluster::Default | Cluster::Named(_) => self.docker_name(network).is_err(),
@@ -151,7 +151,7 @@ impl Driver {
         failed.count() == 0
     }
 
-    /// Forgets a network that dockerd removed; with the last one of its name this host leaves the network of the cluster.
+    /// Forgets a network that dockerd removed. If it was the last with that name, this host leaves the cluster network.
     pub(super) fn leave_cluster(&self, daemon: &mut Daemon, network: &str) -> Result<(), Refusal> {
         let (name, joined, heir) = {
             let state = self.state.lock();

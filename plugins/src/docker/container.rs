@@ -1,4 +1,4 @@
-//! What dockerd knows of a container and tells no driver: its labels. They become labels that rules may name, and services.
+//! Fetches a container's labels, which dockerd does not pass to drivers. They supply its policy labels and services.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,12 +14,12 @@ use super::store::is_id;
 use crate::container_labels::{for_rules, leave_out_image};
 use crate::service_words;
 
-/// Labels of a container that are read at most.
+/// The maximum number of labels read from a container.
 const MAX_READ: usize = 1024;
-/// The shortest part of a network's id that stands for it.
+/// The shortest prefix of a network's id that is accepted in its place.
 const SHORT_ID: usize = 12;
 
-/// A container as dockerd has it.
+/// A container as dockerd reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DockerContainer {
     /// Its id.
@@ -31,7 +31,7 @@ pub(super) struct DockerContainer {
 }
 
 impl Dockerd {
-    /// A container by its name; `None` when dockerd has none. Answered also while the container is started.
+    /// Looks up a container by name; `None` if dockerd has none. This works even while the container is starting.
     pub(super) fn container(&self, name: &str, patience: Duration) -> io::Result<Option<DockerContainer>> {
         let end = Instant::now() + patience;
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')) {
@@ -60,7 +60,7 @@ impl DockerContainer {
         self.networks.iter().find(|(key, _)| is_it(key)).map(|(_, priority)| *priority)
     }
 
-    /// Leaves out the labels that its image brought. Where the image is gone nobody can tell which these are: none counts.
+    /// Removes the labels inherited from the image. If the image is gone they cannot be told apart, so no label counts.
     fn leave_out(&mut self, brought: Option<&BTreeMap<String, String>>) {
         match brought {
             Some(brought) => leave_out_image(&mut self.labels, brought),
@@ -76,7 +76,7 @@ impl DockerContainer {
     }
 }
 
-/// The container of a name, with its image, from a list that may hold others too.
+/// Finds the named container and its image in a list that may include other containers.
 fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, String)>> {
     let Some(body) = read(answer)? else { return Ok(None) };
     let list = body.as_array().ok_or_else(|| bad("no list"))?;
@@ -93,7 +93,7 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     Ok(Some((DockerContainer { id: id.to_owned(), labels: pairs(&one["Labels"]), networks }, image)))
 }
 
-/// The labels of an image; `None` where there is no such image any more.
+/// The labels of an image, or `None` if the image no longer exists.
 fn read_image(answer: &[u8]) -> io::Result<Option<BTreeMap<String, String>>> {
     Ok(read(answer)?.map(|body| pairs(&body["Config"]["Labels"])))
 }
@@ -103,7 +103,7 @@ fn pairs(labels: &Value) -> BTreeMap<String, String> {
     labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_READ).collect()
 }
 
-/// Reads an answer as a list of containers and as an image, and makes of the labels what is made of a container's.
+/// Parses an answer both as a container list and as an image, and processes the labels as it would a container's.
 pub(super) fn look(answer: &[u8]) {
     let listed = read_list(answer, "web").ok().flatten().map(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {

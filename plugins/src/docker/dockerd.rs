@@ -1,5 +1,5 @@
-//! dockerd asked over its own socket for what it does not tell drivers: names of networks and containers, and which endpoints
-//! a network has.
+//! Queries dockerd's own API for what it does not tell drivers: the names of networks and containers, and each
+//! network's endpoints.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -14,18 +14,18 @@ use serde_json::Value;
 use super::DOCKER_SOCKET;
 use super::events::number;
 
-/// How long dockerd may take where nobody waits for it.
+/// The timeout for dockerd when no caller is waiting on the result.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// The longest answer read, in bytes.
 const LONGEST: u64 = 16 << 20;
-/// Aliases of a container that are read at most.
+/// The maximum number of aliases read from a container.
 const MAX_ALIASES: usize = 64;
-/// There while systemd runs the host.
+/// Exists when the host runs systemd.
 const SYSTEMD: &str = "/run/systemd/system";
-/// How long systemd's word on dockerd counts: many questions come together.
+/// How long dockerd's state from systemd is cached, since queries come in bursts.
 const WORD: Duration = Duration::from_millis(100);
 
-/// Where dockerd answers.
+/// A client for dockerd's API.
 #[derive(Debug)]
 pub struct Dockerd {
     socket: PathBuf,
@@ -33,7 +33,7 @@ pub struct Dockerd {
     asleep: Mutex<Option<(bool, Instant)>>,
 }
 
-/// A network as dockerd has it.
+/// A network as dockerd reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DockerNetwork {
     pub(super) name: String,
@@ -46,16 +46,16 @@ pub(super) struct DockerNetwork {
 pub(super) struct DockerEndpoint {
     /// The container's name.
     pub(super) name: String,
-    /// Its id; absent while it is made.
+    /// The container's id; absent while it is being created.
     pub(super) container: Option<String>,
 }
 
-/// What dockerd tells of a container once it runs.
+/// What dockerd reports about a container once it is running.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Running {
     /// The aliases of one of its endpoints.
     pub(super) aliases: Vec<String>,
-    /// The number of the signal that ends it, where it has one of its own.
+    /// The number of its stop signal, if it has a custom one.
     pub(super) stop_signal: Option<String>,
 }
 
@@ -72,8 +72,8 @@ impl Dockerd {
         read_network(&self.get(&format!("/networks/{network}"), patience)?)
     }
 
-    /// A container with the aliases of its endpoint; `None` when dockerd has no such container or endpoint. While the container is
-    /// started, dockerd does not answer.
+    /// A container with its endpoint's aliases; `None` if dockerd has no such container or endpoint. dockerd does not
+    /// answer while the container is starting.
     pub(super) fn running(&self, container: &str, endpoint: &str, patience: Duration) -> io::Result<Option<Running>> {
         if !super::store::is_id(container) {
             return Err(bad("an id that no container has"));
@@ -81,7 +81,7 @@ impl Dockerd {
         read_running(&self.get(&format!("/containers/{container}/json"), patience)?, endpoint)
     }
 
-    /// Asks; the answer is to be read. One that does not run stays so.
+    /// Sends a request and returns the stream to read the answer from. Never starts a stopped dockerd.
     pub(super) fn ask(&self, path: &str) -> io::Result<UnixStream> {
         if self.is_asleep() {
             return Err(io::Error::new(ErrorKind::NotConnected, "dockerd does not run"));
@@ -93,7 +93,7 @@ impl Dockerd {
         Ok(stream)
     }
 
-    /// Whether systemd holds the socket and would start dockerd for who connects.
+    /// Whether systemd holds the socket and would start dockerd on a connection.
     fn is_asleep(&self) -> bool {
         if self.socket != Path::new(DOCKER_SOCKET) || !Path::new(SYSTEMD).exists() {
             return false;
@@ -127,8 +127,9 @@ impl Dockerd {
     }
 }
 
-/// The states of Docker's socket and service, a line each. That there is a process says less: dockerd stops listening long
-/// before it ends, and who connects meanwhile has it started again. A busy systemd is not waited for: containers start meanwhile.
+/// The states of Docker's socket and service units, one per line. Looking for the process is not enough: dockerd stops
+/// listening long before it exits, and a connection in that window starts it again. We do not wait for a busy systemd,
+/// because containers are starting in the meantime.
 fn states() -> String {
     let mut command = Command::new("timeout");
     command.args(["0.3", "systemctl", "is-active", "docker.socket", "docker.service"]);
@@ -136,7 +137,8 @@ fn states() -> String {
     command.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Whether systemd alone listens for dockerd. Where the socket's unit is not active, dockerd has made it itself.
+/// Whether only systemd is listening on dockerd's socket. If the socket unit is inactive, dockerd created the socket
+/// itself.
 fn would_start(states: &str) -> bool {
     let mut states = states.lines();
     let (socket, service) = (states.next(), states.next());
@@ -147,7 +149,7 @@ pub(super) fn bad(what: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("dockerd answered {what}"))
 }
 
-/// The body of an answer; `None` for "there is none".
+/// The body of an answer, or `None` for "not found".
 pub(super) fn read(answer: &[u8]) -> io::Result<Option<Value>> {
     let head = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n").ok_or_else(|| bad("no head"))?;
     let status = answer[..head].split(|byte| *byte == b' ').nth(1).unwrap_or_default();

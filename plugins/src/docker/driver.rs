@@ -1,4 +1,4 @@
-//! The calls: which function answers which, and what they share.
+//! Dispatches dockerd's calls, and holds the state that their handlers share.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,15 +14,15 @@ use super::refusal::Refusal;
 use super::state::State;
 use crate::daemon::Daemon;
 
-/// The owner of everything of Docker's begins with it.
+/// The prefix of the owner of everything created for Docker.
 pub(super) const OWNER: &str = "docker/";
 /// The address space of pools that are ours.
 pub(super) const SPACE: &str = "overlayd";
-/// All work for one call: dockerd hears of a daemon that hangs within 3 s.
+/// The total time for one call, so that dockerd learns of a hung daemon within 3 s.
 const BUDGET: Duration = Duration::from_millis(2500);
-/// How long a daemon that is just starting is waited for.
+/// How long to wait for a daemon that is still starting.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often it is tried meanwhile.
+/// The interval between connection attempts during that wait.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// When a call must be answered.
@@ -38,13 +38,13 @@ impl Deadline {
         Self { patience: now + PATIENCE, end: now + BUDGET }
     }
 
-    /// For work that can as well be done later: no waiting for a daemon that is not there, and half the time.
+    /// A deadline for work that can be done later: half the usual time, and no waiting for an absent daemon.
     pub(super) fn of_an_attempt() -> Self {
         let now = Instant::now();
         Self { patience: now, end: now + BUDGET / 2 }
     }
 
-    /// For what comes before the rest of a call, which has as much time left.
+    /// A deadline for the first part of a call, which leaves the same amount of time for the rest.
     pub(super) fn half(self) -> Self {
         let now = Instant::now();
         Self { end: now + self.end.saturating_duration_since(now) / 2, ..self }
@@ -56,10 +56,10 @@ impl Deadline {
 pub struct Driver {
     socket: PathBuf,
     pub(super) state: Mutex<State>,
-    /// Held while the daemon is told what dockerd gave back, so that nothing is given back twice.
+    /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
     pub(super) settling: Mutex<()>,
     pub(super) dockerd: Dockerd,
-    /// Whether somebody wants names to be looked for, and how that is told.
+    /// Whether a lookup of names has been requested, and the means of signalling that.
     pub(super) unnamed: Mutex<bool>,
     pub(super) name_soon: Condvar,
     /// Until when dockerd is not asked while it waits for an answer itself.
@@ -83,7 +83,7 @@ impl Driver {
         })
     }
 
-    /// A connection to the daemon. One that is not there yet, or not a member yet, is waited for a little.
+    /// Connects to the daemon, waiting briefly if it is not running yet or not yet a member.
     pub(super) fn daemon(&self, deadline: Deadline) -> Result<Daemon, ControlError> {
         loop {
             match Daemon::connect_until(&self.socket, deadline.end) {

@@ -1,5 +1,6 @@
-//! dockerd's word that a container is told to end: its services get no new connections from then on. All the rest follows from
-//! the endpoint, which dockerd makes and removes through the driver; word that is missed ends with the container.
+//! Watches dockerd's events for containers being told to stop, so that their services get no new connections.
+//! Everything else follows from the endpoint, which dockerd creates and removes through the driver, so a missed event
+//! matters only until the container exits.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::time::Duration;
@@ -9,17 +10,18 @@ use serde_json::Value;
 use super::dockerd::{Dockerd, bad};
 use super::driver::{Deadline, Driver, endpoint_name};
 
-/// `SIGTERM`, which ends a container that has no signal of its own for that.
+/// `SIGTERM`, the stop signal of a container that has no custom one.
 pub(super) const USUAL: &str = "15";
-/// Signals that end a container: what `docker kill` and `docker stop` send. An image may name another one that ends it in order (Apache
-/// has `SIGWINCH`, nginx `SIGQUIT`), which has others read their files again, or say what their threads do (Java).
+/// The signals that `docker kill` and `docker stop` send. An image may name another signal for a graceful stop (Apache
+/// uses `SIGWINCH`, nginx `SIGQUIT`), but the same signal makes other programs reload their files or dump their threads
+/// (Java).
 const ENDING: [&str; 2] = ["9", USUAL];
 /// Signals that images name, with their numbers.
 const NAMED: [(&str, u8); 8] =
     [("HUP", 1), ("INT", 2), ("QUIT", 3), ("KILL", 9), ("USR1", 10), ("USR2", 12), ("TERM", 15), ("WINCH", 28)];
 /// The number of `SIGRTMIN` as dockerd counts.
 const FIRST_REALTIME: u8 = 34;
-/// How long to wait for a dockerd that is not there.
+/// How long to wait before reconnecting to dockerd.
 const AGAIN: Duration = Duration::from_secs(1);
 /// The longest event read, in bytes.
 const LONGEST: u64 = 1 << 20;
@@ -27,7 +29,7 @@ const LONGEST: u64 = 1 << 20;
 const KILLS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22kill%22%5D%7D";
 
 impl Dockerd {
-    /// Calls with each container that gets a signal, and the signal's number, until dockerd goes away.
+    /// Calls `told` with each signalled container and the signal's number, until dockerd goes away.
     fn follow_signals(&self, mut told: impl FnMut(&str, &str)) -> io::Result<()> {
         let mut reader = BufReader::new(self.ask(KILLS)?);
         let mut line = Vec::new();
@@ -49,7 +51,7 @@ impl Dockerd {
     }
 }
 
-/// The container that an event says gets a signal, and the signal's number.
+/// Extracts the signalled container and the signal's number from an event.
 pub(super) fn signalled(event: &[u8]) -> Option<(String, String)> {
     let event: Value = serde_json::from_slice(event).ok()?;
     let signal = event["Actor"]["Attributes"]["signal"].as_str()?;
@@ -57,7 +59,7 @@ pub(super) fn signalled(event: &[u8]) -> Option<(String, String)> {
     Some((container.to_owned(), signal.to_owned()))
 }
 
-/// The number of a signal, as events have it, from what an image calls it: `SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`.
+/// Converts an image's name for a signal (`SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`) to the number used in events.
 pub(super) fn number(signal: &str) -> Option<String> {
     let name = signal.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
@@ -66,16 +68,16 @@ pub(super) fn number(signal: &str) -> Option<String> {
     name.parse().ok().or_else(named).or_else(realtime).map(|number: u8| number.to_string())
 }
 
-/// Whether a signal ends a container that has one of its own for that.
+/// Whether a signal stops a container, given its custom stop signal.
 fn ends(signal: &str, own: Option<&str>) -> bool {
     ENDING.contains(&signal) || own == Some(signal)
 }
 
 impl Driver {
-    /// Drains the services of containers that are told to end, for ever.
+    /// Drains the services of containers that are told to stop. Runs forever.
     pub(super) fn keep_draining(&self) {
         loop {
-            // One that is not there, or ended: it comes back.
+            // If dockerd is absent or has exited, it will be back.
             let _ = self.dockerd.follow_signals(|container, signal| self.drain(container, signal));
             std::thread::sleep(AGAIN);
         }

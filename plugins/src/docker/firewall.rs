@@ -1,6 +1,8 @@
-//! Docker's forward chain drops what its rules do not name. `DOCKER-USER` is the chain it keeps for the owner of the host;
-//! rules in it let the overlay's packets pass, on whose way the overlay's own filter decides, and those between neighbours on
-//! a bridge, which iptables sees too where br_netfilter is loaded.
+//! Lets overlay traffic through Docker's forward chain, which drops whatever its rules do not match.
+//!
+//! Our rules go in `DOCKER-USER`, the chain that Docker reserves for the host's administrator. They accept the
+//! overlay's packets, which the overlay's own filter then decides on. They also accept packets between neighbours on a
+//! bridge, which iptables sees when br_netfilter is loaded.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -9,15 +11,15 @@ use parking_lot::Mutex;
 
 /// The chain that Docker never changes.
 const CHAIN: &str = "DOCKER-USER";
-/// What rules of ours end with.
+/// The suffix that marks our rules.
 const OURS: [&str; 6] = ["-m", "comment", "--comment", "overlayd", "-j", "ACCEPT"];
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
-/// How often the rules are looked at.
+/// How often the rules are checked.
 const EVERY: Duration = Duration::from_secs(10);
 
-/// One at a time, so that no rule is made twice.
+/// Serialises updates, so that no rule is added twice.
 static ALONE: Mutex<()> = Mutex::new(());
-/// The overlay's device, once the daemon told it.
+/// The overlay's device, once the daemon has reported it.
 static DEVICE: Mutex<String> = Mutex::new(String::new());
 
 /// Remembers what the overlay's device is called.
@@ -25,7 +27,7 @@ pub(super) fn name_device(name: &str) {
     *DEVICE.lock() = name.to_owned();
 }
 
-/// Looks at the rules from now on.
+/// Starts checking the rules periodically.
 pub(super) fn keep_admitting() {
     loop {
         admit();
@@ -33,7 +35,7 @@ pub(super) fn keep_admitting() {
     }
 }
 
-/// Looks at the rules now, without holding anybody up.
+/// Checks the rules now, without blocking the caller.
 pub(super) fn admit_soon() {
     let _ = std::thread::Builder::new().name("firewall".into()).spawn(admit);
 }
@@ -60,13 +62,13 @@ fn admit() {
     }
 }
 
-/// What passes: from and to the overlay's device, and what stays among the bridges of networks. From one bridge to another
-/// nothing does, for which the daemon's own table sees.
+/// The traffic to accept: to and from the overlay's device, and on the networks' bridges. The daemon's own table blocks
+/// traffic from one bridge to another.
 fn passing(device: &str) -> [Vec<&str>; 3] {
     [vec!["-i", device], vec!["-o", device], vec!["-i", "ob+", "-o", "ob+"]]
 }
 
-/// Takes the rules away, whatever the device was called when they were made; how many there were.
+/// Removes our rules, whatever device name they were created with, and returns how many there were.
 pub(crate) fn withdraw() -> usize {
     let mut count = 0;
     for program in PROGRAMS {

@@ -1,5 +1,5 @@
-//! What can be said of a call or an answer by its bytes alone: the first look at everything that comes from outside, for tests
-//! that throw anything at it.
+//! Entry points for tests that feed in arbitrary bytes: the stateless first checks on every call and answer that comes
+//! from outside.
 
 use super::call::Call;
 use super::dockerd;
@@ -8,10 +8,10 @@ use super::network::{address, check_ids, options, ports};
 use super::refusal::Refusal;
 use super::{cluster, container, events, ipam};
 
-/// Reads a call as the plugin does before it looks at what it knows.
+/// Parses a call as the plugin does before it consults its state.
 ///
 /// # Errors
-/// What dockerd would be told.
+/// The error that dockerd would receive.
 pub fn look_at_call(path: &str, body: &[u8]) -> Result<(), String> {
     look(path, body).map_err(|refusal| refusal.to_string())
 }
@@ -47,8 +47,8 @@ fn look_at_endpoint(call: &EndpointCall) -> Result<(), Refusal> {
     ports(&call.options).map(drop)
 }
 
-/// Reads an answer of dockerd about a network and about a container, and each line as an event; how many endpoints and aliases
-/// it named.
+/// Parses an answer from dockerd as a network and as a container, and each line as an event. Returns how many endpoints
+/// and aliases it named.
 #[must_use]
 pub fn look_at_answer(bytes: &[u8]) -> (usize, usize) {
     container::look(bytes);

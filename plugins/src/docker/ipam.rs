@@ -1,10 +1,11 @@
-//! The IPAM driver: pools are parts of this host's prefixes, addresses are held by the daemon.
+//! The IPAM driver. Pools are parts of this host's prefixes, and the daemon reserves the addresses.
 //!
-//! Pools that dockerd does not name are the host's whole prefix and shared: the daemon gives no address twice. Pools named with
-//! `--subnet` belong to one network each.
+//! When dockerd names no subnet, the pool is the host's whole prefix and is shared; the daemon never hands out an
+//! address twice. A pool named with `--subnet` belongs to a single network.
 //!
-//! dockerd refuses a pool that it did not name if one of the host's name servers lies in it, and the host's own overlay address is
-//! such a server after `overlayctl dns host`. Addresses stand alone on their links, so the pool that dockerd is told may differ.
+//! dockerd rejects a pool that it did not name if it contains one of the host's name servers, and after
+//! `overlayctl dns host` the host's own overlay address is such a server. Each address is alone on its link, so the
+//! pool reported to dockerd can differ from the real one.
 
 use std::net::IpAddr;
 
@@ -18,7 +19,7 @@ use super::message::{AddressRequest, PoolRequest};
 use super::refusal::Refusal;
 use super::state::{Given, Pool, State, now_unix};
 
-/// Pools that may be asked for and not used yet: dockerd asks again and again when a pool does not please it.
+/// The limit on pools that are requested but not yet used. dockerd keeps asking when it rejects a pool.
 const UNUSED_POOLS: usize = 8;
 
 /// Where dockerd finds the host's name servers: the second file where the first names only systemd-resolved.
@@ -31,7 +32,7 @@ pub(super) fn owner(pool: &str) -> String {
     format!("{OWNER}{pool}")
 }
 
-/// How an address is written to dockerd: alone, because the others of the pool are not on the link.
+/// Formats an address for dockerd as a single host, because the rest of the pool is not on the link.
 fn alone(address: IpAddr) -> String {
     Prefix::host(address).to_string()
 }
@@ -109,7 +110,7 @@ impl Driver {
                 None => (None, false),
             };
             if let (Some(wanted), Some(given)) = (wanted, given) {
-                // A call that dockerd repeats because it got no answer; nobody uses the address.
+                // dockerd is repeating a call that got no answer, and the address is unused.
                 if !given.fixed && state.endpoint_of(wanted).is_none() {
                     let again = |pool: &mut Pool| {
                         pool.addresses.insert(wanted, Given { since: now_unix(), fixed: false });
@@ -123,10 +124,10 @@ impl Driver {
             (hold, pool.network.clone(), waits)
         };
         if waits {
-            // dockerd gave it back while the daemon was away, and wants it again.
+            // dockerd released it while the daemon was down, and now wants it again.
             self.settle_pool(&request.pool, deadline)?;
         }
-        // What is asked for before there is a network is the network's own, and this host's.
+        // An address requested before the network exists belongs to the network itself, and to this host.
         let held = match network {
             None => self.daemon(deadline)?.hold(hold)?.address,
             Some(network) => self.hold_for_container(&network, hold, deadline)?,
@@ -136,7 +137,8 @@ impl Driver {
             pool.addresses.insert(held, given);
         });
         if let Err(error) = written {
-            // The daemon has it, nobody knows: given back now, or by the next look at both.
+            // The daemon has a reservation that nothing records. Release it now, or leave it to the next full
+            // comparison.
             let _ = self.daemon(deadline).and_then(|mut daemon| daemon.release(&owner(&request.pool), held));
             return Err(error.into());
         }
@@ -170,8 +172,8 @@ impl Driver {
     }
 }
 
-/// The pool for a host with this prefix and this resolv.conf, and what dockerd is told of it. IPv6 has no pool that dockerd leaves
-/// unchecked, but addresses to spare: the host's own is in the lower half.
+/// Returns the pool for a host with this prefix and resolv.conf, and the pool to report to dockerd. dockerd checks
+/// every IPv6 pool, but IPv6 has addresses to spare, so we avoid the lower half, which contains the host's own.
 fn around_name_servers(own: Prefix, resolv_conf: &str) -> (Prefix, String) {
     let server = |line: &str| line.trim().strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
     if !resolv_conf.lines().filter_map(server).any(|server| own.contains(server)) {
@@ -206,7 +208,7 @@ fn refuse_overlap(state: &State, named: Option<Prefix>) -> Result<(), Refusal> {
     }
 }
 
-/// An id that no pool has or had: the time in it goes on.
+/// Generates an id that no pool has ever had, based on the current time.
 fn new_id(state: &State, v6: bool) -> String {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let family = if v6 { 6 } else { 4 };

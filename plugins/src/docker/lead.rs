@@ -1,8 +1,9 @@
 //! The leading link of a Docker container ([`crate::lead`]), and the routes that its links are given.
 //!
-//! dockerd moves the default route and the ports by itself. The routes to other hosts are ours to give, for the case that one of
-//! Docker's own bridges has the default route, but only once, at Join; they have no metric, and no two may be equal. So a better link
-//! gets the same addresses in smaller pieces: the longest prefix wins, and when that link is disconnected the next one's routes count.
+//! dockerd moves the default route and the ports by itself. We supply the routes to other hosts, in case one of
+//! Docker's own bridges has the default route. They can be given only once, at Join, they have no metric, and no two
+//! may be equal. So a better link gets the same addresses split into smaller prefixes: the longest prefix wins, and
+//! when that link is disconnected the next link's routes take over.
 
 use overlay_wire::Prefix;
 
@@ -10,7 +11,8 @@ use super::container::DockerContainer;
 use super::state::{Cluster, Endpoint, Network, State};
 use crate::lead::Standing;
 
-/// How often routes are halved at most. A block is an eighth of a host's prefix, and routes to blocks must stay the longest.
+/// The maximum number of times routes are halved. A block is an eighth of a host's prefix, and routes to blocks must
+/// remain the longest.
 const MAX_SPLITS: u8 = 2;
 
 impl Network {
@@ -27,12 +29,12 @@ impl Network {
         }
     }
 
-    /// Its place in dockerd's choice of the gateway, which knows nothing of the network `default`.
+    /// Its rank in dockerd's choice of gateway, which does not treat the `default` network specially.
     fn place(&self, priority: i64) -> impl Ord + use<> {
         Standing { default: false, ..self.standing(priority) }.place()
     }
 
-    /// Its place for the routes to other hosts. Without them a link into `default` would reach nobody there.
+    /// Its rank for the routes to other hosts. Without those routes, a link into `default` could not reach other hosts.
     fn place_for_routes(&self, priority: i64) -> impl Ord + use<> {
         (self.cluster != Cluster::Default, self.place(priority))
     }
@@ -49,7 +51,8 @@ impl State {
         self.endpoints.iter().filter(move |(other, one)| *other != id && !one.deleted && is_beside(one))
     }
 
-    /// Whether an endpoint leads in its container. Only there are its services reached by everybody, the host's checks included.
+    /// Whether an endpoint is its container's leading link. Only there can everyone reach its services, including the
+    /// host's checks.
     ///
     /// Among links that an earlier release joined, the one that it chose keeps the lead, because it has the routes.
     pub(super) fn is_leading(&self, id: &str) -> bool {
@@ -84,10 +87,10 @@ impl State {
     }
 }
 
-/// The splits for a link with so many better and lesser networks in its container. `holders` are the links that have such routes
-/// already: whether each is better, and its splits.
+/// How many times to halve a link's routes, given the numbers of better and worse networks in its container. `holders`
+/// has an entry for each link that already has such routes: whether it is better, and its number of splits.
 fn splits(better: usize, lesser: usize, holders: &[(bool, u8)]) -> Option<u8> {
-    // Room for those that are still to join, in whatever order they do.
+    // Leave room for the networks that have yet to join, in any order.
     let room = usize::from(MAX_SPLITS).checked_sub(better)?;
     let wanted = u8::try_from(lesser.min(room)).ok()?;
     let is_in_order = |splits: &u8| {
@@ -96,8 +99,8 @@ fn splits(better: usize, lesser: usize, holders: &[(bool, u8)]) -> Option<u8> {
     (0..=MAX_SPLITS).filter(is_in_order).min_by_key(|splits| splits.abs_diff(wanted))
 }
 
-/// The overlay without this host's own prefixes, each piece halved so many times. dockerd refuses a second network whose address a
-/// route of the first covers.
+/// The overlay minus this host's own prefixes, with each piece halved the given number of times. dockerd rejects a
+/// second network whose address is covered by a route of the first.
 pub(super) fn elsewhere(pool: &[Prefix], own: &[Prefix], splits: u8) -> Vec<Prefix> {
     let mut found = Vec::new();
     let mut left: Vec<Prefix> = pool.to_vec();

@@ -1,6 +1,6 @@
-//! What dockerd sends to network and IPAM plugins, and what it gets.
+//! The requests that dockerd sends to network and IPAM plugins, and their responses.
 //!
-//! Unknown fields are for others; `null` counts as absent, because dockerd sends it for empty maps.
+//! Unknown fields are ignored. `null` counts as absent, because dockerd sends it for empty maps.
 
 use std::collections::BTreeMap;
 
@@ -104,7 +104,7 @@ pub(super) struct PortBinding {
     /// The host's port; 0: any.
     #[serde(default)]
     pub(super) host_port: u16,
-    /// The last one to choose from.
+    /// The end of the range of host ports to choose from.
     #[serde(default)]
     pub(super) host_port_end: u16,
 }
@@ -131,7 +131,7 @@ pub(super) struct JoinAnswer {
     pub(super) disable_gateway_service: bool,
 }
 
-/// Which interface is moved, and what its name begins with inside.
+/// The interface to move, and the prefix of its name inside the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct InterfaceName {

@@ -1,7 +1,8 @@
 //! The Docker plugin: network driver and IPAM driver `overlayd` (Docker's plugin protocol 1.2, over HTTP on a unix socket).
 //!
-//! dockerd is never held up: systemd holds the socket, every call is answered within 3 s, and what gives something back succeeds
-//! with the daemon away and is told to it later. What dockerd said is on disk before it is answered.
+//! The plugin never blocks dockerd: systemd holds the socket, and every call is answered within 3 s. A call that
+//! releases something succeeds even when the daemon is down, and is passed on later. Whatever dockerd sends is saved to
+//! disk before the call is answered.
 
 mod call;
 mod cluster;
@@ -36,13 +37,13 @@ pub use hostile::{look_at_answer, look_at_call};
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
 /// Where dockerd's own API is.
 pub const DOCKER_SOCKET: &str = "/run/docker.sock";
-/// Where the plugin remembers what dockerd said.
+/// The plugin's state directory.
 pub const STATE_DIR: &str = "/var/lib/overlay-docker";
 
-/// Where everything is.
+/// The paths that the plugin uses.
 #[derive(Debug, Clone)]
 pub struct Places {
-    /// The socket to make where systemd gave none.
+    /// The socket to create if systemd passed none.
     pub listen: PathBuf,
     /// The control socket of the daemon.
     pub control: PathBuf,
@@ -55,7 +56,7 @@ pub struct Places {
 /// Serves dockerd until the process ends.
 ///
 /// # Errors
-/// When the state cannot be read or the socket cannot be had.
+/// When the state cannot be loaded or the socket cannot be obtained.
 pub fn serve(places: &Places) -> io::Result<std::convert::Infallible> {
     let listener = listener(&places.listen).map_err(|error| at(&places.listen, &error))?;
     let driver = Driver::open(&places.state, &places.control, Dockerd::at(&places.docker));
@@ -73,7 +74,7 @@ fn at(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// The socket that systemd gave, else one made here in the place of one that nobody listens on.
+/// Returns the socket passed by systemd, or else creates one, replacing a stale socket file.
 fn listener(path: &Path) -> io::Result<UnixListener> {
     if let Some(given) = listenfd::ListenFd::from_env().take_unix_listener(0)? {
         return Ok(given);

@@ -1,5 +1,7 @@
-//! Names, labels and services of containers. dockerd tells drivers none of them; it is asked for labels while the container is
-//! joined, for names afterwards, and for aliases once it runs, when its services are registered, too.
+//! Finds the names, labels and services of containers, none of which dockerd passes to drivers.
+//!
+//! The plugin asks for labels during the join, for names afterwards, and for aliases once the container is running. Its
+//! services are registered at that point too.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -17,25 +19,25 @@ use super::state::{Endpoint, State};
 use crate::container_labels::for_rules;
 use crate::service_words;
 
-/// Names of one endpoint at most, as the daemon has it.
+/// The maximum number of names per endpoint, matching the daemon's limit.
 const MAX_NAMES: usize = 16;
-/// Characters of a container's id that are a name.
+/// The length of the short container id that serves as a name.
 const SHORT_ID: usize = 12;
-/// How long dockerd may take to answer; while it starts a container it does not.
+/// How long dockerd may take to answer. It does not answer while it is starting a container.
 const WITHIN: Duration = Duration::from_secs(2);
-/// The same while a container is joined, which waits for it.
+/// The timeout during a join, when the container is waiting on the result.
 const AT_JOIN: Duration = Duration::from_millis(500);
-/// How long it is not asked in a join after it did not answer one.
+/// How long joins skip querying dockerd after it failed to answer during one.
 const SILENCE: Duration = Duration::from_secs(5);
-/// How often what is not known yet is asked for.
+/// The interval between queries for information that is still missing.
 const AGAIN: Duration = Duration::from_millis(200);
-/// The same after many attempts in vain.
+/// The interval after many failed attempts.
 const AGAIN_SLOWLY: Duration = Duration::from_secs(2);
-/// How many attempts are many.
+/// The number of failed attempts before slowing down.
 const MANY: u32 = 50;
 
 impl Driver {
-    /// Asks for what is not known yet, for ever: names of networks and of containers.
+    /// Keeps asking for the names of networks and containers that are still unknown. Runs forever.
     pub(super) fn keep_named(&self) {
         let mut vain = 0;
         loop {
@@ -58,7 +60,7 @@ impl Driver {
         }
     }
 
-    /// Has somebody look for names now.
+    /// Triggers a lookup of names now.
     pub(super) fn look_for_names(&self) {
         *self.unnamed.lock() = true;
         self.name_soon.notify_one();
@@ -85,7 +87,7 @@ impl Driver {
         all
     }
 
-    /// Names one endpoint as far as dockerd tells; whether that is all.
+    /// Gives an endpoint the names that dockerd has reported so far. Returns whether they are complete.
     fn name(&self, id: &str, endpoint: &Endpoint) -> Result<bool, Refusal> {
         let unanswered = |error: io::Error| Refusal::new(format!("dockerd does not tell: {error}"));
         let network = self.dockerd.network(&endpoint.network, WITHIN).map_err(unanswered)?;
@@ -110,7 +112,7 @@ impl Driver {
         Ok(true)
     }
 
-    /// The container of an endpoint that is being joined, unless dockerd does not tell in time.
+    /// The container of an endpoint that is being joined, if dockerd answers in time.
     pub(super) fn container_of(&self, network: &str, endpoint: &str) -> Option<DockerContainer> {
         let mut silent = self.silent_until.lock();
         if silent.is_some_and(|until| Instant::now() < until) {
@@ -127,13 +129,14 @@ impl Driver {
         });
         known.unwrap_or_else(|error| {
             eprintln!("the labels of endpoint {endpoint} are told later: {error}");
-            // When it starts it answers nobody until its containers run, and each of them would wait.
+            // While dockerd is starting it answers nothing until its containers run, so each of them would wait.
             *self.silent_until.lock() = Some(Instant::now() + SILENCE);
             None
         })
     }
 
-    /// Has the daemon know the labels of an endpoint's container; the endpoint with them, unless dockerd has no container yet.
+    /// Sends the labels of an endpoint's container to the daemon. Returns the updated endpoint, unless dockerd has no
+    /// container yet.
     fn label(&self, id: &str, endpoint: &Endpoint, name: &str) -> Result<Option<Endpoint>, Refusal> {
         if endpoint.container.is_some() {
             return Ok(Some(endpoint.clone()));
@@ -184,7 +187,7 @@ impl Driver {
 }
 
 impl State {
-    /// Has endpoints named again whose container has another name now.
+    /// Marks endpoints to be named again if their container was renamed.
     pub(super) fn name_renamed(&mut self, network: &DockerNetwork) -> io::Result<()> {
         for (id, known) in &network.endpoints {
             let name = known.name.to_ascii_lowercase();
@@ -197,7 +200,7 @@ impl State {
     }
 }
 
-/// The labels of an endpoint that rules may name; what cannot be one is logged and hinders nothing.
+/// The labels of an endpoint that rules can match. Invalid ones are logged and skipped.
 pub(super) fn labels_of(endpoint: &Endpoint, container: &DockerContainer) -> Labels {
     let (labels, left_out) = for_rules(&endpoint.labels, &container.labels);
     if !left_out.is_empty() {
@@ -207,7 +210,7 @@ pub(super) fn labels_of(endpoint: &Endpoint, container: &DockerContainer) -> Lab
     labels
 }
 
-/// What of these can be a name, once each, in order.
+/// Keeps the valid names, in order and without duplicates.
 fn labels(wanted: &[String]) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for name in wanted.iter().map(|name| name.to_ascii_lowercase()).filter(|name| is_label(name)) {

@@ -1,8 +1,9 @@
-//! The network driver: networks and endpoints as dockerd tells them, links made by the daemon at Join.
+//! The network driver. It records networks and endpoints as dockerd reports them, and has the daemon create links at
+//! Join.
 //!
-//! A container's address stands alone on its link (/32, /128). The gateway of its network is reached on the link by a route of
-//! its own, and all the rest by the gateway; each Docker network has its own gateway address, so that a container may be in
-//! several. An internal network has a gateway too: the host drops what does not stay in the overlay.
+//! A container's address is alone on its link (/32, /128). A dedicated on-link route reaches the network's gateway, and
+//! everything else goes through that gateway. Each Docker network has its own gateway address, so a container can be in
+//! several. An internal network has a gateway too, and the host drops traffic that would leave the overlay.
 
 use std::net::IpAddr;
 
@@ -27,14 +28,14 @@ use crate::daemon::Daemon;
 
 /// What the daemon calls the interface until dockerd numbers it.
 const INTERFACE: &str = "eth";
-/// Options of the driver (`-o`) are in here.
+/// The key that holds the driver's options (`-o`).
 const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 const MTU: &str = "com.docker.network.driver.mtu";
 const PORTS: &str = "com.docker.network.portmap";
-/// Ports of one container at most.
+/// The maximum number of ports per container.
 const MAX_PORTS: usize = 4096;
-/// Routes to blocks of a network that a container gets at most, its own host's first.
+/// The maximum number of routes to a network's blocks that a container gets. Its own host's come first.
 const MAX_BLOCK_ROUTES: usize = 256;
 
 pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
@@ -44,7 +45,7 @@ pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
     }
 }
 
-/// An address, with or without a prefix length behind it.
+/// Parses an address with an optional prefix length.
 pub(super) fn address(text: &str) -> Result<Option<IpAddr>, Refusal> {
     let alone = text.split('/').next().unwrap_or_default();
     if alone.is_empty() {
@@ -53,7 +54,7 @@ pub(super) fn address(text: &str) -> Result<Option<IpAddr>, Refusal> {
     alone.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{alone:?} is no address")))
 }
 
-/// A hardware address that nobody else has: made here, and the same for the same endpoint.
+/// Derives a unique, locally administered hardware address from the endpoint's id.
 fn hardware_address(endpoint: &str) -> String {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in endpoint.bytes() {
@@ -63,7 +64,7 @@ fn hardware_address(endpoint: &str) -> String {
     format!("02:{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}")
 }
 
-/// What `-o` and the flags of `docker network create` say.
+/// Parses the `-o` options and flags of `docker network create`.
 pub(super) fn options(all: &Map<String, Value>) -> Result<Network, Refusal> {
     let internal = all.get(INTERNAL).and_then(Value::as_bool).unwrap_or(false);
     let mut network = Network { internal, cluster: Cluster::OfItsName, ..Network::default() };
@@ -156,7 +157,7 @@ impl Driver {
         Ok(json!({}))
     }
 
-    /// Forgets a network with all that is left of it.
+    /// Forgets a network and everything that remains of it.
     pub(super) fn forget_network(&self, network: &str) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         let endpoints: Vec<String> =
@@ -231,7 +232,7 @@ impl Driver {
         let (endpoint, network) = self.known(call)?;
         self.settle_first(deadline);
         let cluster = self.bind(&call.network, deadline)?;
-        // Before its first packet, if dockerd answers; else the labels follow, and are unknown until then.
+        // Set the labels before the first packet if dockerd answers. Otherwise they are unknown until they arrive.
         let told = self.container_of(&call.network, &call.endpoint);
         let splits = {
             let mut state = self.state.lock();
@@ -241,7 +242,7 @@ impl Driver {
                 refuse_twice(&state, &siblings, name)?;
             }
             let splits = state.splits_for(&call.endpoint, &call.sandbox_key, told.as_ref());
-            // Before anything is made, so that it can be found again.
+            // Save this before creating anything, so that it can be found again.
             state.endpoints.change(&call.endpoint, |endpoint| {
                 endpoint.sandbox = Some(call.sandbox_key.clone());
                 endpoint.ranked = true;
@@ -313,7 +314,7 @@ impl Driver {
     }
 }
 
-/// Prepares an endpoint; what an earlier call for it left is replaced.
+/// Prepares an endpoint, replacing anything left by an earlier call for it.
 fn prepare(daemon: &mut Daemon, request: &EndpointRequest) -> Result<EndpointLease, ControlError> {
     match daemon.prepare(request.clone()) {
         Err(error) if exists_already(&error) => {
@@ -324,7 +325,8 @@ fn prepare(daemon: &mut Daemon, request: &EndpointRequest) -> Result<EndpointLea
     }
 }
 
-/// Two links into one network of the cluster would need the same routes, which dockerd refuses in words of its own.
+/// Refuses a second link into the same cluster network. It would need the same routes, which dockerd rejects with an
+/// error of its own.
 fn refuse_twice(state: &State, siblings: &[&Endpoint], name: &str) -> Result<(), Refusal> {
     let is_same =
         |one: &&Endpoint| state.network(&one.network).is_some_and(|network| network.cluster.name() == Some(name));
@@ -337,8 +339,8 @@ fn refuse_twice(state: &State, siblings: &[&Endpoint], name: &str) -> Result<(),
     }
 }
 
-/// What is reached over the link of an endpoint whatever the container's default route: the blocks of its network, so that
-/// the container speaks there from its address of that network, and all other hosts where it was given `splits`.
+/// The routes through an endpoint's link that apply whatever the container's default route is. They cover its network's
+/// blocks, so that the container uses its address in that network, and all other hosts if the endpoint has `splits`.
 fn routes_of(
     daemon: &mut Daemon,
     cluster: Option<&str>,

@@ -1,4 +1,4 @@
-//! Published ports (`-p`): the daemon publishes them for the endpoint, and ends them with it.
+//! Published ports (`-p`). The daemon publishes them for the endpoint and removes them with it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,7 +26,7 @@ impl Driver {
             endpoint.ports.clone_from(&ports);
             self.state.lock().endpoints.change(&call.endpoint, |endpoint| endpoint.ports = ports)?;
         }
-        // A network without a way to the outside has none to a port either: Docker's own internal networks publish nothing.
+        // An internal network has no outside access, so no ports either. Docker's own internal networks publish none.
         if endpoint.ports.is_empty() || network.internal {
             return Ok(json!({}));
         }
@@ -97,7 +97,8 @@ impl Wanted {
     }
 }
 
-/// Publishes the ports of an endpoint on every address that the host's address fits: all together, but for those with a choice.
+/// Publishes an endpoint's ports on each of its addresses that matches the host address. They go in one request, except
+/// those that choose from a range.
 fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), Refusal> {
     let mut wanted = Vec::with_capacity(endpoint.ports.len());
     for binding in &endpoint.ports {
@@ -131,7 +132,7 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
     Ok(())
 }
 
-/// Publishes on the first port of a range that nobody has; which one.
+/// Publishes on the first free port of a range, and returns that port.
 fn first_free(daemon: &mut Daemon, wanted: &Wanted, owner: &str, address: IpAddr) -> Result<u16, Refusal> {
     let mut number = wanted.first;
     loop {
@@ -151,7 +152,7 @@ fn protocol(number: u8) -> Result<PortProtocol, Refusal> {
     found.ok_or_else(|| Refusal::new("overlayd: only tcp and udp ports can be published"))
 }
 
-/// The host's address. Where dockerd names none, every one of both families is meant; `0.0.0.0` and `::` stand for one family.
+/// Parses the host address. An empty one means all addresses of both families; `0.0.0.0` and `::` each mean one family.
 fn host_ip(text: &str) -> Result<Option<IpAddr>, Refusal> {
     match text {
         "" => Ok(None),

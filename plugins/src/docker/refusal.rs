@@ -1,10 +1,10 @@
-//! Why a call of dockerd is refused, in words for the person at the `docker` command.
+//! Why a call from dockerd was refused, worded for the person running `docker`.
 
 use std::io;
 
 use overlay_control::{ApiError, ControlError};
 
-/// A refused call. dockerd shows the text behind `remote:`.
+/// A refused call. dockerd shows the text after `remote:`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub(super) struct Refusal {

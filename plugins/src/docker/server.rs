@@ -1,7 +1,7 @@
 //! HTTP over a unix socket: one POST per call, bounded in size, number and time.
 //!
-//! Every call is answered within 3 s, whatever the daemon or the disk does: work that takes longer goes on and its answer is
-//! lost, and what it made is found by the next comparison.
+//! Every call is answered within 3 s, however slow the daemon or the disk is. Work that takes longer continues, but its
+//! answer is discarded; the next comparison finds whatever it created.
 
 use std::convert::Infallible;
 use std::io;
@@ -24,13 +24,13 @@ use super::driver::Driver;
 use super::firewall;
 use super::refusal::Refusal;
 
-/// What dockerd names its plugin protocol.
+/// The media type of dockerd's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// The longest call read, in bytes.
 const LONGEST_CALL: usize = 1 << 20;
-/// Connections at a time; dockerd opens one per call under way.
+/// The limit on concurrent connections. dockerd opens one per call in progress.
 const MAX_CONNECTIONS: usize = 256;
-/// When a call is answered at the latest.
+/// The time limit for answering a call.
 const ANSWER: Duration = Duration::from_millis(2900);
 /// How long a call may take to arrive.
 const ARRIVAL: Duration = Duration::from_secs(2);

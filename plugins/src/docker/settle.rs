@@ -1,8 +1,9 @@
-//! What the daemon has still to be told, and what dockerd, the daemon and the plugin have to agree on again.
+//! Sends pending updates to the daemon, and brings dockerd, the daemon and the plugin back into agreement.
 //!
-//! dockerd ignores errors of what gives something back and forgets the thing, so all of it is written down first and told to the
-//! daemon when that answers. A full look compares both ways: what the daemon has for Docker and the plugin does not know is
-//! taken away, what the plugin remembers and dockerd has no more is given back.
+//! dockerd ignores errors from calls that release something, and then forgets the resource. So each release is saved
+//! first and sent to the daemon once it answers. A full comparison works in both directions: it removes Docker
+//! resources that the daemon has but the plugin does not know, and releases those that the plugin remembers but dockerd
+//! no longer has.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,19 +21,19 @@ use super::refusal::Refusal;
 use super::state::{Given, Pool, now_unix};
 use crate::daemon::Daemon;
 
-/// How often something pending is tried again.
+/// The interval between retries of pending work.
 const PENDING: Duration = Duration::from_secs(1);
-/// How many of these turns lie between two full looks.
+/// The number of these intervals between full comparisons.
 const FULL_LOOK: u32 = 30;
-/// How many turns lie between two attempts to ask dockerd.
+/// The number of intervals between attempts to query dockerd.
 const DOCKERD_LOOK: u32 = 3;
-/// What is younger may be in the middle of a call, in seconds.
+/// Anything younger than this, in seconds, may belong to a call in progress.
 const YOUNG_S: u64 = 30;
-/// dockerd makes the network of a pool at once; after this long it has forgotten the pool, in seconds.
+/// dockerd creates a pool's network immediately, so a pool still unused after this many seconds has been forgotten.
 const FORGOTTEN_S: u64 = 120;
 
 impl Driver {
-    /// Tells the daemon what is pending and compares, for ever.
+    /// Keeps sending pending updates to the daemon and comparing state. Runs forever.
     pub(super) fn keep_settled(&self) {
         let (mut turn, mut asked) = (0, false);
         loop {
@@ -61,8 +62,8 @@ impl Driver {
         }
     }
 
-    /// Tells the daemon what is pending before it is asked for more: a container that is started again wants the address and
-    /// the ports of its former self.
+    /// Sends pending updates to the daemon before any new request, because a restarted container needs its previous
+    /// address and ports.
     pub(super) fn settle_first(&self, deadline: Deadline) {
         let is_pending = self.state.lock().is_pending();
         if is_pending && let Err(error) = self.settle(deadline.half()) {
@@ -93,7 +94,7 @@ impl Driver {
             daemon.unpublish(&ports::owner(&id))?;
             self.state.lock().endpoints.change(&id, |endpoint| endpoint.unpublishing = false)?;
         }
-        // Links first: an address is free when nobody has it.
+        // Remove links first: an address is free only once no link uses it.
         for id in deleted {
             daemon.remove(&endpoint_name(&id))?;
             self.state.lock().endpoints.remove(&id)?;
@@ -102,7 +103,7 @@ impl Driver {
         networks.iter().try_for_each(|network| self.leave_cluster(&mut daemon, network))
     }
 
-    /// Gives the addresses of one pool back that dockerd gave back.
+    /// Releases the addresses in one pool that dockerd has released.
     pub(super) fn settle_pool(&self, pool: &str, deadline: Deadline) -> Result<(), Refusal> {
         let Some(_alone) = self.settle_alone(deadline) else { return Ok(()) };
         let mut daemon = self.daemon(deadline)?;
@@ -134,7 +135,7 @@ impl Driver {
             Err(ControlError::NotRunning { .. }) => return Ok(()),
             other => other?,
         };
-        // Read before the plugin's state is: what is made meanwhile is known by then.
+        // Read this before the plugin's state, which will then include anything created in between.
         let endpoints = daemon.endpoints()?;
         for stale in endpoints.iter().filter(|one| one.owner.as_ref().is_some_and(|owner| owner.starts_with(OWNER))) {
             let id = stale.name.strip_prefix(&endpoint_name("")).unwrap_or_default();
@@ -164,7 +165,7 @@ impl Driver {
         self.give_back_unused()
     }
 
-    /// Addresses that dockerd has and the daemon lost: nobody else may get them.
+    /// Reserves again the addresses that dockerd uses but the daemon has lost, so that no one else gets them.
     fn hold_again(&self, daemon: &mut Daemon, is_held: impl Fn(&str, IpAddr) -> bool) -> Result<(), Refusal> {
         let missing: Vec<(String, AddressHold)> = {
             let state = self.state.lock();
@@ -187,7 +188,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Pools asked for whose network never came, and addresses whose container never came: the call that followed was lost.
+    /// Releases pools that never got a network and addresses that never got a container, because the next call was
+    /// lost.
     fn give_back_unused(&self) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         let is_forgotten = |pool: &Pool| {
@@ -216,7 +218,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Forgets networks and endpoints that dockerd removed while nobody could tell the plugin; whether dockerd answered.
+    /// Forgets networks and endpoints that dockerd removed while the plugin was unreachable. Returns whether dockerd
+    /// answered.
     fn compare_with_dockerd(&self) -> bool {
         let networks: Vec<String> = {
             let state = self.state.lock();
@@ -232,7 +235,7 @@ impl Driver {
                 old.map(|(id, _)| id.clone()).collect()
             };
             let result = match self.dockerd.network(&network, PATIENCE) {
-                // dockerd is not there, or starts and has not told anything yet.
+                // dockerd is down, or is starting and has not reported anything yet.
                 Err(_) => return false,
                 Ok(None) => {
                     eprintln!("network {network} is not dockerd's any more; forgotten");

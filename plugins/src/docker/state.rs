@@ -1,4 +1,4 @@
-//! What is remembered of dockerd's pools, networks and endpoints.
+//! The plugin's record of dockerd's pools, networks and endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +20,7 @@ pub(super) fn now_unix() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// An address that dockerd has.
+/// An address allocated to dockerd.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Given {
     /// When it was asked for, seconds since 1970.
@@ -29,7 +29,7 @@ pub(super) struct Given {
     pub(super) fixed: bool,
 }
 
-/// What `RequestPool` gave.
+/// A pool allocated by `RequestPool`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Pool {
     /// The prefix dockerd knows.
@@ -52,39 +52,39 @@ pub(super) struct Pool {
     /// Addresses that dockerd has.
     #[serde(default)]
     pub(super) addresses: BTreeMap<IpAddr, Given>,
-    /// Addresses that dockerd gave back and the daemon has not taken yet.
+    /// Addresses that dockerd released but the daemon has not released yet.
     #[serde(default)]
     pub(super) releasing: BTreeSet<IpAddr>,
-    /// Whether dockerd gave the pool back.
+    /// Whether dockerd released the pool.
     #[serde(default)]
     pub(super) released: bool,
 }
 
 impl Pool {
-    /// Gives every address back.
+    /// Releases every address.
     pub(super) fn release_all(&mut self) {
         self.released = true;
         self.releasing.extend(std::mem::take(&mut self.addresses).into_keys());
     }
 }
 
-/// Which network of the cluster a Docker network is.
+/// The cluster network that a Docker network maps to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Cluster {
-    /// The default one: asked for, or made by a release that knew no other.
+    /// The default network, either by request or because an older release supported no other.
     #[default]
     Default,
-    /// The one of the Docker network's own name, which drivers are not told: dockerd is asked for it afterwards.
+    /// The network with the same name as the Docker network. Drivers are not told that name, so it is looked up later.
     OfItsName,
-    /// This one; the daemon knows of it.
+    /// The named network, which the daemon knows about.
     Named(String),
 }
 
-/// What `CreateNetwork` said.
+/// A network, as described by `CreateNetwork`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Network {
-    /// What Docker calls it, once dockerd told.
+    /// Its name in Docker, once dockerd has reported it.
     #[serde(default)]
     pub(super) name: Option<String>,
     /// Each pool with the gateway in it.
@@ -97,7 +97,7 @@ pub(super) struct Network {
     /// The network of the cluster that its containers are in.
     #[serde(default)]
     pub(super) cluster: Cluster,
-    /// Whether this host takes part in that for this network's sake, and leaves it with it.
+    /// Whether this host joined the cluster network for this network, and so leaves when it is removed.
     #[serde(default)]
     pub(super) joined: bool,
     /// Whether dockerd removed it; the daemon has to be told.
@@ -112,7 +112,7 @@ impl Network {
     }
 }
 
-/// What `CreateEndpoint` and `Join` said.
+/// An endpoint, as described by `CreateEndpoint` and `Join`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Endpoint {
     /// Its network.
@@ -125,7 +125,7 @@ pub(super) struct Endpoint {
     /// Ports to publish.
     #[serde(default)]
     pub(super) ports: Vec<PortBinding>,
-    /// Whether its ports are to be taken back, and the daemon has not heard of it yet.
+    /// Whether its ports should be unpublished and the daemon has not been told yet.
     #[serde(default)]
     pub(super) unpublishing: bool,
     /// When it was made, seconds since 1970.
@@ -142,7 +142,7 @@ pub(super) struct Endpoint {
     /// Its `gw-priority`.
     #[serde(default)]
     pub(super) priority: i64,
-    /// Whether its container has other networks too, as far as dockerd told.
+    /// Whether its container has other networks too, as far as dockerd has reported.
     #[serde(default)]
     pub(super) accompanied: bool,
     /// Whether its container's services were last registered at this endpoint.
@@ -151,13 +151,13 @@ pub(super) struct Endpoint {
     /// The labels that the driver's options give it.
     #[serde(default)]
     pub(super) labels: Labels,
-    /// Its container, once dockerd told of it and the daemon has the container's labels.
+    /// Its container, once dockerd has reported it and the daemon has its labels.
     #[serde(default)]
     pub(super) container: Option<String>,
     /// The labels of its container that ask for services.
     #[serde(default)]
     pub(super) services: BTreeMap<String, String>,
-    /// The number of the signal that ends its container, once dockerd told of it. Earlier releases did not ask.
+    /// The number of its container's stop signal, once dockerd has reported it. Earlier releases did not ask for it.
     #[serde(default)]
     pub(super) stop_signal: Option<String>,
     /// Whether dockerd deleted it; the daemon may have it still.
@@ -166,19 +166,20 @@ pub(super) struct Endpoint {
     /// The names the daemon has for it.
     #[serde(default)]
     pub(super) names: Vec<String>,
-    /// Whether these are all, and its services are registered: dockerd tells aliases only once the container runs.
+    /// Whether the names are complete and its services are registered. dockerd reports aliases only once the container
+    /// is running.
     #[serde(default)]
     pub(super) named: bool,
 }
 
 impl Endpoint {
-    /// Whether all is known that dockerd tells of its container, and its services are registered.
+    /// Whether everything that dockerd reports about its container is known, and its services are registered.
     pub(super) fn is_whole(&self) -> bool {
         self.named && self.container.is_some() && self.stop_signal.is_some()
     }
 }
 
-/// Everything, on disk.
+/// All of the plugin's state, backed by disk.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) pools: Store<Pool>,
@@ -200,7 +201,7 @@ impl State {
         self.networks.get(id).filter(|network| !network.deleted)
     }
 
-    /// Remembers the container of an endpoint, the labels of which the daemon has.
+    /// Records an endpoint's container, whose labels the daemon already has.
     pub(super) fn take_container(&mut self, id: &str, container: DockerContainer) -> io::Result<()> {
         let network = self.endpoints.get(id).map(|endpoint| &endpoint.network);
         let priority = network.and_then(|id| container.priority_in(id, self.network(id)?));
@@ -232,7 +233,7 @@ impl State {
         live.find(|(_, endpoint)| endpoint.addresses.contains(&address)).map(|(id, _)| id)
     }
 
-    /// Whether the daemon has still to be told something.
+    /// Whether any update still has to be sent to the daemon.
     pub(super) fn is_pending(&self) -> bool {
         self.endpoints.iter().any(|(_, endpoint)| endpoint.deleted || endpoint.unpublishing)
             || self.pools.iter().any(|(_, pool)| pool.released || !pool.releasing.is_empty())

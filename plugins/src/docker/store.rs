@@ -1,7 +1,7 @@
-//! What dockerd said, kept on disk: one fsynced file per pool, network and endpoint, replaced by atomic rename.
+//! Saves what dockerd sent to disk: one fsynced file per pool, network and endpoint, replaced by atomic rename.
 //!
-//! dockerd says everything once and relies on the plugin to remember, over restarts of either. Ids become file names, so they
-//! pass an allow-list first.
+//! dockerd sends everything only once and relies on the plugin to remember it when either of them restarts. Ids become
+//! file names, so they are checked against an allow-list first.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -30,7 +30,7 @@ pub(super) struct Store<T> {
 }
 
 impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
-    /// Reads what is there. Files of a write that never ended are removed; one that cannot be read is an error.
+    /// Loads the stored objects. Files from unfinished writes are removed, and an unreadable file is an error.
     pub(super) fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
         let mut objects = BTreeMap::new();
@@ -59,7 +59,7 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
         self.objects.iter()
     }
 
-    /// Writes an object durably; on an error the old one stands.
+    /// Saves an object durably. On error the old one is kept.
     pub(super) fn put(&mut self, id: &str, object: T) -> io::Result<()> {
         if !is_id(id) {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the id has characters that no id has"));
@@ -75,14 +75,14 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
         Ok(())
     }
 
-    /// Changes an object, durably; nothing where there is none.
+    /// Changes an object durably. Does nothing if it does not exist.
     pub(super) fn change(&mut self, id: &str, change: impl FnOnce(&mut T)) -> io::Result<()> {
         let Some(mut object) = self.objects.get(id).cloned() else { return Ok(()) };
         change(&mut object);
         self.put(id, object)
     }
 
-    /// Forgets an object; none is fine.
+    /// Removes an object, if it exists.
     pub(super) fn remove(&mut self, id: &str) -> io::Result<()> {
         if self.objects.contains_key(id) {
             match fs::remove_file(self.path(id)) {

@@ -1,8 +1,9 @@
-//! Ports and services of a container whose engine attaches each network by a call of its own.
+//! The ports and services of a container whose engine attaches each network in a separate call.
 //!
-//! Engines hand the same ports to every network of a container, and several networks may name the same service. Each port and each
-//! instance goes to the best link that claims it, and to the next one when that link is detached. A later call has to know what an
-//! earlier one claimed, so claims are kept in `/run`, one file for each endpoint. Callers hold the namespace's [`Turn`].
+//! Engines pass the same ports to each of a container's networks, and several networks may name the same service. Each
+//! port and instance goes to the best link that claims it, and moves to the next when that link is detached. A later
+//! call needs to know what an earlier one claimed, so claims are saved in `/run`, one file per endpoint. Callers hold
+//! the namespace's [`Turn`].
 //!
 //! [`Turn`]: crate::attach::Turn
 
@@ -23,7 +24,7 @@ use crate::attach::{Namespace, RUN_DIRECTORY};
 use crate::daemon::Daemon;
 use crate::service_words::{self, Asked};
 
-/// A port of the host that is to lead to the container.
+/// A host port to publish for the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Mapping {
     /// The host's address; absent: every address of both families.
@@ -66,9 +67,9 @@ pub(crate) struct Claims {
     /// What makes the ids of the container's instances unique on the host.
     pub(crate) container: String,
     pub(crate) ports: BTreeSet<Mapping>,
-    /// The words that ask for services.
+    /// The keys and values that declare services.
     pub(crate) services: BTreeMap<String, String>,
-    /// Instances that were read back from the daemon, because the words that asked for them were not recorded.
+    /// Instances read back from the daemon, because their declarations were not recorded.
     #[serde(default)]
     pub(crate) recovered: Vec<Registration>,
 }
@@ -100,13 +101,13 @@ impl Default for ClaimFiles {
 }
 
 impl ClaimFiles {
-    /// What a link claimed; nothing where no file says so.
+    /// Loads a link's claims, which are empty if it has no file.
     pub(crate) fn read(&self, endpoint: &str) -> Claims {
         let bytes = fs::read(self.0.join(endpoint)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// Records what a link claims, in place of what an earlier link of that name did.
+    /// Saves a link's claims, replacing those of any earlier link with that name.
     pub(crate) fn write(&self, endpoint: &str, claims: &Claims) -> io::Result<()> {
         if claims.is_empty() {
             self.remove(endpoint);
@@ -123,7 +124,7 @@ impl ClaimFiles {
         let _ = fs::remove_file(self.0.join(endpoint));
     }
 
-    /// Removes the files of containers that ended without a word from their engine.
+    /// Removes the files of containers that ended without their engine telling us.
     pub(crate) fn prune(&self, endpoints: &[EndpointInfo]) {
         let known: BTreeSet<&str> = endpoints.iter().map(|one| one.name.as_str()).collect();
         let names = fs::read_dir(&self.0).into_iter().flatten().flatten();
@@ -131,7 +132,8 @@ impl ClaimFiles {
             if known.contains(name.as_str()) {
                 continue;
             }
-            // It may belong to a call that is under way, or to another daemon; then it is empty yet or its namespace exists.
+            // The file may belong to a call in progress or to another daemon. If so, it is still empty or its namespace
+            // exists.
             let claims = self.read(&name);
             if !claims.is_empty() && Namespace::named(&claims.netns).check().is_err() {
                 self.remove(&name);
@@ -169,12 +171,12 @@ impl Claimants {
         Ok(Self(links.into_iter().map(with_claims).collect()))
     }
 
-    /// Gives a new link what it claims and no better link does. The daemon moves what a lesser link had.
+    /// Gives a new link whatever it claims that no better link does. The daemon moves these over from any worse link.
     pub(crate) fn welcome(&self, daemon: &mut Daemon, endpoint: &str) -> Result<(), ControlError> {
         self.shares().into_iter().filter(|share| share.link.name == endpoint).try_for_each(|share| share.grant(daemon))
     }
 
-    /// Gives what a leaving link had claimed to the links that are left. A failure does not keep the rest from being tried.
+    /// Passes a departing link's claims to the remaining links. Continues after a failure.
     pub(crate) fn inherit(&self, daemon: &mut Daemon, gone: &Claims) -> Result<(), ControlError> {
         let mut outcome = Ok(());
         let freed_ports: BTreeSet<Mapping> = gone.ports.iter().map(|mapping| mapping.in_family()).collect();

@@ -1,4 +1,4 @@
-//! Why a link was not made or removed, in words that each plugin puts into its engine's format.
+//! Why a link could not be created or removed. Each plugin converts this to its engine's format.
 
 use overlay_control::{ApiError, Code, ControlError};
 
@@ -41,7 +41,7 @@ impl LinkError {
 
 impl From<ControlError> for LinkError {
     fn from(error: ControlError) -> Self {
-        // These pass by themselves: the daemon starts, stops, is busy or waits to be made a member.
+        // These clear up by themselves: the daemon is starting, stopping, busy or waiting to become a member.
         let temporary = [Code::Busy, Code::NotReady, Code::NotMember, Code::Timeout, Code::Io];
         let cause = match &error {
             ControlError::Api(api) if !temporary.iter().any(|code| api.code.as_str() == code.name()) => Cause::Refused,

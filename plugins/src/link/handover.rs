@@ -1,4 +1,4 @@
-//! Moves ports and services between the links of a container when one of them comes or goes.
+//! Moves ports and services between a container's links when one is attached or detached.
 
 use std::io;
 
@@ -48,8 +48,9 @@ pub(crate) fn arrive(
     Ok(Claimants::new(daemon, links, &files)?.welcome(daemon, &name)?)
 }
 
-/// Gives the ports and services of a link to the container's other links, and then calls `remove`, so that the ports never close. A
-/// failure does not hold up the removal, and is followed by a second attempt: an older daemon publishes a port only once it is free.
+/// Moves a link's ports and services to the container's other links and then calls `remove`, so that the ports never
+/// close. A failed move does not block the removal and is retried afterwards, because an older daemon publishes a port
+/// only once it is free.
 pub(crate) fn leave<T>(
     daemon: &mut Daemon,
     files: &ClaimFiles,

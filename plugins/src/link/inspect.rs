@@ -1,4 +1,4 @@
-//! What an interface looks like, asked of `ip -json`.
+//! Inspects interfaces with `ip -json`.
 
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
@@ -30,7 +30,7 @@ struct Address {
 }
 
 impl Interface {
-    /// The interface of a name; `None` when there is none. The own namespace unless another is given.
+    /// Looks up an interface by name, in the given namespace or else in our own. Returns `None` if there is none.
     pub(crate) fn of(namespace: Option<&Namespace>, name: &str) -> Result<Option<Self>, LinkError> {
         let Ok(output) = run(namespace, &["ip", "-json", "address", "show", "dev", name])? else { return Ok(None) };
         let shown: Vec<Self> = serde_json::from_slice(&output)
@@ -60,8 +60,8 @@ pub(crate) struct Aliased {
     pub(crate) ifalias: String,
 }
 
-/// Removes the link of an endpoint by the host's end, which carries the endpoint's name; none is fine. What others made inside
-/// the container is not touched.
+/// Removes an endpoint's link through its host end, which carries the endpoint's name. A missing link is fine. Anything
+/// that others created inside the container is left alone.
 pub(crate) fn remove_link(alias: &str) -> Result<(), LinkError> {
     for link in links()?.into_iter().filter(|link| link.ifalias == alias) {
         if let Err(said) = run(None, &["ip", "link", "delete", "dev", &link.ifname])?
@@ -73,7 +73,7 @@ pub(crate) fn remove_link(alias: &str) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// The host's ends of the links of the endpoints whose names begin so.
+/// The host ends of the links whose endpoint names have the given prefix.
 pub(crate) fn links_of(start: &str) -> Result<Vec<Aliased>, LinkError> {
     Ok(links()?.into_iter().filter(|link| link.ifalias.starts_with(start)).collect())
 }

@@ -1,4 +1,4 @@
-//! The words that an engine chooses for a link: which are acceptable, and what endpoint and DNS names they become.
+//! Validates the ids and names that an engine chooses for a link, and derives endpoint and DNS names from them.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher as _;
@@ -16,7 +16,7 @@ pub(crate) const ID_MAX: usize = 1024;
 /// The most names that a container gets.
 const MOST_NAMES: usize = 16;
 
-/// The name of an endpoint: the same for every call about it, and no two attachments share one.
+/// The name of an endpoint. It is stable across calls and unique to the attachment.
 pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> String {
     let mut hasher = SipHasher13::new_with_keys(0, 0);
     for part in [network, container, interface] {
@@ -26,7 +26,7 @@ pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> Strin
     format!("{}{interface}-{:032x}", start(container), hasher.finish128().as_u128())
 }
 
-/// How the names of all endpoints of a container begin.
+/// The prefix shared by the names of all of a container's endpoints.
 pub(crate) fn start(container: &str) -> String {
     container.chars().take(SHOWN).chain(['-']).collect()
 }
@@ -61,7 +61,7 @@ pub(crate) fn check_interface(what: &str, name: &str) -> Result<(), LinkError> {
     Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is not acceptable"), wrong))
 }
 
-/// A hardware address of one host, in lower case.
+/// Parses a unicast hardware address and returns it in lower case.
 pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
     let octets: Vec<u8> = text
         .split([':', '-'])
@@ -81,8 +81,8 @@ pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
     Err(LinkError::new(Cause::Request, format!("{shown:?} is no hardware address"), why))
 }
 
-/// The names that DNS can have, sorted; of too many the first ones. The rest is left out, because an engine may call a container
-/// what it likes.
+/// Returns the valid DNS names, sorted, keeping the first ones if there are too many. The rest are skipped, because an
+/// engine may give a container any name.
 pub(crate) fn dns_names<'a>(all: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut names = BTreeSet::new();
     for name in all.into_iter().map(str::to_lowercase).filter(|name| is_label(name)) {

@@ -1,4 +1,5 @@
-//! The claims of links that an earlier release attached. It kept no record, so they are read back from the daemon.
+//! Recovers the claims of links attached by an earlier release. It did not record them, so they are read back from the
+//! daemon.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! The podman process that called the plugin, as `/proc` shows it, and asking the same podman a question.
+//! Finds the podman process that called the plugin through `/proc`, and runs queries with that same podman.
 
 use std::fs;
 use std::io::{self, Read};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The longest answer read, in bytes.
 const LONGEST_ANSWER: u64 = 16 << 20;
-/// The most sockets named to the daemon: two for each port that a host can publish.
+/// The maximum number of sockets reported to the daemon: two for each port that a host can publish.
 const MAX_SOCKETS: usize = 8192;
 /// podman's global options that take no value.
 const SWITCHES: [&str; 8] = ["--debug", "-D", "--noout", "--remote", "-r", "--syslog", "--trace", "--transient-store"];
@@ -46,7 +46,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    /// Looks at the parent of this process and, past netavark, at the parent of that.
+    /// Checks this process's parent or, if that is netavark, its grandparent.
     pub(super) fn find() -> Self {
         let ancestors = std::iter::successors(Some(std::os::unix::process::parent_id()), |process| parent(*process));
         let is_podman = |process: &u32| {
@@ -72,8 +72,8 @@ impl Caller {
         self.options.iter().rev().find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// Runs a command of the same podman; what it printed. During a start the caller holds the locks of the container and
-    /// of all networks, so only a command that takes neither answers at once.
+    /// Runs a command with the same podman and returns its output. During a start the caller holds the locks of the
+    /// container and of all networks, so only a command that takes neither answers immediately.
     pub(super) fn ask(&self, words: &[&str], timeout: Duration) -> io::Result<Vec<u8>> {
         let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new("podman")));
         command.arg("--remote=false").args(&self.options).args(words);
@@ -90,8 +90,8 @@ impl Caller {
         Err(io::Error::other(String::from_utf8_lossy(&complaint).lines().last().unwrap_or("it failed").to_owned()))
     }
 
-    /// The inodes of the sockets by which podman keeps a container's ports from others. It opens them before it calls the plugin, and
-    /// hands them to the container's conmon afterwards.
+    /// The inodes of the sockets that podman uses to reserve a container's ports. It opens them before it calls the
+    /// plugin, and passes them to the container's conmon afterwards.
     pub(super) fn sockets(&self, container: &str) -> Vec<u64> {
         let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
         let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -124,7 +124,8 @@ fn arguments(process: u32) -> Vec<String> {
     line.split(|byte| *byte == 0).skip(1).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
-/// Only what stands before podman's command is looked at: behind it, `--root` may be a word for the container's own program.
+/// Considers only the arguments before podman's command. After it, `--root` may be meant for the container's own
+/// program.
 fn storage_options(arguments: &[String]) -> Vec<String> {
     let (mut words, mut options) = (arguments.iter(), Vec::new());
     while let Some(word) = words.next().filter(|word| word.starts_with('-')) {

@@ -1,4 +1,5 @@
-//! What podman knows of a container and netavark tells no plugin: its labels, its other networks, its own wishes for DNS.
+//! Asks podman for the container details that netavark does not pass to plugins: labels, other networks and DNS
+//! settings.
 //!
 //! `podman inspect` would wait for the lock that the caller holds. `podman generate spec` reads the same configuration without it.
 
@@ -14,15 +15,16 @@ use super::message::or_default;
 use crate::container_labels::leave_out_image;
 use crate::link::{Cause, LinkError};
 
-/// Labels that begin so are podman's own, and those of podman-compose.
+/// Labels with this prefix belong to podman or podman-compose.
 const RESERVED: &str = "io.podman.";
-/// The label that podman gives everything it makes for a unit of systemd.
+/// The label that podman puts on everything it creates for a systemd unit.
 const UNIT: &str = "PODMAN_SYSTEMD_UNIT";
-/// The digits of an id of podman's.
+/// The number of digits in a podman id.
 const ID_DIGITS: usize = 64;
-/// How long podman may take for a question that needs no lock: some 40 ms, and much longer on a host that is booting.
+/// The timeout for a podman query that needs no lock. It usually takes about 40 ms, but much longer while the host is
+/// booting.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a start may take: the init containers of a pod run to their end meanwhile.
+/// How long a start may take, which includes running a pod's init containers to completion.
 const START_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Has `podman container inspect` print the fields of [`Container`] that labels depend on.
 const INSPECTED: &str = concat!(
@@ -37,7 +39,7 @@ pub(super) struct Container {
     /// The labels it was run with.
     #[serde(deserialize_with = "or_default")]
     pub(super) labels: BTreeMap<String, String>,
-    /// Who tells the labels later, where these may not be all.
+    /// Where to get the labels later, if these may be incomplete.
     #[serde(skip)]
     pub(super) late: Option<LateSource>,
     #[serde(rename = "Networks", alias = "networks", deserialize_with = "or_default")]
@@ -71,7 +73,7 @@ impl Container {
         let mut container: Self =
             match ask(caller, &["generate", "spec", "--compact", "--name=false", id], ANSWER_TIMEOUT) {
                 Ok(container) => container,
-                // podman 5.4 fails so for every container with a secret in its environment.
+                // podman 5.4 fails this way for every container with a secret in its environment.
                 Err(error)
                     if error.kind() != io::ErrorKind::TimedOut
                         && caller.ask(&["container", "exists", id], ANSWER_TIMEOUT).is_ok() =>
@@ -82,7 +84,7 @@ impl Container {
                 Err(error) => return Err(unanswered(&error)),
             };
         container.keep_own_labels(caller)?;
-        // `podman pod create` passes all of a pod's labels on to this container; others who make pods pass on none.
+        // `podman pod create` copies all of a pod's labels to this container. Other ways of creating a pod copy none.
         if !container.pod.is_empty() && container.labels.keys().all(|key| key == UNIT) {
             container.late = Some(LateSource::Pod(container.pod.clone()));
         }

@@ -1,4 +1,4 @@
-//! Putting the plugin where podman looks for it, and taking it away again.
+//! Installs the plugin where podman looks for it, and uninstalls it.
 
 use std::fs;
 use std::io;
@@ -17,7 +17,7 @@ pub const PROGRAM: &str = "overlay-podman";
 const QUADLET: &str = "/etc/containers/systemd";
 /// The kinds of Quadlet units that call the plugin.
 const KINDS: [&str; 4] = ["container", "kube", "network", "pod"];
-/// What every such unit is told.
+/// The drop-in added to each of these units.
 const ORDER: &str = "# Written by `overlayctl plugin podman install`: at boot, containers wait for the overlay.\n\
                      [Unit]\nAfter=overlayd.service\n";
 
@@ -31,20 +31,20 @@ pub struct PodmanInstall {
 }
 
 impl PodmanInstall {
-    /// Links `program` into a directory of plugins; without one, into the first that podman's configuration names.
+    /// Plans to link `program` into the given plugin directory, or else into the first one in podman's configuration.
     #[must_use]
     pub fn new(program: PathBuf, plugins: Option<PathBuf>) -> Self {
         Self { program, plugins: plugins.unwrap_or_else(settings::plugins), quadlet: QUADLET.into() }
     }
 
-    /// Links the program and orders Quadlet's units behind the daemon; again is fine. What changed, a line each.
+    /// Links the program and orders Quadlet's units after the daemon. Safe to repeat. Returns one line per change.
     ///
     /// # Errors
-    /// When something else lies at one of the paths, or a file cannot be written.
+    /// When something else is already at one of the paths, or a file cannot be written.
     pub fn install(&self) -> Result<Vec<String>, ApiError> {
         check_program(&self.program, PROGRAM)?;
         let (link, mut changes) = (self.plugins.join(DRIVER), Vec::new());
-        // All are looked at before one is touched.
+        // Check every path before changing any.
         let linked = linked(&link)?;
         let mut missing = Vec::new();
         for file in self.drop_ins() {
@@ -66,7 +66,7 @@ impl PodmanInstall {
         Ok(changes)
     }
 
-    /// Removes what [`Self::install`] made and nothing else; again is fine. What changed, a line each.
+    /// Removes what [`Self::install`] created and nothing else. Safe to repeat. Returns one line per change.
     ///
     /// # Errors
     /// When a file cannot be read or removed.
@@ -90,7 +90,7 @@ impl PodmanInstall {
         ours.into_iter().map(remove).collect()
     }
 
-    /// podman's networks that need the plugin, with what to do, a line each.
+    /// Returns a line of advice for each podman network that needs the plugin.
     #[must_use]
     pub fn networks_left() -> Vec<String> {
         let mut names: Vec<String> = Memberships::default().of_podman().into_iter().map(|one| one.name).collect();
@@ -106,7 +106,7 @@ impl PodmanInstall {
     }
 }
 
-/// Where a link of ours leads; `None` where there is nothing.
+/// The target of one of our symbolic links, or `None` if the path does not exist.
 fn linked(link: &Path) -> Result<Option<PathBuf>, ApiError> {
     match fs::read_link(link) {
         Ok(program) if program.ends_with(PROGRAM) => Ok(Some(program)),

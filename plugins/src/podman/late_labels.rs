@@ -1,7 +1,8 @@
-//! Labels that podman tells only after the start: those of a pod from `podman kube play` or the API, and those of a container for which
-//! `podman generate spec` fails.
+//! Handles labels that podman reports only after the start: those of a pod from `podman kube play` or the API, and
+//! those of a container for which `podman generate spec` fails.
 //!
-//! The link is made with labels that are unknown, which no rule takes for none, and a process stays behind to supply them.
+//! The link is created with its labels marked as unknown, which rules never treat as having no labels. A background
+//! process supplies them later.
 
 use std::io::{self, Write as _};
 use std::process::Stdio;
@@ -17,7 +18,7 @@ use crate::link::LinkError;
 /// The verb by which the plugin calls itself.
 pub(super) const VERB: &str = "await-labels";
 
-/// What the process is told, beside the input of `setup`.
+/// The background process's task, which it gets along with the input of `setup`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Task {
     pub(super) source: LateSource,
@@ -33,7 +34,7 @@ impl Task {
     }
 }
 
-/// The process: waits for the start, and gives the link its labels and services.
+/// Runs the background process: waits for the start, then gives the link its labels and services.
 pub(super) fn supply(task: &str, call: &Call) -> Result<(), LinkError> {
     let Task { source, netns, caller } = message::parse(task.as_bytes())?;
     setup::supply_labels(&netns, call, &Container::after_start(&caller, &source)?, &caller)

@@ -1,8 +1,9 @@
-//! The networks of the cluster that this host takes part in for podman's sake.
+//! Tracks the cluster networks that this host joined on podman's behalf.
 //!
-//! podman does not tell a plugin that a network is removed, and a host can be in only so many. So each network that podman brought the
-//! host into is written down, and is left again when a later call finds that no network of podman names it. A wrong guess loses no
-//! container: the daemon refuses to leave a network that is in use, and the next container takes part again.
+//! podman does not tell plugins when a network is removed, and a host can be in only a limited number of networks. So
+//! each network joined for podman is recorded, and the host leaves it when a later call finds that no podman network
+//! refers to it. A wrong guess harms no container: the daemon refuses to leave a network that is in use, and the next
+//! container joins it again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -37,7 +38,7 @@ impl Default for Memberships {
 }
 
 impl Memberships {
-    /// Takes part in a network of the cluster; `known` is what the daemon knew of it before.
+    /// Joins a cluster network. `known` is what the daemon knew about it beforehand.
     pub(super) fn join(
         &self,
         daemon: &mut Daemon,
@@ -59,11 +60,11 @@ impl Memberships {
         Ok(joined.map(drop)?)
     }
 
-    /// Leaves the networks that podman has removed; their names.
+    /// Leaves the networks that podman has removed, and returns their names.
     pub(super) fn leave_unused(&self, daemon: &mut Daemon) -> Result<Vec<String>, ControlError> {
         let mut left = Vec::new();
         for name in self.unused() {
-            // One that others on this host use by now is theirs.
+            // If others on this host now use the network, it stays for them.
             daemon.leave_network(&name)?;
             self.forget(&name);
             if !daemon.show_network(&name)?.is_some_and(|known| known.here) {
@@ -99,8 +100,8 @@ impl Memberships {
     }
 }
 
-/// Takes this host out of the networks that it joined for networks which podman has removed since. What changed, a line each;
-/// without a daemon nothing does.
+/// Takes this host out of the networks that it joined for podman networks that have since been removed. Returns one
+/// line per change. Does nothing if the daemon is not running.
 #[must_use]
 pub fn leave_unused(socket: &Path) -> Vec<String> {
     let left = Daemon::connect(socket).and_then(|mut daemon| Memberships::default().leave_unused(&mut daemon));

@@ -1,4 +1,4 @@
-//! What podman and netavark write to the plugin. One leaves out what is empty, the other writes `null`.
+//! The input that podman and netavark send to the plugin. One omits empty values, and the other writes `null`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 use crate::link::claims::Mapping;
 use crate::link::{Cause, LinkError};
 
-/// The most ports of one container; a host publishes no more.
+/// The maximum number of ports per container, which is also the most that a host can publish.
 const MAX_PORTS: usize = 4096;
 
 /// A network of podman.
@@ -62,12 +62,12 @@ pub(super) struct LinkOptions {
     static_ips: Vec<IpAddr>,
     #[serde(default, deserialize_with = "or_default")]
     pub(super) static_mac: String,
-    /// What podman itself does not know of `--network NAME:KEY=VALUE`.
+    /// The options in `--network NAME:KEY=VALUE` that podman itself does not recognise.
     #[serde(default, deserialize_with = "or_default")]
     pub(super) options: BTreeMap<String, String>,
 }
 
-/// Consecutive ports of the host that lead to as many of the container.
+/// A range of host ports mapped to an equally long range of container ports.
 #[derive(Debug, Deserialize)]
 struct PortRange {
     #[serde(default)]

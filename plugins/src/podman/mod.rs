@@ -1,8 +1,8 @@
 //! The plugin for netavark, the network backend of podman 5 (plugin API 1.0.0).
 //!
-//! One call: the verb is an argument, the network and the container come as JSON on standard input, and the result or
-//! `{"error": …}` goes to standard output. podman itself calls `create`; netavark calls `setup` and `teardown`, once for each network
-//! of a container. Nobody says when a network is removed.
+//! Each call receives its verb as an argument and the network and container as JSON on standard input, and writes the
+//! result or `{"error": …}` to standard output. podman itself calls `create`; netavark calls `setup` and `teardown`,
+//! once for each of a container's networks. Neither tells the plugin when a network is removed.
 
 mod caller;
 mod container;
@@ -33,7 +33,7 @@ use message::Call;
 const DRIVER: &str = "overlayd";
 /// The longest input read, in bytes.
 const LONGEST_INPUT: u64 = 4 << 20;
-/// The longest error told, in characters: what was sent is never quoted whole.
+/// The maximum length of an error, in characters, so that input is never quoted in full.
 const LONGEST_ERROR: usize = 1000;
 
 /// Carries out one call; `words` are the program's arguments.
@@ -44,10 +44,10 @@ pub fn answer(words: &[&str], input: &mut dyn Read) -> Answer {
     }
 }
 
-/// Reads bytes as everything that comes from podman, for tests that throw anything at it. Nothing is done.
+/// Parses bytes as each kind of input from podman, for tests that feed in arbitrary data. Has no side effects.
 ///
 /// # Errors
-/// What podman would be told of them as the input of `setup`.
+/// The error that podman would receive if they were the input of `setup`.
 pub fn look_at_input(bytes: &[u8]) -> Result<(), String> {
     let _ = message::parse(bytes).and_then(|network| network::Options::of(&network));
     container::look(bytes);
@@ -101,11 +101,11 @@ fn check_root() -> Result<(), LinkError> {
     Err(LinkError::new(Cause::Refused, "rootless podman is not supported", why))
 }
 
-/// This program once more, for a task that outlasts the call. netavark and podman wait until the plugin's output is closed, so it gets
-/// none.
+/// Runs this program again, for a task that outlasts the call. It gets no output stream, because netavark and podman
+/// wait until the plugin's output is closed.
 fn staying(verb: &str, task: &impl Serialize) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    // In a group of its own, so that a Ctrl-C for podman does not end it.
+    // Use a separate process group, so that a Ctrl-C meant for podman does not kill it.
     command.arg(verb).arg(serde_json::to_string(task)?).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     Ok(command)
 }

@@ -1,4 +1,4 @@
-//! A network of podman: its options, and `podman network create`.
+//! A podman network's options, and the handling of `podman network create`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::{container_labels, service_words};
 
 /// How long the daemon may take for its first answer, so that podman has reported a hung one within 3 s.
 const FIRST_ANSWER: Duration = Duration::from_secs(2);
-/// The least MTU that IPv6 allows, in bytes.
+/// The smallest MTU that IPv6 allows, in bytes.
 const LEAST_MTU: u16 = 1280;
 
 /// What the options of a network say.
@@ -62,7 +62,7 @@ impl Words {
 }
 
 impl Options {
-    /// Reads the options, and refuses what else was asked for and an overlay network cannot do.
+    /// Parses the options, and rejects any other request that an overlay network cannot meet.
     pub(super) fn of(network: &Network) -> Result<Self, LinkError> {
         check_flags(network)?;
         let mut options = network.options.clone();
@@ -83,14 +83,14 @@ impl Options {
         Ok(Self { cluster, socket, mtu, words: Words::of(&options, "network, mtu, socket")? })
     }
 
-    /// The network of the cluster as the daemon knows it. The first question of every call, and one that changes nothing: a
-    /// daemon that hangs would carry out a change later, when nobody wants it any more.
+    /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
+    /// would apply a change later, when it is no longer wanted.
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
         Ok(Daemon::connect_until(&self.socket, Instant::now() + FIRST_ANSWER)?.show_network(&self.cluster)?)
     }
 }
 
-/// The name of the network of the cluster that a network of podman is.
+/// The name of the cluster network that a podman network maps to.
 pub(super) fn cluster_name(network: &Network) -> &str {
     network.options.get("network").unwrap_or(&network.name)
 }
@@ -100,7 +100,7 @@ pub(super) fn socket(network: &Network) -> PathBuf {
     network.options.get("socket").map_or(daemon::SOCKET, String::as_str).into()
 }
 
-/// Takes part in the network of the cluster; the network as podman is to keep it.
+/// Joins the cluster network, and returns the network definition for podman to store.
 pub(super) fn create(input: &[u8]) -> Result<String, LinkError> {
     let (network, mut kept): (Network, serde_json::Map<String, Value>) =
         (message::parse(input)?, message::parse(input)?);

@@ -1,9 +1,10 @@
-//! The `resolv.conf` of a container that is in several networks.
+//! Repairs the `resolv.conf` of a container that is in several networks.
 //!
-//! podman writes it after the plugin has answered, and gets three things wrong for us. It lists the servers of the networks in a random
-//! order, and aardvark-dns denies our names where it comes first. `network disconnect` removes our server although another overlay
-//! network still needs it. `network connect` adds no search domain. So the plugin leaves a process behind that waits for podman's next
-//! write, puts the file right and ends. Our server refuses the names of aardvark-dns, which sends resolvers on to that.
+//! podman writes the file after the plugin has answered, and causes three problems for us. It lists the networks'
+//! servers in random order, and if aardvark-dns comes first it denies that our names exist. `network disconnect`
+//! removes our server even if another overlay network still needs it. `network connect` adds no search domain. So the
+//! plugin leaves a background process that waits for podman's next write, repairs the file and exits. Our server
+//! refuses queries for aardvark-dns's names, so resolvers move on to that server.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -26,11 +27,11 @@ const NAME: &str = "resolv.conf";
 /// The search domain of aardvark-dns. It goes before ours, so that a neighbour on podman's bridge wins over a container of the same
 /// name in some other network of the cluster.
 const PODMAN_DOMAIN: &str = "dns.podman";
-/// How long podman's write is waited for where podman itself stays, as a service or in the foreground.
+/// How long to wait for podman's write when podman keeps running, as a service or in the foreground.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often the watcher looks whether podman is still there.
+/// How often the watcher checks whether podman is still running.
 const AGAIN: Duration = Duration::from_millis(100);
-/// A longer file is left alone, in bytes; the container may write to it.
+/// The size in bytes above which the file is left alone. The container can write to it.
 const LONGEST: u64 = 1 << 16;
 
 /// The file of one container.
@@ -44,7 +45,7 @@ pub(super) struct Wanted {
     pub(super) server: IpAddr,
     /// A domain to search.
     pub(super) domain: Option<String>,
-    /// The host's ends of the container's overlay links; when all are gone, nothing is wanted any more.
+    /// The host ends of the container's overlay links. Once all are gone, the file needs no repair.
     pub(super) links: Vec<String>,
 }
 
@@ -77,7 +78,8 @@ impl ResolvConf {
         self.0.metadata().is_ok_and(|file| file.len() > 0)
     }
 
-    /// Puts it right, now and after podman's next write. A failure costs names only, and is told to whoever runs podman.
+    /// Repairs the file, now and after podman's next write. A failure affects only DNS, and is reported to podman's
+    /// user.
     pub(super) fn keep(self, wanted: Wanted, caller: &Caller) {
         let path = self.0.clone();
         let task = Task { file: self, wanted, podman: caller.process };
@@ -96,7 +98,7 @@ impl Task {
         staying(VERB, self)?.stdin(changes).spawn().map(drop)
     }
 
-    /// Whether there was a file to put right: podman makes an empty one first.
+    /// Repairs the file and returns whether it had content. podman creates an empty one first.
     fn mend(&self) -> io::Result<bool> {
         let file = match File::open(&self.file.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -115,7 +117,7 @@ impl Task {
     }
 }
 
-/// The watcher: standard input tells of writes in the file's directory.
+/// Runs the watcher. Writes in the file's directory are reported on standard input.
 pub(super) fn watch(task: &str) -> Result<(), LinkError> {
     let task: Task = message::parse(task.as_bytes())?;
     let (podman, end) = (task.podman, Instant::now() + PATIENCE);
@@ -134,7 +136,7 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
     let started = std::thread::Builder::new().spawn(follow);
     started.map_err(|error| LinkError::new(Cause::Io, "no thread could be started", error.to_string()))?;
     let mut is_awaited = true;
-    // One round more after podman's end, for a write just before it.
+    // Run one more round after podman exits, to catch a last-moment write.
     while is_done.recv_timeout(AGAIN).is_err() && is_awaited {
         is_awaited = Instant::now() < end && podman.is_none_or(|process| caller::file(process, "exe").exists());
     }
@@ -161,7 +163,7 @@ fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a st
     (words.next() == Some(keyword)).then_some(words)
 }
 
-/// The file with our server first, our domain behind podman's, nothing twice, and all other lines as they were.
+/// Returns the file with our server first, our domain after podman's, no duplicates, and all other lines unchanged.
 fn mended(text: &str, wanted: &Wanted) -> String {
     let once = |all: Vec<&str>| -> Vec<String> {
         let mut seen = std::collections::BTreeSet::new();

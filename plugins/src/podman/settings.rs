@@ -19,10 +19,10 @@ pub(super) fn networks() -> PathBuf {
     path(last(&containers_conf(), "network", "network_config_dir"), "/etc/containers/networks")
 }
 
-/// The directory of what root's containers have while they run.
+/// The directory for the runtime files of root's containers.
 pub(super) fn run_root() -> PathBuf {
     let usual = ["/etc/containers/storage.conf", "/usr/share/containers/storage.conf"].map(PathBuf::from);
-    // Only the first file that there is counts.
+    // Only the first file that exists is used.
     let file = variable("CONTAINERS_STORAGE_CONF").into_iter().chain(usual).find(|file| file.exists());
     path(last(file.as_slice(), "storage", "runroot"), "/run/containers/storage")
 }

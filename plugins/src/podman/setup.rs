@@ -23,19 +23,19 @@ use crate::link::claims::Claims;
 use crate::link::{self, Cause, Control, LinkError, Made, Wanted, inspect, naming};
 use crate::service_words;
 
-/// How much of a container's id makes the ids of its instances unique.
+/// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
-/// How long the daemon is waited for about a link that is not there.
+/// How long to wait for the daemon when the link does not exist.
 const WITHOUT_LINK: Duration = Duration::from_millis(150);
-/// How often a daemon that is away is offered late labels, and with what pause.
+/// How many times to try sending late labels to an unreachable daemon, and the pause between attempts.
 const ATTEMPTS: u32 = 300;
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Attaches the container; the status that netavark wants.
+/// Attaches the container and returns the status that netavark expects.
 pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     let call: &Call = &message::parse(input)?;
     let options = Options::of(&call.network)?;
-    // What is wrong with the call itself is found before anybody is asked.
+    // Validate the call itself before making any query.
     wanted(netns, call, &options, &Container::default())?;
     Namespace::named(netns).check().map_err(|error| {
         let why = format!("{}; the container has probably ended, start it again", error.why);
@@ -93,7 +93,7 @@ pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, cal
     supply()
 }
 
-/// Detaches the container, whatever has become of it, of its network's options and of the daemon.
+/// Detaches the container, regardless of its state, its network's options or the daemon's state.
 pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
     let (endpoint, caller) = (endpoint(call)?, Caller::find());
     let (own, others): (Vec<_>, Vec<_>) = inspect::links_of(&naming::start(&call.container_id))?
@@ -116,7 +116,7 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Judges a call as `setup` does before it asks anybody.
+/// Validates a call as `setup` does before it makes any query.
 pub(super) fn look(call: &Call) -> Result<(), LinkError> {
     wanted("", call, &Options::of(&call.network)?, &Container::default()).map(drop)
 }
@@ -128,8 +128,8 @@ fn endpoint(call: &Call) -> Result<String, LinkError> {
     Ok(naming::endpoint(&call.network.name, &call.container_id, &call.link.interface_name))
 }
 
-/// The link, and the keys of the labels that rules cannot name. Options for this container in this network replace the container's
-/// labels, and those replace the options of the network.
+/// Returns the requested link and the keys of the labels that rules cannot match. Options for this container in this
+/// network override the container's labels, which override the network's options.
 fn wanted(
     netns: &str,
     call: &Call,
@@ -170,7 +170,8 @@ fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
     if has_ports { caller.sockets(&call.container_id) } else { Vec::new() }
 }
 
-/// What the container is told. podman ignores `--dns` as soon as a network names a server, so then this one names none.
+/// The container's DNS settings. podman ignores `--dns` if a network names a server, so none is named when `--dns` was
+/// given.
 fn names(call: &Call, container: &Container, made: &Made) -> Names {
     let only = |servers| Names { servers, search: Vec::new() };
     if !call.network.dns_enabled || container.was_made_with("--dns") {

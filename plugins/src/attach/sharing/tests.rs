@@ -1,4 +1,4 @@
-//! The routes that are planned for a new link beside others.
+//! Tests of the routes planned for a new link when the container already has others.
 
 use overlay_control::api::NetworkHost;
 use overlay_wire::gossip::NetworkMode;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A link of IPv4 alone, called after its network.
+/// An IPv4-only link, named after its network.
 fn lease(network: &str) -> EndpointLease {
     EndpointLease {
         lease: 2,
