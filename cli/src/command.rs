@@ -1,4 +1,4 @@
-//! The commands.
+//! Dispatches each command to its handler.
 
 mod authority;
 mod capture;
@@ -36,7 +36,7 @@ use overlay_control::codes::{Code, exit};
 use crate::args::{Args, Command};
 use crate::output::{Failure, Outcome, Output, unexpected};
 
-/// What a command works with: the daemon, connected to when first needed.
+/// What a command runs with, including a connection to the daemon that is opened on first use.
 pub(crate) struct Context<'a> {
     socket: std::path::PathBuf,
     client: Option<Client>,
@@ -53,22 +53,22 @@ impl Context<'_> {
         Ok(self.client.insert(client))
     }
 
-    /// A connection of its own, for a stream beside questions.
+    /// Opens a separate connection, so that a stream can run alongside requests.
     pub(crate) fn another(&self) -> Result<Client, Failure> {
         Ok(Client::connect(&self.socket)?)
     }
 
-    /// Forgets a connection that failed; the next question opens a new one.
+    /// Drops a failed connection; the next request opens a new one.
     pub(crate) fn disconnect(&mut self) {
         self.client = None;
     }
 
-    /// Asks the daemon.
+    /// Sends a request to the daemon.
     pub(crate) fn call(&mut self, request: Request) -> Result<Response, Failure> {
         Ok(self.client()?.call(request)?)
     }
 
-    /// Asks for a change and says what changed.
+    /// Requests a change and prints what changed.
     pub(crate) fn change(&mut self, request: Request, done: &str) -> Outcome {
         let (changed, notes) = match self.call(request)? {
             Response::Done { changed, notes } => (changed, notes),
@@ -77,7 +77,7 @@ impl Context<'_> {
         if self.output.json {
             self.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
         } else {
-            // The daemon's own words say more than ours.
+            // The daemon's own message is more specific than ours.
             match (changed, notes.is_empty()) {
                 (false, _) => self.output.note("unchanged")?,
                 (true, true) => self.output.note(done)?,

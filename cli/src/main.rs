@@ -1,7 +1,8 @@
-//! overlayctl, the command line of the overlay network.
+//! overlayctl, the command-line tool for the overlay network.
 //!
-//! Every command is a function from parsed arguments to output through [`output::Output`] and an exit code. Errors are
-//! `error[CODE]: what`, `why:`, `next:` on standard error, or one JSON object with the same fields.
+//! Every command is a function that takes parsed arguments, writes through [`output::Output`] and returns an exit code.
+//! Errors go to standard error as `error[CODE]: what`, `why:` and `next:` lines, or as one JSON object with the same
+//! fields.
 
 #![forbid(unsafe_code)]
 
@@ -27,7 +28,7 @@ fn main() -> ExitCode {
     let args = match Args::try_parse() {
         Ok(args) => args,
         Err(error) if !error.use_stderr() => {
-            // Help and version: asked for, so they go to standard output.
+            // Help and version were explicitly requested, so they go to standard output.
             let _ = error.print();
             return ExitCode::from(exit::OK);
         }
@@ -38,7 +39,7 @@ fn main() -> ExitCode {
     let ended = command::run(args, &mut output).and_then(|code| output.flush().map(|()| code));
     match ended {
         Ok(code) => ExitCode::from(code),
-        // The reader has seen enough.
+        // The reader closed the pipe.
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(exit::OK),
         Err(Failure::Output(error)) => {
             let error = ApiError::new(
@@ -50,13 +51,13 @@ fn main() -> ExitCode {
             fail(&error, json)
         }
         Err(Failure::Api(error)) => {
-            // What was printed before the failure stays in front of it.
+            // Keep earlier output ahead of the error message.
             let _ = output.flush();
             fail(&error, json)
         }
         Err(Failure::Problems(problems)) => {
             let _ = output.flush();
-            // One line per problem; in JSON one object with all.
+            // One line per problem, or a single JSON object with all of them.
             let text = if json {
                 let list: Vec<_> = problems.0.iter().map(output::problem_json).collect();
                 serde_json::json!({ "code": Code::Config.name(), "problems": list }).to_string()
@@ -71,7 +72,7 @@ fn main() -> ExitCode {
 
 fn fail(error: &ApiError, json: bool) -> ExitCode {
     let text = if json { output::error_json(error) } else { output::printable_lines(&error.to_string()) };
-    // Standard error may be closed; there is nobody left to tell then.
+    // If standard error is closed, there is nowhere left to report to.
     let _ = writeln!(io::stderr(), "{text}");
     ExitCode::from(error.exit())
 }

@@ -48,12 +48,12 @@ impl From<Problems> for Failure {
 /// An exit code, or why the command failed.
 pub(crate) type Outcome = Result<u8, Failure>;
 
-/// The failure of a daemon that answers something else.
+/// The failure for an unexpected response from the daemon.
 pub(crate) fn unexpected(response: &Response) -> Failure {
     ControlError::Unexpected(response.name()).into()
 }
 
-/// Standard output in the form asked for.
+/// Standard output, in the requested format.
 pub(crate) struct Output {
     pub(crate) json: bool,
     pub(crate) quiet: bool,
@@ -84,10 +84,10 @@ impl Output {
         if self.quiet || self.json { Ok(()) } else { self.line(text) }
     }
 
-    /// Prints a line on standard error that calls for attention although the command went well, unless quiet or JSON.
+    /// Prints a warning on standard error for a command that succeeded, unless quiet or JSON.
     pub(crate) fn remark(&self, text: &str) {
         if !self.quiet && !self.json {
-            // It may be closed; there is nobody left to tell then.
+            // If standard error is closed, there is nowhere left to report to.
             let _ = writeln!(io::stderr(), "note: {}", printable(text));
         }
     }
@@ -124,12 +124,12 @@ fn with_schema(name: &str, value: &impl Serialize) -> Result<serde_json::Value, 
     Ok(value)
 }
 
-/// Text without control characters: names come from other hosts and must not steer the terminal.
+/// Sanitises control characters. Names come from other hosts and must not be able to control the terminal.
 fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// The same for a text of several lines: errors quote names, of processes too, which anybody may choose.
+/// Like `printable`, for multi-line text. Errors quote names that anyone can choose, including process names.
 pub(crate) fn printable_lines(text: &str) -> String {
     text.lines().map(printable).collect::<Vec<_>>().join("\n")
 }

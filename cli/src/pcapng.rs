@@ -1,4 +1,5 @@
-//! A writer of pcapng (draft-ietf-opsawg-pcapng): one section, one interface of raw IP packets, a comment on each packet.
+//! Writes pcapng (draft-ietf-opsawg-pcapng): one section, one interface of raw IP packets, and a comment on each
+//! packet.
 
 use std::io::{self, Write};
 
@@ -31,11 +32,11 @@ pub(crate) struct Packet<'a> {
     pub(crate) at_us: u64,
     /// Whether it left this host or one of its containers.
     pub(crate) outbound: bool,
-    /// Its whole length.
+    /// Its original length.
     pub(crate) length: u32,
     /// Its first bytes.
     pub(crate) bytes: &'a [u8],
-    /// What is to be known of it.
+    /// The comment that describes it.
     pub(crate) comment: &'a str,
 }
 
@@ -46,7 +47,7 @@ impl<W: Write> Writer<W> {
         let mut section = Vec::new();
         section.extend_from_slice(&MAGIC.to_le_bytes());
         section.extend_from_slice(&[1, 0, 0, 0]);
-        // The section's length is not known ahead.
+        // The section's length is not known in advance.
         section.extend_from_slice(&u64::MAX.to_le_bytes());
         option(&mut section, SHB_USERAPPL, concat!("overlayctl ", env!("CARGO_PKG_VERSION")).as_bytes());
         option(&mut section, END, &[]);
@@ -89,7 +90,7 @@ impl<W: Write> Writer<W> {
         self.flush()
     }
 
-    /// Hands on what is buffered.
+    /// Flushes buffered output.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }

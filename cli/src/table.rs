@@ -1,4 +1,4 @@
-//! Aligned columns.
+//! Prints tables with aligned columns.
 
 /// Rows under a header; an empty cell shows as `-`.
 pub(crate) struct Table {

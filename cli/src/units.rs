@@ -1,6 +1,6 @@
-//! Numbers for people.
+//! Formats numbers for people to read.
 
-/// Bytes with a binary unit and one digit behind the point, as in `1.5 MiB`.
+/// Bytes with a binary unit and one decimal place, as in `1.5 MiB`.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if count < 1024 {

@@ -18,7 +18,7 @@ struct Namespaces {
 }
 
 impl Namespaces {
-    /// `None`, said loudly, where namespaces cannot be made.
+    /// Prints a notice and returns `None` if namespaces cannot be created.
     fn new(test: &str) -> Option<Self> {
         let name = |role: &str| format!("ovt-cli-{test}-{role}-{}", std::process::id());
         let namespaces = Self { host: name("h"), container: name("c") };

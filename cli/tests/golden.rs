@@ -1,4 +1,5 @@
-//! Tables and JSON, held by files in `tests/golden`. `UPDATE_GOLDEN=1 cargo test -p overlay-cli` writes them anew.
+//! Compares tables and JSON with the files in `tests/golden`. `UPDATE_GOLDEN=1 cargo test -p overlay-cli` regenerates
+//! them.
 
 #[path = "support/answers.rs"]
 mod answers;

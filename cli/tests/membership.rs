@@ -25,7 +25,7 @@ fn secret(path: &Path, text: &str) -> String {
     path.to_str().expect("text").to_owned()
 }
 
-/// A daemon that admits whoever comes with this token.
+/// A daemon that admits anyone who presents this token.
 fn gatekeeper(token: &'static str) -> Daemon {
     Daemon::current(move |request| -> Answer {
         match request {

@@ -1,4 +1,5 @@
-//! Raw → checked: lays the membership below the file and the CLI layer over it, and verifies values against each other.
+//! Turns raw values into checked ones: layers the file over the membership and the CLI layer over both, then checks
+//! values against each other.
 
 mod cross;
 
@@ -23,7 +24,7 @@ use crate::types::{Config, ForeignKind, ForeignPeer, Member, Node, Overlay, Role
 const MAX_TEXT_BYTES: u64 = 4 << 20;
 
 impl Config {
-    /// Checks a configuration text; `name` is what problems call it.
+    /// Checks a configuration text. `name` identifies it in problems.
     ///
     /// # Errors
     /// Every problem found.
@@ -105,13 +106,13 @@ impl Config {
         }
     }
 
-    /// The state directory that a configuration text names, whatever else is wrong with it.
+    /// The state directory that a configuration text names, even if the text has other errors.
     #[must_use]
     pub fn state_dir_of(text: &str, path: &Path) -> PathBuf {
         state_dir(text, &path.display().to_string())
     }
 
-    /// The control socket that a configuration text names, whatever else is wrong with it.
+    /// The control socket that a configuration text names, even if the text has other errors.
     #[must_use]
     pub fn socket_of(text: &str) -> PathBuf {
         raw::read_file(&mut Source::new("", text)).paths.socket
@@ -146,7 +147,7 @@ fn state_dir(text: &str, name: &str) -> PathBuf {
     raw::read_file(&mut Source::new(name, text)).paths.state_dir
 }
 
-/// Gathers problems and origins while values are taken.
+/// Collects problems and origins as values are processed.
 struct Checker {
     problems: Vec<Problem>,
     origins: Origins,
@@ -232,7 +233,7 @@ impl Checker {
         let members = members.into_iter().map(|raw| self.member(raw)).collect::<Vec<_>>();
         let peers = peers.into_iter().map(|raw| self.peer(raw, OriginLayer::File)).collect::<Vec<_>>();
         if !self.problems.is_empty() {
-            // Values that were refused are missing now: cross checks would report the same thing again, differently.
+            // Rejected values are now missing, so the cross checks would only report the same problems in other words.
             return Err(self.sorted());
         }
         if let Some(membership) = membership {
@@ -282,7 +283,7 @@ impl Checker {
         })
     }
 
-    /// Fills what the file leaves open from a membership, and refuses what both settle.
+    /// Fills in the keys that the file leaves unset from the membership, and rejects keys that both set.
     fn merge_membership(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
         let place = Place { file: membership.place.as_str().into(), line: 0 };
         for key in ["node.name", "node.prefixes", "overlay.cluster", "overlay.pool"] {
@@ -296,10 +297,12 @@ impl Checker {
                 });
             }
         }
-        // Unencrypted packets need a trusted underlay written for this very host; the cluster's wish is none.
+        // Unencrypted packets need a trusted underlay set for this particular host. The cluster's preference for a
+        // plain encapsulation is not enough.
         let is_trusting =
             self.origins.place("overlay.trusted_underlay").is_some() || !membership.trusted_underlay.is_empty();
-        // Says whether the file leaves a key open. If so, the membership becomes its origin and its elements'.
+        // Returns whether the file leaves a key unset. If so, the membership becomes the origin of the key and its
+        // elements.
         let mut claim = |key: &str, elements: usize| {
             let is_open = self.origins.place(key).is_none();
             if is_open {
@@ -404,7 +407,7 @@ impl Checker {
         Some(ForeignPeer { name: raw.name?.value.0, allowed_ips, kind })
     }
 
-    /// Merges what the command line set over the file; what both set is refused with both places.
+    /// Merges the CLI layer over the file. A value set in both is rejected, and both places are reported.
     fn merge(&mut self, parts: &mut Parts, cli: RawLayer) {
         for prefix in cli.announce.map(|list| list.value).unwrap_or_default() {
             let (value, place) = (prefix.value.0, prefix.place);
@@ -427,7 +430,7 @@ impl Checker {
             self.set("overlay.encapsulation", encapsulation, &mut parts.overlay.encapsulation, undo);
         }
         if let Some(place) = cli.policy.place {
-            // A file that spells out the defaults has no opinion of its own.
+            // A file that only spells out the defaults does not count as setting a policy.
             let default = parts.policy.default != PolicySet::defaults().default && self.is_written("policy.default");
             let written = [("policy.default", default), ("policy.rules", !parts.policy.rules.is_empty())];
             if let Some((key, _)) = written.into_iter().find(|(_, opinion)| *opinion) {
@@ -452,7 +455,7 @@ impl Checker {
             let undo = format!("overlayctl peer set {} encapsulation=config", name.value.0);
             let key = format!("member[{}].encapsulation", name.value.0);
             match parts.members.iter_mut().find(|member| member.name == name.value.0) {
-                // Members come and go without this file, and one that is gone hinders nobody.
+                // Members come and go independently of this file, and an entry for a departed one is harmless.
                 None => {
                     self.origins.0.insert(key, (OriginLayer::Cli, encapsulation.place));
                     parts.certified.insert(name.value.0, encapsulation.value);
@@ -477,7 +480,7 @@ impl Checker {
         }
     }
 
-    /// Takes where the command line says that a member is reached.
+    /// Applies a member's endpoint from the command line.
     fn set_member_endpoint(&mut self, parts: &mut Parts, name: &str, endpoint: Located<Endpoint>) {
         let key = format!("member[{name}].endpoint");
         let Some(member) = parts.members.iter_mut().find(|member| member.name == name) else {

@@ -5,11 +5,11 @@ pub(crate) const IDENTITY_NAME: &str = "identity.key";
 /// The control socket in the runtime directory, unless `paths.socket` names another.
 pub(crate) const SOCKET_NAME: &str = "overlayd.sock";
 
-/// Where `overlayd` looks for its configuration when not told.
+/// The default path of `overlayd`'s configuration.
 pub const CONFIG_FILE: &str = "/etc/overlay/overlayd.toml";
-/// Where `overlayctl` looks for the control socket when not told.
+/// The default path at which `overlayctl` looks for the control socket.
 pub const SOCKET: &str = "/run/overlay/overlayd.sock";
-/// How many rule priorities from `plumbing.rule_priority` on belong to us.
+/// The number of rule priorities that we own, starting at `plumbing.rule_priority`.
 pub const RULE_PRIORITIES: u32 = 21;
 /// Addresses at the start of a host prefix that no container gets: network, host, service and one in reserve.
 pub const RESERVED_ADDRESSES: u32 = 4;

@@ -20,7 +20,7 @@ pub struct Change {
     pub applies: Applies,
 }
 
-/// How the keys of the sections that repeat begin. A reload applies all of them.
+/// The key prefixes of the repeatable sections. A reload applies all of them.
 const REPEATED_SECTIONS: [&str; 4] = ["member[", "peer[", "service.", "instance["];
 
 /// When a change of `key` takes effect.

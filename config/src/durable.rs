@@ -1,4 +1,5 @@
-//! The one way in which a state file is replaced: after a crash at any point, it holds either the old bytes or the new ones.
+//! Replaces state files atomically: after a crash at any point, a file holds either the old bytes or the new ones. All
+//! state files are replaced this way.
 //!
 //! The new bytes go to a temporary file in the same directory, which is synced and renamed; then the directory is synced.
 
@@ -32,7 +33,7 @@ impl Replacement<'_> {
     pub fn write<T>(self, fill: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
         let Self { directory, name, temporary, mode } = self;
         let write = || {
-            // A leftover of a crash may be a link that somebody else put there, so it is never written through.
+            // A file left by a crash could be a link that someone else planted, so never write through it.
             match unlinkat(directory, temporary, AtFlags::empty()) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),
@@ -45,12 +46,12 @@ impl Replacement<'_> {
             fsync(directory)?;
             Ok(filled)
         };
-        // Half a file only takes up room. If it cannot be removed now, the next attempt tries again.
+        // A partial file only wastes space. If it cannot be removed now, the next attempt tries again.
         write().inspect_err(|_| unlinkat(directory, temporary, AtFlags::empty()).unwrap_or(()))
     }
 }
 
-/// The same by path; the temporary file has `extension` in place of the file's own.
+/// Replaces a file given by path. The temporary file has `extension` in place of the file's own.
 ///
 /// # Errors
 /// As for [`Replacement::write`], or when the path names no file in a directory.

@@ -15,7 +15,7 @@ use crate::types::{Config, ForeignKind};
 pub struct Setting {
     /// The key path.
     pub key: String,
-    /// The value as text; a list element is one setting with `[]` behind the key.
+    /// The value as text. Each list element is a separate setting, with `[]` after the key.
     pub value: String,
     /// Where it came from.
     pub origin: Origin,

@@ -1,7 +1,8 @@
-//! Endpoints as they are written: an address with its port, or a name that stands for addresses.
+//! Endpoints as written in the configuration: an address and port, or a DNS name.
 //!
-//! The checked configuration holds addresses alone. Names are kept beside it, and whoever looks them up puts the address in
-//! by [`Config::settle_names`](crate::Config::settle_names); until then an entry is as one without an endpoint.
+//! The checked configuration holds only addresses. Names are stored separately, and the code that resolves them fills
+//! in the address with [`Config::settle_names`](crate::Config::settle_names). Until then, the entry behaves as if it
+//! had no endpoint.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +34,7 @@ pub struct HostName {
     pub port: u16,
 }
 
-/// Whose endpoint is written as a name.
+/// The member or peer whose endpoint is written as a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Whose {
     /// A member's, by its name.
@@ -43,10 +44,10 @@ pub enum Whose {
 }
 
 impl Endpoint {
-    /// Reads an endpoint; one without a port gets this one.
+    /// Parses an endpoint, using `port` if the text has none.
     ///
     /// # Errors
-    /// A sentence, when the text is none.
+    /// A sentence that explains why the text is not an endpoint.
     pub fn parse(text: &str, port: u16) -> Result<Self, String> {
         let without_port =
             text.parse::<IpAddr>().is_ok() || text.starts_with('[') && text.ends_with(']') || !text.contains(':');
@@ -78,7 +79,8 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Whether a text is a name and no mistyped address: the last label is never a number (RFC 3696, section 2).
+/// Whether a text is a host name rather than a mistyped address. A name's last label is never a number (RFC 3696,
+/// section 2).
 fn is_host_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())

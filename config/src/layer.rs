@@ -29,7 +29,7 @@ pub struct Layer {
     pub encapsulation: Option<Encapsulation>,
     /// The encapsulation set per member.
     pub member_encapsulation: BTreeMap<String, Encapsulation>,
-    /// Where single members are reached.
+    /// The endpoints set for individual members.
     pub member_endpoint: BTreeMap<String, Endpoint>,
     /// Foreign peers in addition to the file's.
     pub peers: Vec<ForeignPeer>,
@@ -38,10 +38,10 @@ pub struct Layer {
 }
 
 impl Layer {
-    /// Parses the text of a layer; `name` is what problems call it.
+    /// Parses the text of a layer. `name` identifies it in problems.
     ///
     /// # Errors
-    /// Every problem found; a version this program does not know is one.
+    /// Every problem found, including a version that this program does not know.
     pub fn parse(text: &str, name: &str) -> Result<Self, Problems> {
         let mut source = Source::new(name, text);
         let raw = raw::read_layer(&mut source);
@@ -91,7 +91,7 @@ impl Layer {
     /// The layer as text; [`Layer::parse`] reads it back.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        // Releases that know version 1 alone know no endpoints here, and are to say so.
+        // Releases that know only version 1 do not support endpoints here, and should report that.
         let version = if self.member_endpoint.is_empty() { 1 } else { 2 };
         let mut out = format!("# Written by overlayd. Change it with overlayctl.\nversion = {version}\n");
         if !self.announce.is_empty() {

@@ -1,15 +1,15 @@
-//! The layer of a membership: what `init` or `join` settled, kept by the daemon and laid below the file.
+//! The membership layer: the values set by `init` or `join`, which the daemon stores and applies beneath the file.
 //!
-//! The host's name and prefixes, the cluster and its pool come from the membership alone: a file that writes them too is
-//! refused. Everything else here is a default of the cluster that the file may override.
+//! The host's name and prefixes, the cluster and its pool come only from the membership, and a file that also sets them
+//! is rejected. Everything else here is a cluster default that the file may override.
 
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
 
-/// What a membership settles.
+/// The values that a membership sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipLayer {
-    /// What problems and origins call it: the file it is kept in.
+    /// The file that it is stored in, which identifies it in problems and origins.
     pub place: String,
     /// The host's name in its certificate.
     pub name: String,

@@ -22,7 +22,7 @@ type List<T> = Option<Located<Vec<Located<T>>>>;
 pub(crate) struct RawFile {
     /// Whether the file itself makes this host a member: it names the host, the pool or other members.
     pub(crate) is_static: bool,
-    /// What is missing for that.
+    /// The problems for the keys that a static configuration needs and the file lacks.
     pub(crate) required: Vec<Problem>,
     /// Where the keys were written, except those of members and peers.
     pub(crate) origins: Origins,
@@ -105,7 +105,7 @@ const INLINE_SECRET: &str = "secrets are never written in the configuration";
 /// Reads a configuration file.
 pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
     let table = source.parse();
-    // What a broken text says further on is guesswork, so it is read as an empty one.
+    // Anything after a syntax error is guesswork, so treat the whole text as empty.
     let table = if source.problems.is_empty() { table } else { DeTable::default() };
     let mut root = Section::root(source, &table);
     let (mut origins, mut required) = (Origins::default(), Vec::new());
@@ -128,7 +128,7 @@ pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
         node.identity_file = paths.state_dir.join(defaults::IDENTITY_NAME);
     }
     let file = RawFile {
-        // What was written and refused counts as written: of three keys, each is either required or there.
+        // A rejected value still counts as written, so each of the three keys is either in `required` or present.
         is_static: required.len() < 3 || root.has("member"),
         required,
         node,

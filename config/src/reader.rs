@@ -56,11 +56,11 @@ impl<'a> Source<'a> {
         table.into_inner()
     }
 
-    /// Names a character that breaks a line although nobody sees it, as a paste from a web page leaves.
+    /// Names an invisible character that makes a line invalid, such as one pasted from a web page.
     fn invisible_in(&self, line: usize) -> Option<String> {
         let start = line.checked_sub(2).and_then(|before| self.line_ends.get(before)).map_or(0, |end| end + 1);
         let code = self.text.get(start..)?.split(['\n', '#']).next()?;
-        // Every second piece is inside quotes, where anything may stand.
+        // Every second piece is inside quotes, where any character is allowed.
         let mut outside = code.split(['"', '\'']).step_by(2).flat_map(str::chars);
         let found = outside.find(|c| !c.is_ascii() && (c.is_whitespace() || ('\u{200b}'..='\u{200f}').contains(c)))?;
         Some(format!(
@@ -242,8 +242,8 @@ impl<'t> Section<'t> {
         sections
     }
 
-    /// Reads the whole table as a value that serde knows. Each key is read alone first, with what `base` has beside it, so
-    /// that a problem has its place.
+    /// Deserialises the whole table with serde. Each key is first tried on its own, together with the values in `base`,
+    /// so that a problem can be traced to its place.
     pub(crate) fn spec<T: DeserializeOwned>(&self, source: &mut Source<'_>, base: toml::Table) -> Option<Located<T>> {
         let mut whole = toml::Table::new();
         let before = source.problems.len();
@@ -310,7 +310,7 @@ impl<'t> Section<'t> {
     }
 }
 
-/// Expected texts used in several places.
+/// Descriptions of expected values that are used in several places.
 pub(crate) mod expect {
     pub(crate) const PREFIX: &str = "a prefix, as in \"10.42.1.0/24\" or \"fd42::/64\"";
     pub(crate) const NAME: &str = "1 to 63 lower-case letters, digits and hyphens, not at the ends";
@@ -371,7 +371,7 @@ impl FromStr for UnicastIp {
     }
 }
 
-/// Whether an address is that of one host.
+/// Checks that an address is unicast.
 pub(crate) fn unicast(ip: IpAddr) -> Result<(), String> {
     let broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
     let mapped = matches!(ip, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
@@ -382,7 +382,7 @@ pub(crate) fn unicast(ip: IpAddr) -> Result<(), String> {
     }
 }
 
-/// A prefix that containers may have addresses of.
+/// A prefix that containers may get addresses from.
 pub(crate) struct UnicastPrefix(pub(crate) Prefix);
 
 impl FromStr for UnicastPrefix {
@@ -392,7 +392,7 @@ impl FromStr for UnicastPrefix {
         let prefix: Prefix = text.parse().map_err(|error| format!("{error}"))?;
         let never = ["127.0.0.0/8", "224.0.0.0/3", "169.254.0.0/16", "::1/128", "ff00::/8", "fe80::/10"];
         let clash = never.iter().filter_map(|never| never.parse::<Prefix>().ok()).find(|never| {
-            // The whole address space holds the special ranges without meaning them.
+            // A prefix for the whole address space contains the special ranges only incidentally.
             prefix.len() > 0 && never.overlaps(&prefix)
         });
         clash.map_or(Ok(Self(prefix)), |never| Err(format!("{prefix} overlaps {never}, which is never routed")))

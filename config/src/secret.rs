@@ -1,4 +1,4 @@
-//! Secret files: read only when nobody else can, written so that nobody else ever could.
+//! Secret files. They are read only if no one else can read them, and written so that no one else ever can.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-/// The largest secret file read, in bytes: far above any key, far below harm.
+/// The largest secret file read, in bytes: much larger than any key, yet small enough to be harmless.
 const MAX_SECRET_BYTES: u64 = 4096;
 
 /// Why a secret file was refused.
@@ -84,8 +84,8 @@ pub fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, SecretError> {
     }
 }
 
-/// Writes a 32-byte key in base64 to a new file of mode 0600; an existing file is never overwritten. The file has its name once it is
-/// whole: after a failure or a power cut there is none.
+/// Writes a 32-byte key in base64 to a new file of mode 0600, never overwriting an existing file. The file gets its
+/// name only once it is complete, so a failure or power cut leaves no file under that name.
 ///
 /// # Errors
 /// When the file exists or cannot be written.
@@ -99,7 +99,7 @@ pub fn write_key(path: &Path, key: &[u8; 32]) -> Result<(), SecretError> {
 fn write_new(path: &Path, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_string_lossy();
     let fresh = path.with_file_name(format!(".{name}.{}", std::process::id()));
-    // Of a process that was killed, and had the same number.
+    // A killed process with the same id may have left this file.
     let _ = fs::remove_file(&fresh);
     let placed = (|| {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?;

@@ -27,7 +27,7 @@ pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mu
         }
     }
     for section in root.tables(source, "instance") {
-        // Stand in for each other while single keys are looked at.
+        // Placeholders for the other keys while each key is checked on its own.
         let mut base = toml::Table::new();
         base.insert("service".to_owned(), "name".into());
         base.insert("address".to_owned(), "192.0.2.1".into());

@@ -42,9 +42,9 @@ pub struct Config {
     pub plumbing: Plumbing,
     /// Members of the cluster; an entry for this host itself is allowed.
     pub members: Vec<Member>,
-    /// The encapsulation that the command line asks for with single members by certificate, by name.
+    /// The encapsulations set on the command line for individual certified members, by name.
     pub certified: BTreeMap<String, Encapsulation>,
-    /// Where the command line says that single members by certificate are reached, by name.
+    /// The endpoints set on the command line for individual certified members, by name.
     pub given: BTreeMap<String, Endpoint>,
     /// Endpoints of members and peers that are written as names.
     pub named: BTreeMap<Whose, HostName>,
@@ -52,15 +52,15 @@ pub struct Config {
     pub peers: Vec<ForeignPeer>,
     /// The packet filter.
     pub policy: PolicySet,
-    /// Bounds of tables.
+    /// Limits on the sizes of tables.
     pub limits: Limits,
     /// Where files are.
     pub paths: Paths,
     /// Logging.
     pub log: Log,
-    /// The page of figures.
+    /// The metrics page.
     pub metrics: Metrics,
-    /// Names.
+    /// DNS.
     pub dns: Dns,
     /// Services.
     pub services: Services,
@@ -93,7 +93,8 @@ impl Config {
         self.named.iter().map(|(whose, name)| (whose.clone(), name)).chain(given)
     }
 
-    /// Gives entries whose endpoint is a name the address that `find` has for it; says whether any address changed.
+    /// Sets each entry whose endpoint is a name to the address that `find` returns for it. Returns whether any address
+    /// changed.
     pub fn settle_names(&mut self, find: impl Fn(&HostName) -> Option<SocketAddr>) -> bool {
         let mut has_changed = false;
         for (whose, name) in &self.named {
@@ -117,8 +118,8 @@ impl Config {
         has_changed
     }
 
-    /// Whether a host may be reached at an address that its name has: one host's, and outside the overlay, else packets to it
-    /// would be carried to it for ever.
+    /// Whether a resolved address can be used to reach a host. It must be unicast and outside the overlay, where
+    /// packets to it would loop forever.
     #[must_use]
     pub fn is_underlay(&self, ip: IpAddr) -> bool {
         let granted = self.members.iter().flat_map(|member| member.allow.iter().map(|grant| grant.prefix()));

@@ -1,4 +1,4 @@
-//! What is accepted, what is refused, and where problems are said to be.
+//! Tests which configurations are accepted, which are rejected, and where problems are reported.
 
 use overlay_config::{Applies, Config, ForeignKind, Layer, MembershipLayer, OriginLayer, Problems, Role, diff};
 use overlay_wire::Encapsulation;
@@ -271,7 +271,7 @@ fn more_than_a_gossip_record_holds_is_refused() {
     }
 }
 
-/// A check of each prefix against all before it took seconds, even in a release build.
+/// Checking each prefix against all earlier ones used to take seconds, even in a release build.
 #[test]
 fn hundred_thousand_prefixes_are_checked_in_a_moment() {
     let prefixes: Vec<String> =

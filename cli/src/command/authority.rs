@@ -22,11 +22,11 @@ use crate::units;
 
 /// The largest export read, in bytes.
 const MAX_EXPORT_BYTES: u64 = 1 << 20;
-/// Room for one that is written, in bytes: it names every host that was revoked, 10,000 at most.
+/// The disk space reserved for an export, in bytes. An export lists every revoked host, up to 10,000.
 const EXPORT_ROOM: u64 = 256 << 10;
-/// An issuer that can admit no more hosts than this had better not be exported again.
+/// Advise against further exports once an issuer can admit no more than this many hosts.
 const FEW: u64 = 32;
-/// Digits of an authority's id in the table; `cert show` has all.
+/// How many digits of an authority's id the table shows; `cert show` prints all of them.
 const AUTHORITY_SHOWN: usize = 8;
 
 pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
@@ -80,9 +80,9 @@ pub(super) fn node(context: &mut Context<'_>, verb: Node) -> Outcome {
 pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
     match verb {
         Ca::Export { file, passphrase_file } => {
-            // Before there is a file: whoever ends the command at the question leaves none.
+            // Ask before creating the file, so that aborting at the prompt leaves nothing behind.
             let passphrase = passphrase::read(passphrase_file.as_deref(), Use::New)?;
-            // Before the daemon is asked: an export takes its half of the pool for good.
+            // Create the file before asking the daemon, because an export takes its half of the pool permanently.
             let mut out = create(&file)?;
             let Export { file: export, room } = match context.membership(MembershipRequest::CaExport { passphrase }) {
                 Ok(Response::Membership(MembershipResponse::Export(export))) => export,
@@ -91,7 +91,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             };
             let written = out.write_all(export.reveal().as_bytes()).and_then(|()| out.write_all(b"\n"));
             if let Err(error) = written.and_then(|()| out.sync_all()) {
-                // A part of a backup looks like one.
+                // A partial backup would look like a complete one.
                 return Err(undone(&file, cannot_write(&file, &error).into()));
             }
             if context.output.json {
@@ -129,20 +129,20 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
     }
 }
 
-/// Makes the file of an export, with room for it on the disk.
+/// Creates the file for an export and reserves disk space for it.
 fn create(path: &Path) -> Result<File, Failure> {
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let file = made.map_err(|error| cannot_write(path, &error))?;
     match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, EXPORT_ROOM) {
         Err(error @ (Errno::NOSPC | Errno::DQUOT)) => Err(undone(path, cannot_write(path, &error.into()).into())),
-        // Some file systems cannot take room beforehand.
+        // Some file systems cannot preallocate space.
         _ => Ok(file),
     }
 }
 
-/// Takes back the file of an export that did not come, or not whole.
+/// Removes the file of an export that failed or is incomplete.
 fn undone(path: &Path, failure: Failure) -> Failure {
-    // Where it cannot be removed, the failure still says more.
+    // If the removal fails, the original failure is still the one to report.
     let _ = std::fs::remove_file(path);
     failure
 }
@@ -163,7 +163,7 @@ fn table(certificates: &[CertificateInfo]) -> Table {
     let live = certificates.iter().filter(|certificate| certificate.state != "revoked");
     let authorities: BTreeSet<&str> = live.map(|certificate| certificate.ca.as_str()).collect();
     let mut header = vec!["HOST", "SERIAL", "STATE", "EXPIRES", "GRANTS", "RIGHTS", "LABELS"];
-    // While the authority's key is replaced: who has a certificate of which one.
+    // During a rotation of the authority's key, show which key signed each certificate.
     let tells_authority = authorities.len() > 1;
     if tells_authority {
         header.push("AUTHORITY");

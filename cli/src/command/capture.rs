@@ -16,7 +16,7 @@ use crate::args::{Capture, CaptureVerdictWord};
 use crate::output::{Failure, Outcome, unexpected};
 use crate::pcapng::{Packet, Writer};
 
-/// How often it is looked whether the time is over.
+/// How often to check whether the time is up.
 const LOOK: Duration = Duration::from_millis(100);
 
 pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
@@ -42,7 +42,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
         })?)
     };
     let mut writer = Writer::new(BufWriter::new(out), "overlay", words.snaplen)?;
-    // A reader at the other end of a pipe wants to see the head at once.
+    // A reader at the other end of a pipe needs the header right away.
     writer.flush()?;
     let end = words.duration.map(|duration| Instant::now() + duration);
     let (mut written, mut lost) = (0u64, 0);
@@ -55,7 +55,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
         let captured = match client.next_captured(wait) {
             Ok(Some(captured)) => captured,
             Ok(None) => continue,
-            // What came so far is a whole file.
+            // The packets received so far still make a valid file.
             Err(error) => {
                 closed = Some(error);
                 break;
@@ -88,7 +88,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
     Ok(exit::OK)
 }
 
-/// Begins a capture on a connection of its own.
+/// Starts a capture on a separate connection.
 pub(super) fn begin(context: &mut Context<'_>, request: CaptureRequest) -> Result<Client, Failure> {
     let mut client = context.another()?;
     match client.call(Request::Capture(request))? {
@@ -107,7 +107,7 @@ fn write(writer: &mut Writer<impl Write>, packet: &CapturedPacket) -> Result<(),
     Ok(writer.packet(&Packet { at_us, outbound, length, bytes: &bytes, comment: &comment })?)
 }
 
-/// What is known of a packet, as one line.
+/// Describes a packet in one line.
 pub(super) fn words(packet: &CapturedPacket) -> String {
     let mut words = packet.verdict.clone();
     if let Some(rule) = &packet.rule {

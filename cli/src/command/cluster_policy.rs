@@ -1,4 +1,4 @@
-//! `overlayctl policy` for the whole cluster: publish, wait for the hosts, confirm, go back, compare.
+//! `overlayctl policy` for the whole cluster: publish, wait for the hosts, confirm, roll back, compare.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,12 @@ use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
 use crate::units;
 
-/// How long a change waits for the hosts that answer.
+/// How long to wait for the reachable hosts after a change.
 const WAIT: Duration = Duration::from_secs(5);
-/// How often it looks.
+/// The polling interval during that wait.
 const POLL: Duration = Duration::from_millis(100);
 
-/// What became of a change.
+/// The outcome of a change.
 #[derive(Serialize)]
 struct Change<'a> {
     notes: &'a [String],
@@ -71,7 +71,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-/// Lines of two policies, `-` for those of the first alone and `+` for those of the second alone.
+/// Compares two policies, marking lines only in the first with `-` and lines only in the second with `+`.
 pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcome {
     let texts = match context.call(Request::ClusterPolicy(PolicyRequest::Texts))? {
         Response::PolicyTexts(texts) => *texts,
@@ -122,7 +122,7 @@ fn ask(context: &mut Context<'_>) -> Result<ClusterPolicyStatus, Failure> {
     }
 }
 
-/// Publishes, then waits until every host that answers has said what it made of it.
+/// Publishes a policy, then waits until every reachable host has reported its result.
 fn write(context: &mut Context<'_>, request: PolicyRequest) -> Outcome {
     let written = match context.call(Request::ClusterPolicy(request))? {
         Response::PolicyWritten(written) => written,
@@ -156,7 +156,7 @@ fn write(context: &mut Context<'_>, request: PolicyRequest) -> Outcome {
     Ok(code)
 }
 
-/// Of two changes at once the same one counts on every host; the other is told so.
+/// When two changes race, every host picks the same winner. This reports the loss to the other.
 fn overtaken(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<(), Failure> {
     if (status.revision, &status.hash) == (written.revision, &written.hash) {
         return Ok(());
@@ -210,7 +210,7 @@ fn lines(policy: &PolicySet) -> Vec<String> {
     policy.to_string().lines().map(str::to_owned).collect()
 }
 
-/// The longest common lines stay, in order; the order of rules decides, so a moved rule is one gone and one new.
+/// Diffs by longest common subsequence. The order of rules matters, so a moved rule shows as one removed and one added.
 fn differences(old: &[String], new: &[String]) -> Vec<(char, String)> {
     let head = old.iter().zip(new).take_while(|(old, new)| old == new).count();
     let (old_rest, new_rest) = (old.get(head..).unwrap_or_default(), new.get(head..).unwrap_or_default());

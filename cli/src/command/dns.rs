@@ -1,4 +1,4 @@
-//! `overlayctl dns`: the server of names, names of endpoints, and the host's own resolver.
+//! `overlayctl dns`: the DNS server, endpoint names, and the host's own resolver.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,9 +11,9 @@ use crate::args::Dns;
 use crate::output::{Failure, Outcome, unexpected};
 use crate::units;
 
-/// There while systemd-resolved runs.
+/// Exists while systemd-resolved is running.
 const RESOLVED: &str = "/run/systemd/resolve/stub-resolv.conf";
-/// The device of the overlay, unless the configuration names another.
+/// The configuration key that overrides the name of the overlay's device.
 const INTERFACE_KEY: &str = "overlay.interface";
 
 pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
@@ -110,7 +110,7 @@ fn resolvectl(words: &[String]) -> Result<(), ApiError> {
     }
 }
 
-/// What helps against a refusal of `resolvectl`.
+/// Suggests a fix for an error from `resolvectl`.
 fn remedy(why: &str) -> &'static str {
     if why.contains("is managed") {
         return "systemd-networkd manages the overlay's device, and `networkctl status` names the .network file that matches it: set \

@@ -8,10 +8,10 @@ use overlay_control::codes::exit;
 use super::Context;
 use crate::output::{Failure, Outcome, Output, unexpected};
 
-/// A peer is asked while the command waits, which takes longer than other answers.
+/// Longer than for other requests, because the daemon queries a peer while the command waits.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is to be done, from the flags.
+/// The mode that the flags select.
 pub(super) fn mode(fix: bool, undo: bool) -> DoctorMode {
     match (fix, undo) {
         (true, _) => DoctorMode::Fix,

@@ -107,7 +107,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
     let configured =
         shared.and_then(|sharing| netns_attach::configure(&namespace, &lease, None, &sharing).map_err(Into::into));
     if let Err(error) = configured {
-        // The daemon removes its end, and with it the other; if it is gone too, we do.
+        // The daemon removes its end, which removes the other too. If the daemon is gone, we do it.
         if context.call(Request::EndpointAbort { lease: lease.lease }).is_err() {
             netns_attach::remove_link(&lease);
         }
@@ -123,7 +123,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
     }
 }
 
-/// Labels as they are typed.
+/// Parses labels from the command line.
 fn labels(words: Vec<String>) -> Result<Labels, ApiError> {
     let pair = |word: String| match word.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
@@ -132,7 +132,7 @@ fn labels(words: Vec<String>) -> Result<Labels, ApiError> {
     words.into_iter().map(pair).collect()
 }
 
-/// What is to be given and taken away.
+/// Parses which labels to add and which to remove.
 fn change(endpoint: String, words: Vec<String>) -> Result<LabelChange, ApiError> {
     let (given, taken): (Vec<String>, Vec<String>) = words.into_iter().partition(|word| word.contains('='));
     let key = |word: String| match word.strip_suffix('-') {

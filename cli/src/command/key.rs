@@ -1,4 +1,4 @@
-//! `overlayctl key`: secret keys in files, public halves on standard output. Works without a daemon.
+//! `overlayctl key`: keeps secret keys in files and prints public keys on standard output. Works without a daemon.
 
 use std::path::Path;
 

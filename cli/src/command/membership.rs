@@ -19,17 +19,17 @@ use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
 use crate::units;
 
-/// How often the daemon is asked while this host becomes a member.
+/// How often to poll the daemon while this host becomes a member.
 const POLL: Duration = Duration::from_millis(50);
 /// How long a founding host may take to start.
 const INIT_LIMIT: Duration = Duration::from_secs(10);
-/// The daemon's own limit is 25 s: other hosts are asked.
+/// The timeout for requests that involve other hosts. The daemon's own limit is 25 s.
 const SLOW: Duration = Duration::from_secs(30);
 /// The largest token file read, in bytes.
 const MAX_TOKEN_BYTES: u64 = 4096;
 
 impl Context<'_> {
-    /// Asks something about membership.
+    /// Sends a membership request.
     pub(super) fn membership(&mut self, request: MembershipRequest) -> Result<Response, Failure> {
         let client = self.client()?;
         client.set_timeout(SLOW)?;
@@ -171,8 +171,8 @@ fn read_token(text: &str) -> Result<SecretText, Failure> {
     Ok(SecretText::new(tidy(&token)))
 }
 
-/// A token without what editors, mail and terminals add: a byte order mark, the zeros of UTF-16, line breaks, and the notes of
-/// `invite`. Its checksum catches any other damage.
+/// Strips what editors, mail and terminals add to a token: a byte order mark, UTF-16 zero bytes, line breaks, and the
+/// notes that `invite` prints. The token's checksum catches any other damage.
 fn tidy(bytes: &[u8]) -> String {
     let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
     let bytes = marks.iter().find_map(|mark| bytes.strip_prefix(*mark)).unwrap_or(bytes);
@@ -198,7 +198,7 @@ fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> Outcome {
     Ok(exit::OK)
 }
 
-/// What is waited for.
+/// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wait {
     /// The host is ready.
@@ -207,7 +207,7 @@ enum Wait {
     Packets,
 }
 
-/// Waits until this host carries packets; what stands in the way otherwise.
+/// Waits until this host carries packets, or else reports what is preventing it.
 fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Result<(), Failure> {
     let end = Instant::now() + limit;
     let mut last: Option<Box<Status>> = None;
@@ -224,7 +224,8 @@ fn await_member(context: &mut Context<'_>, limit: Duration, wait: Wait) -> Resul
                 last = Some(status);
             }
             Ok(other) => return Err(unexpected(&other)),
-            // Between standby and membership the connection is closed, or the question comes a moment too early.
+            // During the switch from standby to member, the connection is closed or the request arrives slightly too
+            // early.
             Err(Failure::Api(error)) if is_passing(&error) => context.disconnect(),
             Err(other) => return Err(other),
         }

@@ -50,7 +50,7 @@ fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &s
                 host_port = published.last().map_or(host_port, |port| port.host_port);
             }
             Err(failure) => {
-                // All families or none; what was there before stays.
+                // Publish in all families or none, but keep the ports that were already there.
                 for port in published.iter().filter(|port| !before.contains(port)) {
                     let _ = ports(context, NatRequest::Unpublish(exactly(port)));
                 }
@@ -70,7 +70,7 @@ fn publish(context: &mut Context<'_>, port: HostPort, target: &Target, owner: &s
     Ok(exit::OK)
 }
 
-/// The addresses behind a target, those only that the host's address can lead to.
+/// The addresses of a target, limited to those that the host address can forward to.
 fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &Target) -> Result<Vec<SocketAddr>, Failure> {
     let (name, port) = match target {
         Target::Address(address) => return Ok(vec![*address]),
@@ -108,7 +108,7 @@ fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<St
         host_port: port.map(|port| port.port),
         protocol: port.and_then(|port| port.protocol),
     };
-    // A port of somebody else is no reason for silence.
+    // If the port belongs to someone else, say so.
     if let Some(port) = port {
         let anyone = PortSelector { owner: None, ..selector.clone() };
         let meant: Vec<PublishedPort> =

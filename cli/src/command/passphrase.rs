@@ -1,4 +1,4 @@
-//! Passphrases: from a file that nobody else can read, or from the terminal without showing them.
+//! Reads passphrases from a file that no one else can read, or from the terminal with echo off.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use crate::output::Failure;
 
-/// The shortest passphrase accepted for a new export: what it protects lets its reader admit any host.
+/// The shortest passphrase accepted for a new export. Anyone who can read an export can admit any host.
 const SHORTEST: usize = 8;
 
 /// Whether the passphrase is new, and so typed twice.
@@ -70,7 +70,7 @@ fn prompt(question: &str) -> Result<Zeroizing<String>, Failure> {
     tcsetattr(&terminal, OptionalActions::Flush, &silent).map_err(|error| no_terminal(error.to_string()))?;
     let mut line = Zeroizing::new(String::with_capacity(256));
     let read = BufReader::new(&terminal).read_line(&mut line);
-    // The terminal must show what is typed again whatever came of the reading.
+    // Restore echo whether or not the read succeeded.
     let restored = tcsetattr(&terminal, OptionalActions::Flush, &before);
     (&terminal).write_all(b"\n")?;
     read?;

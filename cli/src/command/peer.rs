@@ -48,7 +48,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
             context.change(Request::PeerRemove { name }, &done)
         }
         Peer::Set { mut name, default, encapsulation, mut settings } => {
-            // What stands in the place of a name is a setting then.
+            // In that case the argument in the name's position is a setting.
             if default {
                 settings.extend(name.take());
             }
@@ -165,7 +165,7 @@ fn foreign(add: PeerAdd) -> Result<ForeignPeer, Failure> {
     Ok(ForeignPeer { name: add.name, allowed_ips: add.allowed_ips, kind })
 }
 
-/// The address of an endpoint; a name is looked up, as `wg set` does.
+/// Resolves an endpoint to an address, looking up names as `wg set` does.
 fn looked_up(text: &str) -> Result<SocketAddr, Failure> {
     let next = "write --endpoint 192.0.2.9:51820";
     match text.parse::<Endpoint>() {

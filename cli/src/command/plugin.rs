@@ -1,4 +1,4 @@
-//! `overlayctl plugin`: plugins of container engines put in place and taken away. Names for Docker need the daemon, the rest does not.
+//! `overlayctl plugin`: installs and removes the plugins for container engines. Only DNS for Docker needs the daemon.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,7 @@ use crate::args::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPla
 use crate::output::{Failure, Outcome};
 
 pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
-    // Told each time, whether anything changed or not.
+    // These are printed every time, whether or not anything changed.
     let mut remarks = Vec::new();
     let changes = match verb {
         Plugin::Cni(Cni::Install(places)) => {
@@ -53,7 +53,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
     Ok(exit::OK)
 }
 
-/// A program that is installed beside this one.
+/// Finds a program installed next to this one.
 fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
     let here = std::env::current_exe()
         .and_then(std::fs::canonicalize)
@@ -70,7 +70,7 @@ fn docker_plan() -> Result<DockerInstall, ApiError> {
     Ok(DockerInstall { program: beside(PROGRAM, format!("start {PROGRAM} yourself"))? })
 }
 
-/// The file first: what stands in its way is found before anything has changed.
+/// Installs the Docker plugin. The file comes first, so that a conflict in it is found before anything has changed.
 fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<String>, Failure> {
     let mut changes = Vec::new();
     let file = DockerDns { file: parts.file };
@@ -106,7 +106,8 @@ fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
     Ok(changes)
 }
 
-/// What the daemon says of its server of names, which all of dockerd's containers will ask; and what to tell where some may not reach it.
+/// Returns the settings for the daemon's DNS server, which all of dockerd's containers will use, and a warning if some
+/// may be unable to reach it.
 fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>), Failure> {
     let status = super::dns::status(context)?;
     let Some(first) = status.servers.first() else {

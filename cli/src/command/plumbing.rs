@@ -1,4 +1,4 @@
-//! `overlayctl plumbing`: clearing the host. No daemon runs then, so the program `overlayd` is started to do it.
+//! `overlayctl plumbing`: cleans up the host. No daemon is running at that point, so it runs `overlayd` to do the work.
 
 use std::process::Command;
 

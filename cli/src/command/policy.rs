@@ -84,7 +84,7 @@ fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> Outcome {
         }
         other => return Err(unexpected(&other)),
     };
-    // Warnings about rules that can never match, say.
+    // For example, warnings about rules that can never match.
     notes.iter().try_for_each(|note| context.output.note(&format!("  {note}")))?;
     Ok(exit::OK)
 }
@@ -109,7 +109,7 @@ fn read(path: &Path) -> Result<PolicyFile, Failure> {
 fn read_file(path: &Path) -> Result<String, Failure> {
     let refused =
         |why: String, next: &str| ApiError::new(Code::Io, format!("cannot read {}", path.display()), why, next);
-    // One byte more than is taken tells that a file is too long. Its end may not be left out: `default deny` may stand there.
+    // Read one extra byte to detect a file that is too long. Truncating is unsafe: it may end with `default deny`.
     let most = MAX_RULES_BYTES + 1;
     let mut bytes = Vec::new();
     let read = if path == Path::new("-") {
@@ -158,7 +158,7 @@ fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<Poli
         Some((name, port)) => (name, Some(port.parse::<u16>().map_err(|_| usage(format!("`{port}` is not a port")))?)),
         None => (text, None),
     };
-    // `icmp` means the family's own, so that the default fits both.
+    // `icmp` means the ICMP of the address's family, so that the default works for both.
     let name = if name == "icmp" && from.is_ipv6() { "icmpv6" } else { name };
     let protocol = flow::protocol(name)?;
     let has_ports = matches!(protocol, 6 | 17);

@@ -235,7 +235,7 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
     };
     let is_at_its_own =
         words.check_tcp.as_deref() == Some("-") || words.check_http.as_ref().is_some_and(|url| url.starts_with('/'));
-    // Where it has no port of its own, it listens at that of the service.
+    // An instance without a port of its own listens on the service's port.
     let checked = if port == 0 && is_at_its_own {
         let known = services(context, ServiceRequest::Show { name: words.service.clone() }).unwrap_or_default();
         known.iter().flat_map(|service| &service.definition.ports).map(ServicePort::target).next().ok_or_else(|| {

@@ -8,7 +8,7 @@ use crate::output::{Failure, Outcome, Output, unexpected};
 use crate::table::Table;
 use crate::units;
 
-/// Whether the exit code tells the health.
+/// Whether the exit code reflects the health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Check {
     On,

@@ -39,7 +39,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
     let trace = ask(context, request.clone())?;
     let code = exit_code(trace.outcome);
     if words.live {
-        // Watched before the packet is sent, so that it is seen.
+        // Start capturing before the packet is sent, so that it is not missed.
         let mut watched = capture::begin(context, flow_of(&trace))?;
         let is_echo = matches!(trace.protocol, 1 | 58);
         let sent = if is_echo { ask(context, TraceRequest { send: true, ..request })?.sent } else { None };
@@ -142,7 +142,7 @@ fn verdict(outcome: TraceOutcome) -> &'static str {
     }
 }
 
-/// Shows what is decided about real packets of the flow.
+/// Shows the verdicts on real packets of the flow.
 fn watch(output: &mut Output, client: &mut Client, words: &Words) -> Result<(), Failure> {
     let end = Instant::now() + words.watch;
     let mut seen = 0;

@@ -9,7 +9,7 @@ use crate::output::{Failure, Outcome, unexpected};
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     let own = env!("CARGO_PKG_VERSION");
-    // The program's own version is worth printing also when the daemon does not run.
+    // Print this program's version even when the daemon is not running.
     let daemon = match context.call(Request::Version) {
         Ok(Response::Version(version)) => Ok(version),
         Ok(other) => return Err(unexpected(&other)),

@@ -10,14 +10,14 @@ use super::Context;
 use crate::args::Wait;
 use crate::output::{Failure, Outcome, unexpected};
 
-/// How often the daemon is asked.
+/// How often to poll the daemon.
 const POLL: Duration = Duration::from_millis(50);
 
 pub(super) fn run(context: &mut Context<'_>, verb: Wait) -> Outcome {
     let Wait::Ready { timeout } = verb;
     let end = Instant::now() + timeout;
     loop {
-        // A daemon that is still starting has no socket yet: that is waiting, not failing, until the time is over.
+        // A daemon that is still starting has no socket yet, which is not a failure until the time is up.
         let failure = match context.call(Request::WaitReady) {
             Ok(Response::Ready { ready: true, .. }) => break,
             Ok(Response::Ready { ready: false, missing }) => Failure::Api(ApiError::new(

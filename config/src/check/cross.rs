@@ -23,7 +23,7 @@ impl Checker {
         self.kernel_numbers(plumbing);
     }
 
-    /// What this host says about itself fits its gossip records.
+    /// Checks that what this host announces about itself fits in its gossip records.
     fn bounds(&mut self, parts: &Parts) {
         for (key, count, most) in [
             ("node.prefixes", parts.node.prefixes.len(), MAX_HOST_PREFIXES),
@@ -81,7 +81,7 @@ impl Checker {
         }
     }
 
-    /// Names and keys name one thing each.
+    /// Checks that names and keys are unique.
     fn names(&mut self, parts: &Parts) {
         let mut names: BTreeMap<&str, &str> = BTreeMap::new();
         let mut identities: BTreeMap<PublicKey, &str> = BTreeMap::new();
@@ -116,11 +116,11 @@ impl Checker {
         }
     }
 
-    /// No underlay address lies inside the overlay: packets to it would be carried to it, for ever.
+    /// Checks that no underlay address lies inside the overlay, where packets to it would loop forever.
     fn loops(&mut self, parts: &Parts) {
         let mut overlay: Vec<(Prefix, String)> = Vec::new();
         let mut add = |prefix: &Prefix, what: String| {
-            // A default route through a peer is usual; marked sockets go past it.
+            // A default route through a peer is common, and marked sockets bypass it.
             if prefix.len() > 0 {
                 overlay.push((*prefix, what));
             }
@@ -194,7 +194,7 @@ impl Checker {
                     let what = format!("{encapsulation} to {} would cross an untrusted underlay", endpoint.ip());
                     self.problem(&key, what, &expected);
                 }
-                // Whether its address is trusted is seen when it is looked up.
+                // Its address is checked against the trusted underlay when the name is resolved.
                 None if self.named.contains_key(&Whose::Member(member.name.clone())) => {}
                 None => {
                     let what = format!("{encapsulation} needs a known underlay address, and endpoint is missing");
@@ -217,7 +217,7 @@ impl Checker {
         }
     }
 
-    /// Foreign peers: a key to talk to them with, and addresses nobody else has.
+    /// Checks that there is a key for talking to foreign peers, and that their addresses are unique.
     fn foreign(&mut self, parts: &Parts) {
         let mut plain: BTreeMap<(IpAddr, Encapsulation), &str> = BTreeMap::new();
         let mut owners: BTreeMap<Prefix, &str> = BTreeMap::new();
@@ -231,7 +231,8 @@ impl Checker {
                         self.problem(&path, what.to_owned(), expected);
                     }
                 }
-                // What arrives is told apart by its source and kind: a gre_key is checked, and chooses no peer.
+                // Inbound packets are told apart by source and kind. A gre_key is verified but does not select the
+                // peer.
                 ForeignKind::Gre { endpoint, .. } | ForeignKind::Ipip { endpoint } => {
                     let encapsulation = peer.kind.encapsulation();
                     if let Some(other) = plain.insert((*endpoint, encapsulation), &peer.name) {

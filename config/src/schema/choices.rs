@@ -61,10 +61,10 @@ impl fmt::Display for LogLevel {
     }
 }
 
-/// What containers may do by HTTP, on their own host.
+/// What containers may do through their own host's HTTP interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ContainerAccess {
-    /// They are not answered.
+    /// Requests are not answered.
     Off,
     /// Find services.
     #[default]

@@ -1,6 +1,6 @@
 //! The formats of values: how each is read from the file, and how `overlayctl config show` prints it.
 //!
-//! A format that holds a text uses it for what a problem says was expected.
+//! If a format holds a text, problems use that text to describe the expected value.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

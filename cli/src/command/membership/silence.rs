@@ -1,4 +1,5 @@
-//! Why no packet came back to a new member: the one likeliest cause of all that `status` and `doctor` know, with its own remedy.
+//! Explains why a new member got no packets back, by picking the likeliest cause that `status` and `doctor` report,
+//! with its remedy.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use overlay_control::codes::Code;
 
 use super::{Context, SLOW};
 
-/// Checks of `doctor` that say little or nothing about packets between two hosts, however bad they are.
+/// The `doctor` checks that say little or nothing about traffic between two hosts, however badly they fail.
 const BESIDE_THE_POINT: [&str; 9] = [
     "clock",
     "forward-chain",
@@ -35,7 +36,7 @@ impl From<&Problem> for Cause {
     }
 }
 
-/// The error of a host that has waited for `limit` in vain.
+/// The error to report after waiting for `limit` without success.
 pub(super) fn explain(context: &mut Context<'_>, limit: Duration, status: Option<&Status>) -> ApiError {
     let Cause { why, next } = status.and_then(|status| cause(context, status)).unwrap_or_else(|| Cause {
         why: "no cause was found; the other host may be slow to answer".to_owned(),
@@ -47,7 +48,7 @@ pub(super) fn explain(context: &mut Context<'_>, limit: Duration, status: Option
 fn cause(context: &mut Context<'_>, status: &Status) -> Option<Cause> {
     let fatal = status.problems.iter().find(|problem| FATAL.contains(&problem.code.as_str()));
     doubled_subnet(status).or_else(|| fatal.map(Cause::from)).or_else(|| {
-        // A peer that gossip reaches is running, so its answers say more.
+        // A peer that gossip can reach is running, so its answers are more informative.
         let peer = status.peers.iter().min_by_key(|peer| (peer.control != ControlState::Up, peer.id.is_none()))?;
         let found = likeliest(ask_doctor(context, &peer.name), status.host.listen_port);
         found.or_else(|| peer.problems.first().map(Cause::from))
@@ -83,7 +84,8 @@ fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
     }
 }
 
-/// A fault seen on this host comes before the silence that it causes, and a silent port before what lies behind it.
+/// Picks the likeliest cause. A local fault ranks above the silence that it causes, and a silent port above anything
+/// behind it.
 fn likeliest(findings: Vec<Finding>, port: u16) -> Option<Cause> {
     let matters = |it: &Finding| it.status == FindingStatus::Bad && !BESIDE_THE_POINT.contains(&it.check.as_str());
     let finding = findings.into_iter().filter(matters).min_by_key(|finding| match finding.check.as_str() {
