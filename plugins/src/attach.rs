@@ -277,7 +277,7 @@ fn batch(program: &[&str], lines: &[String]) -> Result<(), ApiError> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(not_run)?;
-    // One that ended early says why by itself.
+    // If the program exited early, its own output explains why.
     if let Some(mut input) = child.stdin.take() {
         let _ = input.write_all((lines.join("\n") + "\n").as_bytes());
     }

@@ -56,7 +56,8 @@ impl CniInstall {
     }
 
     fn file(&self) -> PathBuf {
-        // Behind the usual names of others: a command for podman's sake does not move the pods of a host that has a network.
+        // Sort after the usual names, so that installing for podman does not move the pods of a host that already has a
+        // network.
         self.conf_dir.join(format!("10-{}.conflist", self.network))
     }
 
@@ -73,7 +74,7 @@ impl CniInstall {
             // The newest that podman 4 reads. Newer engines choose from the list, and ask for STATUS from 1.1.0 on.
             "cniVersion": "1.0.0",
             "cniVersions": ["1.0.0", "1.1.0"],
-            // All engines of the host share this list, and each would take the containers of the others for garbage.
+            // All engines on the host share this list, and each would treat the others' containers as garbage.
             "disableGC": true,
             "name": self.network,
             "plugins": [ours],
@@ -134,7 +135,7 @@ impl CniInstall {
         let listed = fs::read_dir(&self.conf_dir).into_iter().flatten().flatten();
         let mut files: Vec<PathBuf> = listed.filter(is_read).map(|entry| entry.path()).collect();
         files.sort_unstable();
-        // With any list of ours pods are in the overlay.
+        // Any of our lists puts pods in the overlay.
         let is_other = |file: &PathBuf| !read_if_there(file).ok().flatten().is_some_and(|text| is_ours(&text));
         let ours = self.file();
         let told = files.into_iter().take_while(is_other).map(|file| {
@@ -333,7 +334,7 @@ mod tests {
         let told = plan.networks_before();
         assert_eq!(told.len(), 2, "{told:?}");
         assert!(told[0].contains("05-other.json comes before 10-overlay.conflist"), "{told:?}");
-        // What is told helps.
+        // Following the advice fixes it.
         for line in &told {
             let (_, command) = line.split_once("mv ").unwrap();
             let (from, to) = command.split_once(' ').unwrap();

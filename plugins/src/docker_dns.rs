@@ -95,7 +95,7 @@ impl DockerDns {
                     let what = format!("{} names other servers", self.file.display());
                     return Err(ApiError::new(Code::Conflict, what, why, next));
                 }
-                // It was there before us, and stays.
+                // This value was there before ours, so leave it.
                 Some(same) if *same == value && ours.is_none() => {}
                 _ => {
                     object.insert(key.to_owned(), value.clone());
@@ -144,7 +144,7 @@ impl DockerDns {
         }
         remove(&self.kept())?;
         if let Some(directory) = self.file.parent().filter(|_| kept.made) {
-            // It stays where somebody put something in.
+            // The directory stays if someone has put something in it.
             let _ = fs::remove_dir(directory);
         }
         Ok(shown)

@@ -42,7 +42,7 @@ impl Route {
         self.to.is_ipv4() == address.is_ipv4()
     }
 
-    /// The route as `ip` is told it.
+    /// The `ip` command that installs the route.
     fn replace(&self) -> String {
         let Self { to, interface, metric, .. } = self;
         let way = match self.gateway {
@@ -75,8 +75,8 @@ pub(crate) enum Company {
     /// Only those that already exist.
     #[default]
     AsFound,
-    /// Also one that may come later. netavark sets up a container's networks in a random order, and podman's own must get the same
-    /// routes whether they come first or last.
+    /// Also one that may be added later. netavark sets up a container's networks in random order, and podman's own must
+    /// get the same routes whether they come first or last.
     Expected,
 }
 
@@ -265,7 +265,7 @@ impl Found {
         self.others.iter().any(|link| link.interface == route.interface)
     }
 
-    /// A link in a family, unless it has no default route there.
+    /// Describes a link in one family, unless it has no default route there.
     fn way<'a>(&self, link: &'a EndpointInfo, new: &EndpointLease, family: IpAddr) -> Option<Way<'a>> {
         let is_family = |address: IpAddr| address.is_ipv4() == family.is_ipv4();
         if link.name == new.name {
@@ -281,8 +281,8 @@ impl Found {
         Some(Way { link, gateway, on_link })
     }
 
-    /// If the active default route is someone else's, or may become so, returns the lowest metric that keeps our routes
-    /// behind all of theirs.
+    /// If the active default route is someone else's, or may become so, returns the starting metric that keeps our
+    /// routes behind all of theirs.
     fn foreign_default(&self, family: IpAddr) -> Option<u32> {
         let defaults = || self.routes.iter().filter(|route| route.is_default() && route.is_of_family(family));
         if self.company == Company::AsFound {

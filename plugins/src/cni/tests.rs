@@ -79,7 +79,7 @@ fn daemon_that_hangs_costs_less_than_three_seconds() {
                     assert_eq!(code(&call(verb, &[], body)), expected, "{verb}");
                     started.elapsed()
                 };
-                // The machine may have stood still for a moment; what misses twice is slow.
+                // The machine may have stalled briefly, so only a second miss counts as slow.
                 let took = Some(asked()).filter(|took| *took < limit).unwrap_or_else(asked);
                 assert!(took < limit, "{verb} took {took:?}");
             });

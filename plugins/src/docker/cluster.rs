@@ -125,7 +125,7 @@ impl Driver {
         let mut daemon = self.daemon(deadline)?;
         match (daemon.hold(hold.clone()), name) {
             (Err(ControlError::Api(api)), Some(name)) if api.code.as_str() == Code::NotFound.name() => {
-                // Somebody took this host out of it meanwhile.
+                // Someone has taken this host out of the network in the meantime.
                 let internal = self.state.lock().network(network).is_some_and(|network| network.internal);
                 let joined = join(&mut daemon, &name, internal)?;
                 self.state.lock().networks.change(network, |network| network.joined |= joined)?;

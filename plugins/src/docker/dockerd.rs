@@ -164,7 +164,7 @@ pub(super) fn read_network(answer: &[u8]) -> io::Result<Option<DockerNetwork>> {
     let Some(body) = read(answer)? else { return Ok(None) };
     let containers = body.get("Containers").ok_or_else(|| bad("no containers"))?;
     let endpoint = |(key, one): (&String, &Value)| {
-        // What has no container yet is listed under `ep-` and its own id.
+        // An endpoint with no container yet is listed under `ep-` and its own id.
         let container = Some(key).filter(|key| !key.starts_with("ep-")).cloned();
         let name = one["Name"].as_str().unwrap_or_default().to_owned();
         Some((one["EndpointID"].as_str()?.to_owned(), DockerEndpoint { name, container }))

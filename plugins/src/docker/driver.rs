@@ -59,10 +59,10 @@ pub struct Driver {
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
     pub(super) settling: Mutex<()>,
     pub(super) dockerd: Dockerd,
-    /// Whether a lookup of names has been requested, and the means of signalling that.
+    /// Whether a lookup of names has been requested; `name_soon` signals the request.
     pub(super) unnamed: Mutex<bool>,
     pub(super) name_soon: Condvar,
-    /// Until when dockerd is not asked while it waits for an answer itself.
+    /// The time until which dockerd is not queried while it is itself waiting for an answer.
     pub(super) silent_until: Mutex<Option<Instant>>,
 }
 

@@ -164,7 +164,7 @@ impl Driver {
         Ok(json!({}))
     }
 
-    /// One attempt; what fails is done later.
+    /// Makes one attempt; anything that fails is retried later.
     fn settle_soon(&self, pool: &str) {
         if let Err(error) = self.settle_pool(pool, Deadline::of_an_attempt()) {
             eprintln!("addresses of pool {pool} are given back later: {error}");

@@ -81,7 +81,7 @@ impl State {
         let (better, lesser): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
         let holders = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
         let holders: Vec<(bool, u8)> = holders.map(|(_, one)| (is_better(&one.network), one.splits)).collect();
-        // If dockerd does not say which networks are to come, there may be a better one and a lesser one.
+        // If dockerd does not say which networks are still to come, assume one better and one worse.
         let (better, lesser) = if container.is_some() { (better.len(), lesser.len()) } else { (1, 1) };
         splits(better, lesser, &holders)
     }

@@ -99,7 +99,7 @@ impl Driver {
         if names.iter().any(|name| !endpoint.names.contains(name)) {
             self.tell(id, names)?;
         }
-        // Before it has its container, dockerd answers for it; afterwards not until the container runs.
+        // dockerd answers for an endpoint with no container yet, but after that not until the container is running.
         let Some(container) = known.container else { return Ok(false) };
         let Some(running) = self.dockerd.running(&container, id, WITHIN).map_err(unanswered)? else { return Ok(false) };
         wanted.extend(running.aliases);

@@ -139,7 +139,7 @@ impl Driver {
         let mut state = self.state.lock();
         state.networks.put(&request.network, network)?;
         for pool in pools {
-            // What dockerd has asked for until now is the network's: its gateways and auxiliary addresses.
+            // Addresses that dockerd has requested so far belong to the network: its gateways and auxiliary addresses.
             state.pools.change(&pool, |pool| {
                 pool.network = Some(request.network.clone());
                 pool.addresses.values_mut().for_each(|given| given.fixed = true);
@@ -219,7 +219,7 @@ impl Driver {
             named: false,
         };
         state.endpoints.put(&call.endpoint, endpoint)?;
-        // What dockerd gave must not come back.
+        // The answer must not repeat values that dockerd supplied.
         let answer = match call.interface.mac_address.as_str() {
             "" => json!({ "Interface": { "MacAddress": hardware_address(&call.endpoint) } }),
             _ => json!({ "Interface": {} }),

@@ -35,7 +35,7 @@ impl Driver {
         let mut daemon = self.daemon(deadline)?;
         let owner = owner(&call.endpoint);
         if let Err(error) = publish(&mut daemon, &owner, &endpoint) {
-            // dockerd ends the container; what is published by now ends with it, or here.
+            // dockerd will stop the container. Ports published so far are removed with it, or here.
             let _ = daemon.unpublish(&owner);
             return Err(error);
         }
@@ -59,7 +59,7 @@ impl Driver {
 struct Wanted {
     host_ip: Option<IpAddr>,
     protocol: PortProtocol,
-    /// The host's ports to choose from; one and the same once it is chosen, for both families.
+    /// The range of host ports to choose from. Once a port is chosen, it is the only one, for both families.
     first: u16,
     last: u16,
     /// The port inside.

@@ -74,7 +74,7 @@ async fn answer(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Respo
     });
     let (status, value) = match result {
         Ok(value) => (StatusCode::OK, value),
-        // Network drivers say `Err`, IPAM drivers `Error`; dockerd overlooks the other one.
+        // Network drivers use `Err` and IPAM drivers use `Error`; dockerd ignores the other one.
         Err(refusal) => {
             let status = if refusal.unreadable { StatusCode::BAD_REQUEST } else { StatusCode::OK };
             (status, json!({ "Err": refusal.to_string(), "Error": refusal.to_string() }))

@@ -128,7 +128,7 @@ impl Driver {
     /// Makes daemon and plugin agree.
     fn compare_with_daemon(&self) -> Result<(), Refusal> {
         if self.state.lock().is_pending() {
-            // Half of what would be found is on its way.
+            // Half of what a comparison would find is still in progress.
             return Ok(());
         }
         let mut daemon = match self.daemon(Deadline::of_a_call()) {

@@ -91,7 +91,7 @@ impl Container {
         Ok(container)
     }
 
-    /// Waits until the start is over, and asks for the labels alone.
+    /// Waits until the start has finished, then fetches only the labels.
     pub(super) fn after_start(caller: &Caller, source: &LateSource) -> Result<Self, LinkError> {
         let words = match source {
             LateSource::Container(id) => ["container", "inspect", INSPECTED, "--", id],

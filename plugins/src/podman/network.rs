@@ -108,7 +108,7 @@ pub(super) fn create(input: &[u8]) -> Result<String, LinkError> {
     options.look_up()?;
     let mut daemon = Daemon::connect(&options.socket)?;
     let memberships = Memberships::default();
-    // First, so that a network can be removed and made again in another way.
+    // Do this first, so that a network can be removed and then recreated with different settings.
     memberships.leave_unused(&mut daemon)?;
     let known = daemon.show_network(&options.cluster)?;
     let pool = known.as_ref().map(|known| known.pool.as_slice()).unwrap_or_default();

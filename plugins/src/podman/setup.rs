@@ -46,7 +46,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     let container = Container::of(&caller, &call.container_id)?;
     let (mut wanted, left_out) = wanted(netns, call, &options, &container)?;
     if options.cluster != DEFAULT_NETWORK && !known.as_ref().is_some_and(|known| known.here) {
-        // Somebody has taken the host out of it, or the host has joined the cluster anew.
+        // Someone has taken the host out of the network, or the host has rejoined the cluster.
         let mut daemon = Daemon::connect(&options.socket)?;
         Memberships::default().join(&mut daemon, &options.cluster, &call.network, known.as_ref())?;
     }
