@@ -1,4 +1,4 @@
-//! What gossip and joining both know about a cluster: its id and its greatest size.
+//! The cluster's id and maximum size, shared by gossip and the join exchange.
 
 use blake2::{Blake2s256, Digest};
 

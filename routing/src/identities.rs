@@ -1,9 +1,9 @@
-//! Identities: which labels an address of the overlay carries, as far as this host knows.
+//! The labels of each overlay address, as far as this host knows them.
 //!
-//! A container's labels count where its host, who signed them, owns the address. A host itself carries the labels of its
-//! certificate, and nothing that it says of itself. Where a member's containers live, an address that it has not spoken of
-//! is unknown, which is not the same as having no labels; so is one of this host whose labels are still to be told. Everywhere
-//! else an address has none.
+//! A container's labels are accepted only if the host that signed them owns the address. A host's own labels come from
+//! its certificate, never from its own claims. Within a member's container ranges, an address that the member has not
+//! announced is unknown, which is not the same as having no labels. A local address whose labels have not been supplied
+//! yet is also unknown. All other addresses have no labels.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Host identity: the Ed25519 key that names a host for ever, and the host id derived from it.
+//! Host identity: the Ed25519 key that permanently identifies a host, and the host id derived from it.
 //!
 //! Public keys are checked on the way in: a key that is not the canonical encoding of a point, or that lies in the small
 //! subgroup, never becomes an [`IdentityPublic`]. Signatures are verified strictly (RFC 8032 with the small-order checks

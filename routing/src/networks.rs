@@ -1,8 +1,9 @@
-//! Networks: what all hosts together say about them. The same name on two hosts is one network.
+//! The cluster's networks, merged from all hosts' announcements. The same name on two hosts means the same network.
 //!
-//! Everything here is an order-free function of the announcements and of who owns which prefix, so all hosts that heard the same
-//! say the same, but for a network that a host has closed for itself. Where hosts want different things under one name, the
-//! stricter one counts, of those that may write for the whole cluster where there are any.
+//! Everything here is an order-independent function of the announcements and of prefix ownership. Hosts with the same
+//! announcements therefore agree, except about a network that a host has closed locally. When hosts define a name
+//! differently, the stricter definition wins; if any of them may write for the whole cluster, only those are
+//! considered.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Ownership: which host answers for an address.
+//! Ownership: which host is responsible for an address.
 //!
 //! `owner(ip)` is a pure, order-free function of the configured members and their grants, the signed records and the
 //! local configuration. Forwarding sends to `owner(dst)`; decapsulation accepts a packet only if `owner(inner source)` is

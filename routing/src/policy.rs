@@ -1,14 +1,14 @@
-//! Which policy is in force on this host: the cluster's newest that this host could take, or the one before it.
+//! Decides which policy is in force on this host: the newest cluster policy that it could apply, or the previous one.
 //!
-//! Gossip says which document is the newest; this says what follows from it. Three things can stand between a document
-//! and its rules being in force: it cannot be read or put in force here (the last good rules stay), it is on trial and the
-//! time for a confirmation is over (what was before counts again), or the attempt to put it in force is still running.
+//! Gossip determines the newest document; this module decides what to do with it. A document's rules may not be in
+//! force for three reasons: it cannot be parsed or applied here (the last good rules stay), its trial ended without
+//! confirmation (the previous rules return), or it is still being applied.
 //!
-//! Every host decides about the end of a trial by itself, so nothing depends on the host that began it. The time is
-//! measured from when this host got the document, by a clock that nobody sets. The wall clock only shortens it: a host that
-//! was away when the trial began gets the document late, and must not try what all others have given up already. So a
-//! document older than its trial and [`CLOCK_TOLERANCE`] is not tried any more. A wrong clock can end a trial early on that
-//! host, which is the safe side, and never make it longer.
+//! Each host ends a trial on its own, so nothing depends on the host that started it. The trial is timed on a monotonic
+//! clock from when this host received the document. The wall clock can only shorten it: a host that was away when the
+//! trial began receives the document late, and must not try rules that all the others have already rolled back. A
+//! document older than its trial period plus [`CLOCK_TOLERANCE`] is therefore not tried. A wrong clock can end a trial
+//! early on that host, which is safe, but can never extend it.
 
 use std::time::{Duration, Instant};
 

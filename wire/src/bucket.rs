@@ -1,8 +1,8 @@
 //! Token buckets: the arithmetic behind every rate limit. It uses integers only and never allocates.
 //!
-//! [`TokenBucket`] has one owner and refuses what it cannot pay for. [`SharedBucket`] is for limits on traffic: threads
-//! share it without a lock, and it says how long a packet must be deferred. Both start full, and time that goes back
-//! adds nothing.
+//! [`TokenBucket`] has one owner and refuses a request when it has too few tokens. [`SharedBucket`] limits traffic:
+//! threads share it without a lock, and it says how long a packet must be deferred. Both start full, and neither gains
+//! tokens if time goes backwards.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;

@@ -1,8 +1,8 @@
 //! The Internet checksum: full (RFC 1071), incremental (RFC 1624, equation 3) and with pseudo header (RFC 768, RFC
 //! 9293, RFC 8200 section 8.1).
 //!
-//! A *sum* here is the folded one's complement sum before the final complement; a *checksum* is the value that stands
-//! in the header.
+//! A *sum* here is the folded one's complement sum before the final complement; a *checksum* is the value stored in the
+//! header.
 
 use std::net::IpAddr;
 

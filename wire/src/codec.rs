@@ -1,4 +1,4 @@
-//! The one reader and writer behind every gossip and membership format: big-endian, fixed order, bounded, total.
+//! The reader and writer that all gossip and membership formats use: big-endian, fixed order, bounded, never panicking.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

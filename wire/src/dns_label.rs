@@ -1,4 +1,4 @@
-//! What may stand between the dots of a DNS name: the rule for names of containers and of services.
+//! The syntax of a DNS label, which container names and service names must follow.
 
 /// The longest label (RFC 1035).
 pub const MAX_LABEL_BYTES: usize = 63;

@@ -1,4 +1,4 @@
-//! The ways a packet is carried to another host, and the sizes that follow from them.
+//! The encapsulations that carry a packet to another host, and the sizes each one implies.
 
 use std::fmt;
 use std::str::FromStr;

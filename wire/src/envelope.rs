@@ -1,4 +1,4 @@
-//! Telling apart what arrives on the one UDP port: WireGuard messages and gossip envelopes.
+//! Distinguishes WireGuard messages from gossip envelopes, which share one UDP port.
 //!
 //! WireGuard messages start with a type of 1 to 4 and three zero bytes (WireGuard whitepaper, section 5.4); a gossip
 //! envelope starts with any other byte.

@@ -1,4 +1,4 @@
-//! Identifiers: the host id that names a member for ever, and the dense peer index of one packet-path snapshot.
+//! Identifiers: a member's permanent host id, and a peer's dense index within one snapshot.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,5 +1,5 @@
-//! Changing addresses and ports of a packet in place, with its checksums kept: never recomputed, so that a packet that was
-//! damaged on its way stays recognisably so (RFC 1624 equation 3; for ICMP errors RFC 5508 section 4.2).
+//! Rewrites a packet's addresses and ports in place. Checksums are adjusted rather than recomputed, so damage in
+//! transit can still be detected (RFC 1624 equation 3; for ICMP errors RFC 5508 section 4.2).
 
 use std::net::{IpAddr, SocketAddr};
 

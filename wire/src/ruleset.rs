@@ -1,7 +1,7 @@
 //! Other programs' firewall rules, read from the text that `nft list` prints (nft(8)).
 //!
-//! [`tables`] splits a listing into tables, chains and rules. [`Table::fates`] follows a [`Packet`] through them. Text that is not
-//! understood is never an error: a condition of that kind may or may not hold.
+//! [`tables`] splits a listing into tables, chains and rules. [`Table::fates`] follows a [`Packet`] through them.
+//! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
 mod fates;
 

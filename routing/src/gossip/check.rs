@@ -1,7 +1,7 @@
-//! Questions asked on demand: whether a member answers right now, what its clock says, what becomes of a packet there.
+//! On-demand queries: whether a member answers right now, what its clock says, and what it would do with a packet.
 //!
-//! They stand beside the probe rounds and change nothing of their timing. An answer proves a path as any answer does; a
-//! question without an answer is forgotten and counts for nothing.
+//! They are independent of the probe rounds and do not affect their timing. Like any reply, a reply to a query proves
+//! that the path works. An unanswered query is forgotten and has no effect.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

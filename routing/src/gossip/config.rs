@@ -1,4 +1,4 @@
-//! What the gossip state machine is told: this host, the members, and their grants.
+//! The configuration of the gossip state machine: this host, the members, and their grants.
 
 use std::net::SocketAddr;
 

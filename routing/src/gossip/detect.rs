@@ -1,7 +1,7 @@
-//! Failure detection: probe rounds, verification before any verdict, and what others say.
+//! Failure detection: probe rounds, verification before a member is declared down, and rumours from other members.
 //!
-//! Only an answer to an own probe (or to an own INTRODUCE) proves that a member can be reached from here. A rumour makes
-//! this host look for itself, and nothing else.
+//! Only a reply to this host's own probe or INTRODUCE proves that a member is reachable from here. A rumour only
+//! prompts this host to check for itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
-//! What an issuer needs from gossip: what members hold, and whether they have had the time to say so.
+//! What an issuer needs from gossip: what the members hold, and whether they have had time to report it.
 //!
-//! A ledger that was restored from a snapshot looks like any other. Only the members know better, so an issuer waits for them after
-//! every start.
+//! A ledger restored from a backup looks like any other. Only the members can reveal that it is stale, so an issuer
+//! waits for them after every start.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
-//! Labels of containers: published by the host they run on, believed where the host owns the address.
+//! Container labels: published by the container's host, and accepted only if that host owns the address.
 //!
-//! A record goes to a few members at once when it is published, to the member that a flow begins towards, and from there
-//! the way of every record. A member that misses one asks for it.
+//! A record is pushed to a few members as soon as it is published, and to any member that a new flow goes to. From
+//! there it spreads like any other record. A member that is missing one asks for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Rate limits: token buckets per source, bounded in number, and a common budget for all strangers.
+//! Rate limits: a bounded number of per-source token buckets, and one budget shared by all unknown sources.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

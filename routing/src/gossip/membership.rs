@@ -1,4 +1,4 @@
-//! Members by certificate: what the machine is told about authorities, and what it tells.
+//! Membership by certificate: the state machine's inputs about authorities, and its outputs.
 
 use std::net::SocketAddr;
 use std::time::Instant;

@@ -4,8 +4,8 @@
 //! no ambient randomness; the same inputs with the same seed give the same outputs, byte for byte. Every table is
 //! bounded: members, records per owner, pending contacts, relays, sources, and both output queues.
 //!
-//! [`Gossip`] only coordinates. Each of its fields is a part that owns its state and deadlines and is lent what else it
-//! needs. No part calls back into [`Gossip`]: when another part has to act, it says so in its return value.
+//! [`Gossip`] only coordinates. Each of its fields is a part that owns its state and deadlines and borrows whatever
+//! else it needs. No part calls back into [`Gossip`]: when another part has to act, it says so in its return value.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Names of containers: published by the host they run on, believed where the host owns the address.
+//! Container names: published by the container's host, and accepted only if that host owns the address.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The output of gossip until the driver polls it: datagrams, events and counters. Both queues are bounded.
+//! Holds gossip's output until the driver polls it: datagrams, events and counters. Both queues are bounded.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! The sealed channel to one member: keys that follow from both box keys, the send sequence and the replay window.
+//! The sealed channel to one member: keys derived from both box keys, the send sequence and the replay window.
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::Message;

@@ -1,11 +1,12 @@
-//! Several addresses per member: leaving one that does not carry packets, returning to the preferred one, following a
-//! member to addresses it publishes anew, and keeping the mappings of a NAT open.
+//! Path selection for members with several addresses: abandoning a dead address, returning to the preferred one,
+//! following a member to newly published addresses, and keeping NAT mappings open.
 //!
-//! A path probe tests one address in both directions and moves nothing, so a healthy path stays in use while another is
-//! looked at. What moves a path otherwise is the newest authenticated datagram, and first contact, which goes to all
-//! addresses at once. Of two members the one with the lower host id returns to the address that it prefers, and the other
-//! follows. The one with the higher id returns only where the other goes on seeing it at the same address, and so stays
-//! where it is: two that prefer different families would otherwise move each other for ever.
+//! A path probe tests one address in both directions without switching to it, so a healthy path stays in use while
+//! another is tested. Otherwise the path is set by the newest authenticated datagram, and by first contact, which tries
+//! all addresses at once. Of two members, the one with the lower host id returns to its preferred address and the other
+//! follows. The one with the higher id returns only if the other would still see it at the same address and so would
+//! not switch. Without this rule, two members that prefer different address families would keep switching each other's
+//! paths.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What this host knows about one member beside its records: channel, addresses, probes, verdicts.
+//! This host's state for one member, apart from its records: channel, addresses, probes and verdicts.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
 //! All members by host id, with an index of their timers.
 //!
-//! Asking for a member mutably marks it; the index is brought up to date from the marks. So no change of a member's timers
-//! can be missed, and finding what is due costs nothing for members that are not.
+//! Borrowing a member mutably marks it, and the index is updated from the marks. That way no timer change is missed,
+//! and members with nothing due cost nothing when looking for expired timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

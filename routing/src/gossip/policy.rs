@@ -1,7 +1,8 @@
-//! The policy of the whole cluster: cut into records by whoever may publish it, put together by everybody.
+//! The cluster-wide policy: split into records by a member that may publish it, and reassembled by every member.
 //!
-//! The greatest (revision, hash) of which every piece is known counts; a revision that honest steps cannot have reached comes behind all
-//! others ([`crate::policy::rank`]). While a newer one is still arriving, the one before stays in force.
+//! The greatest (revision, hash) whose pieces have all arrived wins. A revision too high to have been reached honestly
+//! ranks below all others ([`crate::policy::rank`]). While a newer policy is still arriving, the previous one stays in
+//! force.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! This host's own records: what they say, their versions, and what to do when one of an earlier run comes back.
+//! This host's own records: their contents and versions, and what to do when one from an earlier run comes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

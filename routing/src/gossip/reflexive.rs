@@ -1,9 +1,11 @@
-//! Where this host is seen from outside: what members report, what of it is believed, and whether there is a NAT between.
+//! This host's address as seen from outside: what members report, which reports are trusted, and whether there is a
+//! NAT.
 //!
-//! Each answer to a probe tells the address that the probe came from. An address that is not this host's own is published
-//! beside its own ones when two members report the same, or when the only member that sees this host at a foreign address
-//! does, and stays published as long as that holds. A member that lies can at most make others send first contacts to an
-//! address that does not answer: an address is used only after the host itself answered from there with its keys.
+//! Every reply to a probe includes the address that the probe came from. An address that is not local is published
+//! along with the local ones if two members report it, or if it comes from the only member that reports a non-local
+//! address. It stays published for as long as that is true. At worst, a lying member can make others send first
+//! contacts to an address that does not answer, because an address is used only after the host has replied from it with
+//! its own keys.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

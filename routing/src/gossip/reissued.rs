@@ -1,4 +1,4 @@
-//! Certificates that an issuer changed: asking for the change, and putting it in force without the holder's help.
+//! Certificates changed by an issuer: requesting the change, and applying it without the holder's cooperation.
 //!
 //! A member publishes its own certificate, so it could hold on to one that grants more. The issuer therefore publishes the new one
 //! in a record of its own.

@@ -1,4 +1,4 @@
-//! Renewal of this host's certificate: at two thirds of its validity, from all issuers in turn.
+//! Renews this host's certificate two thirds of the way through its validity, trying each issuer in turn.
 
 use std::time::{Duration, Instant};
 

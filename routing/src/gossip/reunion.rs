@@ -1,9 +1,10 @@
-//! When a partition ends: a member that comes back speaks for others that were given up.
+//! Recovery from a partition: when one member comes back, others that were declared down may be back too.
 //!
-//! Members that do not answer are tried every five seconds or less often, because most of them are gone for long. The end of a
-//! partition brings back hundreds at once, and to wait for the turn of each would take several turns where datagrams are
-//! lost. So whoever comes back makes a few others due at once. If those come back too, so do the next: after a
-//! partition the number grows like a rumour, while a single host that returns costs a handful of probes.
+//! Unresponsive members are retried at most every five seconds, because most of them stay away for a long time. When a
+//! partition ends, hundreds return at once, and with packet loss it would take several retry rounds to reach them all.
+//! So each member that returns triggers an immediate retry of a few others, and each of those that returns does the
+//! same. After a partition, recovery spreads like a rumour, while a single returning host costs only a handful of
+//! probes.
 
 use std::time::{Duration, Instant};
 

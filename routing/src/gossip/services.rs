@@ -1,8 +1,8 @@
-//! Services: publishing this host's instances and definitions, and what members say of theirs.
+//! Services: publishing this host's instances and definitions, and collecting those of other members.
 //!
-//! Whose instances count: an address inside the overlay only where its owner is who signed the record, and a service only
-//! where the member's certificate grants it. Definitions count from members that may write for the whole cluster; where
-//! files name the members, from all.
+//! An instance is accepted only if the member's certificate grants the service and, for an overlay address, the
+//! record's signer owns that address. Definitions are accepted from members that may write for the whole cluster, or
+//! from all members if membership is configured in files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

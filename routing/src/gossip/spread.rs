@@ -1,4 +1,4 @@
-//! Dissemination: push of new records, and the digest exchange that finds what a push missed.
+//! Dissemination: pushing new records, and the digest exchange that finds what a push missed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

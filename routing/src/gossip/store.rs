@@ -1,7 +1,7 @@
 //! The record store: the newest version of every key, and the digest that tells two stores apart.
 //!
-//! Merging is commutative, associative and idempotent: per key the greater (version, hash) stays; per owner the lowest
-//! keys stay when there are too many. Nothing else, above all no order of arrival, decides.
+//! Merging is commutative, associative and idempotent: for each key the greater (version, hash) wins, and an owner with
+//! too many records keeps its lowest keys. Nothing else affects the result, least of all the order of arrival.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! The tables that follow from records and configuration: routes, networks and labels.
+//! The tables derived from records and configuration: routes, networks and labels.
 //!
 //! They are rebuilt together when they are stale. In a burst of changes one rebuild serves many of them.
 

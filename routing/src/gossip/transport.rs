@@ -1,6 +1,6 @@
 //! The members and the sealed channels to them: sealing, opening, and the addresses that datagrams use.
 //!
-//! Every part of gossip that sends is lent the transport. It knows nothing of records, routes or authorities.
+//! Every part of gossip that sends borrows the transport, which knows nothing about records, routes or authorities.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
-//! Which authorities are trusted, who is revoked, and what certificates are worth at this time.
+//! Which authorities are trusted, which hosts are revoked, and which certificates are currently valid.
 //!
-//! Trust is a pure fold over the pinned keys and the authorities' own statements: an authority names its successor, which
-//! is trusted beside it from then on; only a successor can retire those before it. Revocations only ever grow.
+//! Trust is a pure fold over the pinned keys and the authorities' own statements. An authority names its successor, and
+//! from then on both are trusted; only a successor can retire its predecessors. The set of revocations only grows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! What members made of this host's prefixes: asking them, and answering when they ask.
+//! Whether members accepted this host's prefixes: asking them, and answering when they ask.
 //!
-//! An answer also says whether a member has what this host published last. One that has not is sent it directly and asked again
-//! soon, because others wait for that: the first packets from a new block of addresses are denied where nobody knows it.
+//! A reply also shows whether the member has this host's latest records. If not, they are sent to it directly and it is
+//! soon asked again. Others are waiting on this, because a host denies packets from a new block until it knows the
+//! block.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

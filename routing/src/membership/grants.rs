@@ -1,4 +1,4 @@
-//! Networks behind a member: which ones may be granted, and what its certificate says afterwards.
+//! Networks behind a member: which ones may be granted, and how a grant changes the member's certificate.
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Grant;

@@ -1,8 +1,8 @@
 //! The issuer: the ledger of tokens, the slice of the pool, and every certificate it signed.
 //!
-//! Nothing here changes an [`Issuer`] but [`Issuer::commit`]. An operation gives a [`Pending`] value: the caller writes its
-//! state, and only then takes the answer out by committing it. What was not stored was never answered, so neither a token
-//! nor a subnet can be given twice, whatever happens between.
+//! Only [`Issuer::commit`] changes an [`Issuer`]. An operation returns a [`Pending`] value; the caller saves its state
+//! and then commits it to get the reply. No reply is sent before its state is saved, so a token or subnet is never
+//! handed out twice, whatever happens between the two steps.
 
 mod authority;
 mod heard;

@@ -1,7 +1,7 @@
 //! Keys and signature of the join exchange; docs/gossip.md gives the schedule and test vectors.
 //!
-//! Both datagrams need the token's secret and one half of an X25519 result to the issuer's identity: who lacks either can
-//! neither read nor make them.
+//! Reading or creating either datagram takes both the token's secret and one side of an X25519 exchange with the
+//! issuer's identity.
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::{join_ack_header, join_header};

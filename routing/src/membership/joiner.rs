@@ -1,4 +1,4 @@
-//! The joiner: asks an issuer until it is answered, and believes only the authority its token names.
+//! The joiner: retries its request until an issuer replies, and trusts only the authority that its token names.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

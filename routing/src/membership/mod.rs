@@ -1,8 +1,9 @@
 //! Membership by certificate: the authority, its issuers with their ledger of tokens and slice of the pool, and the join
 //! exchange.
 //!
-//! Pure as the rest of the crate: the wall clock is an argument (`unix_now`, seconds), and so is randomness. An [`Issuer`]
-//! changes only through [`Pending`] values, whose state the caller makes durable before it can take the answer out.
+//! Like the rest of the crate, this module is pure: the wall clock (`unix_now`, in seconds) and randomness are
+//! arguments. An [`Issuer`] changes only through [`Pending`] values, whose state the caller must save before it can get
+//! the reply.
 
 mod ca;
 mod export;

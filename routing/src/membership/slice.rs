@@ -1,4 +1,4 @@
-//! The slice of the pool that one issuer may give away: free blocks, and what was given.
+//! The slice of the pool that one issuer may allocate from: its free blocks and its allocations.
 //!
 //! A block leaves the free list once and comes back only through [`Slice::release`]. Splitting a slice for another issuer
 //! moves blocks: the two parts are disjoint and together they are the whole.

@@ -1,7 +1,7 @@
 //! The issuer's stored state: format, generation, content, checksum.
 //!
-//! The bytes hold the authority's secret key and are wiped when dropped. Every change of one byte and every truncation is
-//! noticed by the checksum; a newer format is refused by name, so that it is never overwritten.
+//! The bytes contain the authority's secret key and are wiped when dropped. The checksum detects any single-byte change
+//! and any truncation. A newer format is refused explicitly, so that it is never overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The issuer, the join exchange, and exports: what is given is given once, and only out of a stored state.
+//! The issuer, the join exchange and exports: nothing is handed out twice, or before the state is saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,9 +1,10 @@
 //! Building the RIB: grants first, then the order-free conflict rule.
 //!
-//! Claims are taken in one total order (local, then explicit grants, then pool grants; each of configured members before
-//! certified ones, by first serial, by host id; then whatever rests on a certificate out of its time) and a claim is in use
-//! when it overlaps no claim of another owner that is in use already. The order in which records arrived, and the length
-//! of a prefix, do not enter. Foreign peers are the exception that the operator wrote down: see `overlaps_badly`.
+//! Claims are processed in one total order: local claims, then explicit grants, then pool grants, and last any claim
+//! based on a certificate outside its validity period. Within each kind of grant, configured members come before
+//! certified ones, then claims are ordered by first serial and by host id. A claim is used unless it overlaps another
+//! owner's claim that is already in use. Neither the arrival order of records nor prefix length matters. Foreign peers
+//! are an exception that the operator configures explicitly: see `overlaps_badly`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Answering why a prefix or address goes where it goes.
+//! Explains why a prefix or address is routed the way it is.
 
 use std::fmt;
 use std::net::IpAddr;

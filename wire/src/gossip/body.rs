@@ -1,7 +1,6 @@
 //! The bodies of the record kinds this version knows: HOST and ROUTES.
 //!
-//! A body starts with its own format version and may end with bytes that a newer version added: they are kept as they
-//! are and ignored.
+//! A body starts with its own format version. Trailing bytes added by a newer version are preserved but ignored.
 
 use std::net::SocketAddr;
 

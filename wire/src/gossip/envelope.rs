@@ -1,7 +1,7 @@
-//! The envelope of a gossip datagram: what travels in clear around the sealed part.
+//! The envelope of a gossip datagram: the cleartext around the sealed part.
 //!
-//! The first byte tells gossip (32 and above) from WireGuard (1 to 4) on the shared UDP port; the second is the envelope
-//! version. Sealing and opening are done by the gossip state machine; here is only the layout.
+//! The first byte distinguishes gossip (32 and above) from WireGuard (1 to 4) on the shared UDP port; the second is the
+//! envelope version. This module only defines the layout; the gossip state machine does the sealing and opening.
 
 use std::net::SocketAddr;
 

@@ -1,8 +1,8 @@
 //! The body of the IDENTITIES record: the labels of the containers on the owner's host, by address.
 //!
-//! Every container is in it, also one without labels: an address that is not there is not known yet, which is not the same
-//! as having none. Addresses with the same labels stand together. An address counts only where its owner is who signed the
-//! record; that is for the reader of the record to check.
+//! Every container is listed, even one without labels: a missing address means that its labels are not known yet, not
+//! that it has none. Addresses with the same labels are grouped. The reader must check that the record's signer owns an
+//! address before accepting it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

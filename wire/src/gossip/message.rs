@@ -133,7 +133,7 @@ pub enum Message {
         /// Ascending by prefix.
         entries: Vec<(Prefix, RouteVerdict)>,
     },
-    /// Asks what the receiver's clock says; sent only to hosts with [`FEATURE_CLOCK`](super::body::FEATURE_CLOCK).
+    /// Asks for the time on the receiver's clock.
     ClockRequest {
         /// Random; echoed by the answer.
         nonce: u64,
@@ -157,8 +157,8 @@ pub enum Message {
         /// The receiver's new certificate.
         certificate: Box<SignedCertificate>,
     },
-    /// Asks for an answer from the address it was sent to, and moves nothing: the receiver goes on sending to where it
-    /// sent before. Sent only to hosts with [`FEATURE_PATHS`](super::body::FEATURE_PATHS).
+    /// Asks for a reply from the address it was sent to. It does not change the path: the receiver keeps sending to the
+    /// same address as before.
     PathProbe {
         /// Random; echoed by the answer.
         nonce: u64,
@@ -170,8 +170,7 @@ pub enum Message {
         /// The source address the path probe came from, as seen by the answering host.
         observed: Option<SocketAddr>,
     },
-    /// Asks what the receiver would do with a packet that the sender sends it, or gets from it. Sent only to hosts with
-    /// [`FEATURE_TRACE`](super::body::FEATURE_TRACE).
+    /// Asks what the receiver would do with a packet going to or coming from the sender.
     TraceRequest {
         /// Random; echoed by the answer.
         nonce: u64,

@@ -1,7 +1,7 @@
 //! The body of the NAMES record: names of containers on the owner's host, with their addresses.
 //!
-//! A name is one label of the domain name system in lower case. An address counts only where its owner is who signed the
-//! record; that is for the reader of the record to check.
+//! A name is a single lower-case DNS label. The reader must check that the record's signer owns an address before
+//! accepting it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
-//! The body of a NETWORKS record: the networks one host knows as its own, and the blocks of its prefixes they have.
+//! The body of a NETWORKS record: the networks defined on one host, and their blocks within its prefixes.
 //!
-//! Each host announces what it was told, by name; the same name on two hosts is one network. A record holds as many whole
-//! entries as fit, in ascending order of names; what does not fit stands in the next shard.
+//! Each host announces its configured networks by name; the same name on two hosts means the same network. A record
+//! holds as many whole entries as fit, sorted by name, and the rest go into the next shard.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Cuts what a host has to say into records, so that a change touches few of them.
+//! Splits the data that a host publishes into records, so that a change affects only a few of them.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! The bodies of the SERVICES and DEFINITIONS records: the instances that run on a host, and what a host says services are.
+//! The bodies of the SERVICES and DEFINITIONS records: the instances that run on a host, and its service definitions.
 //!
-//! Behind the version stands the list as `postcard` writes it (numbers of variable length, texts with their length before
-//! them), in ascending order; decoding accepts exactly what encoding emits. An instance's address counts only where its
-//! owner is who signed the record, unless it is marked as external; that is for the reader of the record to check.
+//! The version is followed by the list, in ascending order and in `postcard` encoding (variable-length integers,
+//! length-prefixed strings); decoding accepts exactly what encoding emits. The reader must check that the record's
+//! signer owns an instance's address, unless the instance is marked as external.
 //!
 //! A DEFINITIONS body has three formats, all in use: a host writes the lowest that can express the body. Format 2 appends the
 //! names of the definitions that are copies of other hosts'. Format 3 also appends the names of the services that keep the

@@ -1,4 +1,4 @@
-//! What one member asks another about a packet between them, and what it is told: the steps the packet would take there.
+//! Trace requests and replies: one member asks another which steps a packet between them would take on that host.
 
 use std::net::IpAddr;
 

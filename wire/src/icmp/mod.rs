@@ -1,10 +1,10 @@
-//! Building answers to a packet: ICMP and ICMPv6 errors, TCP resets and echo replies; and reading the packet quoted in
-//! an error.
+//! Builds replies to a packet (ICMP and ICMPv6 errors, TCP resets, echo replies) and reads the packet quoted in an
+//! error.
 //!
-//! Errors follow RFC 792, RFC 1122 section 3.2.2 and RFC 1812 section 4.3.2 (at most 576 bytes) for IPv4, RFC 4443
-//! section 2.4 (at most 1,280 bytes) for IPv6. None is built in answer to an error or redirect, to a fragment other
-//! than the first, to a multicast or broadcast destination, or to a source that names no single host. Rate limits are
-//! the caller's.
+//! Errors follow RFC 792, RFC 1122 section 3.2.2 and RFC 1812 section 4.3.2 (at most 576 bytes) for IPv4, and RFC 4443
+//! section 2.4 (at most 1,280 bytes) for IPv6. No error is built in reply to an error or redirect, a fragment other
+//! than the first, a multicast or broadcast destination, or a source that is not a single host. Rate limiting is up to
+//! the caller.
 //!
 //! Every builder writes a whole IP packet into `out` and returns its length, or 0 when no answer may be sent or `out`
 //! is too short.

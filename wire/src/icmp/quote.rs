@@ -1,7 +1,8 @@
 //! Reading the packet quoted in an ICMP or ICMPv6 error.
 //!
-//! A quote may end anywhere behind the IP header and eight bytes (RFC 792), so it is read more leniently than a packet:
-//! lengths are not checked against the bytes there are, and of TCP only ports and sequence number are read.
+//! A quote may be cut off anywhere after the IP header plus eight bytes (RFC 792), so it is parsed more leniently than
+//! a packet: length fields are not checked against the available bytes, and only the ports and sequence number of a TCP
+//! header are read.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

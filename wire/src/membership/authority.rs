@@ -1,7 +1,7 @@
 //! The body of AUTHORITY records: which keys are trusted, and which hosts are revoked.
 //!
-//! The owner of such a record is the authority itself. Shard 0 speaks of keys; each issuer has shards of its own for the
-//! hosts it revoked, so that two issuers that sign at the same time never replace each other's word.
+//! These records are owned by the authority itself. Shard 0 is about keys. Each issuer lists the hosts it revoked in
+//! its own shards, so two issuers that sign at the same time never overwrite each other's revocations.
 
 use crate::HostId;
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};

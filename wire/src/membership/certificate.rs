@@ -1,7 +1,7 @@
 //! The certificate: what a cluster's authority says about one member.
 //!
-//! At most [`MAX_CERTIFICATE_BYTES`] with its signature. What the authority signs is a domain tag, the cluster id and every
-//! byte before the signature.
+//! A certificate is at most [`MAX_CERTIFICATE_BYTES`] long, including its signature. The authority signs a domain tag,
+//! the cluster id and every byte before the signature.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -10,9 +10,10 @@
 //! ...
 //! ```
 //!
-//! Behind the empty line come the rules, then those that are in force again when nobody confirms, each with the length
-//! that the head names. A document on trial carries what was before it, so that every host can go back by itself, also
-//! one that never saw it. `rules none` and a trial without a revision mean no policy for the whole cluster.
+//! The empty line is followed by the rules, then by the fallback rules that apply if nobody confirms the trial. The
+//! header gives the length of each. A document on trial includes the previous policy so that every host can roll back
+//! on its own, even one that never saw that policy. `rules none`, or a trial without a revision, means that there is no
+//! cluster-wide policy.
 
 use std::fmt::Write as _;
 

@@ -1,7 +1,7 @@
-//! The body of ISSUER records: which part of the pool an issuer has left to give.
+//! The body of ISSUER records: the part of the pool that an issuer can still allocate.
 //!
-//! Members keep the record for its owner, too: an issuer whose ledger was put back to an earlier state finds a higher version with
-//! them than its own.
+//! The members' copies also serve the owner: an issuer whose ledger was rolled back finds that they have a higher
+//! version than it does.
 
 use crate::Prefix;
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader, put_prefix};

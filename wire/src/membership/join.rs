@@ -1,7 +1,6 @@
-//! The join exchange: what a new host asks an issuer, and what it is told.
+//! The join exchange: a new host's request to an issuer, and the reply.
 //!
-//! Both are one datagram. A JOIN always has the full size of a datagram, so that no answer is ever longer than what
-//! caused it.
+//! Each is a single datagram. A JOIN always fills a whole datagram, so a reply is never longer than its request.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The bodies of POLICY and POLICY-STATUS records: pieces of one policy text, and what a host made of it.
+//! The bodies of POLICY and POLICY-STATUS records: pieces of a policy text, and whether a host could apply it.
 
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};
 

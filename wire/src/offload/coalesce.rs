@@ -1,11 +1,12 @@
 //! Joining adjacent segments of a flow into super-packets.
 //!
-//! A batch of packets lies in one arena; nothing is copied. Packets of a flow never change places: a packet that cannot
-//! join its flow's open entry closes it and starts the next. Several flows may be open at once, so interleaved flows
-//! coalesce too.
+//! A batch of packets lives in one arena; nothing is copied. Packets of a flow are never reordered: a packet that
+//! cannot join its flow's open entry closes it and starts the next. Several flows may be open at once, so interleaved
+//! flows coalesce too.
 //!
-//! Joined are only segments that a segmentation of the result would give back: same addresses, ports, acknowledgement,
-//! window, options, TTL, DSCP and ECN, consecutive sequence numbers, equal sizes but for a shorter last one.
+//! Segments are joined only if segmenting the result would reproduce them. They need the same addresses, ports,
+//! acknowledgement, window, options, TTL, DSCP and ECN, consecutive sequence numbers, and equal sizes, except that the
+//! last may be shorter.
 
 use super::{GsoKind, VnetHeader};
 use crate::checksum;

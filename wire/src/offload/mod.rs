@@ -1,8 +1,8 @@
-//! Segmentation and coalescing offloads: what turns one super-packet into packets and packets into one super-packet.
+//! Segmentation and coalescing offloads: splitting a super-packet into packets, and joining packets into one.
 //!
-//! A TUN device with a virtio-net header hands over up to 64 KiB of one flow in one read (TSO, USO) and takes the same
-//! in one write (GRO). The cuts are those the kernel would make (`net/ipv4/tcp_offload.c` states the rules in code; the
-//! virtio 1.2 specification, section 5.1.6, the header).
+//! A TUN device with a virtio-net header delivers up to 64 KiB of one flow in one read (TSO, USO) and accepts as much
+//! in one write (GRO). Packets are split exactly as the kernel would split them. See `net/ipv4/tcp_offload.c` for the
+//! rules and the virtio 1.2 specification, section 5.1.6, for the header.
 
 pub mod coalesce;
 pub mod segment;

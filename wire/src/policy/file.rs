@@ -1,6 +1,7 @@
-//! A policy as people and programs write it into files.
+//! Policy files, as written by people and programs.
 //!
-//! What is published for a cluster is read by hosts of every release, so it is brought into the one form that all of them read alike.
+//! Hosts of every release read a cluster's published policy, so it is normalised to a form that they all parse the same
+//! way.
 
 use std::str::FromStr;
 

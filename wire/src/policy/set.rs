@@ -1,4 +1,4 @@
-//! An ordered list of rules with the default behind it, as text (one rule per line) and in serde.
+//! An ordered list of rules followed by a default, as text (one rule per line) and in serde.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Listings of several releases of `nft`, and packets on their way through them.
+//! Parses listings from several releases of `nft` and follows packets through them.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Health checks as they are asked for, and registrations: an instance with its checks.
+//! Health check definitions, and registrations: an instance with its checks.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

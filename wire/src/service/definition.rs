@@ -1,4 +1,4 @@
-//! What a service is: its ports, its addresses, and how new connections are spread over its instances.
+//! A service's definition: its ports, its addresses, and how new connections are spread over its instances.
 
 use std::collections::BTreeSet;
 use std::fmt;

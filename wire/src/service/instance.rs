@@ -1,4 +1,4 @@
-//! One instance of a service, as the host it runs on tells the others.
+//! One instance of a service, as announced by the host it runs on.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! An introduction without datagrams, for simulations of clusters too large to start cold in every run.
 //!
-//! Nothing has to be verified: what is taken over comes from a state machine that signed it itself.
+//! Nothing needs verifying, because the data comes directly from the state machine that signed it.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

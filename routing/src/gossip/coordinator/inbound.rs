@@ -1,4 +1,4 @@
-//! Takes each datagram to the parts that it concerns.
+//! Dispatches each incoming datagram to the parts that handle it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;

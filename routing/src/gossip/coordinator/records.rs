@@ -1,4 +1,4 @@
-//! What follows when a record is published here or arrives from a member.
+//! Handles records that are published locally or arrive from a member.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Questions about the state: members, records, routes, keys, counters.
+//! Read-only queries: members, records, routes, keys and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Runs each part when its deadline has come, and all of them once per protocol period.
+//! Runs each part at its deadline, and all of them once per protocol period.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Questions on demand: reach and clock.
+//! On-demand queries: reachability and clock.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! What attackers try against certificates, authorities and policies. Each has its control: the honest form counts.
+//! Attacks on certificates, authorities and policies. Each test has a control case in which the honest form is
+//! accepted.
 
 use std::net::SocketAddr;
 

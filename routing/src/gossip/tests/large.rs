@@ -1,4 +1,4 @@
-//! What only shows in clusters of many members: timers by index, bounded bursts, members that do not act in step.
+//! Behaviour that only shows in large clusters: indexed timers, bounded bursts, and members avoiding lockstep.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

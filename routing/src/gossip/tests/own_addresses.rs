@@ -1,4 +1,4 @@
-//! A host with several addresses of one family: by which of them its members know it.
+//! Which address the members use for a host that has several in one family.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! One probe round: the probe, its repetition, and what both say about loss and round trip.
+//! One probe round: the probe, its retry, and the loss and round-trip time measured from them.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Services: what a host says of them in several records, which come one by one.
+//! Services that a host publishes in several records, which arrive one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What one member, or whoever copies its datagrams, can use up: its own share, and nothing of what others need.
+//! A member, or anyone replaying its datagrams, can use up only its own share of resources and cannot starve others.
 
 use std::net::SocketAddr;
 use std::time::Duration;

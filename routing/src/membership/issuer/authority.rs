@@ -1,4 +1,4 @@
-//! Revocation and rotation: the records an authority signs, and what follows for the ledger.
+//! Revocation and rotation: the records an authority signs, and their effect on the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 

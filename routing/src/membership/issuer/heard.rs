@@ -1,7 +1,7 @@
-//! What the cluster shows of what was given and revoked, and how the ledger follows it.
+//! Updates the ledger from the allocations and revocations that the cluster knows about.
 //!
-//! A ledger may know less than the members do: it was put back to an earlier state, or two hosts imported one export. What members
-//! hold counts then, and this issuer goes on above it.
+//! A ledger may know less than the members do, because it was rolled back or because two hosts imported the same
+//! export. The members' state then takes precedence, and this issuer continues from there.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Deciding about a JOIN: who knows the token's secret is answered, nobody else.
+//! Handles a JOIN. Only a sender that knows the token's secret gets a reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Room in the ledger of tokens: it is bounded, and tokens that admit nobody any more give way to new ones.
+//! Keeps the token ledger bounded: tokens that can no longer admit a host are evicted to make room for new ones.
 
 use std::collections::BTreeMap;
 

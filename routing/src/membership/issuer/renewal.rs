@@ -1,4 +1,4 @@
-//! New certificates for hosts that are members already: renewed, with more rights, or with other grants.
+//! New certificates for existing members: renewals, added rights, and changed grants.
 
 use overlay_wire::membership::{Certificate, GrantAction, Rights, SignedCertificate};
 use overlay_wire::{HostId, Prefix};

@@ -1,4 +1,4 @@
-//! Ledgers that know less than the members: put back to an earlier state, or imported twice.
+//! Ledgers that know less than the members because they were rolled back or imported twice.
 
 use overlay_wire::gossip::{GrantKind, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
