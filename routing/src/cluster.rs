@@ -2,10 +2,10 @@
 
 use blake2::{Blake2s256, Digest};
 
-/// The most members in one cluster.
+/// The maximum number of members in a cluster.
 pub const MAX_MEMBERS: usize = 1024;
 
-/// The 32-byte cluster id that follows from a cluster's name.
+/// Derives the 32-byte cluster id from the cluster's name.
 #[must_use]
 pub fn cluster_id(name: &str) -> [u8; 32] {
     Blake2s256::new().chain_update(b"overlay cluster v1\0").chain_update(name.as_bytes()).finalize().into()

@@ -49,7 +49,7 @@ impl<T> Default for Fib<T> {
 }
 
 impl<T> Fib<T> {
-    /// Builds a table; where a prefix is given twice the later value counts.
+    /// Builds a table. If a prefix appears twice, the later value wins.
     #[must_use]
     pub fn build(mut routes: Vec<(Prefix, T)>) -> Self {
         routes.sort_by_key(|(prefix, _)| *prefix);

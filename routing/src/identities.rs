@@ -12,24 +12,24 @@ use std::sync::Arc;
 use overlay_wire::gossip::Labels;
 use overlay_wire::{HostId, Prefix};
 
-/// What is known of the addresses of one host.
+/// The known labels of one host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostIdentities {
     /// Every address that is known, ascending.
     pub addresses: Vec<(IpAddr, Arc<Labels>)>,
 }
 
-/// What is known of the addresses of the overlay.
+/// The known labels of all overlay addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identities {
     /// By host; `None` is this one. No address is under two hosts.
     hosts: BTreeMap<Option<HostId>, Arc<HostIdentities>>,
-    /// Where members' containers live, and addresses here that wait for their labels, ascending.
+    /// Members' container ranges, and local addresses whose labels are pending, in ascending order.
     uncertain: Vec<Prefix>,
 }
 
 impl Identities {
-    /// Puts together what is known of each host; `uncertain` are the prefixes where members' containers live.
+    /// Combines the labels of all hosts; `uncertain` lists the prefixes that hold members' containers.
     #[must_use]
     pub fn new(hosts: BTreeMap<Option<HostId>, Arc<HostIdentities>>, mut uncertain: Vec<Prefix>) -> Self {
         uncertain.sort_unstable();
@@ -42,7 +42,7 @@ impl Identities {
         self.hosts.values().flat_map(|host| host.addresses.iter().map(|(address, labels)| (*address, labels)))
     }
 
-    /// Where addresses that are not known are unknown; elsewhere they have no labels.
+    /// The prefixes in which an unlisted address has unknown labels. Elsewhere, an unlisted address has no labels.
     #[must_use]
     pub fn uncertain(&self) -> &[Prefix] {
         &self.uncertain

@@ -23,7 +23,7 @@ const HOST_ID_DOMAIN: &[u8] = b"overlay host id v1\0";
 pub struct IdentityKey(SigningKey);
 
 impl IdentityKey {
-    /// Draws a fresh key.
+    /// Generates a new key.
     pub fn generate(rng: &mut impl CryptoRngCore) -> Self {
         Self(SigningKey::generate(rng))
     }
@@ -94,7 +94,7 @@ pub enum IdentityError {
 pub struct SignatureError;
 
 impl IdentityPublic {
-    /// Checks and takes a public key.
+    /// Validates a public key.
     ///
     /// # Errors
     /// When the bytes are not canonical or the point has small order.

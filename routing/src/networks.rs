@@ -15,7 +15,7 @@ use overlay_wire::{HostId, Prefix};
 use crate::ownership::Owner;
 use crate::rib::Rib;
 
-/// What one host says of a network.
+/// One host's definition of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Said {
     /// The host; `None` is this one.
@@ -24,19 +24,20 @@ pub struct Said {
     pub name: String,
     /// Whether the host may write for the whole cluster.
     pub decides: bool,
-    /// What the network is to be.
+    /// The network's options.
     pub options: NetworkOptions,
-    /// The parts of its own prefixes that the network has there; what it does not own is left out.
+    /// The network's blocks on that host, excluding any that the host does not own.
     pub blocks: Vec<Prefix>,
 }
 
 /// One network of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// What it is: of what hosts say, the stricter; the pool of whoever made it first. Where a host that may write for the whole
-    /// cluster takes part, others are not asked: each member could close any network. What this host has closed stays closed here.
+    /// The effective options: the stricter of the hosts' settings, with the pool of the host that created the network
+    /// first. If a host that may write for the whole cluster takes part, the others are ignored; otherwise any member
+    /// could close any network. A network that this host has closed stays closed here.
     pub options: NetworkOptions,
-    /// Who takes part, this host first, then by name.
+    /// The hosts that take part: this host first, then the others by name.
     pub said: Vec<Said>,
 }
 
@@ -55,7 +56,7 @@ impl Network {
         Self { options, said }
     }
 
-    /// Whether hosts want different things under this name.
+    /// Whether hosts define this network differently.
     #[must_use]
     pub fn is_disputed(&self) -> bool {
         self.said.windows(2).any(|pair| !pair[0].options.agrees_with(&pair[1].options))
@@ -80,7 +81,7 @@ pub struct Announcement {
     pub networks: BTreeMap<String, NetworkEntry>,
 }
 
-/// The networks of the cluster but for the default one, by name.
+/// The cluster's networks by name, excluding the default network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Networks {
     networks: BTreeMap<String, Network>,
@@ -91,8 +92,8 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// Puts together what hosts announce. A block counts where its announcer owns all of it, and where no other network
-    /// of the same host has a part of it.
+    /// Merges the hosts' announcements. A block is accepted if its announcer owns all of it and it overlaps no other
+    /// network of the same host.
     #[must_use]
     pub fn new(announcements: &[Announcement], rib: &Rib, hosts: Vec<IpAddr>) -> Self {
         let mut owned: BTreeMap<Owner, Vec<Prefix>> = BTreeMap::new();
@@ -141,7 +142,8 @@ impl Networks {
         self.networks.iter().map(|(name, network)| (name.as_str(), network))
     }
 
-    /// Where the containers of a network are, the default one too; `None` when nobody knows the network.
+    /// The prefixes that hold a network's containers, including for the default network; `None` if the network is
+    /// unknown.
     #[must_use]
     pub fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
         if name == DEFAULT_NETWORK {

@@ -12,12 +12,12 @@ pub use overlay_wire::gossip::{Grant, GrantError, GrantKind};
 
 use crate::fib::Fib;
 
-/// Who answers for a prefix.
+/// The owner of a prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Owner {
     /// This host: its own prefixes and what it announces.
     Local,
-    /// A foreign peer, by its place in the configuration.
+    /// A foreign peer, by its index in the configuration.
     Foreign(u32),
     /// A member, by host id.
     Member(HostId),
@@ -31,7 +31,7 @@ pub struct OwnerTable {
 }
 
 impl OwnerTable {
-    /// Builds the table from prefixes whose conflicts are settled already.
+    /// Builds the table from prefixes whose conflicts are already resolved.
     #[must_use]
     pub fn new(routes: Vec<(Prefix, Owner)>) -> Self {
         Self { fib: Fib::build(routes) }

@@ -17,24 +17,24 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyOutcome, Policy
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
-/// How far the clocks of two hosts may be apart before one of them gives up a trial that it got late or not at all.
+/// How far two hosts' clocks may differ before one of them abandons a trial that it received late or not at all.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// How many revisions can be gone back to.
+/// How many revisions are available for rollback.
 pub const HISTORY: usize = 16;
-/// When rules that the kernel refused are tried again.
+/// How long to wait before retrying rules that the kernel refused.
 const RETRY: Duration = Duration::from_secs(30);
 
-/// How many revisions a second of the wall clock makes room for.
+/// How many revisions are allowed per second of wall-clock time.
 const REVISIONS_A_SECOND: u64 = 1000;
 
-/// The highest revision that can have been reached by honest steps of one, by the wall clock in Unix seconds. Without it the first to
-/// publish the highest number of all would end all changes for good.
+/// The highest revision that honest increments could have reached by the given Unix time. Without this limit,
+/// publishing the maximum revision number would block all further changes.
 #[must_use]
 pub fn highest_revision(unix_now: u64) -> u64 {
     unix_now.saturating_add(CLOCK_TOLERANCE.as_secs()).saturating_mul(REVISIONS_A_SECOND)
 }
 
-/// How revisions are ordered: the greater counts. One that cannot have been reached counts only where there is no other.
+/// The sort key for revisions; the greater wins. An impossibly high revision wins only if there is no other.
 #[must_use]
 pub fn rank(policy: &ClusterPolicy, unix_now: u64) -> (bool, u64, [u8; 32]) {
     (policy.revision <= highest_revision(unix_now), policy.revision, policy.hash)
@@ -44,7 +44,7 @@ pub fn rank(policy: &ClusterPolicy, unix_now: u64) -> (bool, u64, [u8; 32]) {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterPolicy {
-    /// Its revision; the greater (revision, hash) counts.
+    /// Its revision; the greater (revision, hash) wins.
     pub revision: u64,
     /// The hash of the text.
     pub hash: [u8; 32],
@@ -54,11 +54,11 @@ pub struct ClusterPolicy {
     pub text: String,
 }
 
-/// Rules with the revision they are of. Without rules, each host's own policy counts.
+/// Rules and their revision. If there are no rules, each host's own policy applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rules {
-    /// The revision; 0 where there never was a policy for the whole cluster.
+    /// The revision; 0 if there has never been a cluster-wide policy.
     pub revision: u64,
     /// The rules as they were written.
     pub text: Option<String>,
@@ -72,15 +72,15 @@ pub struct PastPolicy {
     pub revision: u64,
     /// Who published it.
     pub author: HostId,
-    /// How it came to be.
+    /// How it was created.
     pub made: PolicyMade,
     /// When this host got it, in seconds since 1970.
     pub seen: u64,
-    /// The rules; absent: no policy for the whole cluster.
+    /// The rules; `None` means no cluster-wide policy.
     pub rules: Option<String>,
 }
 
-/// Everything that outlives a restart.
+/// The state that is saved across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedPolicy {
@@ -90,13 +90,13 @@ pub struct SavedPolicy {
     pub deadline: Option<u64>,
     /// Whether the trial ended without a confirmation.
     pub has_lapsed: bool,
-    /// What was in force last.
+    /// The rules most recently in force.
     pub in_force: Option<Rules>,
-    /// What was in force before the newest was.
+    /// The rules in force before the newest document.
     pub before: Option<Rules>,
     /// Earlier revisions, oldest first.
     pub history: Vec<PastPolicy>,
-    /// Trials that a newer revision replaced and whose rules may be in force still.
+    /// Trials that a newer revision replaced but whose rules may still be in force.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedTrial>,
 }
@@ -107,27 +107,27 @@ pub struct SavedPolicy {
 pub struct ReplacedTrial {
     /// The document.
     pub policy: ClusterPolicy,
-    /// When its time is over, in seconds since 1970 by this host's clock.
+    /// When the trial ends, in seconds since 1970 by this host's clock.
     pub deadline: Option<u64>,
 }
 
 /// Why rules are not in force here.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyRefusal {
-    /// They, or the document, are not in a language that this release knows.
+    /// The rules or the document use syntax that this release does not understand.
     #[error("{0}")]
     Unreadable(String),
-    /// The system did not take them; they are tried again.
+    /// The system rejected them. They will be retried.
     #[error("{0}")]
     System(String),
 }
 
-/// How often what happened.
+/// Policy counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PolicyCounters {
     /// Rules put in force.
     pub applied: u64,
-    /// Rules that this host could not take.
+    /// Rules that this host could not apply.
     pub refused: u64,
     /// Trials that ended without a confirmation.
     pub lapsed: u64,
@@ -139,15 +139,15 @@ struct Revision {
     policy: ClusterPolicy,
     document: Result<PolicyDocument, PolicyRefusal>,
     deadline: Option<Instant>,
-    /// The same by the wall clock, for the next start.
+    /// The same deadline in wall-clock time, saved for the next start.
     ends: Option<u64>,
     has_lapsed: bool,
-    /// Whether that was told.
+    /// Whether that has been reported.
     is_told: bool,
 }
 
 impl Revision {
-    /// Takes up what was kept. Of a trial that is still going on, as much is left as the wall clock says.
+    /// Restores saved state. The time left in a running trial is taken from the wall clock.
     fn restore(policy: ClusterPolicy, ends: Option<u64>, has_lapsed: bool, unix_now: u64, now: Instant) -> Self {
         let document = read(&policy);
         let trial = document.as_ref().ok().and_then(|document| document.trial.as_ref());
@@ -176,12 +176,12 @@ impl Revision {
         self.has_lapsed |= is_over;
     }
 
-    /// Whether its trial has ended and that is to be told: once.
+    /// Whether its trial has ended and that has yet to be reported. Returns true only once.
     fn tell_end(&mut self) -> bool {
         self.has_lapsed && !std::mem::replace(&mut self.is_told, true)
     }
 
-    /// What should be in force by it; `before` was in force here before it.
+    /// The rules that this revision calls for; `before` is what was in force here before it.
     fn rules(&self, before: Option<&Rules>) -> Option<Rules> {
         let document = self.document.as_ref().ok()?;
         let Some(trial) = document.trial.as_ref().filter(|_| self.has_lapsed) else {
@@ -201,19 +201,20 @@ impl Revision {
 #[derive(Debug, Clone, Default)]
 pub struct PolicyTracker {
     newest: Option<Revision>,
-    /// Trials that a newer revision replaced: their time goes on until that one is in force, which it may never be here.
+    /// Trials replaced by a newer revision. Their timers keep running until it is in force, which may never happen on
+    /// this host.
     replaced: Vec<Revision>,
     in_force: Option<Rules>,
     before: Option<Rules>,
     refusal: Option<PolicyRefusal>,
     retry: Option<Instant>,
-    /// Whether the way back from a replaced trial was refused, too; until the next retry.
+    /// Whether rolling back a replaced trial was also refused. Cleared at the next retry.
     cannot_return: bool,
     history: Vec<PastPolicy>,
     counters: PolicyCounters,
 }
 
-/// Reads rules.
+/// Parses rules.
 ///
 /// # Errors
 /// When a line is not in the rule language.
@@ -229,7 +230,7 @@ fn read(policy: &ClusterPolicy) -> Result<PolicyDocument, PolicyRefusal> {
     Ok(document)
 }
 
-/// How long a trial may still go on: its own time, and less where the document is old by the wall clock.
+/// The time left in a trial: its full duration, or less if the wall clock shows that the document is old.
 fn time_left(trial: &PolicyTrial, unix_now: u64) -> Duration {
     let whole = Duration::from_secs(trial.seconds.into());
     let over = trial.written.saturating_add(trial.seconds.into()).saturating_add(CLOCK_TOLERANCE.as_secs());
@@ -237,7 +238,7 @@ fn time_left(trial: &PolicyTrial, unix_now: u64) -> Duration {
 }
 
 impl PolicyTracker {
-    /// Takes up what was kept. Of a trial that is still going on, as much is left as the wall clock says.
+    /// Restores saved state. The time left in a running trial is taken from the wall clock.
     #[must_use]
     pub fn restore(saved: SavedPolicy, unix_now: u64, now: Instant) -> Self {
         let newest =
@@ -252,7 +253,7 @@ impl PolicyTracker {
         Self { newest, replaced, in_force, before, refusal, history, ..Self::default() }
     }
 
-    /// What is to be kept.
+    /// The state to save.
     #[must_use]
     pub fn save(&self) -> SavedPolicy {
         let kept = |trial: &Revision| ReplacedTrial { policy: trial.policy.clone(), deadline: trial.ends };
@@ -267,7 +268,7 @@ impl PolicyTracker {
         }
     }
 
-    /// Takes the newest document.
+    /// Handles the newest document.
     pub fn handle_policy(&mut self, policy: ClusterPolicy, unix_now: u64, now: Instant) {
         let newest = self.newest.as_ref();
         let is_newer = newest.is_none_or(|newest| rank(&newest.policy, unix_now) < rank(&policy, unix_now));
@@ -311,7 +312,7 @@ impl PolicyTracker {
         self.handle_timeout(unix_now, now);
     }
 
-    /// Ends a trial whose time is over; whether one has to be given up now.
+    /// Ends a trial that has run out. Returns whether one must be rolled back now.
     pub fn handle_timeout(&mut self, unix_now: u64, now: Instant) -> bool {
         if self.retry.is_some_and(|at| at <= now) {
             let unreadable = self.newest.as_ref().and_then(|newest| newest.document.as_ref().err().cloned());
@@ -341,7 +342,7 @@ impl PolicyTracker {
         [self.deadline(), self.retry].into_iter().flatten().chain(replaced).min()
     }
 
-    /// The rules that should be in force and are not: try them, and say what became of it.
+    /// The rules that should be in force but are not. The caller should apply them and report the result.
     #[must_use]
     pub fn poll_rules(&self) -> Option<Rules> {
         let wanted = self.wanted()?;
@@ -354,7 +355,8 @@ impl PolicyTracker {
         (is_due && self.in_force.as_ref() != Some(&wanted)).then_some(wanted)
     }
 
-    /// Takes what became of an attempt. One that was overtaken meanwhile counts for what is in force all the same.
+    /// Handles the result of applying rules. An attempt that has since been superseded still determines what is in
+    /// force.
     pub fn settled(&mut self, rules: Rules, outcome: Result<(), PolicyRefusal>, now: Instant) {
         let is_wanted = self.wanted().as_ref() == Some(&rules);
         match outcome {
@@ -378,13 +380,13 @@ impl PolicyTracker {
         self.overdue().or(self.newest.as_ref())?.rules(self.before.as_ref())
     }
 
-    /// The trial whose rules are in force though its time is over, because this host cannot take the newest.
+    /// The expired trial whose rules are still in force because this host cannot apply the newest revision.
     fn overdue(&self) -> Option<&Revision> {
         let in_force = self.in_force.as_ref().filter(|_| self.refusal.is_some())?;
         self.replaced.iter().find(|trial| trial.has_lapsed && trial.has(in_force))
     }
 
-    /// What this host tells the others; nothing while it is still trying, or where there is no policy for all.
+    /// The status to report to other members; `None` while an attempt is running or if there is no cluster-wide policy.
     #[must_use]
     pub fn status(&self) -> Option<PolicyStatus> {
         let ClusterPolicy { revision, hash, .. } = self.newest.as_ref()?.policy;
@@ -397,7 +399,7 @@ impl PolicyTracker {
         Some(PolicyStatus { revision, hash, outcome, reason })
     }
 
-    /// The document that publishes rules now, on trial or for good.
+    /// Builds the document that publishes rules now, either on trial or permanently.
     #[must_use]
     pub fn draft(
         &self,
@@ -410,8 +412,9 @@ impl PolicyTracker {
         PolicyDocument { made, rules, trial }
     }
 
-    /// The document with which another writer takes over the newest from one that lost the right, so that hosts that join
-    /// later get it too. It holds nothing but what all writers know, so several of them make the same one.
+    /// The document with which another writer republishes the newest policy after its author lost the right, so that
+    /// hosts that join later still get it. It contains only what all writers know, so they all produce the same
+    /// document.
     #[must_use]
     pub fn adoption(&self) -> Option<PolicyDocument> {
         let newest = self.newest.as_ref()?;
@@ -450,31 +453,31 @@ impl PolicyTracker {
         self.newest.as_ref().map(|newest| &newest.policy)
     }
 
-    /// The newest document, where it can be read.
+    /// The newest document, if it can be parsed.
     #[must_use]
     pub fn document(&self) -> Option<&PolicyDocument> {
         self.newest.as_ref()?.document.as_ref().ok()
     }
 
-    /// When the trial ends, while there is one.
+    /// When the current trial ends, if there is one.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.newest.as_ref().filter(|newest| !newest.has_lapsed)?.deadline
     }
 
-    /// Whether nobody confirmed the newest in time.
+    /// Whether the newest document's trial ended without confirmation.
     #[must_use]
     pub fn has_lapsed(&self) -> bool {
         self.newest.as_ref().is_some_and(|newest| newest.has_lapsed)
     }
 
-    /// What is in force; absent or without rules: this host's own policy.
+    /// The rules in force. If there are none, this host's own policy applies.
     #[must_use]
     pub fn in_force(&self) -> Option<&Rules> {
         self.in_force.as_ref()
     }
 
-    /// Why the rules that should be in force are not.
+    /// Why the desired rules are not in force.
     #[must_use]
     pub fn refusal(&self) -> Option<&PolicyRefusal> {
         self.refusal.as_ref()
@@ -486,7 +489,7 @@ impl PolicyTracker {
         &self.history
     }
 
-    /// What happened so far.
+    /// The counters so far.
     #[must_use]
     pub fn counters(&self) -> PolicyCounters {
         self.counters

@@ -53,11 +53,11 @@ pub struct Claim {
     pub name: String,
     /// Where the claim comes from.
     pub source: ClaimSource,
-    /// The claimant's own preference; shown only.
+    /// The claimant's own preference, for display only.
     pub metric: u32,
     /// The grant that permits it; `None` for local claims and for claims outside every grant.
     pub grant: Option<Grant>,
-    /// On what the claimant's membership rests; `None` for local claims and foreign peers.
+    /// The basis of the claimant's membership; `None` for local claims and foreign peers.
     pub authority: Option<ClaimAuthority>,
     /// `None` when the claim is in use.
     pub refusal: Option<Refusal>,
@@ -73,7 +73,7 @@ pub enum Refusal {
         /// The grant.
         grant: Grant,
     },
-    /// Another claim with which it overlaps wins.
+    /// An overlapping claim wins.
     Lost {
         /// The winning prefix.
         to_prefix: Prefix,
@@ -86,13 +86,13 @@ pub enum Refusal {
     },
     /// Loopback, link-local, multicast or another range that is never routed.
     Reserved,
-    /// The claimant has more prefixes than are counted.
+    /// The claimant has exceeded its prefix limit.
     TooMany,
-    /// The claimant's certificate is out of its time, and the claim is new.
+    /// The claim is new, and the claimant's certificate is outside its validity period.
     Expired,
 }
 
-/// The rule that decides between two owners; prefix length and time of arrival are none.
+/// The rule that decides between two owners. Prefix length and arrival time never do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// This host's own prefixes win on this host.
@@ -103,9 +103,9 @@ pub enum Rule {
     ConfigurationWins,
     /// An explicit grant beats a pool grant.
     ExplicitBeatsPool,
-    /// A claim under a certificate that is out of its time gives way.
+    /// A claim loses if its certificate is outside its validity period.
     ValidBeatsExpired,
-    /// A configured member wins over one that rests on a certificate.
+    /// A configured member wins over a certified one.
     StaticBeatsCertified,
     /// The member that was admitted first wins: the lower serial of its first certificate.
     LowerSerial,
@@ -122,11 +122,11 @@ pub struct Refused {
     pub owner: HostId,
     /// The claim.
     pub claim: Claim,
-    /// The configuration line that is missing, where one would help.
+    /// The missing configuration line, if adding one would help.
     pub missing_line: Option<String>,
 }
 
-/// All claims and the owner table that follows from them.
+/// All claims, and the owner table derived from them.
 #[derive(Debug, Clone, Default)]
 pub struct Rib {
     claims: Vec<Claim>,
@@ -171,7 +171,7 @@ impl Rib {
         self.claims.iter().filter_map(Refused::new)
     }
 
-    /// The refused claims of members that were not refused before, or for another reason, each member's together.
+    /// Members' claims that are newly refused or now refused for a different reason, grouped by member.
     #[must_use]
     pub fn refused_since(&self, before: &Self) -> Vec<Vec<Refused>> {
         let of = |claim: &Claim| (claim.owner, claim.prefix);
@@ -185,7 +185,7 @@ impl Rib {
         new.into_values().collect()
     }
 
-    /// What this host made of each prefix a member announces, in prefix order.
+    /// This host's verdict on each prefix that a member announces, in prefix order.
     #[must_use]
     pub fn verdicts(&self, owner: HostId) -> Vec<(Prefix, RouteVerdict)> {
         let mut verdicts: Vec<(Prefix, RouteVerdict)> = Vec::new();
@@ -210,7 +210,7 @@ impl Refused {
 }
 
 impl Claim {
-    /// The claim's fate in one word.
+    /// The claim's status in one word.
     #[must_use]
     pub fn verdict(&self) -> RouteVerdict {
         match &self.refusal {

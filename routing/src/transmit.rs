@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 pub struct Transmit {
     /// The destination.
     pub to: SocketAddr,
-    /// The own address to send from, where it is not the kernel's choice.
+    /// The local address to send from, unless the choice is left to the kernel.
     pub source: Option<IpAddr>,
     /// The payload, at most 1,232 bytes.
     pub bytes: Vec<u8>,

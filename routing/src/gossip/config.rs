@@ -34,7 +34,7 @@ pub struct OwnHost {
     pub endpoints: Vec<SocketAddr>,
     /// The X25519 WireGuard key of this run.
     pub wireguard_key: [u8; 32],
-    /// The encapsulation it asks for.
+    /// The encapsulation it requests.
     pub encapsulation: Encapsulation,
     /// The fixed MTU of its TUN device.
     pub mtu: Mtu,
@@ -46,7 +46,7 @@ pub struct OwnHost {
     pub prefixes: Vec<Prefix>,
 }
 
-/// A member as the configuration names it.
+/// A member as listed in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaticMember {
     /// The name in the configuration.
@@ -60,7 +60,7 @@ pub struct StaticMember {
 }
 
 impl StaticMember {
-    /// The host id that follows from the identity.
+    /// The host id derived from the identity.
     #[must_use]
     pub fn host_id(&self) -> HostId {
         self.identity.host_id()
@@ -89,10 +89,10 @@ pub enum GossipError {
         /// The limit.
         max: usize,
     },
-    /// The certificate is of no trusted authority.
+    /// The certificate was not issued by a trusted authority.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    /// The certificate is another host's.
+    /// The certificate belongs to another host.
     #[error("the certificate belongs to another identity than this host's")]
     ForeignCertificate,
     /// This host may not publish a policy.

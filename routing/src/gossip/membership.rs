@@ -16,26 +16,27 @@ use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::ClaimAuthority;
 
-/// Everything the machine needs to trust authorities beside the configured members.
+/// Everything the state machine needs in order to trust authorities as well as configured members.
 #[derive(Debug, Clone, Default)]
 pub struct Membership {
     /// The wall clock, Unix seconds.
     pub unix_now: u64,
-    /// The keys of the authorities that are trusted: those pinned at join or by [`super::Gossip::trusted`] last.
+    /// The keys of the trusted authorities: those pinned when joining, or those last returned by
+    /// [`super::Gossip::trusted`].
     pub trusted: Vec<IdentityPublic>,
     /// This host's certificate.
     pub certificate: Option<SignedCertificate>,
-    /// Members known from elsewhere, as the issuer after a join.
+    /// Members known by other means, such as the issuer after a join.
     pub introductions: Vec<Introduction>,
     /// Records kept from an earlier run: [`super::Gossip::records_to_keep`].
     pub remembered: Vec<Record>,
     /// The cluster's policy kept from an earlier run.
     pub policy: Option<ClusterPolicy>,
-    /// Whether this host holds the authority's key: JOINs and requests for certificates become events.
+    /// Whether this host holds the authority's key. If it does, JOINs and certificate requests are reported as events.
     pub is_issuer: bool,
 }
 
-/// A member and where to try it.
+/// A member and the addresses at which to try it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Introduction {
     /// Its certificate.
@@ -44,17 +45,17 @@ pub struct Introduction {
     pub endpoints: Vec<SocketAddr>,
 }
 
-/// On what a member's membership rests.
+/// The basis of a host's membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Authority {
-    /// On this host's configuration.
+    /// This host's configuration.
     Static,
-    /// On a certificate.
+    /// A certificate.
     Certificate(Box<SignedCertificate>),
 }
 
 impl Authority {
-    /// The certificate, where the membership rests on one.
+    /// The certificate, if the membership is based on one.
     #[must_use]
     pub fn certificate(&self) -> Option<&SignedCertificate> {
         match self {
@@ -70,13 +71,14 @@ impl Authority {
     }
 }
 
-/// What a member's certificate is worth now.
+/// The current standing of a member's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Standing {
-    /// All of it: it is configured here, or its certificate is valid.
+    /// In full standing: the member is configured here, or its certificate is valid.
     #[default]
     Full,
-    /// Its certificate has expired: it keeps path and prefixes, its rights do not count, it may announce nothing new.
+    /// Its certificate has expired. It keeps its path and prefixes, but loses its rights and may not announce anything
+    /// new.
     Expired,
     /// Its certificate is not valid yet; treated as expired.
     NotYet,
@@ -101,7 +103,7 @@ pub(super) fn fall_back_to_certificate(peers: &mut Peers, store: &Store, trust: 
     true
 }
 
-/// A member of which only the certificate was known has told where it is: try it at once.
+/// Tries a member immediately when its address arrives and only its certificate was known before.
 pub(super) fn seek_newcomer(peers: &mut Peers, host: HostId, now: Instant) {
     if let Some(peer) = peers.get_mut(&host)
         && peer.state == MemberState::New
@@ -112,7 +114,8 @@ pub(super) fn seek_newcomer(peers: &mut Peers, host: HostId, now: Instant) {
     }
 }
 
-/// The configured members that also hold a certificate, which their entry in the file hides from this host.
+/// The configured members that also hold a certificate, which this host ignores because their configuration entry
+/// overrides it.
 pub(super) fn shadowed_members(peers: &Peers, store: &Store, trust: &Trust) -> Vec<HostId> {
     let is_certified = |owner: &HostId| {
         let shown = store.shown_certificate(*owner);
@@ -123,7 +126,7 @@ pub(super) fn shadowed_members(peers: &Peers, store: &Store, trust: &Trust) -> V
 }
 
 impl Peer {
-    /// What the member's claims rest on.
+    /// The basis of the member's claims.
     pub(super) fn claim_authority(&self) -> ClaimAuthority {
         match &self.authority {
             Authority::Static => ClaimAuthority::Static,

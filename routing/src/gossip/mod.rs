@@ -117,7 +117,7 @@ impl Gossip {
     /// system's generator: the sealing keys of this run are drawn from it.
     ///
     /// # Errors
-    /// When the own record does not fit or there are too many members.
+    /// When this host's record does not fit or there are too many members.
     pub fn new(config: GossipConfig, seed: [u8; 32], now: Instant, boot_epoch: u64) -> Result<Self, GossipError> {
         let mut rng = ChaCha20Rng::from_seed(seed);
         let local = Arc::new(LocalHost::new(config.identity, config.cluster, boot_epoch, &mut rng));
@@ -154,7 +154,7 @@ impl Gossip {
         self.transport.outbox.poll_transmit()
     }
 
-    /// The next event; those about records come last, and once for each record.
+    /// The next event. Record events come last, one per record.
     pub fn poll_event(&mut self) -> Option<GossipEvent> {
         self.transport.outbox.poll_event()
     }

@@ -52,7 +52,7 @@ const MEMBERS_PER_RETURN_PROBE: usize = 16;
 /// Members kept open in one tick.
 const KEEPALIVES_PER_TICK: usize = 64;
 
-/// Whether packets reach a member and come back, as the data path found.
+/// Whether packets reach a member and come back, as observed on the data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataPath {
     /// They do.

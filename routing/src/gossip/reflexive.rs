@@ -29,10 +29,10 @@ const CHANGE_GAP: Duration = Duration::from_secs(10);
 /// Whether addresses seen from outside are published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReflexiveUse {
-    /// They are not looked at: where this host is reached is written down.
+    /// They are ignored, because this host's addresses are configured explicitly.
     #[default]
     Ignore,
-    /// They are published when they are believed.
+    /// They are published once the reports are credible.
     Publish,
 }
 
@@ -159,7 +159,7 @@ impl Reflexive {
     }
 }
 
-/// Whether other hosts may reach an address at all: not the loopback's, link-local, of a group or none.
+/// Whether other hosts could reach an address at all: it is not loopback, link-local, multicast or unspecified.
 #[must_use]
 pub fn is_reachable_from_elsewhere(ip: IpAddr) -> bool {
     let link_local = match ip {
@@ -169,7 +169,7 @@ pub fn is_reachable_from_elsewhere(ip: IpAddr) -> bool {
     !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || link_local)
 }
 
-/// Whether an address means something inside its own network only: RFC 1918, RFC 6598 (carrier-grade NAT) and RFC 4193.
+/// Whether an address is meaningful only within its own network: RFC 1918, RFC 6598 (carrier-grade NAT) and RFC 4193.
 #[must_use]
 pub fn is_private(ip: IpAddr) -> bool {
     match ip {

@@ -19,20 +19,20 @@ use super::trust::Trust;
 use crate::ownership::Owner;
 use crate::rib::Rib;
 
-/// The label of a certificate that says which services its host may run: names with commas between, `*` at the end of one
-/// for any rest. Without it, all.
+/// The certificate label that lists the services a host may run. Names are comma-separated, and a trailing `*` matches
+/// any suffix. Without the label, the host may run any service.
 pub const SERVICES_LABEL: &str = "services";
 
-/// What one member says.
+/// What one member has published about services.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HeardServices {
-    /// Where it is.
+    /// Its location.
     pub place: Place,
     /// Its instances.
     pub instances: Vec<Instance>,
-    /// What it says services are.
+    /// Its service definitions.
     pub definitions: BTreeMap<String, Said>,
-    /// Those of them that it keeps for another host.
+    /// The definitions that it keeps as copies for another host.
     pub copies: BTreeSet<String>,
 }
 
@@ -77,10 +77,10 @@ impl HeardServices {
     }
 }
 
-/// The metadata in which an instance has Eureka's virtual host names, separated by commas.
+/// The metadata keys that hold an instance's Eureka virtual host names, separated by commas.
 pub const VIRTUAL_HOST_KEYS: [&str; 2] = ["eureka.vipAddress", "eureka.secureVipAddress"];
 
-/// The first name that an instance would be found by and the grant does not cover: its service, or a virtual host name.
+/// The first of an instance's names (its service or a virtual host name) that the grant does not cover.
 #[must_use]
 pub fn ungranted_name(patterns: Option<&str>, service: &str, meta: &BTreeMap<String, String>) -> Option<String> {
     patterns?;

@@ -12,10 +12,10 @@ use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::Refused;
 
-/// What this host makes of a member.
+/// A member's state, as seen from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// Never heard of in this run.
+    /// Not heard from in this run.
     New,
     /// Answers.
     Up,
@@ -50,7 +50,7 @@ impl MemberState {
 /// Why a member is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DownReason {
-    /// Every own verification round failed, direct and through others.
+    /// All of this host's verification rounds failed, both direct and indirect.
     NoAnswer,
     /// The member said that it is stopping.
     Left,
@@ -80,7 +80,7 @@ pub enum GossipEvent {
         /// The member.
         host: HostId,
     },
-    /// A member was given up; it is still tried.
+    /// A member was declared down. It is still retried.
     MemberDown {
         /// The member.
         host: HostId,
@@ -104,7 +104,8 @@ pub enum GossipEvent {
         /// The address now in use.
         endpoint: SocketAddr,
     },
-    /// A member that stays where it is sends to another address of this host: [`super::Gossip::source_towards`].
+    /// A member whose address is unchanged now sends to a different address of this host:
+    /// [`super::Gossip::source_towards`].
     OwnAddressChanged {
         /// The member.
         host: HostId,
@@ -116,14 +117,14 @@ pub enum GossipEvent {
         /// The source.
         source: SocketAddr,
     },
-    /// What the member thinks of carrying our packets without encryption changed.
+    /// The member's willingness to carry our packets unencrypted has changed.
     PlainStatusChanged {
         /// The member.
         host: HostId,
-        /// Its opinion.
+        /// Its new status.
         plain: PlainStatus,
     },
-    /// The member answered a probe that carried another opinion of ours than the one it had heard before.
+    /// The member answered a probe that carried a change in our plain status.
     PlainStatusHeard {
         /// The member.
         host: HostId,
@@ -134,7 +135,7 @@ pub enum GossipEvent {
     NetworksChanged,
     /// [`super::Gossip::identities`] changed.
     IdentitiesChanged,
-    /// A member gave labels to addresses that it does not own, or to its host's own; they do not count.
+    /// A member labelled addresses that it does not own, or its own host addresses. The labels are ignored.
     IdentityRefused {
         /// The member.
         host: HostId,
@@ -143,9 +144,9 @@ pub enum GossipEvent {
         /// How many there are.
         count: usize,
     },
-    /// A claim was refused that was not refused before.
+    /// A claim was newly refused.
     RouteRefused(Box<Refused>),
-    /// A member told what it made of our announced prefixes.
+    /// A member sent its verdicts on our announced prefixes.
     VerdictsReceived {
         /// The member.
         from: HostId,
@@ -180,23 +181,24 @@ pub enum GossipEvent {
         /// The member.
         host: HostId,
     },
-    /// A host is no member any more, because it was revoked or its authority retired: cut its sessions and flows.
+    /// A host was revoked or its authority retired, so it is no longer a member. Close its sessions and flows.
     MemberRevoked {
         /// The host.
         host: HostId,
     },
-    /// This host itself was revoked: the others are silent to it for ever.
+    /// This host was revoked. The other members ignore it permanently.
     OwnIdentityRevoked,
-    /// A member's certificate expired, or counts again.
+    /// A member's certificate expired or became valid again.
     StandingChanged {
-        /// The member; this host too.
+        /// The member, which may be this host.
         host: HostId,
-        /// What the certificate is worth now.
+        /// The certificate's new standing.
         standing: Standing,
     },
     /// Authority records changed: store [`super::Gossip::records_to_keep`] and [`super::Gossip::trusted`].
     TrustChanged,
-    /// A host asks to become a member; for [`crate::membership::Issuer::handle_join`]. Its rate was checked.
+    /// A host asks to join; pass it to [`crate::membership::Issuer::handle_join`]. It has already passed the rate
+    /// limit.
     JoinReceived {
         /// Where the answer goes.
         from: SocketAddr,
@@ -207,7 +209,7 @@ pub enum GossipEvent {
     CertificateRequested {
         /// The member.
         host: HostId,
-        /// Goes into the answer.
+        /// Must be echoed in the answer.
         nonce: u64,
         /// The certificate it has now.
         held: Box<SignedCertificate>,
@@ -219,16 +221,16 @@ pub enum GossipEvent {
         /// The change.
         request: Regrant,
     },
-    /// This host has a new certificate, published already: store it.
+    /// This host has a new certificate, which is already published. Save it.
     CertificateRenewed {
         /// The certificate.
         certificate: Box<SignedCertificate>,
     },
-    /// The cluster has another policy.
+    /// The cluster's policy changed.
     PolicyChanged(Box<ClusterPolicy>),
-    /// So many certificates are out of their time at once that this host's clock must be wrong, or that is over.
+    /// This host started or stopped suspecting its clock, which it does when too many certificates are invalid at once.
     ClockSuspected {
-        /// Whether it is so now.
+        /// Whether the clock is now suspect.
         suspected: bool,
     },
     /// A probe asked for by [`super::Gossip::check`] was answered.
@@ -245,7 +247,7 @@ pub enum GossipEvent {
         /// The request's nonce.
         nonce: u64,
     },
-    /// A member told what its clock says, asked by [`super::Gossip::ask_clock`].
+    /// A member answered [`super::Gossip::ask_clock`].
     ClockTold {
         /// The member.
         host: HostId,
@@ -263,7 +265,7 @@ pub enum GossipEvent {
         /// The packet.
         packet: TracedPacket,
     },
-    /// The member asked by [`super::Gossip::ask_trace`] told what it would do.
+    /// A member answered [`super::Gossip::ask_trace`].
     TraceTold {
         /// The request's nonce.
         nonce: u64,
@@ -281,19 +283,19 @@ pub struct MemberView {
     pub name: String,
     /// Its identity key.
     pub identity: IdentityPublic,
-    /// What this host makes of it.
+    /// Its state, as seen from this host.
     pub state: MemberState,
-    /// Since when.
+    /// When it entered that state.
     pub since: Instant,
-    /// Why, when it is down.
+    /// The reason, if it is down.
     pub down_reason: Option<DownReason>,
     /// Where its datagrams go; learned from the newest authenticated datagram, else configured.
     pub endpoint: Option<SocketAddr>,
-    /// Every address under which it is tried, the one in use first.
+    /// Every address at which it is tried, starting with the one in use.
     pub candidates: Vec<SocketAddr>,
-    /// The source a sealed probe sent to that very address was last answered from.
+    /// The most recent address that answered a sealed probe sent to that same address.
     pub validated_source: Option<SocketAddr>,
-    /// The address under which it sees this host.
+    /// The address at which it sees this host.
     pub observed: Option<SocketAddr>,
     /// Smoothed round trip of direct probes.
     pub rtt: Option<Duration>,
@@ -301,19 +303,20 @@ pub struct MemberView {
     pub loss_percent: u8,
     /// When something authenticated last came from it directly.
     pub last_heard: Option<Instant>,
-    /// What it thinks of carrying our packets without encryption.
+    /// Its willingness to carry our packets unencrypted.
     pub plain: PlainStatus,
-    /// What it has heard us think of carrying its packets without encryption.
+    /// Our willingness to carry its packets unencrypted, as it last heard it.
     pub plain_heard: PlainStatus,
-    /// What it says about itself, of each family the prefix with its own address first; `None` before its HOST record arrived.
+    /// Its HOST record, or `None` until that arrives. In each family, the prefix that holds its own address comes
+    /// first.
     pub host_record: Option<HostBody>,
-    /// On what its membership rests.
+    /// The basis of its membership.
     pub authority: Authority,
-    /// What that is worth now.
+    /// The current standing of that membership.
     pub standing: Standing,
 }
 
-/// Datagrams counted by what became of them; all but the first three were answered with silence.
+/// Datagram counts by outcome. Datagrams in all but the first three counters got no reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounters {
     /// Datagrams accepted.
@@ -322,19 +325,19 @@ pub struct GossipCounters {
     pub sent: u64,
     /// Not an envelope of a known kind and version.
     pub malformed: u64,
-    /// Sealed for nobody here, or by a key that is gone.
+    /// Not sealed for this host, or sealed with a key that is no longer in use.
     pub unknown_sender: u64,
     /// The seal, a signature or an inner length is wrong.
     pub unauthenticated: u64,
     /// Seen before, or older than the window.
     pub replayed: u64,
-    /// Over a source's or a peer's rate.
+    /// Over the rate limit of a source or a peer.
     pub rate_limited: u64,
     /// Authentic, but of a kind this version does not know.
     pub unknown_message: u64,
     /// Records refused: unknown owner, signature, limits or body.
     pub records_refused: u64,
-    /// Labels refused: of addresses that the signer does not own, and of hosts themselves.
+    /// Labels refused because the signer does not own the address, or because it is a host's own address.
     pub identities_refused: u64,
     /// Datagrams dropped because the send queue was full.
     pub queue_full: u64,

@@ -15,7 +15,7 @@ use crate::identity::{IdentityKey, IdentityPublic};
 /// Separates the hash that names an authority from every other hash of a public key.
 const CA_ID_DOMAIN: &[u8] = b"overlay ca id v1\0";
 
-/// The name of an authority that follows from its public key.
+/// Derives an authority's id from its public key.
 #[must_use]
 pub fn ca_id(key: &IdentityPublic) -> CaId {
     let hash = Blake2s256::new().chain_update(CA_ID_DOMAIN).chain_update(key.as_bytes()).finalize();
@@ -28,7 +28,7 @@ pub fn ca_id(key: &IdentityPublic) -> CaId {
 pub struct CaKey(IdentityKey);
 
 impl CaKey {
-    /// Draws a fresh key.
+    /// Generates a new key.
     pub fn generate(rng: &mut impl CryptoRngCore) -> Self {
         Self(IdentityKey::generate(rng))
     }
@@ -51,13 +51,13 @@ impl CaKey {
         self.0.public()
     }
 
-    /// The authority's name.
+    /// The authority's id.
     #[must_use]
     pub fn id(&self) -> CaId {
         ca_id(&self.public())
     }
 
-    /// Signs a certificate; its authority becomes this one.
+    /// Signs a certificate and sets its authority to this one.
     ///
     /// # Errors
     /// When the certificate exceeds a limit.
@@ -92,10 +92,11 @@ impl fmt::Debug for CaKey {
     }
 }
 
-/// Clocks of issuers may differ by this much: of two certificates by different issuers the newer one is known only beyond it.
+/// How far issuers' clocks may differ. Certificates from different issuers can be ordered only if they are further
+/// apart than this.
 const CLOCKS_APART_SECS: u64 = 3600;
 
-/// Whether a certificate was signed before another one of the same host, so that it may grant what was taken away since.
+/// Whether a certificate predates another for the same host, and so may grant something that has since been withdrawn.
 pub(crate) fn is_older(certificate: &Certificate, held: &Certificate) -> bool {
     if certificate.serial.slot() == held.serial.slot() {
         // An issuer that was put back to an earlier state may use lower numbers again.
@@ -104,8 +105,8 @@ pub(crate) fn is_older(certificate: &Certificate, held: &Certificate) -> bool {
     certificate.not_before.saturating_add(CLOCKS_APART_SECS) < held.not_before
 }
 
-/// Whether a certificate takes the place of another one of the same host. An issuer dates each certificate after the one it replaces,
-/// so the order holds between issuers too.
+/// Whether a certificate replaces another for the same host. An issuer dates each certificate later than the one it
+/// replaces, so the order also holds across issuers.
 pub(crate) fn supersedes(certificate: &Certificate, other: &Certificate) -> bool {
     if certificate.serial.slot() == other.serial.slot() {
         return is_older(other, certificate);
@@ -113,21 +114,21 @@ pub(crate) fn supersedes(certificate: &Certificate, other: &Certificate) -> bool
     certificate.not_before > other.not_before
 }
 
-/// Why a certificate is not believed.
+/// Why a certificate was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// The authority is none of those that are trusted.
+    /// The authority is not trusted.
     #[error("the certificate is signed by authority {0}, which is not trusted")]
     Untrusted(CaId),
     /// The signature does not verify.
     #[error("the certificate's signature does not verify")]
     Signature,
-    /// The certified identity is no valid key.
+    /// The certified identity is not a valid key.
     #[error("the certified identity is not a valid key")]
     Identity,
 }
 
-/// Checks a certificate's signature by one of the trusted authorities; its validity in time is a separate question.
+/// Verifies that a trusted authority signed a certificate. Does not check the validity period.
 ///
 /// # Errors
 /// When no trusted authority signed it, or the certified key is not valid.
@@ -143,7 +144,7 @@ pub fn verify_certificate(
     IdentityPublic::from_bytes(&signed.certificate.identity).map_err(|_| CertificateError::Identity)
 }
 
-/// The host a certificate speaks of; `None` when its identity is no valid key.
+/// The host that a certificate is for; `None` if its identity is not a valid key.
 #[must_use]
 pub(crate) fn subject(certificate: &Certificate) -> Option<HostId> {
     IdentityPublic::from_bytes(&certificate.identity).ok().map(|identity| identity.host_id())

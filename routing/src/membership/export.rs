@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use super::issuer::{Issuer, IssuerError, Pending};
 use super::state::{State, StateError};
 
-/// What deriving the key of an export costs.
+/// The cost of deriving an export's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KdfCost {
     /// Memory in KiB.
@@ -25,22 +25,22 @@ impl KdfCost {
     pub const RECOMMENDED: Self = Self { memory_kib: 65_536, passes: 3 };
 }
 
-/// Why an authority is not exported or imported.
+/// Why an export or import failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExportError {
-    /// The issuer has nothing to give.
+    /// The issuer has nothing left to split off.
     #[error(transparent)]
     Issuer(#[from] IssuerError),
     /// The passphrase is shorter than eight bytes.
     #[error("the passphrase is too short: at least 8 bytes are needed")]
     Passphrase,
-    /// The file is no export.
+    /// The file is not an export.
     #[error("the file is not an exported authority")]
     Malformed,
     /// The file is of a newer format.
     #[error("the file is of format {0}, which is not known")]
     Format(u8),
-    /// The file asks for more memory or time than is reasonable, or the machine cannot give it.
+    /// The file demands an unreasonable amount of memory or time, or more than the machine has.
     #[error("the key of the file cannot be derived at the cost it names")]
     Cost,
     /// The passphrase is wrong, or the file was changed.
@@ -61,8 +61,8 @@ const MAX_PASSES: u32 = 64;
 impl Issuer {
     /// Puts the authority's key, a new slot and half of the remaining slice into a file sealed with a passphrase.
     ///
-    /// `random` must come from the operating system's generator. The file counts only once the pending change is stored
-    /// and committed, because what it gives away must have left this slice before.
+    /// `random` must come from the operating system's generator. Use the file only after the pending change is saved
+    /// and committed, because the blocks it hands over must be removed from this slice first.
     ///
     /// # Errors
     /// When there is nothing left to split, or the passphrase or cost is not usable.
@@ -108,7 +108,8 @@ impl Issuer {
         Ok(Pending::new(next, file))
     }
 
-    /// Makes an issuer of an exported file. Store [`Self::state_bytes`] before using it, and import each file once.
+    /// Creates an issuer from an exported file. Save [`Self::state_bytes`] before using it, and import each file only
+    /// once.
     ///
     /// # Errors
     /// When the passphrase is wrong or the file is damaged.

@@ -5,7 +5,7 @@ use overlay_wire::gossip::Grant;
 use overlay_wire::membership::certificate::MAX_GRANTS;
 use overlay_wire::membership::{Certificate, GrantAction};
 
-/// Why a grant cannot be given or ended.
+/// Why a grant cannot be added or removed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GrantRefusal {
     /// The prefix is a default route, or one of its usual halves.
@@ -25,7 +25,7 @@ pub enum GrantRefusal {
         /// The name of its holder.
         member: String,
     },
-    /// The prefix to take away is only a part of a grant, or lies around one.
+    /// The prefix to remove is only part of a grant, or contains one.
     #[error("the member's grant is {0}, and a grant ends as a whole")]
     Partly(Prefix),
     /// The certificate would be too large.
@@ -33,7 +33,7 @@ pub enum GrantRefusal {
     Full,
 }
 
-/// What a new grant must stay clear of.
+/// What a new grant must not overlap.
 #[derive(Debug, Clone, Default)]
 pub struct Taken<'a> {
     /// The pool and the addresses of services.
@@ -42,7 +42,7 @@ pub struct Taken<'a> {
     pub certificates: Vec<&'a Certificate>,
 }
 
-/// Returns the grants of a certificate after a change; they are the same where the change is in force already.
+/// Returns a certificate's grants after a change. They are unchanged if the change is already in force.
 ///
 /// # Errors
 /// When the prefix cannot be granted to this member, or cannot be taken from it.

@@ -35,10 +35,10 @@ use super::{BACKDATE_SECS, CaKey, GrantRefusal, Slice, StateError, Token};
 use crate::cluster::cluster_id;
 use crate::identity::{IdentityKey, IdentityPublic};
 
-/// What a new cluster is made of.
+/// The parameters of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuerConfig {
-    /// What is the same for all members.
+    /// The settings shared by all members.
     pub settings: ClusterSettings,
     /// The length of an IPv4 subnet; 24 by default.
     pub subnet_v4: u8,
@@ -48,7 +48,7 @@ pub struct IssuerConfig {
     pub validity_secs: u64,
 }
 
-/// What an invitation asks for.
+/// The parameters of a new token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRequest {
     /// How many hosts it may admit, at least 1.
@@ -61,30 +61,30 @@ pub struct TokenRequest {
     pub rights: Rights,
     /// The name of the one host it admits; `None`: the joiner chooses.
     pub name: Option<String>,
-    /// The subnets of the one host it admits, one per family; a family that is not named gets one from the slice.
+    /// The subnets for the single host it admits, one per family. A family not listed gets a subnet from the slice.
     pub subnets: Vec<Prefix>,
-    /// What the hosts may announce beside their subnets.
+    /// What the hosts may announce in addition to their subnets.
     pub allow: Vec<Grant>,
 }
 
-/// A token as the ledger has it.
+/// A token's entry in the ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenView {
-    /// Its name.
+    /// Its id.
     pub id: TokenId,
     /// How many hosts it may still admit.
     pub uses_left: u32,
-    /// The first second in which it does not count any more, Unix time.
+    /// The first second in which it is no longer valid, in Unix time.
     pub expires: u64,
     /// Whether it was withdrawn.
     pub is_revoked: bool,
-    /// What it asks for.
+    /// The parameters it was created with.
     pub request: TokenRequest,
     /// Who redeemed it, with the serial of the certificate.
     pub redeemed: BTreeMap<HostId, Serial>,
 }
 
-/// A change that does not count before it is stored; see [`Issuer::commit`].
+/// A change that takes effect only after it is saved; see [`Issuer::commit`].
 #[must_use = "the change does not count before it is stored and committed"]
 pub struct Pending<T> {
     next: Box<State>,
@@ -135,7 +135,7 @@ pub enum IssuerError {
     /// The host is revoked.
     #[error("the host is revoked")]
     Revoked,
-    /// A rotation is under way, or none is.
+    /// A rotation is already in progress, or the operation needs one and there is none.
     #[error("{0}")]
     Rotation(&'static str),
     /// The slice or the slots cannot be split any more.
@@ -147,9 +147,9 @@ pub enum IssuerError {
 const MAX_ISSUED: usize = 4096;
 /// The longest life of a token.
 const MAX_TTL_SECS: u64 = 365 * 24 * 3600;
-/// The longest name, to ask whether a certificate would fit.
+/// A name of maximum length, used to test whether a certificate would fit.
 const LONGEST_NAME: &str = "nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn";
-/// Slots of issuers: each has revocation records of its own.
+/// The number of issuer slots. Each slot has its own revocation records.
 const SLOTS: u16 = 256;
 
 /// The issuer of one host.
@@ -158,10 +158,10 @@ pub struct Issuer {
     ca: CaKey,
     previous: Option<CaKey>,
     cluster: [u8; 32],
-    /// What members hold, as it was told last, and the generation at that time.
+    /// The latest report of what the members hold, and the generation at that time.
     heard: Heard,
     heard_at: u64,
-    /// Whether members know a later state of this ledger; until the next change, which makes up for it.
+    /// Whether the members know a later state of this ledger. The next change catches up and clears it.
     is_behind: bool,
 }
 
@@ -203,7 +203,7 @@ impl Issuer {
         }))
     }
 
-    /// Takes the state that was last stored.
+    /// Restores an issuer from its last saved state.
     ///
     /// # Errors
     /// When it is damaged or of a newer format.
@@ -233,16 +233,16 @@ impl Issuer {
         self.state.encode()
     }
 
-    /// Grows with every change; of two stored states the greater counts.
+    /// Increases with every change. Of two saved states, the one with the higher generation wins.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.state.generation
     }
 
-    /// Makes a stored change count and gives its answer.
+    /// Applies a saved change and returns its result.
     ///
     /// # Errors
-    /// When another change was committed in between; this one did not happen then.
+    /// When another change was committed in the meantime. This one is then discarded.
     pub fn commit<T>(&mut self, pending: Pending<T>) -> Result<T, StaleError> {
         let Pending { next, value } = pending;
         if next.generation != self.state.generation + 1 || next.slots.0 != self.state.slots.0 {
@@ -259,13 +259,13 @@ impl Issuer {
         self.ca.id()
     }
 
-    /// The keys of all authorities that are trusted: the one that signs, and during a rotation the one before.
+    /// The keys of all trusted authorities: the signing one and, during a rotation, its predecessor.
     #[must_use]
     pub fn trusted(&self) -> Vec<IdentityPublic> {
         self.previous.iter().chain([&self.ca]).map(CaKey::public).rev().collect()
     }
 
-    /// What is the same for all members.
+    /// The settings shared by all members.
     #[must_use]
     pub fn settings(&self) -> &ClusterSettings {
         &self.state.config.settings
@@ -289,7 +289,7 @@ impl Issuer {
         &self.state.slice
     }
 
-    /// How many hosts it can still admit: subnets left in its slice, of the family that has fewer.
+    /// How many more hosts it can admit: the number of subnets left in its slice, in whichever family has fewer.
     #[must_use]
     pub fn room(&self) -> u64 {
         let config = &self.state.config;
@@ -302,13 +302,13 @@ impl Issuer {
         left.map_or(0, |left| u64::try_from(left).unwrap_or(u64::MAX))
     }
 
-    /// How often this authority was exported from here, as the warning about a missing backup asks.
+    /// How many times this issuer has exported the authority. Used for the warning about a missing backup.
     #[must_use]
     pub fn exports(&self) -> u32 {
         self.state.exports
     }
 
-    /// Every certificate it signed that is the newest of its host.
+    /// The newest certificate that it signed for each host.
     pub fn issued(&self) -> impl Iterator<Item = &SignedCertificate> {
         self.state.issued.values()
     }
@@ -333,8 +333,8 @@ impl Issuer {
         &self.state.revoked
     }
 
-    /// Certifies a host without a token, as the founder of a cluster does with its own; rights, labels and subnets are those
-    /// of the request, whose uses and lifetime do not matter.
+    /// Certifies a host without a token, as the founder of a cluster does for itself. Rights, labels and subnets come
+    /// from the request; its uses and lifetime are ignored.
     ///
     /// # Errors
     /// When no subnet is free or a limit is exceeded.
@@ -350,7 +350,7 @@ impl Issuer {
         Ok(Pending { next, value: signed })
     }
 
-    /// Takes a prefix out of the slice for ever, as for static members.
+    /// Permanently removes a prefix from the slice, for example for static members.
     ///
     /// # Errors
     /// When it lies outside the pool.
@@ -426,7 +426,8 @@ impl Issuer {
         Ok(Pending { next, value: () })
     }
 
-    /// A copy of the state for the next change. `unix_now` of 0 frees no subnets: a clock that is ahead would free them early.
+    /// Copies the state for the next change. A `unix_now` of 0 frees no subnets, since a fast clock would free them
+    /// early.
     pub(super) fn next(&self, unix_now: u64) -> Box<State> {
         let (mut next, _) = self.followed(unix_now);
         next.generation += 1;
@@ -446,13 +447,15 @@ impl Issuer {
         if covered { Ok(()) } else { Err(IssuerError::OutsidePool(*prefix)) }
     }
 
-    /// The time of a new certificate. It begins after the one it replaces, unless that one lies in the future.
+    /// The validity period of a new certificate. It starts later than the one it replaces, unless that start is in the
+    /// future.
     fn validity(&self, replaced: Option<&Certificate>, unix_now: u64) -> (u64, u64) {
         let earliest = replaced.filter(|held| held.not_before < unix_now).map_or(0, |held| held.not_before + 1);
         (unix_now.saturating_sub(BACKDATE_SECS).max(earliest), unix_now.saturating_add(self.state.config.validity_secs))
     }
 
-    /// Certifies a host in the next state: its subnets of before where it has some, else those asked for or the first free.
+    /// Certifies a host in the next state. It keeps its previous subnets, if any; otherwise it gets the requested or
+    /// first free ones.
     pub(super) fn certify(
         &self,
         next: &mut State,
@@ -529,8 +532,8 @@ impl Issuer {
     }
 }
 
-/// Whether a text may name a host, as in configuration files. Names are answered without regard to case: `H1` beside `h1` would
-/// share its addresses.
+/// Whether a string is a valid host name, as in configuration files. Name lookups ignore case, so `H1` would share the
+/// addresses of `h1`.
 fn is_host_name(text: &str) -> bool {
     is_label(text) && !text.contains('_')
 }

@@ -35,7 +35,7 @@ pub enum JoinEvent {
 /// Why a join cannot begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JoinerError {
-    /// The wanted name is not valid.
+    /// The requested name is not valid.
     #[error("a name is 1 to 63 printable ASCII characters without spaces")]
     Name,
     /// The issuer's key gives no shared secret.
@@ -68,7 +68,7 @@ pub struct Joiner {
 }
 
 impl Joiner {
-    /// Begins; the first datagrams are there to be polled. `seed` must come from the operating system's generator.
+    /// Starts a join and queues the first datagrams. `seed` must come from the operating system's generator.
     ///
     /// # Errors
     /// When the name or the token is not usable.
@@ -121,8 +121,8 @@ impl Joiner {
         Ok(joiner)
     }
 
-    /// Takes a datagram; whatever is not the issuer's answer is ignored. Where it came `from` is the first of the addresses at
-    /// which the admission names the issuer: an issuer behind a NAT does not know that one.
+    /// Handles a datagram; anything but the issuer's answer is ignored. `from` becomes the issuer's first address in
+    /// the admission, because an issuer behind a NAT does not know that address itself.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8]) {
         if self.next.is_none() {
             return;
@@ -147,7 +147,7 @@ impl Joiner {
         self.event = Some(event);
     }
 
-    /// Asks again when it is time, or gives up.
+    /// Resends the request if a retry is due, or gives up.
     pub fn handle_timeout(&mut self, now: Instant) {
         let Some(next) = self.next else { return };
         if now >= self.deadline {
@@ -168,7 +168,7 @@ impl Joiner {
         self.transmits.pop_front()
     }
 
-    /// How it ended; at most one event.
+    /// The outcome of the join. There is at most one event.
     pub fn poll_event(&mut self) -> Option<JoinEvent> {
         self.event.take()
     }

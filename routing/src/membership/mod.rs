@@ -32,7 +32,7 @@ pub use token::{Token, TokenError};
 
 /// Validity of a certificate unless the cluster says otherwise: 30 days.
 pub const DEFAULT_VALIDITY_SECS: u64 = 30 * 24 * 3600;
-/// How much earlier than its making a certificate is valid, so that a slow clock elsewhere does not refuse it.
+/// How far a certificate is backdated, so that a host with a slow clock does not refuse it.
 pub const BACKDATE_SECS: u64 = 300;
-/// How long after the last certificate's end a freed prefix is kept back.
+/// How long a freed prefix stays unavailable after its last certificate expires.
 pub const COOLDOWN_SECS: u64 = 24 * 3600;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use overlay_wire::Prefix;
 use overlay_wire::prefix::{mask, to_bits};
 
-/// Free blocks, each a prefix; no two overlap, and two halves of one prefix are never both there.
+/// Free blocks, each a prefix. Blocks never overlap, and two halves of one prefix are always merged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Slice {
     free: BTreeSet<Prefix>,
@@ -43,7 +43,8 @@ impl Slice {
         self.covering(prefix).is_some()
     }
 
-    /// Takes the block of this length that lies in the smallest free block, the first of those.
+    /// Allocates a block of this length from the smallest free block that fits, choosing the first if there are
+    /// several.
     pub fn take(&mut self, family: Family, len: u8) -> Option<Prefix> {
         let block = self
             .of(family)
@@ -53,7 +54,7 @@ impl Slice {
         self.take_exactly(&wanted).then_some(wanted)
     }
 
-    /// Takes one prefix, which must be free as a whole.
+    /// Allocates a specific prefix, which must be entirely free.
     pub fn take_exactly(&mut self, wanted: &Prefix) -> bool {
         let Some(block) = self.covering(wanted) else { return false };
         self.free.remove(&block);
@@ -67,7 +68,8 @@ impl Slice {
         true
     }
 
-    /// Removes every free part of a prefix, as for subnets that were given by other means; whether there was one.
+    /// Removes every free part of a prefix, for example a subnet allocated by other means. Returns whether any part was
+    /// free.
     pub fn exclude(&mut self, prefix: &Prefix) -> bool {
         let before = self.free.len();
         if self.take_exactly(prefix) {
@@ -77,7 +79,7 @@ impl Slice {
         self.free.len() != before
     }
 
-    /// Gives a block back; what is free already stays so.
+    /// Releases a block. Parts that are already free stay free.
     pub fn release(&mut self, prefix: Prefix) {
         if self.is_free(&prefix) {
             return;
@@ -93,9 +95,10 @@ impl Slice {
         self.free.insert(whole);
     }
 
-    /// Splits off one half of each family: of the largest block where there is only one, else every second block.
+    /// Splits off about half of each family. The largest block is halved, and each remaining block goes to whichever
+    /// side has less.
     ///
-    /// `lens` are the lengths of IPv4 and IPv6 subnets: a block is not cut below them.
+    /// `lens` holds the IPv4 and IPv6 subnet lengths. A block is never split into pieces smaller than a subnet.
     #[must_use]
     pub fn split(&mut self, lens: (u8, u8)) -> Self {
         let mut other = Self::default();

@@ -23,10 +23,10 @@ const CHECKSUM_BYTES: usize = 32;
 /// The most entries of any list in a stored state.
 const MAX_LIST: usize = 1 << 20;
 
-/// Why a stored state is not taken.
+/// Why a saved state was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    /// It is cut short or changed.
+    /// It is truncated or corrupted.
     #[error("the issuer's state is damaged")]
     Damaged,
     /// It was written by newer software.

@@ -25,7 +25,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// The longest token text that is looked at.
 const MAX_TEXT: usize = 512;
 
-/// What one token says.
+/// The contents of a token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The authority the joiner will trust: its key must have this id.
@@ -34,9 +34,9 @@ pub struct Token {
     pub issuer: IdentityPublic,
     /// Where it can be reached, 1 to 4.
     pub endpoints: Vec<SocketAddr>,
-    /// Names the token.
+    /// The token's id.
     pub id: TokenId,
-    /// What the joiner proves to know.
+    /// The secret that the joiner must prove it knows.
     pub secret: Zeroizing<[u8; 16]>,
 }
 
@@ -49,13 +49,13 @@ impl fmt::Debug for Token {
 /// Why a text is not a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It does not begin as tokens do.
+    /// It does not start with the token prefix.
     #[error("a token begins with {TOKEN_PREFIX}")]
     Prefix,
-    /// It holds a character that no token holds.
+    /// It contains a character that is not allowed in a token.
     #[error("`{0}` cannot stand in a token")]
     Character(char),
-    /// A character is wrong, missing or surplus.
+    /// A character is wrong, missing or extra.
     #[error("the token is damaged: its checksum is wrong")]
     Checksum,
     /// The content is of another format.

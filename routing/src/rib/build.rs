@@ -20,11 +20,11 @@ use crate::ownership::{Owner, OwnerTable};
 pub struct ForeignPrefixes {
     /// The name in the configuration.
     pub name: String,
-    /// What the peer is the owner of.
+    /// The prefixes that the peer owns.
     pub allowed_ips: Vec<Prefix>,
 }
 
-/// Everything ownership follows from.
+/// All the inputs that determine ownership.
 #[derive(Debug, Clone, Default)]
 pub struct RibInput {
     /// This host.
@@ -42,11 +42,11 @@ pub struct LocalClaims {
     pub name: String,
     /// Its own prefixes.
     pub prefixes: Vec<Prefix>,
-    /// What it announces beside them.
+    /// The additional prefixes that it announces.
     pub announced: Vec<RouteAnnouncement>,
 }
 
-/// What one member may claim and claims.
+/// One member's grants and claims.
 #[derive(Debug, Clone)]
 pub struct MemberClaims {
     /// The member.
@@ -55,25 +55,25 @@ pub struct MemberClaims {
     pub name: String,
     /// What it may announce.
     pub allow: Vec<Grant>,
-    /// On what its membership rests.
+    /// The basis of its membership.
     pub authority: ClaimAuthority,
-    /// What it announces, with the record each prefix stands in.
+    /// What it announces, with the record that each prefix came from.
     pub claims: Vec<(RouteAnnouncement, ClaimSource)>,
 }
 
-/// On what a member's claims rest.
+/// The basis of a member's claims.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum ClaimAuthority {
-    /// On this host's configuration.
+    /// This host's configuration.
     #[default]
     Static,
-    /// On a certificate.
+    /// A certificate.
     Certificate {
         /// The serial of the member's first certificate.
         admitted: Serial,
         /// How many prefixes it may claim.
         max_prefixes: usize,
-        /// Set while the certificate is out of its time: what the member may keep out of pools.
+        /// Set while the certificate is outside its validity period: the pool prefixes that the member may keep.
         expired: Option<BTreeSet<Prefix>>,
     },
 }
@@ -83,7 +83,7 @@ impl ClaimAuthority {
         matches!(self, Self::Certificate { expired: Some(_), .. })
     }
 
-    /// The place among equally strong grants: configured members first, then by first serial.
+    /// The tie-breaker between equally strong grants: configured members first, then by first serial.
     fn seniority(&self) -> Option<Serial> {
         match self {
             Self::Static => None,
@@ -131,8 +131,8 @@ struct Settled {
     authority: Option<ClaimAuthority>,
 }
 
-/// The claims in use by prefix, and which prefix lengths occur: looking at the others costs most of the time where members
-/// are many.
+/// The claims in use by prefix, and which prefix lengths occur. In a large cluster, checking the unused lengths would
+/// take most of the time.
 #[derive(Default)]
 struct InUse {
     prefixes: BTreeMap<Prefix, Vec<Settled>>,
@@ -147,7 +147,7 @@ impl InUse {
     }
 }
 
-/// The total order in which claims are taken.
+/// The total order in which claims are processed.
 fn rank(claim: &Claim) -> (u8, Option<GrantKind>, Option<Serial>, Owner, Prefix, ClaimSource) {
     let kind = claim.grant.map(|grant| grant.kind());
     let class = match (claim.owner, claim.grant.map(|grant| grant.kind())) {

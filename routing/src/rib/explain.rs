@@ -8,7 +8,7 @@ use overlay_wire::Prefix;
 use super::{Claim, ClaimAuthority, ClaimSource, Refusal, Rib, Rule};
 use crate::ownership::Owner;
 
-/// Why a prefix goes where it goes.
+/// Why a prefix is routed the way it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Why {
     /// What was asked about.

@@ -18,11 +18,11 @@ use crate::identity::IdentityPublic;
 use crate::membership::Heard;
 
 impl Gossip {
-    /// Enters a cluster with authorities, or replaces what was known of them.
+    /// Enables membership by certificate, or replaces what was known about the authorities.
     ///
     /// # Errors
-    /// When the certificate is not this host's or not of a trusted authority, or the HOST record is too large beside it;
-    /// nothing changes then.
+    /// When the certificate belongs to another host or comes from an untrusted authority, or the HOST record is too
+    /// large to fit alongside it. Nothing changes in that case.
     pub fn set_membership(&mut self, membership: Membership, now: Instant) -> Result<(), GossipError> {
         if let Some(certificate) = &membership.certificate {
             self.trust.check_own(certificate, &membership.trusted)?;
@@ -65,7 +65,7 @@ impl Gossip {
         self.settle_policy();
     }
 
-    /// Takes over this host's renewed certificate and publishes it.
+    /// Adopts this host's renewed certificate and publishes it.
     ///
     /// # Errors
     /// As [`Self::set_membership`].
@@ -80,18 +80,20 @@ impl Gossip {
         Ok(())
     }
 
-    /// Says whether this host holds the authority's key: JOINs and requests for certificates become events then.
+    /// Sets whether this host holds the authority's key. If it does, JOINs and certificate requests are reported as
+    /// events.
     pub fn set_issuer(&mut self, is_issuer: bool) {
         self.issuer.set_issuer(is_issuer);
     }
 
-    /// Asks an issuer for a new certificate now, as if the time had come.
+    /// Asks an issuer for a new certificate now, without waiting until renewal is due.
     pub fn renew_certificate(&mut self, now: Instant) {
         self.renewal = Renewal::by_hand();
         self.renewal_tick(now);
     }
 
-    /// Sends a member the certificate it asked for by [`GossipEvent::CertificateRequested`]; this host's own is taken over.
+    /// Answers [`GossipEvent::CertificateRequested`] with a certificate. If it is this host's own, it is adopted
+    /// instead of sent.
     pub fn answer_certificate_request(
         &mut self,
         member: HostId,
@@ -118,13 +120,13 @@ impl Gossip {
         self.trust.certificate()
     }
 
-    /// What this host's certificate is worth now.
+    /// The current standing of this host's certificate.
     #[must_use]
     pub fn own_standing(&self) -> Standing {
         self.trust.standing()
     }
 
-    /// The keys of the authorities that are trusted now; keep them for the next start.
+    /// The keys of the currently trusted authorities. Save them for the next start.
     #[must_use]
     pub fn trusted(&self) -> &[IdentityPublic] {
         self.trust.trusted()
@@ -136,7 +138,8 @@ impl Gossip {
         self.trust.revoked()
     }
 
-    /// The records to keep for the next start: those about authorities, issuers, certificates and the policy, and HOST records.
+    /// The records to save for the next start: HOST records and those about authorities, issuers, certificates and the
+    /// policy.
     #[must_use]
     pub fn records_to_keep(&self) -> Vec<Record> {
         let kept = [
@@ -150,14 +153,15 @@ impl Gossip {
         self.store.iter().filter(|record| kept.contains(&record.key.kind)).cloned().collect()
     }
 
-    /// The configured members that also hold a certificate, which their entry in the file hides from this host.
+    /// The configured members that also hold a certificate, which this host ignores because their configuration entry
+    /// overrides it.
     #[must_use]
     pub fn shadowed_members(&self) -> Vec<HostId> {
         membership::shadowed_members(&self.transport.peers, &self.store, &self.trust)
     }
 
-    /// Whether so many certificates are invalid at once that this host's clock must be wrong. They all count as valid
-    /// then.
+    /// Whether so many certificates are invalid at once that this host's clock must be wrong. If so, all of them are
+    /// treated as valid.
     #[must_use]
     pub fn is_clock_suspect(&self) -> bool {
         self.trust.is_clock_suspect()
@@ -175,7 +179,7 @@ impl Gossip {
         issuers::heard(self.sources())
     }
 
-    /// Publishes the state of this host's ledger, unless members know this version or a later one.
+    /// Publishes the state of this host's ledger, unless the members already have this version or a later one.
     pub fn publish_issuer(&mut self, version: u64, body: &IssuerBody, now: Instant) {
         let key = self.local.key(RecordKind::ISSUER);
         let Ok(body) = body.encode() else { return };
@@ -186,13 +190,13 @@ impl Gossip {
         self.spread(key, now);
     }
 
-    /// Asks an issuer to change a member's grants; `false` when no issuer that could do it answers. Each `attempt` goes to the next
-    /// issuer.
+    /// Asks an issuer to change a member's grants. Returns `false` if no suitable issuer is reachable. Each `attempt`
+    /// goes to the next issuer.
     pub fn request_regrant(&mut self, request: Regrant, attempt: usize) -> bool {
         reissued::request_regrant(&mut self.transport, &self.store, request, attempt)
     }
 
-    /// Puts a certificate in force that this host's issuer has changed.
+    /// Publishes a certificate that this host's issuer has changed, which puts it in force.
     pub fn publish_reissued(&mut self, certificate: &SignedCertificate, now: Instant) {
         let key = reissued::key_for(&self.store, self.local.host, certificate);
         self.publish(key, certificate_body(certificate), now);
@@ -200,7 +204,7 @@ impl Gossip {
         self.settle_routes();
     }
 
-    /// Takes the certificate out of a REISSUED record that was stored, if an issuer published it.
+    /// Extracts the certificate from a stored REISSUED record, if an issuer published it.
     pub(super) fn note_reissued(&mut self, key: RecordKey, now: Instant) {
         match self.trust.take_reissued(&self.transport.peers, &self.store, key, now) {
             Some(Reissued::Member(owner)) => {
@@ -211,7 +215,7 @@ impl Gossip {
         }
     }
 
-    /// Asks the next issuer when it is time.
+    /// Asks the next issuer if a request is due.
     pub(super) fn renewal_tick(&mut self, now: Instant) {
         if let Some(certificate) = self.renewal.tick(&mut self.transport, &self.trust, &self.issuer, now) {
             self.adopt_certificate(certificate, now);

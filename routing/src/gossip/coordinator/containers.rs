@@ -27,7 +27,7 @@ impl Gossip {
     /// Announces the networks this host takes part in, and its blocks of them.
     ///
     /// # Errors
-    /// When they do not fit; then what was announced before stays.
+    /// When they do not fit. The previous announcement then stays in place.
     pub fn publish_networks(
         &mut self,
         networks: &BTreeMap<String, NetworkEntry>,
@@ -96,8 +96,8 @@ impl Gossip {
         self.settle_routes();
     }
 
-    /// The names that members published for containers of theirs: only addresses that the member owns. Several members may have
-    /// containers of one name, so each adds only a few addresses to it in each network.
+    /// The container names that members have published, limited to addresses that the publisher owns. Several members
+    /// may use the same name, so each contributes only a few addresses per name and network.
     #[must_use]
     pub fn names(&self) -> BTreeMap<HostId, ContainerNames> {
         names::collect(&self.transport.peers, &self.store, self.tables.rib(), self.tables.networks.get())
@@ -146,7 +146,7 @@ impl Gossip {
         self.service_cache.read(sources, self.tables.rib())
     }
 
-    /// Which services a host may run, by its certificate; `None`: all.
+    /// The services that a host's certificate lets it run; `None` means all.
     #[must_use]
     pub fn service_patterns(&self, host: HostId) -> Option<&str> {
         services::patterns(&self.trust, &self.transport.peers, host)

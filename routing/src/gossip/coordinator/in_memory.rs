@@ -38,7 +38,7 @@ impl Gossip {
         other.take_over(self, address, &shared, round_trip, now);
     }
 
-    /// Takes a certified host in, as if it had shown its certificate.
+    /// Admits a certified host as if it had presented its certificate.
     fn admit_in_memory(&mut self, other: &Self, now: Instant) {
         let Some(certificate) = other.trust.certificate() else { return };
         let said = &certificate.certificate;

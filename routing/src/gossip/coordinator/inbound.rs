@@ -14,13 +14,13 @@ use crate::gossip::view::{DownReason, GossipEvent, MemberState};
 use crate::gossip::{Gossip, detect, paths, sources, spread, verdicts};
 
 impl Gossip {
-    /// Takes a datagram from the underlay; what does not authenticate is counted and answered with silence.
+    /// Handles a datagram from the underlay. One that fails authentication is counted and silently dropped.
     pub fn handle_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Instant) {
         self.handle_datagram_to(None, from, bytes, now);
     }
 
-    /// As [`Self::handle_datagram`], for a host with several addresses: `own` is the one that the datagram came to. The
-    /// answer leaves from that address, and so do later datagrams to the member's current endpoint.
+    /// Like [`Self::handle_datagram`], for a host with several addresses: `own` is the address on which the datagram
+    /// arrived. The reply is sent from that address, and so are later datagrams to the member's current endpoint.
     pub fn handle_datagram_to(&mut self, own: Option<IpAddr>, from: SocketAddr, bytes: &[u8], now: Instant) {
         self.transport.begin_datagram(own);
         let from = match from.ip().to_canonical() {
@@ -119,7 +119,7 @@ impl Gossip {
         }
     }
 
-    /// Checks an INTRODUCE and answers it; everything that fails is met with silence.
+    /// Verifies an INTRODUCE and answers it. An invalid one is silently dropped.
     fn handle_introduce(&mut self, from: SocketAddr, ephemeral: &[u8; 32], sealed: &Sealed<'_>, now: Instant) {
         if !self.contacts.allow_introduce(&self.transport, from, now) {
             self.transport.outbox.counters.rate_limited += 1;
@@ -144,7 +144,7 @@ impl Gossip {
         self.transport.prompt_probe(introducer.host, now);
     }
 
-    /// Takes the answer to one of our INTRODUCEs.
+    /// Handles the answer to one of our INTRODUCEs.
     fn handle_introduce_ack(
         &mut self,
         from: SocketAddr,
@@ -172,7 +172,7 @@ impl Gossip {
         self.transport.prompt_probe(host, now);
     }
 
-    /// A JOIN is the issuer's business; here only its rate is checked.
+    /// Only applies the rate limit; the issuer handles the JOIN itself.
     fn handle_join(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
         if !self.issuer.is_issuer() || self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now) {
             self.transport.outbox.counters.unknown_sender += 1;
@@ -224,7 +224,7 @@ impl Gossip {
         }
     }
 
-    /// Tells a member what became of its prefixes.
+    /// Tells a member which of its prefixes were accepted.
     pub(in crate::gossip) fn handle_verdict_request(&mut self, host: HostId, now: Instant) {
         self.settle_in_time(now);
         // While the routes are behind the records there is no answer; the member asks again.

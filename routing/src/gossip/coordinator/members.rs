@@ -19,14 +19,14 @@ use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, membership};
 use crate::identity::IdentityPublic;
 
-/// The pause between the first contacts with two members at start.
+/// The gap between first contacts with successive members at startup.
 const START_SPACING: Duration = Duration::from_millis(2);
 
 impl Gossip {
-    /// Replaces the member list and grants, as after a reload; records of hosts that are members no more are forgotten.
+    /// Replaces the member list and grants, for example after a reload, and discards the records of former members.
     ///
     /// # Errors
-    /// When there are too many members; nothing changes then.
+    /// When there are too many members. Nothing changes in that case.
     pub fn set_members(&mut self, members: Vec<StaticMember>, now: Instant) -> Result<(), GossipError> {
         if members.len() > MAX_MEMBERS {
             return Err(GossipError::TooManyMembers { count: members.len(), max: MAX_MEMBERS });
@@ -70,7 +70,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// Forgets a host that is no member any more: records, keys, channel, and what was done for it.
+    /// Forgets a former member: its records, keys and channel, and any work in progress for it.
     pub(super) fn remove_member(&mut self, host: HostId) {
         self.transport.remove_member(host);
         self.store.remove_owner(host);
@@ -203,7 +203,7 @@ impl Gossip {
         self.settle_policy();
     }
 
-    /// Judges every certificate by the wall clock.
+    /// Checks every certificate against the wall clock.
     pub(super) fn settle_standing(&mut self, now: Instant) {
         if self.trust.judge_standings(&mut self.transport.peers, &mut self.transport.outbox, self.tables.rib(), now) {
             self.tables.invalidate();

@@ -13,7 +13,7 @@ use crate::gossip::{Gossip, sources};
 use crate::policy::ClusterPolicy;
 
 impl Gossip {
-    /// Publishes a policy for the whole cluster; gives the hash of the text.
+    /// Publishes a cluster-wide policy and returns the hash of its text.
     ///
     /// # Errors
     /// When this host lacks the right, the text is too long, or a higher revision is known.
@@ -34,7 +34,7 @@ impl Gossip {
         self.policy.next_revision(self.sources(), now)
     }
 
-    /// The cluster's policy: the greatest (revision, hash) of which every piece is known.
+    /// The cluster's policy: the greatest (revision, hash) whose pieces have all arrived.
     #[must_use]
     pub fn policy(&self) -> Option<&ClusterPolicy> {
         self.policy.get()
@@ -46,13 +46,13 @@ impl Gossip {
         self.trust.may_write_policy(&self.transport.peers, host)
     }
 
-    /// Tells all members what became of the cluster's policy here.
+    /// Tells all members the status of the cluster's policy on this host.
     pub fn publish_policy_status(&mut self, status: PolicyStatus, now: Instant) {
         self.publish(self.local.key(RecordKind::POLICY_STATUS), status.encode(), now);
         self.settle_routes();
     }
 
-    /// What each member, this host included, made of the cluster's policy.
+    /// The status of the cluster's policy on each member, including this host.
     #[must_use]
     pub fn policy_statuses(&self) -> BTreeMap<HostId, PolicyStatus> {
         let of_kind = self.store.iter().filter(|record| record.key.kind == RecordKind::POLICY_STATUS);

@@ -12,12 +12,13 @@ use crate::gossip::reflexive::ReflexiveUse;
 use crate::gossip::{Gossip, detect, paths};
 
 impl Gossip {
-    /// Says what this host thinks of carrying a member's packets without encryption; sent along with probes.
+    /// Sets whether this host is willing to carry a member's packets unencrypted. The status is sent along with probes.
     pub fn set_plain_status(&mut self, member: HostId, plain: PlainStatus, now: Instant) {
         detect::set_plain_status(&mut self.transport, member, plain, now);
     }
 
-    /// Asks every member for an answer right now, as after an address change of this host. The kernel chooses from where.
+    /// Probes every member immediately, for example after this host's address changed. The kernel chooses the source
+    /// address.
     pub fn probe_now(&mut self, now: Instant) {
         detect::probe_now(&mut self.transport, now);
     }
@@ -35,8 +36,8 @@ impl Gossip {
         paths::set_endpoints(&mut self.transport, given, now);
     }
 
-    /// Says what the data path to a member found; to be called about once a second. While gossip gets through and packets
-    /// do not, the member's other addresses are tried, and the first that answers is used.
+    /// Reports the state of the data path to a member; call it about once a second. If gossip gets through but packets
+    /// do not, the member's other addresses are tried, and the first to answer is used.
     pub fn note_data_path(&mut self, member: HostId, found: DataPath, now: Instant) {
         paths::note_data_path(&mut self.transport, member, found, now);
     }
@@ -50,7 +51,7 @@ impl Gossip {
         self.questions.check(&mut self.transport, member, now);
     }
 
-    /// Asks a member what its clock says; false when it cannot be reached. [`GossipEvent::ClockTold`] follows.
+    /// Asks a member for its time. Returns false if it is unreachable; otherwise [`GossipEvent::ClockTold`] follows.
     ///
     /// [`GossipEvent::ClockTold`]: crate::gossip::GossipEvent::ClockTold
     pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
@@ -79,8 +80,8 @@ impl Gossip {
         self.transport.send(member, &Message::Clock { nonce, unix_ms });
     }
 
-    /// Says which addresses are this host's own, and whether others at which members see it are to be published. What
-    /// members reported before an address changed is forgotten.
+    /// Sets this host's local addresses, and whether to publish other addresses at which members see it. Reports from
+    /// before an address change are discarded.
     pub fn set_local_addresses(&mut self, local: BTreeSet<IpAddr>, wanted: ReflexiveUse, now: Instant) {
         if self.reflexive.set_local(local, wanted) {
             self.publish_host(now);
@@ -93,21 +94,20 @@ impl Gossip {
         self.reflexive.is_behind_nat()
     }
 
-    /// Addresses at which members see this host and which are not its own, as far as they are believed: at most one per
-    /// family.
+    /// The non-local addresses at which members credibly report seeing this host, at most one per family.
     #[must_use]
     pub fn outside_endpoints(&self) -> &[SocketAddr] {
         self.reflexive.endpoints()
     }
 
-    /// Remembers under which address a member sees us.
+    /// Notes the address at which a member sees us.
     pub(in crate::gossip) fn note_observed(&mut self, host: HostId, observed: Option<SocketAddr>, now: Instant) {
         let (Some(address), Some(peer)) = (observed, self.transport.peers.get_mut(&host)) else { return };
         peer.observed = Some(address);
         self.reflexive.observe(host, address, &self.publisher.own().endpoints, self.tables.rib(), now);
     }
 
-    /// Publishes what is believed now, when it changed.
+    /// Publishes the observed addresses if the accepted set has changed.
     pub(in crate::gossip) fn settle_reflexive(&mut self, now: Instant) {
         let own = &self.publisher.own().endpoints;
         if self.reflexive.update(&self.transport.peers, &mut self.transport.outbox, own, now) {

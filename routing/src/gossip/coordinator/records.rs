@@ -23,10 +23,10 @@ impl Gossip {
         self.settle_routes();
     }
 
-    /// Replaces what this host says about itself and publishes it when it differs.
+    /// Replaces this host's description of itself, and publishes it if it changed.
     ///
     /// # Errors
-    /// When the record does not fit; nothing changes then.
+    /// When the record does not fit. Nothing changes in that case.
     pub fn set_own_host(&mut self, own: OwnHost, now: Instant) -> Result<(), GossipError> {
         let body = self.host_body(&own)?;
         self.publisher.set_own(own);
@@ -36,10 +36,10 @@ impl Gossip {
         Ok(())
     }
 
-    /// Replaces the announced prefixes and publishes them when they differ.
+    /// Replaces the announced prefixes, and publishes them if they changed.
     ///
     /// # Errors
-    /// When there are more than 46; nothing changes then.
+    /// When there are more than 46. Nothing changes in that case.
     pub fn announce(&mut self, routes: Vec<RouteAnnouncement>, now: Instant) -> Result<(), GossipError> {
         let body = self.publisher.announce(routes)?;
         self.tables.invalidate();
@@ -53,7 +53,7 @@ impl Gossip {
         self.publisher.host_body(own, &self.reflexive, self.trust.certificate())
     }
 
-    /// Publishes the HOST record anew; one that is too large with the addresses seen from outside goes without them.
+    /// Republishes the HOST record, leaving out the externally observed addresses if they make it too large.
     pub(super) fn publish_host(&mut self, now: Instant) {
         if let Ok(body) = self.host_body(self.publisher.own()) {
             self.publish(self.local.key(RecordKind::HOST), body, now);
@@ -105,7 +105,7 @@ impl Gossip {
         self.transport.outbox.emit(GossipEvent::RecordChanged { key });
     }
 
-    /// Takes a record from the network if it is valid and newer.
+    /// Accepts a record from the network if it is valid and newer.
     pub(in crate::gossip) fn accept_record(&mut self, record: Record, now: Instant) {
         if record.key.owner == self.local.host {
             self.own_record_came_back(record, now);
@@ -151,7 +151,7 @@ impl Gossip {
         self.spread(key, now);
     }
 
-    /// Takes an authority record if an authority that counts signed it.
+    /// Accepts an authority record if a trusted authority signed it.
     pub(super) fn accept_authority(&mut self, record: Record, now: Instant) {
         match self.store.freshness(&record) {
             Freshness::Newer => {}
@@ -212,7 +212,8 @@ impl Gossip {
         }
     }
 
-    /// Takes over the endpoints members publish, without those inside the overlay: a tunnel must not lead into itself.
+    /// Adopts the endpoints that members publish, except those inside the overlay: a tunnel must not run through
+    /// itself.
     fn refresh_published(&mut self) {
         let rib = self.tables.rib();
         for peer in self.transport.peers.values_mut() {

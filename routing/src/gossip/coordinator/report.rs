@@ -16,7 +16,7 @@ use crate::gossip::view::{GossipCounters, MemberState, MemberView};
 use crate::rib::Rib;
 
 impl Gossip {
-    /// Members that answer and have not said yet that they have everything this host published.
+    /// Reachable members that have not yet confirmed that they have everything this host published.
     #[must_use]
     pub fn unaware_members(&self) -> Vec<HostId> {
         self.verdicts.unaware_members(&self.transport.peers)
@@ -34,7 +34,7 @@ impl Gossip {
         self.publisher.own()
     }
 
-    /// What this host announces beside its own prefixes.
+    /// The prefixes that this host announces in addition to its own.
     #[must_use]
     pub fn announced(&self) -> &[RouteAnnouncement] {
         self.publisher.announced()
@@ -52,7 +52,7 @@ impl Gossip {
         self.transport.peers.get(&host).map(|peer| self.view(peer))
     }
 
-    /// The routes that follow from configuration and records.
+    /// The routes derived from configuration and records.
     #[must_use]
     pub fn rib(&self) -> Arc<Rib> {
         Arc::clone(self.tables.rib())
@@ -79,13 +79,13 @@ impl Gossip {
         self.store.get(key)
     }
 
-    /// The hashes of all buckets of records; two hosts with the same have the same records.
+    /// The hashes of all record buckets. Two hosts with equal hashes have the same records.
     #[must_use]
     pub fn digest(&self) -> &[u64; DIGEST_BUCKETS] {
         self.store.digest()
     }
 
-    /// What each member that answered made of the prefixes this host claims, at their newest version.
+    /// The verdicts on the newest version of this host's prefixes, from each member that has answered.
     #[must_use]
     pub fn announced_verdicts(&self) -> BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>> {
         self.verdicts.announced_verdicts(&self.transport.peers)
@@ -97,20 +97,20 @@ impl Gossip {
         self.transport.peers.get(&member)?.gre_keys(now)
     }
 
-    /// The local address from which to reach a member at `to`, unless the kernel chooses. The member knows this host by
-    /// it.
+    /// The source address to use for a member at `to`, unless the choice is left to the kernel. It is the address by
+    /// which the member knows this host.
     #[must_use]
     pub fn source_towards(&self, member: HostId, to: SocketAddr) -> Option<IpAddr> {
         self.transport.source_towards(member, to)
     }
 
-    /// The addresses under which members see this host.
+    /// The addresses at which members see this host.
     #[must_use]
     pub fn observed_addresses(&self) -> BTreeSet<SocketAddr> {
         self.transport.peers.values().filter_map(|peer| peer.observed).collect()
     }
 
-    /// What became of datagrams.
+    /// The datagram counters.
     #[must_use]
     pub fn counters(&self) -> GossipCounters {
         self.transport.outbox.counters

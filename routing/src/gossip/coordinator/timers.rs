@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use crate::gossip::TICK;
 use crate::gossip::{Gossip, detect, paths, spread};
 
-/// A timer this late means that this process stood still.
+/// If a timer fires this late, the process must have been stalled.
 const STALL: Duration = Duration::from_secs(2);
 
 impl Gossip {
-    /// Does what is due: first contacts, probe rounds, pushes, and once a second the protocol period.
+    /// Runs whatever is due: first contacts, probe rounds, pushes and, once a second, the protocol period.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.transport.peers.settle_timers();
         if self.poll_timeout().is_some_and(|due| now.saturating_duration_since(due) > STALL) {

@@ -21,12 +21,12 @@ pub(super) const MAX_REVOKED: usize = 10_000;
 pub struct Forgotten {
     /// The authority records to publish.
     pub records: Vec<Record>,
-    /// Subnets that become free, and when (Unix seconds); none where another issuer gave them.
+    /// The subnets to be freed, and when (Unix seconds). Empty if another issuer allocated them.
     pub freed: Vec<(Prefix, u64)>,
 }
 
 impl Issuer {
-    /// Revokes a host for ever; gives the authority records to publish.
+    /// Revokes a host permanently and returns the authority records to publish.
     ///
     /// # Errors
     /// When the list is full.
@@ -45,7 +45,7 @@ impl Issuer {
         Ok(Pending { next, value: records })
     }
 
-    /// Revokes a host and frees its subnets after the end of its certificate and a cooldown.
+    /// Revokes a host. Its subnets are freed once its certificate has expired and a cooldown has passed.
     ///
     /// # Errors
     /// When the list is full.
@@ -67,21 +67,22 @@ impl Issuer {
     /// The authority records this issuer has to publish: those that members do not hold.
     ///
     /// # Errors
-    /// When a record would exceed a limit, which no operation lets happen.
+    /// When a record would exceed a limit, which no operation allows.
     pub fn authority_records(&self) -> Result<Vec<Record>, IssuerError> {
         self.records(&self.followed(0).0)
     }
 
-    /// Whether another issuer has replaced the authority's key: `trusted`, all keys that count in the cluster, holds one that this
-    /// issuer never had. What it signs counts only until that rotation is finished.
+    /// Whether another issuer has replaced the authority's key, that is, whether `trusted` (all keys trusted in the
+    /// cluster) contains one that this issuer never had. Its signatures are then valid only until that rotation
+    /// finishes.
     #[must_use]
     pub fn is_followed(&self, trusted: &[IdentityPublic]) -> bool {
         let own = self.trusted();
         trusted.iter().any(|key| !own.contains(key) && !self.state().retired.contains(&ca_id(key)))
     }
 
-    /// Makes `next` the authority that signs, trusted beside the one so far; gives the records to publish. `revoked` are all
-    /// hosts known to be revoked, by whatever issuer.
+    /// Makes `successor` the signing authority, trusted alongside the current one, and returns the records to publish.
+    /// `revoked` lists all hosts known to be revoked by any issuer.
     ///
     /// # Errors
     /// When a rotation is under way.
@@ -104,9 +105,9 @@ impl Issuer {
         Ok(Pending { next, value: records })
     }
 
-    /// The names of the hosts that the end of the rotation cuts off: the authority before signed the newest certificate known of
-    /// them. `members` has the certificates by which members are known now; of other hosts counts what this issuer signed last.
-    /// Empty where no rotation is under way.
+    /// The names of the hosts that finishing the rotation would cut off, because the previous authority signed their
+    /// newest known certificate. `members` holds the members' current certificates; for other hosts, the last one that
+    /// this issuer signed is used. Empty if no rotation is in progress.
     #[must_use]
     pub fn not_renewed<'a>(
         &'a self,
@@ -124,8 +125,9 @@ impl Issuer {
         names
     }
 
-    /// Retires the authority before; its certificates and revocations count no more. Gives the records to publish. `revoked`
-    /// are all hosts known to be revoked: other issuers may have signed with the old key since the rotation began.
+    /// Retires the previous authority, which invalidates its certificates and revocations, and returns the records to
+    /// publish. `revoked` lists all hosts known to be revoked, since other issuers may have signed with the old key
+    /// during the rotation.
     ///
     /// # Errors
     /// When no rotation is under way, or the list of revoked hosts is full.
@@ -141,11 +143,12 @@ impl Issuer {
         Ok(Pending { next, value: records })
     }
 
-    /// The authority records that follow from a state and that members do not hold.
+    /// The authority records for a state that the members do not have yet.
     ///
-    /// Versions follow from the content, so that issuers that know the same say it in the same bytes: a chunk of revoked hosts only
-    /// grows, and its version is its length. Where members hold another chunk, it is a version above theirs. What another issuer has said
-    /// is not repeated: of one authority members keep 512 records.
+    /// Versions are derived from the content, so issuers with the same knowledge produce identical bytes: a chunk of
+    /// revoked hosts only grows, and its version is its length. If the members hold a different chunk, the version is
+    /// set above theirs. Revocations by other issuers are not repeated, because members keep only 512 records per
+    /// authority.
     fn records(&self, state: &State) -> Result<Vec<Record>, IssuerError> {
         let cluster = &self.cluster();
         let ca = CaKey::from_bytes(&state.ca);

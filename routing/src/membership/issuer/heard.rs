@@ -15,29 +15,29 @@ use super::{Issuer, MAX_ISSUED, Pending};
 use crate::membership::ca::is_older;
 use crate::membership::state::State;
 
-/// What members hold that an issuer has to go by. All of it was verified by gossip.
+/// The cluster state that an issuer must take into account. Gossip has verified all of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Heard {
     /// This host, once it is known to be an issuer among others.
     pub host: Option<HostId>,
-    /// The certificates by which members are known, and the own one.
+    /// The current certificates of the members and of this host.
     pub certificates: Vec<(HostId, SignedCertificate)>,
     /// The certificates that members still show although a reissued one is in force.
     pub outdated: Vec<(HostId, SignedCertificate)>,
     /// The records of authorities.
     pub authority: Vec<Record>,
-    /// What this host said last as an issuer, with the version of its ledger then.
+    /// This host's last ISSUER record, with the ledger version at that time.
     pub own: Option<(u64, IssuerBody)>,
-    /// What other issuers say.
+    /// The ISSUER records of other issuers.
     pub issuers: Vec<(HostId, IssuerBody)>,
 }
 
 /// What an issuer learned from the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Noticed {
-    /// The ledger was put back to an earlier state: what it says of tokens does not count any more.
+    /// The ledger was rolled back, so its token entries can no longer be trusted.
     pub is_behind: bool,
-    /// Tokens that were withdrawn for that.
+    /// The number of tokens withdrawn as a result.
     pub withdrawn: usize,
 }
 
@@ -68,7 +68,7 @@ fn is_of_slot(record: &Record, slot: u8) -> bool {
 }
 
 impl Issuer {
-    /// Tells what members hold now. Every later change goes by it.
+    /// Tells the issuer what the members currently hold. All later changes take it into account.
     pub fn hear(&mut self, heard: Heard) {
         if let Some((version, body)) = &heard.own
             && *version > self.state.generation
@@ -81,7 +81,7 @@ impl Issuer {
         self.heard_at = self.state.generation;
     }
 
-    /// The change that brings the ledger up to what members hold; `None` where it is there already.
+    /// The change that brings the ledger up to date with the members; `None` if it already is.
     #[must_use]
     pub fn catch_up(&self) -> Option<Pending<Noticed>> {
         let (mut next, value) = self.followed(0);
@@ -93,7 +93,7 @@ impl Issuer {
         Some(Pending { next, value })
     }
 
-    /// What to publish of this issuer, and under which version.
+    /// The ISSUER record to publish, and its version.
     #[must_use]
     pub fn said(&self) -> (u64, IssuerBody) {
         let mut free: Vec<Prefix> = self.slice().free().collect();
@@ -103,15 +103,16 @@ impl Issuer {
         (self.generation(), IssuerBody { ca: self.ca(), slot: self.state.slots.0, free })
     }
 
-    /// Another host that gives out the same part of the pool: both imported one export, or one of the two is a copy.
+    /// Another host that allocates from the same part of the pool, because both imported the same export or one is a
+    /// clone.
     #[must_use]
     pub fn twin(&self) -> Option<HostId> {
         let is_twin = |body: &IssuerBody| (body.ca, body.slot) == (self.ca(), self.state.slots.0);
         self.heard.issuers.iter().find(|(_, body)| is_twin(body)).map(|(host, _)| *host)
     }
 
-    /// The other issuers that have imported this export. Those of a release without ISSUER records are known by their certificate,
-    /// which they signed themselves.
+    /// The other issuers that have imported this export. Issuers on a release without ISSUER records are recognised by
+    /// their certificate, which they signed themselves.
     #[must_use]
     pub fn importers(&self) -> Vec<HostId> {
         let own = (self.ca(), self.slot());
@@ -124,7 +125,8 @@ impl Issuer {
         self.heard.certificates.iter().filter(has_imported).map(|(host, _)| *host).collect()
     }
 
-    /// Hosts that this issuer revoked and no authority that counts: members do not believe its key any more, and take them back.
+    /// Hosts revoked by this issuer but not by any trusted authority. The members no longer trust its key, so they
+    /// readmit them.
     #[must_use]
     pub fn lost_revocations(&self, trusted: &[CaId]) -> Vec<HostId> {
         let known: BTreeSet<HostId> =
@@ -132,7 +134,7 @@ impl Issuer {
         self.state.revoked.iter().copied().filter(|host| !known.contains(host)).collect()
     }
 
-    /// A copy of the state with what members hold taken over, and subnets freed whose time has come.
+    /// Copies the state, merges in what the members hold, and frees the subnets that are due.
     pub(super) fn followed(&self, unix_now: u64) -> (Box<State>, Noticed) {
         let mut next = self.state.clone();
         let slice = &mut next.slice;
@@ -154,7 +156,8 @@ impl Issuer {
         (next, Noticed { is_behind, withdrawn })
     }
 
-    /// What valid certificates hold is not free, and their numbers are used. Whether this issuer signed some that it does not know.
+    /// Marks the subnets and serials of valid certificates as used. Returns whether this issuer signed any that its
+    /// ledger lacks.
     fn follow_certificates(&self, next: &mut State) -> bool {
         let mut is_unknown = false;
         let slot = u16::from(next.slots.0);
@@ -186,7 +189,7 @@ impl Issuer {
         is_unknown
     }
 
-    /// Hosts that were revoked in this issuer's name stay so. Whether there were some that it does not know.
+    /// Keeps hosts revoked that were revoked in this issuer's name. Returns whether its ledger lacked any.
     fn follow_revocations(&self, next: &mut State) -> bool {
         let mut is_unknown = false;
         let own = self.heard.said_by(self.ca()).filter(|record| is_of_slot(record, next.slots.0));
@@ -199,8 +202,8 @@ impl Issuer {
         is_unknown
     }
 
-    /// Does something with a state whose slice lacks what other issuers have to give. Of two that have one block the same of them keeps
-    /// it on both hosts: who has the smaller one, else who has the lower id.
+    /// Runs an operation on a state whose slice excludes other issuers' free blocks. If two issuers have overlapping
+    /// blocks, both pick the same winner: the one with the smaller block, or else the one with the lower id.
     pub(super) fn beside_others<T>(&self, next: &mut State, act: impl FnOnce(&mut State) -> T) -> T {
         let of_others = self.heard.issuers.iter().filter(|(_, body)| body.ca == self.ca());
         let blocks = of_others.flat_map(|(host, body)| body.free.iter().map(|block| (*host, *block)));

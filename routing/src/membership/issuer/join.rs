@@ -19,20 +19,20 @@ use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use crate::membership::state::Entry;
 use crate::membership::token::secret_digest;
 
-/// What [`Issuer::handle_join`] needs beside the datagram.
+/// What [`Issuer::handle_join`] needs in addition to the datagram.
 #[derive(Debug, Clone, Copy)]
 pub struct JoinContext<'a> {
     /// The issuer's host identity.
     pub identity: &'a IdentityKey,
     /// The issuer's own certificate.
     pub certificate: &'a SignedCertificate,
-    /// Where the issuer can be reached; the first four are told.
+    /// The issuer's endpoints. The first four are sent to the joiner.
     pub endpoints: &'a [SocketAddr],
     /// The names of all members this host knows, itself included.
     pub names: &'a BTreeMap<String, HostId>,
-    /// Every host known to be revoked, by whatever issuer.
+    /// Every host known to be revoked by any issuer.
     pub revoked: &'a BTreeSet<HostId>,
-    /// The keys of all authorities that count in the cluster.
+    /// The keys of all authorities trusted in the cluster.
     pub trusted: &'a [IdentityPublic],
     /// The wall clock, Unix seconds.
     pub unix_now: u64,
@@ -40,10 +40,10 @@ pub struct JoinContext<'a> {
     pub nonce: [u8; 24],
 }
 
-/// Why a JOIN is met with silence.
+/// Why a JOIN gets no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinSilence {
-    /// It is no JOIN.
+    /// It is not a JOIN.
     Malformed,
     /// The token is not in the ledger.
     UnknownToken,
@@ -63,13 +63,13 @@ pub enum JoinDecision {
         /// Why the joiner is refused; `None` where it was admitted before.
         refusal: Option<JoinRefusal>,
     },
-    /// Store the state, commit, and send what that gives.
+    /// Save the state, commit, and send the resulting datagram.
     Admit {
         /// Gives the datagram with the certificate.
         pending: Pending<Vec<u8>>,
-        /// The datagram to send where the state could not be stored.
+        /// The datagram to send if the state could not be saved.
         if_not_stored: Vec<u8>,
-        /// Who is admitted.
+        /// The admitted host's certificate.
         certificate: Box<SignedCertificate>,
     },
 }
@@ -83,7 +83,7 @@ struct Opened<'a> {
 }
 
 impl Issuer {
-    /// Decides about a JOIN datagram.
+    /// Decides how to respond to a JOIN datagram.
     pub fn handle_join(&self, datagram: &[u8], context: &JoinContext<'_>) -> JoinDecision {
         let Ok(Envelope::Join { header, ephemeral, token, nonce, ciphertext }) = Envelope::parse(datagram) else {
             return JoinDecision::Silent(JoinSilence::Malformed);
@@ -158,7 +158,7 @@ impl Issuer {
         self.trusted().into_iter().find(|key| ca_id(key) == ca)
     }
 
-    /// Another issuer's word counts as soon as it is known here; the own one counts before it is published.
+    /// Another issuer's revocation applies as soon as it is known here; our own applies even before it is published.
     fn is_revoked(&self, host: HostId, context: &JoinContext<'_>) -> bool {
         context.revoked.contains(&host) || self.state().revoked.contains(&host)
     }

@@ -11,12 +11,12 @@ use crate::membership::state::{Entry, State};
 
 /// The most tokens in a ledger.
 const MAX_TOKENS: usize = 1024;
-/// How long a token that expired stays where there is room, for repeated requests of hosts it admitted.
+/// How long an expired token is kept, space permitting, to answer retries from hosts that it admitted.
 const EXPIRED_KEPT_SECS: u64 = 7 * 24 * 3600;
-/// How long a token stays in any case after it admitted a host, which asks again where the answer was lost.
+/// The minimum time a token is kept after admitting a host, which will retry if the answer was lost.
 const ANSWER_KEPT_SECS: u64 = 3600;
 
-/// Why a token admits nobody any more; the first ones give way first.
+/// Why a token can no longer admit hosts. Earlier variants are evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum End {
     Expired,
@@ -38,7 +38,7 @@ pub(super) fn make_room(next: &mut State, unix_now: u64) -> Result<(), IssuerErr
     Ok(())
 }
 
-/// `None`: the token may be used still, or a host that it admitted may ask again.
+/// `None` if the token can still be used, or a host that it admitted may still retry.
 fn end_of(entry: &Entry, issued: &BTreeMap<HostId, SignedCertificate>, unix_now: u64) -> Option<End> {
     let end = if entry.expires <= unix_now {
         End::Expired

@@ -8,15 +8,15 @@ use crate::membership::ca::is_older;
 use crate::membership::{Taken, grants_after, supersedes, verify_certificate};
 
 impl Issuer {
-    /// Certifies a member anew: same grants, labels, rights and name, new serial and validity.
+    /// Renews a member's certificate: same grants, labels, rights and name, with a new serial and validity period.
     ///
     /// # Errors
-    /// When its certificate is not of a trusted authority, or it is revoked.
+    /// When its certificate is not from a trusted authority, or the member is revoked.
     pub fn renew(&self, held: &SignedCertificate, unix_now: u64) -> Result<Pending<SignedCertificate>, IssuerError> {
         self.renew_with(held, Rights::NONE, unix_now)
     }
 
-    /// Certifies a member anew with more rights, as a host that becomes an issuer does with its own certificate.
+    /// Renews a member's certificate with additional rights, as a host does for itself when it becomes an issuer.
     ///
     /// # Errors
     /// As [`Self::renew`].
@@ -31,7 +31,7 @@ impl Issuer {
         self.reissue(host, certificate, unix_now)
     }
 
-    /// Certifies a member anew with a network behind it, or without that network.
+    /// Reissues a member's certificate to add or remove a network behind it.
     ///
     /// # Errors
     /// As [`Self::renew`], and when the grant is refused.
@@ -49,7 +49,8 @@ impl Issuer {
         self.reissue(host, certificate, unix_now)
     }
 
-    /// The holder of a certificate, and the newest one known of it: a member may show one from before it lost a right.
+    /// A certificate's holder and its newest known certificate, since a member may present one from before it lost a
+    /// right.
     fn newest(&self, held: &SignedCertificate, unix_now: u64) -> Result<(HostId, Certificate), IssuerError> {
         let identity = verify_certificate(held, &self.cluster, &self.trusted()).map_err(|_| IssuerError::Unknown)?;
         let host = identity.host_id();
