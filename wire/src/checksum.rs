@@ -71,8 +71,8 @@ pub fn checksum(bytes: &[u8]) -> u16 {
     !sum(bytes)
 }
 
-/// The checksum of an IPv4 header without options. With a length that is known it takes a few additions, wherever the
-/// compiler puts [`sum`].
+/// The checksum of an IPv4 header without options. The fixed length reduces it to a few additions, whether or not the
+/// compiler inlines [`sum`].
 #[inline(always)]
 #[must_use]
 pub(crate) fn ipv4_header(header: &[u8; IPV4_HEADER_LEN]) -> u16 {
@@ -111,7 +111,7 @@ pub fn update_bytes(checksum: u16, old: &[u8], new: &[u8]) -> u16 {
     update(checksum, sum(old), sum(new))
 }
 
-/// Offset of the transport checksum in the packet; `None` where the protocol has none that we know.
+/// Offset of the transport checksum in the packet; `None` if the protocol has none that we know of.
 #[inline]
 #[must_use]
 pub fn transport_field(headers: &Headers) -> Option<usize> {
@@ -124,7 +124,7 @@ pub fn transport_field(headers: &Headers) -> Option<usize> {
     Some(usize::from(headers.l4_offset) + inside)
 }
 
-/// Sum over pseudo header and segment as they stand, the checksum field included.
+/// Sum over the pseudo header and the segment as it is, including the checksum field.
 #[inline]
 fn transport_sum(packet: &[u8], headers: &Headers) -> Option<u16> {
     let start = usize::from(headers.l4_offset);
@@ -144,9 +144,9 @@ fn transport_sum(packet: &[u8], headers: &Headers) -> Option<u16> {
 
 /// Whether the transport checksum is right.
 ///
-/// True where there is nothing to verify: an unknown protocol, a part of a fragmented datagram, or UDP over IPv4 sent
-/// without checksum. `headers` must come from this packet. A packet with a routing header that still has segments left
-/// is not understood here (its pseudo header holds another destination): drop those before.
+/// Returns true if there is nothing to verify: an unknown protocol, part of a fragmented datagram, or UDP over IPv4
+/// sent without a checksum. `headers` must come from this packet. Packets whose routing header still has segments left
+/// are not supported, because their pseudo header holds a different destination; drop them first.
 #[inline]
 #[must_use]
 pub fn verify_transport(packet: &[u8], headers: &Headers) -> bool {

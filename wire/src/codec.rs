@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use crate::HostId;
 use crate::prefix::Prefix;
 
-/// The format of record bodies written today.
+/// The current format version of record bodies.
 pub const BODY_VERSION: u8 = 1;
 /// The longest host name.
 pub const MAX_NAME_BYTES: usize = 63;
 
-/// Why bytes are not a gossip value.
+/// Why bytes could not be decoded as a gossip value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end inside a field.
@@ -64,7 +64,7 @@ pub enum BodyError {
         /// The limit.
         max: usize,
     },
-    /// A field would not decode again.
+    /// A field would fail to decode.
     #[error("the record body is not valid: {0}")]
     Invalid(#[from] DecodeError),
 }
@@ -82,13 +82,13 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// What is left, without consuming it.
+    /// The remaining bytes, without consuming them.
     #[must_use]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Takes exactly `len` bytes.
+    /// Reads exactly `len` bytes.
     ///
     /// # Errors
     /// When fewer are left.
@@ -102,7 +102,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes a fixed array.
+    /// Reads a fixed-size array.
     ///
     /// # Errors
     /// When fewer bytes are left.
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
         Ok(array)
     }
 
-    /// Takes one byte.
+    /// Reads one byte.
     ///
     /// # Errors
     /// When none is left.
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
         Ok(self.array::<1>(field)?[0])
     }
 
-    /// Takes a 16-bit number.
+    /// Reads a 16-bit number.
     ///
     /// # Errors
     /// When fewer bytes are left.
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
         self.array(field).map(u16::from_be_bytes)
     }
 
-    /// Takes a 32-bit number.
+    /// Reads a 32-bit number.
     ///
     /// # Errors
     /// When fewer bytes are left.
@@ -136,7 +136,7 @@ impl<'a> Reader<'a> {
         self.array(field).map(u32::from_be_bytes)
     }
 
-    /// Takes a 64-bit number.
+    /// Reads a 64-bit number.
     ///
     /// # Errors
     /// When fewer bytes are left.
@@ -144,7 +144,7 @@ impl<'a> Reader<'a> {
         self.array(field).map(u64::from_be_bytes)
     }
 
-    /// Takes a count of at most `max`.
+    /// Reads a count of at most `max`.
     ///
     /// # Errors
     /// When it is larger, or no byte is left.
@@ -153,7 +153,7 @@ impl<'a> Reader<'a> {
         if count > max { Err(DecodeError::TooLong { field, max }) } else { Ok(count) }
     }
 
-    /// Takes a length-prefixed text of printable ASCII without spaces, 1 to `max` bytes.
+    /// Reads a length-prefixed string of printable ASCII without spaces, 1 to `max` bytes.
     ///
     /// # Errors
     /// When empty, too long, or holding any other byte.
@@ -166,7 +166,7 @@ impl<'a> Reader<'a> {
         Ok(bytes.iter().copied().map(char::from).collect())
     }
 
-    /// Takes a host id.
+    /// Reads a host id.
     ///
     /// # Errors
     /// When fewer bytes are left.
@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
         self.array(field).map(HostId)
     }
 
-    /// Takes an address; an IPv4 address inside IPv6 is refused, since it has a shorter encoding.
+    /// Reads an address. An IPv4-mapped IPv6 address is refused, since it has a shorter encoding.
     ///
     /// # Errors
     /// When the family is not 4 or 6, or fewer bytes are left.
@@ -187,7 +187,7 @@ impl<'a> Reader<'a> {
         if addr.to_canonical() == addr { Ok(addr) } else { Err(DecodeError::Value { field }) }
     }
 
-    /// Takes an address and a port.
+    /// Reads an address and a port.
     ///
     /// # Errors
     /// As [`Self::ip`], and when the port is 0.
@@ -199,7 +199,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Takes an optional address and port; a family byte of 0 means none.
+    /// Reads an optional address and port; a family byte of 0 means none.
     ///
     /// # Errors
     /// As [`Self::socket_addr`].
@@ -211,7 +211,7 @@ impl<'a> Reader<'a> {
         self.socket_addr(field).map(Some)
     }
 
-    /// Takes a prefix: family, length, and the whole address.
+    /// Reads a prefix: family, length, and the whole address.
     ///
     /// # Errors
     /// When the family or length is wrong or host bits are set.
@@ -227,7 +227,7 @@ impl<'a> Reader<'a> {
         Prefix::new(addr, len).map_err(|_| value)
     }
 
-    /// Ends the value.
+    /// Checks that the whole input was consumed.
     ///
     /// # Errors
     /// When bytes are left.
@@ -280,7 +280,7 @@ pub fn put_prefix(out: &mut Vec<u8>, prefix: &Prefix) {
     }
 }
 
-/// Appends a text behind its one-byte length; a text longer than 255 bytes is cut.
+/// Appends a string with a one-byte length prefix. A string longer than 255 bytes is truncated.
 pub fn put_name(out: &mut Vec<u8>, name: &str) {
     let bytes = &name.as_bytes()[..name.len().min(255)];
     out.push(bytes.len() as u8);

@@ -4,5 +4,5 @@
 pub const MAX_SENT_BYTES: usize = 1232;
 /// Bytes of the Poly1305 tag.
 pub const AEAD_TAG_BYTES: usize = 16;
-/// Bytes in clear before a JOIN's ciphertext: kind, version, ephemeral key, token id, nonce.
+/// Cleartext bytes before a JOIN's ciphertext: kind, version, ephemeral key, token id, nonce.
 pub const JOIN_HEADER_BYTES: usize = 2 + 32 + 8 + 24;

@@ -3,7 +3,8 @@
 /// The longest label (RFC 1035).
 pub const MAX_LABEL_BYTES: usize = 63;
 
-/// Whether a text is a label that can be published: letters in lower case, digits, `-` and `_`, not at its ends.
+/// Whether a string is a label that can be published: lower-case letters and digits, with `-` and `_` allowed except at
+/// the ends.
 #[must_use]
 pub fn is_label(text: &str) -> bool {
     let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_');

@@ -20,8 +20,8 @@ pub const CE: u8 = 0b11;
 #[error("congestion was marked on a packet that is not ECN-capable")]
 pub struct CongestionDrop;
 
-/// The outer traffic class for an inner one: ECN copied (RFC 6040, section 4.1, normal mode). DSCP is not: a container
-/// would choose the class of the underlay's packets.
+/// The outer traffic class for an inner one. ECN is copied (RFC 6040, section 4.1, normal mode). DSCP is not, because
+/// that would let a container choose the class of underlay packets.
 #[inline]
 #[must_use]
 pub fn encapsulate(inner_tos: u8) -> u8 {
@@ -47,7 +47,7 @@ pub fn decapsulate(outer_tos: u8, inner_tos: u8) -> Result<u8, CongestionDrop> {
 /// Applies [`decapsulate`] to an inner packet in place.
 ///
 /// # Errors
-/// When the packet must be dropped; it is unchanged then.
+/// When the packet must be dropped. It is left unchanged.
 #[inline]
 pub fn decapsulate_packet(outer_tos: u8, packet: &mut [u8], headers: &mut Headers) -> Result<(), CongestionDrop> {
     let tos = decapsulate(outer_tos, headers.tos)?;
@@ -55,8 +55,8 @@ pub fn decapsulate_packet(outer_tos: u8, packet: &mut [u8], headers: &mut Header
     Ok(())
 }
 
-/// Rewrites DSCP and ECN in place, with the IPv4 header checksum; `headers` must come from this packet and is kept in
-/// step.
+/// Rewrites DSCP and ECN in place and updates the IPv4 header checksum. `headers` must come from this packet and is
+/// updated too.
 #[inline]
 pub fn set_tos(packet: &mut [u8], headers: &mut Headers, tos: u8) {
     if tos == headers.tos {

@@ -47,7 +47,7 @@ impl fmt::Display for Encapsulation {
     }
 }
 
-/// The text names no encapsulation.
+/// The string is not the name of an encapsulation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an encapsulation; expected wireguard, gre or ipip")]
 pub struct EncapsulationError(String);
@@ -74,11 +74,11 @@ pub struct Mtu(u16);
 pub struct MtuError(pub u16);
 
 impl Mtu {
-    /// The smallest MTU accepted: what every IPv4 host must take in (RFC 791, section 3.2).
+    /// The smallest MTU accepted: the size that every IPv4 host must be able to receive (RFC 791, section 3.2).
     pub const MIN: Self = Self(576);
     /// The smallest MTU on which IPv6 works (RFC 8200, section 5).
     pub const IPV6_MIN: Self = Self(1280);
-    /// Ethernet's.
+    /// The Ethernet MTU.
     pub const ETHERNET: Self = Self(1500);
 
     /// Builds an MTU.

@@ -11,7 +11,7 @@ pub const RESPONSE_LEN: usize = 92;
 pub const COOKIE_REPLY_LEN: usize = 64;
 /// Length of the header of a WireGuard data message, in bytes.
 pub const DATA_HEADER_LEN: usize = 16;
-/// Length of the authentication tag behind a WireGuard data message, in bytes.
+/// Length of the authentication tag that ends a WireGuard data message, in bytes.
 pub const DATA_TAG_LEN: usize = 16;
 
 /// What a UDP datagram holds, judged by its first bytes and length alone.
@@ -45,13 +45,13 @@ pub enum Datagram {
     Envelope,
 }
 
-/// Why a datagram is neither.
+/// Why a datagram is neither WireGuard nor gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ClassifyError {
     /// The datagram has no bytes.
     #[error("datagram is empty")]
     Empty,
-    /// The reserved bytes behind the WireGuard type are not zero.
+    /// The reserved bytes after the WireGuard type are not zero.
     #[error("reserved bytes of WireGuard message type {0} are not zero")]
     Reserved(u8),
     /// The length does not fit the WireGuard type.

@@ -30,7 +30,7 @@ pub enum SplitError {
 /// from this packet, and the transport checksum must be complete: offloads end here.
 ///
 /// # Errors
-/// When the packet must not be fragmented or the buffer is shorter than the MTU needs; nothing was handed over then.
+/// When the packet must not be fragmented or the buffer is too short for the MTU. Nothing is sent in that case.
 pub fn split(
     packet: &[u8],
     headers: &Headers,

@@ -33,10 +33,10 @@ pub enum GrantError {
     /// The prefix part is wrong.
     #[error(transparent)]
     Prefix(#[from] PrefixError),
-    /// The text behind the prefix is not `max LENGTH`.
+    /// The text after the prefix is not `max LENGTH`.
     #[error("`{0}` is not a grant; expected PREFIX or PREFIX max LENGTH, as in 10.42.0.0/16 max 24")]
     Syntax(String),
-    /// The longest length lies outside the prefix's own length and the family's bits.
+    /// The maximum length is shorter than the prefix or longer than an address of its family.
     #[error("max {longest} does not fit {prefix}; expected {} to {}", prefix.len(), family_bits(prefix))]
     Longest {
         /// The grant's prefix.

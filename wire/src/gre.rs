@@ -55,7 +55,7 @@ pub enum GreError {
     /// The checksum is wrong.
     #[error("GRE checksum is wrong")]
     Checksum,
-    /// The key is missing, surplus or another one.
+    /// The key is missing, unexpected or wrong.
     #[error("GRE key is missing, surplus or wrong")]
     Key,
     /// The payload is neither IPv4 nor IPv6, or its version nibble contradicts the ether type.
@@ -82,8 +82,8 @@ impl GreHeader {
         4 + 4 * (usize::from(self.checksum) + usize::from(self.key.is_some()) + usize::from(self.sequence.is_some()))
     }
 
-    /// Parses a GRE packet (what follows the outer IP header), verifies its checksum where present, and returns the
-    /// header and the payload. The kernel has verified what it joined.
+    /// Parses a GRE packet (everything after the outer IP header), verifies its checksum if present, and returns the
+    /// header and the payload. Packets that the kernel coalesced have already been verified by it.
     ///
     /// # Errors
     /// When the header is cut off, has a refused bit or version, or its checksum is wrong.
@@ -92,7 +92,8 @@ impl GreHeader {
         Self::parse_unless(packet, |payload| checksum::sum(packet) != 0xffff && !is_coalesced(payload))
     }
 
-    /// As [`Self::parse`], for a packet that the kernel is known to have joined. Its checksum is that of the first, and is not verified.
+    /// Like [`Self::parse`], for a packet that the kernel is known to have coalesced. Its checksum is that of the first
+    /// segment and is not verified.
     ///
     /// # Errors
     /// When the header is cut off, or has a refused bit or version.
@@ -141,8 +142,8 @@ impl GreHeader {
         Ok((header, payload))
     }
 
-    /// Writes the header in front of a payload that already stands in `packet` behind [`Self::buffer_len`] bytes, and
-    /// the checksum over both where asked for. Returns the header length, or `None` when `packet` is shorter than it.
+    /// Writes the header in front of a payload that is already in `packet` at offset [`Self::buffer_len`], with a
+    /// checksum over both if requested. Returns the header length, or `None` if `packet` is shorter than that.
     pub fn emit(&self, packet: &mut [u8]) -> Option<usize> {
         let len = self.buffer_len();
         let header = packet.get_mut(..len)?;
@@ -162,7 +163,7 @@ impl GreHeader {
         Some(len)
     }
 
-    /// Checks the key against the one configured: a missing, surplus or different key is refused.
+    /// Checks the key against the configured one. A missing, unexpected or different key is refused.
     ///
     /// # Errors
     /// When the two are not equal.
@@ -181,8 +182,8 @@ impl GreHeader {
     }
 }
 
-/// Whether the kernel joined the payload from several packets: it verified each, and left the GRE checksum of the first
-/// (`gre_gro_complete`).
+/// Whether the kernel coalesced the payload from several packets. It verifies each and leaves the first one's GRE
+/// checksum in place (`gre_gro_complete`).
 #[cold]
 fn is_coalesced(payload: &[u8]) -> bool {
     Headers::parse(payload).is_ok_and(|headers| joined_by_kernel(payload, &headers))
@@ -198,7 +199,7 @@ pub struct ReceiveSequence {
 impl ReceiveSequence {
     /// Accepts a sequence number that is ahead of the newest by less than 2³¹, or the first one.
     ///
-    /// A jump back by more than `RESTART_GAP` is taken as a restarted sender, which RFC 2890 tells to begin at 0.
+    /// A jump back by more than `RESTART_GAP` is treated as a sender restart, since RFC 2890 has senders start at 0.
     pub fn accept(&mut self, sequence: u32) -> bool {
         let fresh = match self.newest {
             None => true,

@@ -53,7 +53,7 @@ impl<'de> Deserialize<'de> for HostId {
     }
 }
 
-/// The place of a peer in one packet-path snapshot.
+/// The index of a peer in one packet-path snapshot.
 ///
 /// Stable for the life of a peer inside one daemon run; never sent over the network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

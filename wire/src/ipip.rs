@@ -24,7 +24,7 @@ pub struct Outer {
     pub tos: u8,
     /// Time to live or hop limit.
     pub ttl: u8,
-    /// Bytes behind the outer header.
+    /// The number of bytes after the outer header.
     pub payload_len: u16,
 }
 
@@ -50,12 +50,12 @@ pub enum IpipError {
     /// A length field contradicts the received bytes.
     #[error("outer IP length field says {claimed} bytes, {available} available")]
     Length {
-        /// What the length field amounts to.
+        /// The length that the field claims.
         claimed: usize,
         /// Bytes there are.
         available: usize,
     },
-    /// The outer packet is a fragment; reassembly is the kernel's work, before we see it.
+    /// The outer packet is a fragment. The kernel should have reassembled it before we saw it.
     #[error("outer packet is a fragment")]
     Fragment,
     /// The outer protocol number carries no IP packet.
@@ -104,7 +104,7 @@ pub fn check_inner(outer_protocol: u8, inner: &[u8]) -> Result<(), IpipError> {
 impl Outer {
     /// Parses the outer IPv4 header that a raw IPv4 socket delivers, and returns it with the payload behind it.
     ///
-    /// Options are skipped; bytes behind the total length are left out.
+    /// Options are skipped, and bytes beyond the total length are ignored.
     ///
     /// # Errors
     /// When the header is cut off, not IPv4, contradicts the length received, or belongs to a fragment.

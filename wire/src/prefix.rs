@@ -28,7 +28,7 @@ pub enum PrefixError {
         /// 32 for IPv4, 128 for IPv6.
         max: u8,
     },
-    /// Bits behind the prefix length are set.
+    /// Bits beyond the prefix length are set.
     #[error("host bits are set in {addr}/{len}; the network is {network}/{len}")]
     HostBits {
         /// The address given.
@@ -115,14 +115,14 @@ impl Prefix {
         self.covers(other) || other.covers(self)
     }
 
-    /// Whether it is a default route, in whole or in the usual parts (`0.0.0.0/1`, `2000::/3`).
+    /// Whether it is a default route, or one of the usual parts of one (`0.0.0.0/1`, `2000::/3`).
     #[must_use]
     pub fn is_default_route(&self) -> bool {
         self.len <= if self.is_ipv4() { 1 } else { 3 }
     }
 
-    /// Whether it lies in a range that nobody can own: this-network, loopback, link-local, multicast, broadcast and what IPv6 has of
-    /// them. A default route does not.
+    /// Whether it lies in a range that nobody can own: this-network, loopback, link-local, multicast, broadcast, or
+    /// their IPv6 equivalents. False for a default route.
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         const RESERVED: [(IpAddr, u8); 8] = [

@@ -16,7 +16,7 @@ pub enum Sums {
     Pseudo,
 }
 
-/// The new ends of a packet; `None` leaves one as it is. Ports count for TCP and UDP only.
+/// A packet's new source and destination; `None` leaves one unchanged. Ports apply to TCP and UDP only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ends {
     /// Source address and port.
@@ -32,10 +32,10 @@ impl Ends {
     }
 }
 
-/// Gives a packet other ends. `headers` must come from this packet, and describes it no longer afterwards. False, and
-/// nothing changed, when the family differs.
+/// Rewrites a packet's source and destination. `headers` must come from this packet and is stale afterwards. Returns
+/// false and changes nothing if the family differs.
 ///
-/// Of a fragment only the first one holds ports and checksum; later ones get addresses alone.
+/// Only the first fragment holds the ports and checksum, so in later fragments only the addresses are rewritten.
 pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bool {
     if !ends.fit(headers.src) || packet.len() < usize::from(headers.l4_offset) {
         return false;
@@ -85,8 +85,8 @@ pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bo
     true
 }
 
-/// Gives the packet that an ICMP error quotes other ends; the error's own checksum is kept right. False, and nothing
-/// changed, when the family differs.
+/// Rewrites the source and destination of the packet quoted in an ICMP error, and updates the error's own checksum.
+/// Returns false and changes nothing if the family differs.
 pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &Quote, ends: &Ends) -> bool {
     if !ends.fit(quote.src) {
         return false;
@@ -127,7 +127,7 @@ pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &Quote, ends: &E
     true
 }
 
-/// Writes an address; the sums of what stood there and of what stands there now.
+/// Writes an address, and returns the sums of the old and the new bytes.
 fn put_address(packet: &mut [u8], at: usize, address: IpAddr) -> (u16, u16) {
     let (bytes, len) = match address {
         IpAddr::V4(v4) => {
@@ -150,7 +150,7 @@ fn update_word(packet: &mut [u8], field: usize, old: u16, new: u16) {
     }
 }
 
-/// Updates a finished transport checksum. In UDP zero means that there is none, and stays (RFC 768).
+/// Updates a finished transport checksum. In UDP, zero means no checksum and is left alone (RFC 768).
 fn finish_transport(packet: &mut [u8], field: usize, is_udp: bool, old: u16, new: u16) {
     let Some(before) = read_word(packet, field) else { return };
     if is_udp && before == 0 {

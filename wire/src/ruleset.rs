@@ -26,7 +26,7 @@ pub struct Table<'a> {
 /// A chain of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain<'a> {
-    /// Where the kernel calls it, for a base chain of type `filter`.
+    /// The hook that it is attached to, for a base chain of type `filter`.
     pub hook: Option<&'a str>,
     /// Whether its policy is `drop`.
     pub policy_drops: bool,
@@ -43,7 +43,7 @@ impl Chain<'_> {
 }
 
 impl<'a> Table<'a> {
-    /// Says whether IPv4 packets, or else IPv6 packets, pass this table.
+    /// Says whether packets of the given family (IPv4 or IPv6) pass through this table.
     #[must_use]
     pub fn sees(&self, ipv4: bool) -> bool {
         self.family == "inet" || self.family == if ipv4 { "ip" } else { "ip6" }
@@ -60,7 +60,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Says whether the words of a rule drop or reject a packet without asking anything about it.
+/// Says whether a rule drops or rejects packets unconditionally.
 #[must_use]
 pub fn only_drops(words: &[&str]) -> bool {
     match words {
@@ -113,7 +113,7 @@ pub fn tables(listing: &str) -> Vec<Table<'_>> {
     tables
 }
 
-/// The words of a line. Text in quotes is one word, and so is a brace right behind a value.
+/// Splits a line into words. Quoted text is one word, and so is a brace directly after a value.
 fn words(line: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for (at, part) in line.split('"').enumerate() {

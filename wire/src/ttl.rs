@@ -3,10 +3,10 @@
 use crate::checksum;
 use crate::packet::Headers;
 
-/// Decrements the time to live or hop limit in place, with the IPv4 header checksum (RFC 1141, RFC 1624).
+/// Decrements the time to live or hop limit in place and updates the IPv4 header checksum (RFC 1141, RFC 1624).
 ///
-/// Returns false and changes nothing when it is already 0 or 1: the packet has expired (RFC 1812, section 5.3.1).
-/// `headers` must come from this packet and is kept in step.
+/// Returns false and changes nothing if it is already 0 or 1, which means the packet has expired (RFC 1812, section
+/// 5.3.1). `headers` must come from this packet and is updated too.
 #[must_use]
 pub fn decrement(packet: &mut [u8], headers: &mut Headers) -> bool {
     if headers.ttl <= 1 {

@@ -20,9 +20,9 @@ pub const MAX_CERTIFIED_HOST_BODY_BYTES: usize = 446;
 pub const MAX_SOFTWARE_BYTES: usize = 32;
 /// The most endpoints of one host.
 pub const MAX_ENDPOINTS: usize = 8;
-/// The most own prefixes of one host.
+/// The maximum number of prefixes that a host has as its own.
 pub const MAX_HOST_PREFIXES: usize = 16;
-/// The most routes in one ROUTES record: what fits the body with IPv6 prefixes.
+/// The maximum number of routes in one ROUTES record: as many IPv6 prefixes as fit in the body.
 pub const MAX_ROUTES_PER_RECORD: usize = 46;
 /// Feature bit: the host answers clock requests.
 pub const FEATURE_CLOCK: u64 = 1;
@@ -32,7 +32,7 @@ pub const FEATURE_PATHS: u64 = 2;
 pub const FEATURE_NAT: u64 = 4;
 /// Feature bit: the host answers trace requests.
 pub const FEATURE_TRACE: u64 = 16;
-/// Feature bit: the host reads definitions of services with copies among them.
+/// Feature bit: the host can read service definitions that include copies.
 pub const FEATURE_COPIES: u64 = 32;
 /// Feature bit: the host reads definitions of services that keep the connections of failed instances.
 pub const FEATURE_ON_FAIL: u64 = 64;
@@ -42,13 +42,13 @@ pub const FEATURE_ON_FAIL: u64 = 64;
 pub struct HostBody {
     /// The host's name, 1 to 63 printable ASCII characters without spaces.
     pub name: String,
-    /// Grows with every start of the daemon.
+    /// Increases with every start of the daemon.
     pub boot_epoch: u64,
     /// The X25519 key that seals gossip in this run.
     pub box_key: [u8; 32],
     /// The X25519 WireGuard key of this run.
     pub wireguard_key: [u8; 32],
-    /// The encapsulation the host asks for; the stronger of the two ends' wishes is used.
+    /// The encapsulation that the host requests. The stronger of the two ends' requests is used.
     pub encapsulation: Encapsulation,
     /// The fixed MTU of its TUN device.
     pub mtu: Mtu,
@@ -62,14 +62,14 @@ pub struct HostBody {
     pub endpoints: Vec<SocketAddr>,
     /// Its own prefixes, ascending.
     pub prefixes: Vec<Prefix>,
-    /// What stands behind them, kept as it is: two bytes say which hold the host's own addresses (see [`Self::own_first`]),
-    /// and newer versions may add more.
+    /// Trailing bytes, preserved as they are. Two of them say which prefixes hold the host's own addresses (see
+    /// [`Self::own_first`]), and newer versions may add more.
     pub extension: Vec<u8>,
 }
 
 impl HostBody {
-    /// The body's bytes; prefixes are sorted and made unique first. Where the first of a family was not the lowest, the body
-    /// says so, unless it has an extension already.
+    /// Encodes the body, after sorting and deduplicating the prefixes. If a family's first prefix was not its lowest,
+    /// the body records which one it was, unless it already has an extension.
     ///
     /// # Errors
     /// When a limit is exceeded or the name is not valid.
@@ -162,7 +162,8 @@ impl HostBody {
         })
     }
 
-    /// The same with the prefix that holds the host's own address first in each family, as in the host's configuration.
+    /// Reorders the prefixes so that the one holding the host's own address comes first in each family, as in the
+    /// host's configuration.
     #[must_use]
     pub fn own_first(mut self) -> Self {
         let marks = self.extension.first_chunk().map_or(0, |marks| u16::from_be_bytes(*marks));
@@ -174,7 +175,7 @@ impl HostBody {
     }
 }
 
-/// Marks those of the ascending prefixes that hold the host's own addresses, the first written of each family; no bytes where
+/// Encodes which of the sorted prefixes hold the host's own addresses: the first configured in each family. Empty if
 /// they are the lowest.
 fn mark_own(written: &[Prefix], ascending: &[Prefix]) -> Vec<u8> {
     let first = |of: &[Prefix], ipv4: bool| of.iter().find(|prefix| prefix.is_ipv4() == ipv4).copied();
@@ -186,12 +187,12 @@ fn mark_own(written: &[Prefix], ascending: &[Prefix]) -> Vec<u8> {
     own.fold(0_u16, |marks, (place, _)| marks | (1 << place)).to_be_bytes().to_vec()
 }
 
-/// One prefix a host announces beside its own.
+/// A prefix that a host announces in addition to its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RouteAnnouncement {
     /// The prefix behind the host.
     pub prefix: Prefix,
-    /// The host's own preference, lower is better; shown, and never decides between owners.
+    /// The host's own preference; lower is better. It is for display only and never decides between owners.
     pub metric: u32,
 }
 
@@ -205,7 +206,7 @@ pub struct RoutesBody {
 }
 
 impl RoutesBody {
-    /// The body's bytes; routes are sorted by prefix, the first of equal prefixes counts.
+    /// Encodes the body. Routes are sorted by prefix, and the first of any duplicates wins.
     ///
     /// # Errors
     /// When a limit is exceeded.

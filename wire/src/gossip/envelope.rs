@@ -9,7 +9,7 @@ use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
 pub use crate::datagram::{AEAD_TAG_BYTES, JOIN_HEADER_BYTES, MAX_SENT_BYTES};
 use crate::gossip::record::Record;
 
-/// The envelope format written today.
+/// The current envelope format version.
 pub const ENVELOPE_VERSION: u8 = 1;
 /// First byte of a sealed pairwise datagram.
 pub const SEALED: u8 = 0x20;
@@ -28,19 +28,19 @@ pub const PADDING_BYTES: usize = 16;
 /// The largest message that fits a sealed datagram of [`MAX_SENT_BYTES`].
 pub const MAX_MESSAGE_BYTES: usize =
     (MAX_SENT_BYTES - SEALED_HEADER_BYTES - AEAD_TAG_BYTES) / PADDING_BYTES * PADDING_BYTES - CONTENT_HEADER_BYTES;
-/// Bytes in clear before a sealed datagram's ciphertext.
+/// Cleartext bytes before a sealed datagram's ciphertext.
 pub const SEALED_HEADER_BYTES: usize = 2 + 8 + 24;
 /// Bytes before the message inside a sealed datagram: boot epoch, sequence, length.
 pub const CONTENT_HEADER_BYTES: usize = 8 + 8 + 2;
 
-/// A datagram cut at its layout, before anything is authenticated.
+/// A datagram split into its fields, before anything is authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Envelope<'a> {
     /// A sealed pairwise datagram.
     Sealed {
         /// Everything before the ciphertext; authenticated with it.
         header: &'a [u8],
-        /// Names the pair and direction to the receiver, and nothing to others.
+        /// Identifies the pair and direction to the receiver, and reveals nothing to anyone else.
         tag: [u8; 8],
         /// Random, 192 bits.
         nonce: [u8; 24],
@@ -62,7 +62,7 @@ pub enum Envelope<'a> {
     IntroduceAck {
         /// Everything before the ciphertext.
         header: &'a [u8],
-        /// Names the INTRODUCE that is answered.
+        /// Identifies the INTRODUCE being answered.
         tag: [u8; 8],
         /// The answering host's box key.
         box_key: [u8; 32],
@@ -77,7 +77,7 @@ pub enum Envelope<'a> {
         header: &'a [u8],
         /// The joiner's fresh X25519 key.
         ephemeral: [u8; 32],
-        /// Names the token.
+        /// The token's id.
         token: [u8; 8],
         /// Random, 192 bits.
         nonce: [u8; 24],
@@ -88,7 +88,7 @@ pub enum Envelope<'a> {
     JoinAck {
         /// Everything before the ciphertext.
         header: &'a [u8],
-        /// Names the JOIN that is answered.
+        /// Identifies the JOIN being answered.
         tag: [u8; 8],
         /// Random, 192 bits.
         nonce: [u8; 24],
@@ -98,7 +98,7 @@ pub enum Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// Cuts a datagram.
+    /// Splits a datagram into its fields.
     ///
     /// # Errors
     /// When it is too short, too long, or of an unknown kind or version.
@@ -148,31 +148,31 @@ impl<'a> Envelope<'a> {
     }
 }
 
-/// The clear part of a sealed datagram.
+/// The cleartext header of a sealed datagram.
 #[must_use]
 pub fn sealed_header(tag: &[u8; 8], nonce: &[u8; 24]) -> Vec<u8> {
     [&[SEALED, ENVELOPE_VERSION][..], tag, nonce].concat()
 }
 
-/// The clear part of a first contact.
+/// The cleartext header of a first contact.
 #[must_use]
 pub fn introduce_header(ephemeral: &[u8; 32], nonce: &[u8; 24]) -> Vec<u8> {
     [&[INTRODUCE, ENVELOPE_VERSION][..], ephemeral, nonce].concat()
 }
 
-/// The clear part of the answer to a first contact.
+/// The cleartext header of the answer to a first contact.
 #[must_use]
 pub fn introduce_ack_header(tag: &[u8; 8], box_key: &[u8; 32], nonce: &[u8; 24]) -> Vec<u8> {
     [&[INTRODUCE_ACK, ENVELOPE_VERSION][..], tag, box_key, nonce].concat()
 }
 
-/// The clear part of a request to become a member.
+/// The cleartext header of a request to become a member.
 #[must_use]
 pub fn join_header(ephemeral: &[u8; 32], token: &[u8; 8], nonce: &[u8; 24]) -> Vec<u8> {
     [&[JOIN, ENVELOPE_VERSION][..], ephemeral, token, nonce].concat()
 }
 
-/// The clear part of the answer to a request to become a member.
+/// The cleartext header of the answer to a request to become a member.
 #[must_use]
 pub fn join_ack_header(tag: &[u8; 8], nonce: &[u8; 24]) -> Vec<u8> {
     [&[JOIN_ACK, ENVELOPE_VERSION][..], tag, nonce].concat()
@@ -231,13 +231,13 @@ pub struct IntroduceContent {
     pub identity: [u8; 32],
     /// The sender's boot epoch.
     pub boot_epoch: u64,
-    /// Grows with every INTRODUCE of this run.
+    /// Increases with every INTRODUCE of this run.
     pub counter: u64,
     /// Random; echoed by the answer.
     pub nonce: u64,
     /// The sender's HOST record.
     pub record: Record,
-    /// The sender's CERTIFICATE record, where an authority vouches for it.
+    /// The sender's CERTIFICATE record, if an authority vouches for it.
     pub certificate: Option<Record>,
     /// Ed25519 by the identity over domain tag, cluster id, recipient, ephemeral key and the fields above.
     pub signature: [u8; 64],

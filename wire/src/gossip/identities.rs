@@ -12,11 +12,11 @@ use crate::gossip::body::BodyError;
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::policy::{MAX_NAME_BYTES, is_label};
 
-/// The body format written today.
+/// The current body format version.
 const VERSION: u8 = 1;
 /// The most labels of one container.
 pub const MAX_LABELS: usize = 16;
-/// The most bytes of one container's labels: keys, values, and two for each.
+/// The maximum size of one container's labels: keys and values, plus two bytes per label.
 pub const MAX_LABELS_BYTES: usize = 512;
 /// The most IDENTITIES records of one host: about 700 containers with labels of their own and an address of each family.
 pub const MAX_IDENTITY_SHARDS: usize = 32;
@@ -34,7 +34,7 @@ pub type Identities = BTreeMap<IpAddr, Labels>;
 /// Why labels are not acceptable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    /// A key or value has other characters, or too many.
+    /// A key or value is too long or contains invalid characters.
     #[error(
         "`{0}` is no label: key and value have letters, digits, `.`, `_`, `-` and `/`, begin with a letter or digit, and \
          have at most 63 characters each"
@@ -43,7 +43,7 @@ pub enum LabelError {
     /// There are too many.
     #[error("{0} labels; an endpoint has at most {MAX_LABELS}")]
     TooMany(usize),
-    /// They are too long together.
+    /// Their combined size is too large.
     #[error("the labels take {0} bytes; an endpoint has room for {MAX_LABELS_BYTES}")]
     TooLong(usize),
 }
@@ -51,7 +51,7 @@ pub enum LabelError {
 /// Checks the labels of one container.
 ///
 /// # Errors
-/// When a word is not acceptable, or they are too many or too long.
+/// When a key or value is invalid, or the labels are too many or too long.
 pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
     for (key, value) in labels {
         if !is_label(key) || !is_label(value) {
@@ -72,10 +72,10 @@ fn labels_len(labels: &Labels) -> usize {
     labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum()
 }
 
-/// One piece of the identities of a host.
+/// One piece of a host's container labels.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IdentitiesBody {
-    /// The addresses with the same labels, ascending, by their labels.
+    /// Addresses grouped by their labels, in ascending order.
     groups: BTreeMap<Labels, BTreeSet<IpAddr>>,
 }
 
@@ -85,12 +85,12 @@ impl IdentitiesBody {
         self.groups.iter().flat_map(|(labels, addresses)| addresses.iter().map(move |address| (*address, labels)))
     }
 
-    /// The addresses with the same labels, by their labels.
+    /// Addresses grouped by their labels.
     pub fn groups(&self) -> impl Iterator<Item = (&Labels, &BTreeSet<IpAddr>)> {
         self.groups.iter()
     }
 
-    /// Whether nothing is in this piece.
+    /// Whether this piece is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
@@ -200,8 +200,8 @@ fn address_len(address: &IpAddr) -> usize {
     if address.is_ipv4() { 5 } else { 17 }
 }
 
-/// Cuts the identities of a host into pieces. What stays as it was stays in its piece, so that a change touches few records.
-/// Addresses beyond the room of [`MAX_IDENTITY_SHARDS`] are left out; how many.
+/// Splits a host's container labels into pieces. Unchanged entries stay in their piece, so a change affects few
+/// records. Also returns how many addresses were left out because they did not fit in [`MAX_IDENTITY_SHARDS`] pieces.
 #[must_use]
 pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> (Vec<IdentitiesBody>, usize) {
     let mut left: BTreeMap<IpAddr, &Labels> = wanted.iter().map(|(address, labels)| (*address, labels)).collect();

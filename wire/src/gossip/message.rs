@@ -18,7 +18,7 @@ pub const MAX_WANTED: usize = 50;
 /// The most route verdicts in one message.
 pub const MAX_VERDICTS: usize = 50;
 
-/// What the sender thinks of carrying packets to the receiver without encryption.
+/// Whether the sender is willing to carry packets to the receiver unencrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PlainStatus {
     /// Not asked for, or not checked yet.
@@ -32,7 +32,7 @@ pub enum PlainStatus {
     Refused,
 }
 
-/// What one host made of one announced prefix.
+/// One host's verdict on one announced prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RouteVerdict {
     /// In use.
@@ -47,9 +47,9 @@ pub enum RouteVerdict {
     LocalConfiguration,
     /// Loopback, link-local, multicast or another range that is never routed.
     Reserved,
-    /// The announcer has more prefixes than are counted.
+    /// The announcer has exceeded its prefix limit.
     TooMany,
-    /// The announcer's certificate is out of its time, and the prefix is new.
+    /// The prefix is new, and the announcer's certificate is outside its validity period.
     Expired,
 }
 
@@ -76,7 +76,7 @@ pub enum Message {
     },
     /// Answers a probe.
     Ack {
-        /// The probe's.
+        /// The probe's nonce.
         nonce: u64,
         /// See [`PlainStatus`].
         plain: PlainStatus,
@@ -92,7 +92,7 @@ pub enum Message {
     },
     /// Reports that `target` answered.
     IndirectAck {
-        /// The request's.
+        /// The request's nonce.
         nonce: u64,
         /// The host that answered.
         target: HostId,
@@ -103,9 +103,9 @@ pub enum Message {
     Versions {
         /// Below [`DIGEST_BUCKETS`].
         bucket: u8,
-        /// The range begins behind this key; `None`: at the start.
+        /// The range starts after this key; `None` means from the beginning.
         after: Option<RecordKey>,
-        /// The range ends with this key; `None`: at the end.
+        /// The range ends with this key; `None` means to the end.
         through: Option<RecordKey>,
         /// Ascending by key.
         entries: Vec<VersionEntry>,
@@ -121,14 +121,14 @@ pub enum Message {
     },
     /// The sender is stopping.
     Leave,
-    /// Asks what the receiver made of the sender's announced prefixes.
+    /// Asks for the receiver's verdicts on the sender's announced prefixes.
     VerdictRequest {
         /// The newest version of a HOST, ROUTES, NETWORKS or CERTIFICATE record that the sender has published.
         version: u64,
     },
     /// Answers a verdict request.
     Verdicts {
-        /// The newest version of such a record that the sender knows of the receiver.
+        /// The newest version of such a record that the sender has from the receiver.
         version: u64,
         /// Ascending by prefix.
         entries: Vec<(Prefix, RouteVerdict)>,
@@ -140,19 +140,19 @@ pub enum Message {
     },
     /// Answers a clock request.
     Clock {
-        /// The request's.
+        /// The request's nonce.
         nonce: u64,
         /// Milliseconds since 1970, by the wall clock of the answering host.
         unix_ms: u64,
     },
-    /// Asks an issuer for a new certificate in the place of the one the sender has.
+    /// Asks an issuer for a new certificate to replace the sender's current one.
     CertificateRequest {
         /// Random; echoed by the answer.
         nonce: u64,
     },
     /// Carries a renewed certificate.
     Certificate {
-        /// The request's.
+        /// The request's nonce.
         nonce: u64,
         /// The receiver's new certificate.
         certificate: Box<SignedCertificate>,
@@ -163,9 +163,9 @@ pub enum Message {
         /// Random; echoed by the answer.
         nonce: u64,
     },
-    /// Answers a path probe, to where it came from, and moves nothing either.
+    /// Answers a path probe at the address it came from. It does not change the path either.
     PathAck {
-        /// The path probe's.
+        /// The path probe's nonce.
         nonce: u64,
         /// The source address the path probe came from, as seen by the answering host.
         observed: Option<SocketAddr>,
@@ -179,9 +179,9 @@ pub enum Message {
     },
     /// Answers a trace request.
     Trace {
-        /// The request's.
+        /// The request's nonce.
         nonce: u64,
-        /// What would become of the packet.
+        /// What would happen to the packet.
         answer: TraceAnswer,
     },
     /// Asks an issuer to change a member's grants; the reissued certificate is the answer. Sent only to hosts with an ISSUER record.

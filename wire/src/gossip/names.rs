@@ -12,9 +12,9 @@ use crate::gossip::body::BodyError;
 use crate::gossip::pieces::{self, Room};
 use crate::gossip::record::MAX_BODY_BYTES;
 
-/// The body format written today.
+/// The current body format version.
 const VERSION: u8 = 1;
-/// The most addresses of one name in one record. A name with more stands in several.
+/// The maximum number of addresses per name in one record. A name with more is spread over several records.
 pub const MAX_NAME_ADDRESSES: usize = 8;
 /// The most NAMES records of one host: about 450 names with an address of each family.
 pub const MAX_NAME_SHARDS: usize = 16;
@@ -24,7 +24,7 @@ const MAX_NAMES: usize = 200;
 /// Names of containers with their addresses, the addresses ascending.
 pub type ContainerNames = BTreeMap<String, Vec<IpAddr>>;
 
-/// One piece of the names of a host.
+/// One piece of a host's container names.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NamesBody {
     /// The names in this piece.
@@ -84,7 +84,7 @@ fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
     2 + name.len() + addresses.iter().map(address).sum::<usize>()
 }
 
-/// Cuts the names of a host into pieces. Names beyond the room of [`MAX_NAME_SHARDS`] are left out.
+/// Splits a host's container names into pieces. Names that do not fit in [`MAX_NAME_SHARDS`] pieces are left out.
 #[must_use]
 pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> {
     let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: MAX_NAME_SHARDS };

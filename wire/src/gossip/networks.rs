@@ -13,7 +13,7 @@ use crate::gossip::body::{BODY_VERSION, BodyError, MAX_NAME_BYTES};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::policy::is_name;
 
-/// The network that every endpoint without another one is in; it is never announced.
+/// The network of every endpoint that is not assigned to another. It is never announced.
 pub const DEFAULT_NETWORK: &str = "default";
 /// The most NETWORKS records of one host: the store keeps 256 records of an owner, and policy may take 32.
 pub const MAX_NETWORK_SHARDS: usize = 8;
@@ -49,15 +49,15 @@ impl NetworkMode {
     }
 }
 
-/// What a network is to be.
+/// The options of a network.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct NetworkOptions {
-    /// When it was made where it was made first, Unix seconds; others keep the value.
+    /// When the network was first created, in Unix seconds. Other hosts keep this value.
     pub created_unix: u64,
     /// How its containers are linked.
     #[serde(default)]
     pub mode: NetworkMode,
-    /// Whether there is no way to the outside.
+    /// Whether the network is cut off from the outside.
     #[serde(default)]
     pub internal: bool,
     /// Its blocks lie inside these prefixes, ascending; empty: anywhere.
@@ -66,7 +66,7 @@ pub struct NetworkOptions {
 }
 
 impl NetworkOptions {
-    /// Whether two say the same, whenever they were made.
+    /// Whether two sets of options are equal, ignoring their creation time.
     #[must_use]
     pub fn agrees_with(&self, other: &Self) -> bool {
         (self.mode, self.internal, &self.pool) == (other.mode, other.internal, &other.pool)
@@ -76,9 +76,9 @@ impl NetworkOptions {
 /// One network as one host announces it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NetworkEntry {
-    /// What it is to be.
+    /// The network's options.
     pub options: NetworkOptions,
-    /// The parts of the host's own prefixes that it has, ascending.
+    /// The network's blocks within the host's own prefixes, ascending.
     #[serde(default)]
     pub blocks: Vec<Prefix>,
 }
@@ -92,17 +92,17 @@ pub struct NetworksBody {
     pub extension: Vec<u8>,
 }
 
-/// Whether a text may name a network that somebody makes.
+/// Whether a string is a valid name for a user-created network.
 #[must_use]
 pub fn is_network_name(text: &str) -> bool {
     is_name(text) && text != DEFAULT_NETWORK
 }
 
 impl NetworksBody {
-    /// The bodies of all records that announce these networks, one for each shard from 0 on.
+    /// The bodies of all records that announce these networks, one per shard, starting at shard 0.
     ///
     /// # Errors
-    /// When there are too many, or one would not decode again.
+    /// When there are too many networks, or one would fail to decode.
     pub fn pack(networks: &BTreeMap<String, NetworkEntry>) -> Result<Vec<Vec<u8>>, BodyError> {
         let too_many = |bytes: usize| BodyError::TooLarge { bytes, max: MAX_BODY_BYTES * MAX_NETWORK_SHARDS };
         let mut bodies: Vec<(Vec<u8>, usize)> = Vec::new();
@@ -190,7 +190,7 @@ fn entry(name: &str, network: &NetworkEntry) -> Vec<u8> {
     out
 }
 
-/// A list of prefixes, ascending and apart from each other.
+/// Reads a list of ascending, non-overlapping prefixes.
 fn prefixes(reader: &mut Reader<'_>, field: &'static str, max: usize) -> Result<Vec<Prefix>, DecodeError> {
     let mut found: Vec<Prefix> = Vec::new();
     for _ in 0..reader.count(field, max)? {

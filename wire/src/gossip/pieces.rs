@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// How much fits.
+/// The capacity limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
     /// Bytes of entries in one piece.
@@ -13,9 +13,9 @@ pub struct Room {
     pub pieces: usize,
 }
 
-/// Spreads entries over pieces. An entry stays in its piece, also when it changed, as long as there is room: pieces travel by
-/// themselves, and one that moves stands in none for a moment. Says how many entries there was no room for: the last ones by key
-/// among those that are new or have grown.
+/// Distributes entries over pieces. An entry stays in its piece as long as there is room, even if it changed: pieces
+/// spread independently, so an entry that moves is briefly in neither. Returns how many entries did not fit; these are
+/// the last by key among those that are new or have grown.
 #[must_use]
 pub fn place<K: Ord + Clone, V: Eq + Clone>(
     previous: impl Iterator<Item = BTreeMap<K, V>>,

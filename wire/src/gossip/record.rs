@@ -5,13 +5,13 @@
 use crate::HostId;
 use crate::codec::{DecodeError, Reader};
 
-/// The record format written today.
+/// The current record format version.
 pub const RECORD_VERSION: u8 = 1;
 /// The largest body, so that every record fits one datagram; more data means more shards.
 pub const MAX_BODY_BYTES: usize = 1024;
-/// What the owner's signature covers begins with this text.
+/// The domain tag at the start of the bytes that the owner signs.
 pub const RECORD_DOMAIN: &[u8] = b"overlay gossip record v1\0";
-/// Bytes of a record beside its body.
+/// The size of a record without its body, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = 1 + 16 + 2 + 2 + 8 + 2 + 64;
 
 /// What a record describes.
@@ -29,7 +29,7 @@ impl RecordKind {
     pub const AUTHORITY: Self = Self(4);
     /// Pieces of the cluster's policy text.
     pub const POLICY: Self = Self(5);
-    /// What the host made of the cluster's policy.
+    /// The status of the cluster's policy on the host.
     pub const POLICY_STATUS: Self = Self(6);
     /// The networks the host takes part in, and its blocks of them.
     pub const NETWORKS: Self = Self(7);
@@ -39,30 +39,30 @@ impl RecordKind {
     pub const IDENTITIES: Self = Self(9);
     /// Instances of services on the host.
     pub const SERVICES: Self = Self(10);
-    /// What the host says services are, and where it is itself.
+    /// The host's service definitions and its location.
     pub const DEFINITIONS: Self = Self(11);
-    /// What the host may still give away as an issuer. The version is that of its ledger.
+    /// What the host can still allocate as an issuer. The record's version is that of its ledger.
     pub const ISSUER: Self = Self(12);
-    /// Another member's certificate, which the owner reissued with other grants or rights. It counts whether or not that member
-    /// publishes it.
+    /// Another member's certificate, which the owner reissued with different grants or rights. It applies whether or
+    /// not that member publishes it.
     pub const REISSUED: Self = Self(13);
 }
 
-/// The name of a record; versions of one key replace each other.
+/// Identifies a record. Versions with the same key replace each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RecordKey {
     /// The host that signed it.
     pub owner: HostId,
     /// What it describes.
     pub kind: RecordKind,
-    /// Which part, where one record does not hold all.
+    /// The part number, for data that spans several records.
     pub shard: u16,
 }
 
 /// A signed, versioned record. An empty body withdraws what the key said before.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// The name.
+    /// The record's key.
     pub key: RecordKey,
     /// Strictly increasing per key.
     pub version: u64,
@@ -101,7 +101,7 @@ impl Record {
         out.extend_from_slice(&self.signature);
     }
 
-    /// Takes one record.
+    /// Reads one record.
     ///
     /// # Errors
     /// When cut short, of another format version, or with a body beyond the limit.
@@ -140,7 +140,7 @@ impl RecordKey {
         out.extend_from_slice(&self.shard.to_be_bytes());
     }
 
-    /// Takes a key.
+    /// Reads a key.
     ///
     /// # Errors
     /// When cut short.

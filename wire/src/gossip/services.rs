@@ -20,17 +20,17 @@ use crate::gossip::pieces::{self, Room};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::service::{Definition, Instance, OnFail, Span, is_service_name};
 
-/// The body format written today.
+/// The basic body format version.
 const VERSION: u8 = 1;
-/// That of definitions with copies among them.
+/// The format version for definitions that include copies.
 const WITH_COPIES: u8 = 2;
-/// That of definitions some of which say what becomes of the connections of failed instances.
+/// The format version for definitions that say what happens to the connections of failed instances.
 const WITH_ON_FAIL: u8 = 3;
 /// The most SERVICES records of one host: about 2,000 instances.
 pub const MAX_SERVICE_SHARDS: usize = 96;
 /// The most DEFINITIONS records of one host: about 1,500 services.
 pub const MAX_DEFINITION_SHARDS: usize = 64;
-/// Bytes that entries may take: behind the version and their count.
+/// The bytes available for entries, after the version and the count.
 const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
 /// One host's definition of a service, with its time. The newest one is in force.
@@ -38,7 +38,7 @@ const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 pub struct Said {
     /// When it was written, Unix time in milliseconds.
     pub at_ms: u64,
-    /// What the service is; `None`: it was removed.
+    /// The definition; `None` if the service was removed.
     pub definition: Option<Definition>,
 }
 
@@ -67,14 +67,14 @@ pub struct Place {
     pub region: String,
 }
 
-/// What a host says beside its instances: what services are, and where it is itself.
+/// A host's service definitions and its location.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DefinitionsBody {
     /// Where the host is; in the first piece only.
     pub place: Place,
     /// Services by name.
     pub services: BTreeMap<String, Said>,
-    /// Those of them that another host said first: they are kept here too, so that they outlive it.
+    /// The definitions that originated on another host. Copies are kept here so that they outlive that host.
     #[serde(skip)]
     pub copies: BTreeSet<String>,
 }
@@ -126,7 +126,7 @@ impl ServicesBody {
     /// Reads a body.
     ///
     /// # Errors
-    /// When the bytes are not exactly what [`Self::encode`] emits, or an instance cannot be.
+    /// When the bytes are not exactly what [`Self::encode`] emits, or an instance is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let list: Vec<Instance> = decode(VERSION, bytes)?;
         let in_order = list.windows(2).all(|pair| pair[0].id < pair[1].id);
@@ -136,7 +136,7 @@ impl ServicesBody {
         Ok(Self { instances: list.into_iter().map(|instance| (instance.id.clone(), instance)).collect() })
     }
 
-    /// Cuts the instances of a host into pieces, with `previous` what was published before; and how many do not fit.
+    /// Splits a host's instances into pieces, given the `previous` pieces published. Also returns how many did not fit.
     #[must_use]
     pub fn place(previous: Vec<Self>, wanted: &BTreeMap<String, Instance>) -> (Vec<Self>, usize) {
         let room = Room { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: MAX_SERVICE_SHARDS };
@@ -174,7 +174,7 @@ impl DefinitionsBody {
     /// Reads a body.
     ///
     /// # Errors
-    /// When the bytes are not exactly what [`Self::encode`] emits, or a definition cannot be.
+    /// When the bytes are not exactly what [`Self::encode`] emits, or a definition is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (mut body, copies, keeping): (Self, BTreeSet<String>, BTreeSet<String>) = match bytes.first() {
             Some(&WITH_ON_FAIL) => decode(WITH_ON_FAIL, bytes)?,
@@ -202,8 +202,8 @@ impl DefinitionsBody {
         Ok(body)
     }
 
-    /// Cuts what a host says into pieces, with `previous` what was published before; and how many services do not fit. `copies`
-    /// are those that another host said first.
+    /// Splits a host's definitions into pieces, given the `previous` pieces published. Also returns how many services
+    /// did not fit. `copies` lists the definitions that originated on another host.
     #[must_use]
     pub fn place(
         previous: Vec<Self>,
@@ -233,7 +233,7 @@ impl DefinitionsBody {
         (bodies, left_out)
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the body is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.services.is_empty() && self.place == Place::default()
@@ -243,14 +243,14 @@ impl DefinitionsBody {
 /// How far ahead of this host's clock the time of a definition may be.
 pub const MAX_SKEW: Span = Span::from_secs(60);
 
-/// How long until a definition from a clock further ahead takes effect; zero: at once.
+/// How long until a definition dated too far in the future takes effect; zero means immediately.
 #[must_use]
 pub fn counts_in(at_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(at_ms.saturating_sub(now_ms.saturating_add(MAX_SKEW.as_millis().into())))
 }
 
-/// The time for a new definition that replaces one of `newest_ms`, which may come from a clock that is ahead. It is never so
-/// late that other hosts would ignore it.
+/// The timestamp for a definition that replaces one dated `newest_ms`, which may come from a fast clock. It is never so
+/// far ahead that other hosts would ignore it.
 #[must_use]
 pub fn said_after(newest_ms: u64, now_ms: u64) -> u64 {
     newest_ms.saturating_add(1).clamp(now_ms, now_ms.saturating_add(MAX_SKEW.as_millis().into()))

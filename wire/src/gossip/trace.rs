@@ -8,10 +8,10 @@ use crate::codec::{DecodeError, Reader, put_ip, put_name};
 pub const MAX_STEPS: usize = 8;
 /// The longest name of a step.
 pub const MAX_STEP_NAME: usize = 16;
-/// The longest text of a step: with all steps at their longest the answer still fits one datagram.
+/// The maximum length of a step's text, chosen so that the longest possible answer still fits in one datagram.
 pub const MAX_STEP_TEXT: usize = 112;
 
-/// A packet that is asked about.
+/// The packet to trace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TracedPacket {
     /// Upper-layer protocol.
@@ -33,17 +33,17 @@ pub struct TracedPacket {
 /// How a step ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TraceOutcome {
-    /// The packet goes on.
+    /// The packet continues.
     Pass,
     /// The filter forbids it.
     Denied,
-    /// Nobody has the destination.
+    /// There is no route to the destination.
     NoRoute,
-    /// The way is down.
+    /// The path is down.
     PathDown,
     /// It is too big.
     TooBig,
-    /// Its source may not be used from there.
+    /// Its source address is not allowed from that sender.
     AntiSpoof,
     /// It is dropped for another reason.
     Dropped,
@@ -60,7 +60,7 @@ pub struct TraceStep {
     pub text: String,
 }
 
-/// The steps of a packet through a host, in order; none: the host does not tell the one who asked.
+/// A packet's steps through a host, in order. Empty if the host declines to tell the requester.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TraceAnswer {
     /// The steps.
@@ -77,7 +77,7 @@ impl TraceOutcome {
 }
 
 impl TraceStep {
-    /// A step with a text that is cut to what fits; what is not printable ASCII becomes `?`.
+    /// Builds a step. The text is truncated to fit, and anything but printable ASCII becomes `?`.
     #[must_use]
     pub fn new(name: &str, outcome: TraceOutcome, text: &str) -> Self {
         let clean = |text: &str, max: usize| -> String {

@@ -101,7 +101,7 @@ pub fn build_time_exceeded(original: &[u8], headers: &Headers, source: IpAddr, o
 
 /// Builds an ICMP or ICMPv6 error from `source` to the sender of `original`, quoting as much of it as allowed.
 ///
-/// Of joined datagrams `original` is the first, while `headers` have the length of all.
+/// For coalesced datagrams, `original` is the first one, while `headers` gives their combined length.
 ///
 /// Returns the length written; 0 when the rules forbid an error, `source` is of the other family, or `out` cannot hold
 /// the error with at least the original's IP header and eight more bytes.
@@ -144,7 +144,7 @@ pub fn build_tcp_reset(headers: &Headers, out: &mut [u8]) -> usize {
     write_reset(src, dst, (seq, ack, flags), out)
 }
 
-/// A reset for an established connection, to the end that waits for the byte `seq`.
+/// Builds a reset for an established connection, addressed to the end that expects byte `seq` next.
 #[must_use]
 pub fn tcp_reset(src: SocketAddr, dst: SocketAddr, seq: u32) -> Vec<u8> {
     let mut packet = vec![0; IPV6_HEADER_LEN + TCP_LEN];
@@ -227,7 +227,7 @@ fn icmp_header(kind: u8, code: u8, word: u32) -> [u8; ICMP_LEN] {
     [kind, code, 0, 0, a, b, c, d]
 }
 
-/// Fills the ICMP checksum and the IP header of a packet whose message stands behind `ip_len` bytes.
+/// Fills in the ICMP checksum and the IP header of a packet whose message starts at offset `ip_len`.
 fn finish_icmp(packet: &mut [u8], ip_len: usize, src: IpAddr, dst: IpAddr, tos: u8) -> usize {
     let message = &mut packet[ip_len..];
     checksum::write_word(message, 2, 0);

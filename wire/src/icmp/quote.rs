@@ -18,7 +18,7 @@ pub struct Quote {
     pub dst: IpAddr,
     /// Its upper-layer protocol.
     pub protocol: u8,
-    /// Its total length, as it claims.
+    /// The total length that its header claims.
     pub total_len: u32,
     /// Where it starts in the packet that carries the error.
     pub offset: u16,
@@ -65,8 +65,8 @@ pub enum QuotedTransport {
 impl Quote {
     /// Reads the quote of an error; `headers` must come from this packet.
     ///
-    /// `None` when the packet is no error, or quotes less than the IP header and eight bytes behind it, or the quote is
-    /// not of the error's own family.
+    /// Returns `None` if the packet is not an error, quotes less than the IP header plus eight bytes, or quotes a
+    /// packet of the other family.
     #[must_use]
     pub fn parse(packet: &[u8], headers: &Headers) -> Option<Self> {
         match headers.transport {

@@ -11,10 +11,10 @@ use crate::membership::certificate::CaId;
 pub const REVOKED_PER_RECORD: usize = 63;
 /// The most retired authorities one authority names.
 pub const MAX_RETIRED: usize = 8;
-/// The shard that speaks of keys.
+/// The shard that holds the statement about keys.
 pub const KEYS_SHARD: u16 = 0;
 
-/// The shard of an issuer's revocation chunk: the slot above, the chunk from 1 below.
+/// The shard of an issuer's revocation chunk: the slot in the high bits, and the chunk number (from 1) in the low bits.
 #[must_use]
 pub fn authority_shard(slot: u8, chunk: u8) -> u16 {
     u16::from(slot) << 8 | u16::from(chunk)
@@ -27,12 +27,12 @@ pub enum AuthorityBody {
     Keys {
         /// Its own Ed25519 key; its hash is the owner of the record.
         key: [u8; 32],
-        /// The authority that will follow it and is trusted beside it from now on.
+        /// Its successor, which is trusted alongside it from now on.
         successor: Option<[u8; 32]>,
-        /// Authorities it has followed and that count no more, ascending.
+        /// Its predecessors that are no longer trusted, ascending.
         retired: Vec<CaId>,
     },
-    /// Hosts that are no members any more, for ever; ascending, 1 to 63.
+    /// Permanently revoked hosts, ascending; 1 to 63 of them.
     Revoked(Vec<HostId>),
 }
 
@@ -116,7 +116,7 @@ impl AuthorityBody {
         Ok(value)
     }
 
-    /// Whether the body may stand in this shard.
+    /// Whether the body is allowed in this shard.
     #[must_use]
     pub fn fits_shard(&self, shard: u16) -> bool {
         match self {

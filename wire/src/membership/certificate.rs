@@ -17,9 +17,9 @@ use crate::id::HostIdError;
 
 /// The largest signed certificate, so that it fits an INTRODUCE beside a HOST record.
 pub const MAX_CERTIFICATE_BYTES: usize = 400;
-/// The certificate format written today.
+/// The current certificate format version.
 pub const CERTIFICATE_VERSION: u8 = 1;
-/// What the authority's signature covers begins with this text.
+/// The domain tag at the start of the bytes that the authority signs.
 pub const CERTIFICATE_DOMAIN: &[u8] = b"overlay certificate v1\0";
 /// The most grants in one certificate.
 pub const MAX_GRANTS: usize = 8;
@@ -36,7 +36,7 @@ pub const MAX_PREFIX_COUNT: u8 = 64;
 pub struct CaId(pub [u8; 16]);
 
 impl CaId {
-    /// The same 16 bytes in the place of a record's owner: authority records belong to the authority itself.
+    /// The same 16 bytes as a record owner: authority records belong to the authority itself.
     #[must_use]
     pub fn as_owner(&self) -> HostId {
         HostId(self.0)
@@ -83,7 +83,7 @@ impl Serial {
     /// The largest counter.
     pub const MAX_COUNTER: u64 = (1 << 48) - 1;
 
-    /// Puts a serial together; a counter above [`Self::MAX_COUNTER`] gives none.
+    /// Builds a serial; `None` if the counter is above [`Self::MAX_COUNTER`].
     #[must_use]
     pub fn new(slot: u16, counter: u64) -> Option<Self> {
         (counter <= Self::MAX_COUNTER).then_some(Self(u64::from(slot) << 48 | counter))
@@ -108,7 +108,7 @@ impl fmt::Display for Serial {
     }
 }
 
-/// What a member may do beside carrying packets; unknown bits are kept and mean nothing.
+/// What a member may do besides carrying packets. Unknown bits are preserved and ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Rights(pub u16);
 
@@ -163,13 +163,14 @@ pub struct Certificate {
     pub name: String,
     /// The number of this certificate.
     pub serial: Serial,
-    /// The number of the member's first certificate, which renewals keep: the lower one wins a conflict between owners.
+    /// The serial of the member's first certificate, preserved by renewals. The lower one wins a conflict between
+    /// owners.
     pub admitted: Serial,
     /// What the member may announce, ascending, at most 8.
     pub grants: Vec<Grant>,
     /// How many prefixes it may claim, 1 to 64.
     pub max_prefixes: u8,
-    /// What selectors of the policy may match.
+    /// The labels that policy selectors can match.
     pub labels: Labels,
     /// What it may do.
     pub rights: Rights,
@@ -239,10 +240,10 @@ impl Certificate {
     }
 }
 
-/// A certificate with its authority's signature; whether the signature is right is not known by the type.
+/// A certificate with its authority's signature. The type does not guarantee that the signature is valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SignedCertificate {
-    /// What is said.
+    /// The signed content.
     pub certificate: Certificate,
     /// Ed25519 by the authority over [`Certificate::signed_bytes`].
     pub signature: [u8; 64],
@@ -313,7 +314,7 @@ pub fn put_grants(out: &mut Vec<u8>, grants: &[Grant]) {
     }
 }
 
-/// Takes ascending grants, at most [`MAX_GRANTS`].
+/// Reads ascending grants, at most [`MAX_GRANTS`].
 ///
 /// # Errors
 /// When too many, out of order, or not valid.
@@ -347,7 +348,7 @@ pub fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     }
 }
 
-/// Takes labels in ascending order of their keys, at most [`MAX_LABELS`].
+/// Reads labels in ascending order of their keys, at most [`MAX_LABELS`].
 ///
 /// # Errors
 /// When too many, out of order, or not valid.
@@ -365,7 +366,7 @@ pub fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
     Ok(labels)
 }
 
-/// The body of a CERTIFICATE record is the signed certificate behind the body format.
+/// The body of a CERTIFICATE record: the body format version, then the signed certificate.
 #[must_use]
 pub fn certificate_body(certificate: &SignedCertificate) -> Vec<u8> {
     let mut out = vec![BODY_VERSION];

@@ -26,7 +26,7 @@ const VERSION: &str = "1";
 /// The longest time that a policy may be on trial, in seconds: a day.
 pub const MAX_TRIAL_SECS: u32 = 86_400;
 
-/// How a revision came to be.
+/// How a revision was created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyMade {
@@ -47,43 +47,43 @@ pub struct PreviousPolicy {
     pub rules: String,
 }
 
-/// Rules that count only for a time unless they are confirmed.
+/// Rules that apply only for a limited time unless they are confirmed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PolicyTrial {
-    /// How long, from when a host has them.
+    /// The length of the trial, from when a host receives the rules.
     pub seconds: u32,
-    /// When they were published, in seconds since 1970, by the clock of the host that did.
+    /// When they were published, in seconds since 1970 by the publisher's clock.
     pub written: u64,
-    /// What is in force again afterwards; absent: no policy for the whole cluster.
+    /// The policy to return to afterwards; `None` means no cluster-wide policy.
     pub previous: Option<PreviousPolicy>,
 }
 
 /// One revision of the cluster's policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PolicyDocument {
-    /// How it came to be.
+    /// How it was created.
     pub made: PolicyMade,
-    /// The rules as they were written; absent: no policy for the whole cluster, so that each host's own counts.
+    /// The rules as written. `None` means no cluster-wide policy, so each host's own applies.
     pub rules: Option<String>,
     /// Whether it is on trial.
     pub trial: Option<PolicyTrial>,
 }
 
-/// Why a text is no policy document.
+/// Why a text is not a valid policy document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DocumentError {
-    /// It has another version.
+    /// It has an unsupported version.
     #[error("it is written in version {0} of the format and this release knows version 1")]
     Version(String),
-    /// A line of the head is not what belongs there.
+    /// A header line is malformed or out of place.
     #[error("its head is damaged: {0}")]
     Head(&'static str),
     /// It is too long for the records.
     #[error("rules, and those before them, have {bytes} bytes together; there is room for {max}")]
     TooLong {
-        /// What it has.
+        /// Its size in bytes.
         bytes: usize,
-        /// What there is room for.
+        /// The limit.
         max: usize,
     },
 }
@@ -92,7 +92,7 @@ impl PolicyDocument {
     /// The text.
     ///
     /// # Errors
-    /// When it is too long for the records, or the trial is.
+    /// When the text is too long for the records, or the trial period is too long.
     pub fn emit(&self) -> Result<String, DocumentError> {
         let mut out = format!("{HEAD}{VERSION}\n");
         let made = match self.made {
@@ -157,7 +157,7 @@ impl PolicyDocument {
     }
 }
 
-/// A number in its one form.
+/// Parses a number in canonical form.
 fn number<T: std::str::FromStr + ToString>(text: &str) -> Option<T> {
     text.parse().ok().filter(|number: &T| number.to_string() == text)
 }

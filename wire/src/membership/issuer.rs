@@ -7,7 +7,7 @@ use crate::Prefix;
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader, put_prefix};
 use crate::membership::certificate::CaId;
 
-/// The most free blocks in one record; those beyond are not told.
+/// The maximum number of free blocks in one record. Any more are left out.
 pub const MAX_FREE_BLOCKS: usize = 48;
 
 /// What an issuer says of itself.
@@ -36,7 +36,7 @@ impl IssuerBody {
         Ok(out)
     }
 
-    /// Reads a body. Bytes that a newer version added behind it are ignored.
+    /// Reads a body. Trailing bytes added by a newer version are ignored.
     ///
     /// # Errors
     /// When the bytes do not begin with what [`Self::encode`] emits.

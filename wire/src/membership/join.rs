@@ -19,12 +19,12 @@ pub const JOIN_CONTENT_BYTES: usize = MAX_SENT_BYTES - JOIN_HEADER_BYTES - AEAD_
 pub const MAX_POOL_PREFIXES: usize = 4;
 /// The most endpoints of an issuer in a token or an answer.
 pub const MAX_ISSUER_ENDPOINTS: usize = 4;
-/// What the joiner's signature covers begins with this text.
+/// The domain tag at the start of the bytes that the joiner signs.
 pub const JOIN_SIGNATURE_DOMAIN: &[u8] = b"overlay join signature v1\0";
-/// The format of contents written today.
+/// The current content format version.
 const JOIN_VERSION: u8 = 1;
 
-/// Names a token; travels in clear in a JOIN.
+/// Identifies a token. It is sent in cleartext in a JOIN.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TokenId(pub [u8; 8]);
 
@@ -68,7 +68,7 @@ impl<'de> Deserialize<'de> for TokenId {
     }
 }
 
-/// What a new host asks.
+/// A new host's request to join.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinContent {
     /// The joiner's Ed25519 identity.
@@ -131,10 +131,10 @@ impl JoinContent {
 /// Why a joiner that knows the token's secret is not admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum JoinRefusal {
-    /// The token's time is over.
+    /// The token has expired.
     #[error("the token has expired")]
     Expired,
-    /// The token was redeemed as often as it may be.
+    /// The token has no uses left.
     #[error("the token is used up")]
     UsedUp,
     /// Another member has the name.
@@ -173,7 +173,7 @@ impl JoinRefusal {
     }
 }
 
-/// What is the same for all members of a cluster.
+/// The settings shared by all members of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterSettings {
     /// The cluster's name.
@@ -184,22 +184,22 @@ pub struct ClusterSettings {
     pub encapsulation: Encapsulation,
     /// The UDP port of the cluster.
     pub listen_port: u16,
-    /// What the policy says where no rule matches.
+    /// What the policy does when no rule matches.
     pub policy_default: DefaultPolicy,
-    /// The MTU of TUN devices where it was set by hand.
+    /// The MTU of TUN devices, if it was set manually.
     pub mtu: Option<u16>,
 }
 
 /// What an admitted host is told.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Admission {
-    /// The authority's Ed25519 key; believed only when its hash is the one in the token.
+    /// The authority's Ed25519 key. It is trusted only if its hash matches the one in the token.
     pub ca: [u8; 32],
-    /// A second authority that is trusted while one follows the other.
+    /// A second authority that is trusted during a rotation.
     pub other_ca: Option<[u8; 32]>,
     /// The joiner's certificate.
     pub certificate: SignedCertificate,
-    /// What is the same for all members.
+    /// The settings shared by all members.
     pub settings: ClusterSettings,
     /// The issuer's own certificate.
     pub issuer: SignedCertificate,
@@ -306,7 +306,7 @@ impl ClusterSettings {
         out.extend_from_slice(&self.mtu.unwrap_or(0).to_be_bytes());
     }
 
-    /// Takes the settings.
+    /// Reads the settings.
     ///
     /// # Errors
     /// When cut short or a field is not valid.
@@ -341,14 +341,14 @@ impl ClusterSettings {
     }
 }
 
-/// Appends a certificate behind its two-byte length.
+/// Appends a certificate with a two-byte length prefix.
 pub fn put_certificate(out: &mut Vec<u8>, certificate: &SignedCertificate) {
     let bytes = certificate.to_bytes();
     out.extend_from_slice(&(bytes.len() as u16).to_be_bytes());
     out.extend_from_slice(&bytes);
 }
 
-/// Takes a certificate behind its length.
+/// Reads a length-prefixed certificate.
 ///
 /// # Errors
 /// When cut short or not valid.

@@ -11,7 +11,7 @@ pub const MAX_REASON_BYTES: usize = 200;
 /// The longest policy text.
 pub const MAX_POLICY_BYTES: usize = POLICY_PIECE_BYTES * MAX_POLICY_SHARDS;
 
-/// One piece of a policy text; its place is the record's shard.
+/// One piece of a policy text. The record's shard gives its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PolicyShard {
     /// The revision of the whole text.
@@ -25,7 +25,7 @@ pub struct PolicyShard {
 }
 
 impl PolicyShard {
-    /// Cuts a text of valid length into the pieces of all shards.
+    /// Splits a text of valid length into pieces, one per shard.
     ///
     /// # Errors
     /// When the text is longer than [`MAX_POLICY_BYTES`].
@@ -79,14 +79,14 @@ impl PolicyShard {
     }
 }
 
-/// What a host made of the cluster's policy.
+/// The outcome of applying the cluster's policy on a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyOutcome {
     /// It is in force there.
     Applied,
-    /// It could not be put in force there; the one before is still in force.
+    /// It could not be applied there, so the previous policy is still in force.
     Refused,
-    /// Nobody confirmed it in time, so the one before is in force again.
+    /// Nobody confirmed it in time, so the previous policy is back in force.
     Lapsed,
 }
 
@@ -97,9 +97,9 @@ pub struct PolicyStatus {
     pub revision: u64,
     /// The hash of its text.
     pub hash: [u8; 32],
-    /// What became of it.
+    /// The outcome.
     pub outcome: PolicyOutcome,
-    /// Why it was refused; empty otherwise. Longer ones than [`MAX_REASON_BYTES`] are cut.
+    /// Why it was refused; empty otherwise. A reason longer than [`MAX_REASON_BYTES`] is truncated.
     pub reason: String,
 }
 

@@ -18,7 +18,8 @@ pub enum GrantAction {
 pub struct Regrant {
     /// The member.
     pub member: HostId,
-    /// The certificate that the requester looked at, so that a late copy of the request cannot undo a newer change.
+    /// The serial of the certificate that the requester saw, so that a late copy of the request cannot undo a newer
+    /// change.
     pub serial: Serial,
     /// The network.
     pub prefix: Prefix,

@@ -33,9 +33,9 @@ pub enum Joining {
 /// Whether checksums must be verified before joining, which writes new ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trust {
-    /// The sender drops what [`is_damaged`], and the encapsulation authenticated the packet.
+    /// The encapsulation authenticated the packet, and the sender drops packets for which [`is_damaged`] is true.
     Authenticated,
-    /// Bytes may be corrupt: verify first, leave wrong ones alone.
+    /// The bytes may be corrupt: verify checksums first, and do not join packets that fail.
     Unverified,
 }
 
@@ -64,7 +64,7 @@ impl Entry {
         self.start..self.start + self.first_len
     }
 
-    /// Places of the further segments' payloads in the arena, in order, as (offset, length).
+    /// The locations of the remaining segments' payloads in the arena, in order, as (offset, length).
     #[must_use]
     pub fn payloads(&self) -> &[(usize, usize)] {
         &self.payloads
@@ -124,7 +124,7 @@ impl Coalescer {
         Self::default()
     }
 
-    /// Forgets the batch, keeps the memory.
+    /// Empties the batch but keeps its memory.
     pub fn clear(&mut self) {
         self.used = 0;
     }
@@ -160,8 +160,9 @@ impl Coalescer {
         self.start_entry(start, headers, tag, open);
     }
 
-    /// Adds a super-packet that the kernel joined already (its receive offload looks into IPIP and GRE) and verified. It will be
-    /// cut at `segment_payload` bytes, which for UDP must be the size of its datagrams. Returns how many segments that makes.
+    /// Adds a super-packet that the kernel has already joined and verified (its receive offload handles IPIP and GRE).
+    /// It will be split every `segment_payload` bytes, which for UDP must be the datagram size. Returns the number of
+    /// segments.
     pub fn push_joined(&mut self, start: usize, headers: &Headers, tag: u32, segment_payload: usize) -> u32 {
         if let Some(at) = self.find(headers, tag) {
             self.entries[at].open = false;
@@ -213,8 +214,8 @@ impl Coalescer {
     }
 }
 
-/// Whether the kernel's receive offload joined this TCP or UDP packet from several: it then leaves the pseudo-header sum in the
-/// checksum field, having verified each (`tcp4_gro_complete`, `udp4_gro_complete`).
+/// Whether the kernel's receive offload joined this TCP or UDP packet from several. If so, it has verified each and
+/// left the pseudo-header sum in the checksum field (`tcp4_gro_complete`, `udp4_gro_complete`).
 #[inline]
 #[must_use]
 pub fn joined_by_kernel(packet: &[u8], headers: &Headers) -> bool {
@@ -228,7 +229,7 @@ pub fn joined_by_kernel(packet: &[u8], headers: &Headers) -> bool {
     packet.get(at..at + 2) == Some(&pseudo.to_be_bytes()[..])
 }
 
-/// Whether a packet that could be joined has a wrong checksum. Joined, it would get a right one.
+/// Whether a packet that could be joined has a bad checksum. Joining would hide that by giving it a correct one.
 ///
 /// UDP without a checksum, which tunnels may send over IPv6 too (RFC 6935), is never joined.
 #[inline]

@@ -18,7 +18,7 @@ pub enum OffloadError {
     /// The buffer is shorter than a virtio-net header.
     #[error("virtio-net header is cut: {0} bytes")]
     HeaderCut(usize),
-    /// The segmentation kind is not one the device was told we take.
+    /// The segmentation kind is not one that we enabled on the device.
     #[error("unknown segmentation kind {0}")]
     UnknownKind(u8),
     /// The segmentation kind does not fit the packet's protocol.
@@ -43,7 +43,7 @@ pub enum OffloadError {
         /// The packet's length.
         len: usize,
     },
-    /// The checksum field lies in the headers, where something else stands.
+    /// The checksum field would overwrite another header field.
     #[error("byte {0} of the headers is no checksum field")]
     ChecksumField(usize),
     /// The packet's own length field differs from the bytes read.

@@ -4,8 +4,9 @@ use super::{GsoKind, OffloadError, VnetHeader};
 use crate::checksum;
 use crate::packet::{Headers, TcpFlags, Transport};
 
-/// Segments of a super-packet at most. Linux makes some 1,820 of 64 KiB at its smallest MSS (`TCP_MIN_SND_MSS`, 48 with options);
-/// a container with a packet socket could ask for 60,000, each a datagram of ours.
+/// The maximum number of segments in a super-packet. Linux splits 64 KiB into about 1,820 at its smallest MSS
+/// (`TCP_MIN_SND_MSS`, 48 with options). A container with a packet socket could ask for 60,000, each of which would
+/// cost us a datagram.
 pub const MOST_SEGMENTS: usize = 2048;
 const TCP_FIN: u8 = 0x01;
 const TCP_PSH: u8 = 0x08;
@@ -13,8 +14,8 @@ const TCP_CWR: u8 = 0x80;
 
 /// A super-packet and the sums that every segment shares.
 ///
-/// Sequence numbers, IPv4 identification, lengths, flags and checksums follow from the segment's place: FIN and PSH stand on the
-/// last segment only, CWR on the first only (RFC 3168, section 6.1.2).
+/// Sequence numbers, IPv4 identification, lengths, flags and checksums depend on the segment's position. FIN and PSH
+/// are set only on the last segment, and CWR only on the first (RFC 3168, section 6.1.2).
 #[derive(Debug, Clone, Copy)]
 pub struct Segments<'a> {
     packet: &'a [u8],
@@ -175,12 +176,12 @@ impl<'a> Segments<'a> {
 
 /// Finishes the checksum of a packet that is not a super-packet and whose checksum field holds the pseudo-header sum.
 ///
-/// A container with a packet socket chooses where the field lies. In the headers that may only be the transport's own, so that they stay
-/// what `headers` says, by which the packet is judged. Behind them lie those of packets inside: Linux leaves them to us where a tunnel
-/// begins in a container (VXLAN, Geneve).
+/// A container with a packet socket can put the field anywhere. Within the headers, only the transport's own checksum
+/// field is allowed, so that the packet still matches `headers`, on which its verdict is based. Fields after the
+/// headers belong to nested packets: Linux leaves those to us when a tunnel starts in a container (VXLAN, Geneve).
 ///
 /// # Errors
-/// When the field lies outside the packet, or in its headers and is not the transport's.
+/// When the field lies outside the packet, or lies within its headers but is not the transport checksum.
 pub fn complete_checksum(packet: &mut [u8], headers: &Headers, vnet: &VnetHeader) -> Result<(), OffloadError> {
     let start = usize::from(vnet.csum_start);
     let field = start + usize::from(vnet.csum_offset);

@@ -26,7 +26,7 @@ pub enum GsoKind {
     Udp,
 }
 
-/// What the kernel says of a packet it hands over, or we of one we hand to it.
+/// The metadata that accompanies each packet to or from the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct VnetHeader {
     /// The field at `csum_start + csum_offset` holds the pseudo-header sum; the rest is still to be summed.
@@ -50,7 +50,7 @@ impl VnetHeader {
     /// Reads a header from the front of `bytes`.
     ///
     /// # Errors
-    /// When cut or of an unknown segmentation kind.
+    /// When the header is truncated or has an unknown segmentation kind.
     pub fn parse(bytes: &[u8]) -> Result<Self, OffloadError> {
         let Some(&[flags, kind, h0, h1, g0, g1, s0, s1, o0, o1]) = bytes.first_chunk::<{ Self::LEN }>() else {
             return Err(OffloadError::HeaderCut(bytes.len()));
@@ -72,7 +72,7 @@ impl VnetHeader {
         })
     }
 
-    /// Packets that one of `len` bytes is cut into, at least one; exact where [`Self::header_len`] is.
+    /// The number of segments in a packet of `len` bytes, at least one. It is exact if [`Self::header_len`] is.
     #[must_use]
     pub fn segments(&self, len: usize) -> usize {
         if self.gso == GsoKind::None {

@@ -65,7 +65,7 @@ pub const MAX_EXTENSION_BYTES: usize = 256;
 pub struct Fragment {
     /// Identification: 16 bits in IPv4, 32 in IPv6.
     pub id: u32,
-    /// Place of the payload in the datagram, in bytes; a multiple of eight.
+    /// Offset of the payload in the datagram, in bytes; a multiple of eight.
     pub offset_bytes: u16,
     /// Whether more fragments follow.
     pub more: bool,
@@ -78,11 +78,11 @@ pub struct Headers {
     pub src: IpAddr,
     /// Destination address.
     pub dst: IpAddr,
-    /// Final upper-layer protocol, behind any IPv6 extension headers.
+    /// The final upper-layer protocol, after any IPv6 extension headers.
     pub protocol: u8,
     /// Offset of the upper-layer header, or of the payload of a later fragment.
     pub l4_offset: u16,
-    /// Length of the whole IP packet; bytes behind it are padding.
+    /// Length of the whole IP packet. Any bytes after that are padding.
     pub total_len: u16,
     /// Time to live, or hop limit.
     pub ttl: u8,
@@ -90,7 +90,7 @@ pub struct Headers {
     pub tos: u8,
     /// Whether routers must not fragment; always true in IPv6.
     pub dont_fragment: bool,
-    /// Set when the packet is a fragment, also an IPv6 atomic one.
+    /// Set when the packet is a fragment, including an IPv6 atomic fragment.
     pub fragment: Option<Fragment>,
     /// IPv4 loose or strict source route, IPv6 routing header type 0 or any with segments left.
     pub has_source_route: bool,
@@ -123,7 +123,7 @@ pub enum ParseError {
     /// The length field claims more than was received, less than the header, or more than 65,535 bytes.
     #[error("IP length field says {claimed} bytes, {available} available")]
     TotalLength {
-        /// What the length field amounts to.
+        /// The length that the field claims.
         claimed: u32,
         /// Bytes there are.
         available: u32,
@@ -133,13 +133,13 @@ pub enum ParseError {
     Ipv4Option {
         /// The option's type.
         kind: u8,
-        /// Its place in the packet.
+        /// Its offset in the packet.
         offset: u8,
     },
     /// The fragment's end lies beyond 65,535 bytes, or a fragment other than the last is not a multiple of eight.
     #[error("fragment at offset {offset_bytes} with {len} bytes is invalid")]
     Fragment {
-        /// Place in the datagram.
+        /// The offset in the datagram.
         offset_bytes: u16,
         /// Bytes carried.
         len: u16,
@@ -149,7 +149,7 @@ pub enum ParseError {
     ExtensionHeader {
         /// Its protocol number.
         kind: u8,
-        /// Its place in the packet.
+        /// Its offset in the packet.
         offset: u16,
     },
     /// More extension headers, or bytes of them, than accepted.
@@ -170,7 +170,7 @@ pub enum ParseError {
     TransportLength {
         /// The upper-layer protocol.
         protocol: u8,
-        /// What the field amounts to.
+        /// The length that the field claims.
         claimed: u16,
         /// Bytes there are.
         available: u16,
@@ -301,14 +301,14 @@ impl Headers {
         }
     }
 
-    /// Bytes behind the transport header, up to the end of the IP packet.
+    /// The number of bytes from the end of the transport header to the end of the IP packet.
     #[inline]
     #[must_use]
     pub fn payload_len(&self) -> usize {
         usize::from(self.total_len).saturating_sub(self.payload_offset())
     }
 
-    /// Offset of the first byte behind the transport header.
+    /// Offset of the first byte after the transport header.
     #[inline]
     #[must_use]
     pub fn payload_offset(&self) -> usize {

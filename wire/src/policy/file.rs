@@ -12,7 +12,7 @@ use super::{PolicySet, PolicySetError};
 pub struct PolicyFile {
     /// The policy.
     pub policy: PolicySet,
-    /// Its text, comments included. Lines end with `\n`, and spaces part the words.
+    /// Its text, including comments. Lines end with `\n`, and words are separated by spaces.
     pub text: String,
     /// Whether it has a `default` line.
     pub has_default: bool,
@@ -24,7 +24,7 @@ pub enum PolicyFileError {
     /// A line is wrong.
     #[error(transparent)]
     Line(#[from] PolicySetError),
-    /// It says nothing: a template or an export has failed, perhaps.
+    /// It is empty, perhaps because a template or an export failed.
     #[error("it has neither a rule nor a `default` line")]
     Empty,
 }
@@ -32,8 +32,8 @@ pub enum PolicyFileError {
 impl FromStr for PolicyFile {
     type Err = PolicyFileError;
 
-    /// Reads one rule per line, with an optional `default open|members|deny` line; `#` starts a comment. Line ends may be those of any
-    /// system, and a byte order mark may stand in front.
+    /// Parses one rule per line, with an optional `default open|members|deny` line; `#` starts a comment. Any
+    /// platform's line endings and a leading byte order mark are accepted.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text).replace("\r\n", "\n").replace('\r', "\n");
         let space = |c: char| if c.is_whitespace() && c != '\n' { ' ' } else { c };

@@ -42,7 +42,7 @@ pub struct Rule {
     pub from: Selector,
     /// Who the packet goes to.
     pub to: Selector,
-    /// What is written down when the rule matches, and the rule's name.
+    /// What is recorded when the rule matches, and the rule's name.
     pub options: RuleOptions,
 }
 
@@ -137,7 +137,7 @@ impl PortRange {
     }
 }
 
-/// Which end of a packet a rule speaks of.
+/// The addresses that a rule matches at one end of a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Selector {
     /// Every address.

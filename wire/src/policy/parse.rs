@@ -16,14 +16,14 @@ const OPTION: &str = "log, count, audit, name NAME or the end of the rule";
 /// Why a rule was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
-    /// A word is not what the grammar wants in its place.
+    /// A word is not what the grammar expects at that position.
     #[error("word {position}: found `{found}`, expected {expected}")]
     Unexpected {
-        /// The word's place, counted from 1.
+        /// The word's position, counted from 1.
         position: usize,
         /// The word, cut to 64 characters.
         found: String,
-        /// What may stand there.
+        /// What was expected.
         expected: &'static str,
     },
     /// The rule ends too early.
@@ -34,10 +34,10 @@ pub enum RuleError {
         /// What should follow.
         expected: &'static str,
     },
-    /// A selector looks like a prefix and is none.
+    /// A selector looks like a prefix but is not a valid one.
     #[error("word {position}: {source}")]
     Prefix {
-        /// The word's place, counted from 1.
+        /// The word's position, counted from 1.
         position: usize,
         /// What is wrong with the prefix.
         source: PrefixError,
@@ -45,7 +45,7 @@ pub enum RuleError {
     /// A port or port range is malformed.
     #[error("word {position}: `{found}` is not a port or range; expected PORT or PORT-PORT from 1 to 65535, low first")]
     Port {
-        /// The word's place, counted from 1.
+        /// The word's position, counted from 1.
         position: usize,
         /// The part that is wrong, cut to 64 characters.
         found: String,
@@ -53,7 +53,7 @@ pub enum RuleError {
     /// Ports were given for a protocol that has none.
     #[error("word {position}: `{found}` takes no ports; ports go with tcp or udp, as in tcp/443")]
     NoPorts {
-        /// The word's place, counted from 1.
+        /// The word's position, counted from 1.
         position: usize,
         /// The protocol.
         found: String,
@@ -61,15 +61,15 @@ pub enum RuleError {
     /// More than [`MAX_PORT_RANGES`] port ranges.
     #[error("word {position}: {count} port ranges, at most {MAX_PORT_RANGES} are possible; split the rule")]
     TooManyPorts {
-        /// The word's place, counted from 1.
+        /// The word's position, counted from 1.
         position: usize,
         /// How many were given.
         count: usize,
     },
-    /// An option stands twice.
+    /// An option appears twice.
     #[error("word {position}: `{found}` is given twice")]
     Repeated {
-        /// The word's place, counted from 1.
+        /// The word's position, counted from 1.
         position: usize,
         /// The option.
         found: &'static str,
@@ -85,7 +85,7 @@ pub enum RuleError {
     Families,
 }
 
-/// At most 64 characters of a foreign text, without control characters, for an error message.
+/// Up to 64 characters of untrusted text, without control characters, for an error message.
 fn excerpt(text: &str) -> String {
     text.chars().take(64).flat_map(char::escape_debug).collect()
 }

@@ -41,7 +41,7 @@ impl fmt::Display for DefaultPolicy {
     }
 }
 
-/// The text names no default policy.
+/// The string is not the name of a default policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a default policy; expected open, members or deny")]
 pub struct DefaultPolicyError(String);
@@ -72,7 +72,7 @@ pub struct PolicySet {
 /// Why a policy text was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicySetError {
-    /// A line is no rule.
+    /// A line is not a valid rule.
     #[error("line {line}: {source}")]
     Rule {
         /// The line, counted from 1.

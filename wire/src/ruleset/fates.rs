@@ -50,7 +50,7 @@ pub struct Packet<'a> {
     pub input: Link<'a>,
     /// The interface it leaves by.
     pub output: Link<'a>,
-    /// The networks it may come from; any, where there is none.
+    /// The networks it may come from; empty means any.
     pub sources: &'a [Prefix],
     /// Where it goes.
     pub destination: Destination,
@@ -60,14 +60,14 @@ pub struct Packet<'a> {
     pub tracking: Tracking,
 }
 
-/// What may become of a packet.
+/// What may happen to a packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Outcomes {
     /// It may be accepted.
     pub accepted: bool,
-    /// It may be dropped. A rule that drops on a condition that is not understood is taken for an exception, and does not count.
+    /// It may be dropped. A rule that drops on an unrecognised condition is assumed to be an exception and is ignored.
     pub dropped: bool,
-    /// It may reach the end of a chain, or be sent back from it.
+    /// It may reach the end of a chain, or return from it.
     passed: bool,
 }
 
@@ -122,7 +122,7 @@ impl Table<'_> {
 }
 
 impl Link<'_> {
-    /// Whether a rule that has this name, or a pattern that ends in `*`, means this interface.
+    /// Whether a rule's interface name, or a pattern ending in `*`, matches this interface.
     fn is(self, name: &str) -> Option<bool> {
         match (self, name.strip_suffix('*')) {
             (Self::Other, _) => Some(false),
@@ -144,8 +144,8 @@ impl Packet<'_> {
         }
     }
 
-    /// The verdict of a rule with what follows it, and whether its conditions hold for sure. `None` where they do not, or the rule
-    /// has no verdict.
+    /// A rule's verdict with the words after it, and whether its conditions certainly match. `None` if they cannot
+    /// match or the rule has no verdict.
     fn decide<'r, 'w>(&self, rule: &'r [&'w str]) -> Option<(bool, &'r [&'w str])> {
         let is_translated = self.tracking == Tracking::Translated;
         let state = if is_translated { "new" } else { "untracked" };
@@ -194,7 +194,8 @@ impl Packet<'_> {
     }
 }
 
-/// Whether a condition holds whose values are the first of the words, by what is known of each; and the words behind them.
+/// Whether a condition matches, given what is known about each of the values at the start of `words`. Also returns the
+/// remaining words.
 fn compare<'r, 'w>(words: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) -> (Option<bool>, &'r [&'w str]) {
     let (is_negated, words) = match words {
         ["!=", rest @ ..] => (true, rest),
@@ -215,7 +216,7 @@ fn compare<'r, 'w>(words: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) 
     (holds.map(|holds| holds != is_negated), rest)
 }
 
-/// Reads a network as `nft` and `ip` print it; an address without a length is alone in its network.
+/// Parses a network as `nft` and `ip` print it. An address without a length is a single-address prefix.
 #[must_use]
 pub fn network(text: &str) -> Option<Prefix> {
     let Some((ip, length)) = text.split_once('/') else { return text.parse().ok().map(Prefix::host) };
@@ -227,7 +228,7 @@ fn ports(text: &str) -> Option<RangeInclusive<u16>> {
     Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
-/// Whether a port is one of those that a rule names, where it may be any of `own`.
+/// Whether a rule's ports match a packet whose port may be any in `own`.
 fn has(ports: &RangeInclusive<u16>, own: &RangeInclusive<u16>) -> Option<bool> {
     if ports.end() < own.start() || own.end() < ports.start() {
         return Some(false);

@@ -17,21 +17,21 @@ const MAX_URL_BYTES: usize = 1024;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Probe {
-    /// Connects; that is all.
+    /// Only opens a TCP connection.
     Tcp(SocketAddr),
-    /// Asks for a page: 2xx is passing, 429 a warning, everything else critical. Redirects are not followed.
+    /// Requests a URL: 2xx is passing, 429 is a warning, and everything else is critical. Redirects are not followed.
     Http(String),
-    /// Waits to be told, at least this often.
+    /// Expects a status update at least this often.
     Ttl(Span),
 }
 
 /// One check of an instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CheckSpec {
-    /// Unique on its host; empty: made from the instance's.
+    /// Its id, unique on its host. If empty, it is derived from the instance's id.
     #[serde(default)]
     pub id: String,
-    /// For people; empty: what it does.
+    /// Its display name. If empty, a description of what it does is used.
     #[serde(default)]
     pub name: String,
     /// What it does.
@@ -40,22 +40,22 @@ pub struct CheckSpec {
     /// The time between two runs.
     #[serde(default = "interval")]
     pub interval: Span,
-    /// The longest that a run takes.
+    /// The timeout for one run.
     #[serde(default = "timeout")]
     pub timeout: Span,
-    /// Failures in a row until it is critical.
+    /// Consecutive failures before it becomes critical.
     #[serde(default = "fall")]
     pub fall: u8,
-    /// Successes in a row until it is no longer.
+    /// Consecutive successes before it stops being critical.
     #[serde(default = "rise")]
     pub rise: u8,
-    /// What it is before its first result.
+    /// Its status before the first result.
     #[serde(default)]
     pub initial: Health,
-    /// After so long in a critical state its instance is taken out for good; 0: never.
+    /// How long it may stay critical before its instance is permanently removed; 0 means forever.
     #[serde(default)]
     pub deregister_after: Span,
-    /// Notes for people.
+    /// Free-form notes.
     #[serde(default)]
     pub notes: String,
 }
@@ -77,7 +77,7 @@ fn rise() -> u8 {
 }
 
 impl CheckSpec {
-    /// A check with the usual times.
+    /// A check with the default timing.
     #[must_use]
     pub fn new(probe: Probe) -> Self {
         Self {
@@ -94,7 +94,7 @@ impl CheckSpec {
         }
     }
 
-    /// Its name for people.
+    /// Its display name.
     #[must_use]
     pub fn title(&self) -> String {
         if !self.name.is_empty() {
@@ -107,7 +107,8 @@ impl CheckSpec {
         }
     }
 
-    /// Its name for other hosts and for containers. Of a URL it has only host and port: the rest may hold a secret.
+    /// The name shown to other hosts and to containers. A URL is reduced to host and port, since the rest may hold a
+    /// secret.
     fn public_title(&self) -> String {
         match &self.probe {
             Probe::Http(url) if self.name.is_empty() => {
@@ -118,10 +119,10 @@ impl CheckSpec {
         }
     }
 
-    /// Checks it against itself.
+    /// Validates the check.
     ///
     /// # Errors
-    /// The first value that cannot be, with its field.
+    /// The first invalid value, with its field.
     pub fn check(&self) -> Result<(), SpecError> {
         let refuse = |field, why: String| Err(SpecError::new(field, why));
         match &self.probe {
@@ -171,12 +172,12 @@ impl CheckSpec {
 pub struct Registration {
     /// The service.
     pub service: String,
-    /// Unique on this host; empty: the service's name.
+    /// Its id, unique on this host. If empty, the service's name is used.
     #[serde(default)]
     pub id: String,
     /// Where it listens.
     pub address: IpAddr,
-    /// Its port; 0: those that the service's definition says.
+    /// Its port; 0 means the ports in the service's definition.
     #[serde(default)]
     pub port: u16,
     /// Its share of new connections, 0 to 256.
@@ -201,7 +202,7 @@ fn weight() -> u16 {
 }
 
 impl Registration {
-    /// One without checks.
+    /// A registration without checks.
     #[must_use]
     pub fn new(service: &str, address: IpAddr, port: u16) -> Self {
         Self {
@@ -217,10 +218,10 @@ impl Registration {
         }
     }
 
-    /// Gives ids to what has none, and checks the whole.
+    /// Fills in missing ids and validates the registration.
     ///
     /// # Errors
-    /// The first value that cannot be, with its field.
+    /// The first invalid value, with its field.
     pub fn complete(mut self) -> Result<Self, SpecError> {
         if !is_service_name(&self.service) {
             return Err(SpecError::new("service", SpecError::name(&self.service)));
@@ -244,7 +245,7 @@ impl Registration {
         Ok(self)
     }
 
-    /// What is told of it, with its checks as they are.
+    /// The instance to publish, given the current state of its checks.
     #[must_use]
     pub fn instance(&self, health: impl Fn(&str) -> Health) -> Instance {
         let status = |check: &CheckSpec| super::CheckStatus {

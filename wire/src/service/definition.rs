@@ -11,7 +11,7 @@ use super::{Span, SpecError, is_service_name};
 
 /// The most ports of one service.
 pub const MAX_PORTS: usize = 8;
-/// The heaviest weight of an instance.
+/// The maximum weight of an instance.
 pub const MAX_WEIGHT: u16 = 256;
 
 /// TCP or UDP.
@@ -49,12 +49,12 @@ impl PortProtocol {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServicePort {
-    /// Its name, a label; empty: none.
+    /// Its name, which is a DNS label or empty.
     #[serde(default)]
     pub name: String,
-    /// At the service's own address.
+    /// The port on the service's own address.
     pub port: u16,
-    /// At the instances; 0: the same.
+    /// The port on the instances; 0 means the same as `port`.
     #[serde(default)]
     pub target: u16,
     /// TCP or UDP.
@@ -107,10 +107,10 @@ impl FromStr for ServicePort {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceMode {
-    /// It has: a virtual one that always leads to a healthy instance.
+    /// It has a virtual address that always leads to a healthy instance.
     #[default]
     Vip,
-    /// Its name stands for the addresses of its instances.
+    /// Its name resolves to the addresses of its instances.
     Headless,
 }
 
@@ -118,12 +118,12 @@ pub enum ServiceMode {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Algorithm {
-    /// One after the other, by weight (smooth weighted round robin).
+    /// In turn, by weight (smooth weighted round robin).
     #[serde(rename = "rr")]
     RoundRobin,
-    /// By weight, each time anew.
+    /// At random, by weight.
     Random,
-    /// The one with fewer connections for its weight, of two taken at random.
+    /// Picks two at random and uses the one with fewer connections for its weight.
     #[serde(rename = "least_conn")]
     LeastConnections,
     /// By a hash of the connection, spread evenly and the same on every host.
@@ -131,7 +131,7 @@ pub enum Algorithm {
     Maglev,
     /// By a hash of the client's address.
     SourceHash,
-    /// The one that answers connects faster, of two taken at random.
+    /// Picks two at random and uses the one that accepts connections faster.
     Ewma,
 }
 
@@ -164,44 +164,44 @@ impl FromStr for Algorithm {
     }
 }
 
-/// What becomes of a connection beyond a limit.
+/// What happens to a connection that exceeds a limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Over {
-    /// The client is told at once: TCP reset, or ICMP port unreachable.
+    /// It is rejected immediately with a TCP reset or ICMP port unreachable.
     #[default]
     Reject,
-    /// Nothing answers, so that the client tries again.
+    /// It is silently dropped, so the client retries.
     Drop,
 }
 
-/// How much a service takes from one host; 0 is no limit.
+/// Limits on the traffic that a service accepts from one host; 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServiceLimits {
-    /// Connections at once.
+    /// Concurrent connections.
     pub max_connections: u32,
-    /// Connections at once that no instance has answered yet.
+    /// Concurrent connections that no instance has answered yet.
     pub max_pending: u32,
-    /// New connections a second; as many may come at once.
+    /// New connections per second. This is also the burst size.
     pub connects_per_sec: u32,
-    /// Bytes a second, both ways together.
+    /// Bytes per second, in both directions combined.
     pub bytes_per_sec: u64,
-    /// What becomes of a connection beyond.
+    /// What happens to a connection that exceeds a limit.
     pub over: Over,
 }
 
-/// When an instance that does not answer connects is left out by the host that saw it.
+/// When a host ejects an instance that does not answer its connection attempts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Outlier {
-    /// Failures in a row; 0: never.
+    /// Consecutive failures before ejection; 0 means never.
     pub consecutive: u8,
-    /// How long the first time; the n-th time n times as long.
+    /// The length of the first ejection. The nth lasts n times as long.
     pub base: Span,
-    /// The longest time.
+    /// The maximum length of an ejection.
     pub max: Span,
-    /// The most instances that are left out, in percent; one always stays.
+    /// The maximum percentage of instances that are ejected. At least one always remains.
     pub max_percent: u8,
 }
 
@@ -211,7 +211,7 @@ impl Default for Outlier {
     }
 }
 
-/// By what a client is known again.
+/// How a returning client is recognised.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientKey {
@@ -220,26 +220,26 @@ pub enum ClientKey {
     ClientIp,
 }
 
-/// Whether a client keeps its instance.
+/// Whether a client sticks to the same instance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Affinity {
-    /// By what it is known again.
+    /// How a returning client is recognised.
     pub by: ClientKey,
-    /// How long after its last connection; 0: not at all.
+    /// How long affinity lasts after the client's last connection; 0 disables it.
     pub timeout: Span,
 }
 
-/// When near instances are preferred.
+/// When nearby instances are preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalityMode {
-    /// Never: all are alike.
+    /// Never: all instances are treated alike.
     #[default]
     Off,
-    /// As long as enough of them are healthy; the rest of the connections goes further.
+    /// As long as enough of them are healthy. The remaining connections go to more distant instances.
     Failover,
-    /// Always: none further away than the levels that are preferred.
+    /// Always: instances outside the preferred levels are never used.
     Strict,
 }
 
@@ -281,15 +281,15 @@ impl<'de> Deserialize<'de> for Factor {
     }
 }
 
-/// Whether near instances are preferred.
+/// Whether nearby instances are preferred.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Locality {
-    /// Which levels, the nearest first.
+    /// The preferred levels, nearest first.
     pub prefer: Vec<Nearness>,
-    /// When.
+    /// When they are preferred.
     pub mode: LocalityMode,
-    /// A level is enough while this much more than its healthy part would do.
+    /// A level takes all connections as long as its healthy share, multiplied by this factor, is enough.
     pub overprovision: Factor,
 }
 
@@ -300,14 +300,14 @@ impl Default for Locality {
     }
 }
 
-/// What becomes of the connections of an instance that fails its checks.
+/// What happens to the connections of an instance that fails its checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnFail {
-    /// Both ends are told at once: TCP reset.
+    /// Both ends get a TCP reset immediately.
     #[default]
     Reset,
-    /// They go on as long as they can. Datagrams go to another instance all the same.
+    /// They continue for as long as they can. Datagrams still move to another instance.
     Keep,
 }
 
@@ -317,7 +317,7 @@ impl OnFail {
         *self == Self::default()
     }
 
-    /// Writes no bytes in a record: the DEFINITIONS body lists the services with `Keep` behind all definitions instead.
+    /// Writes nothing in a record: the DEFINITIONS body lists the services with `Keep` after all definitions instead.
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() { self.serialize(serializer) } else { serializer.serialize_unit() }
     }
@@ -327,35 +327,36 @@ impl OnFail {
     }
 }
 
-/// What a service is, for the whole cluster.
+/// The cluster-wide definition of a service.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Definition {
-    /// Its ports, none twice; with none, those of its instances.
+    /// Its ports, without duplicates. If empty, the instances' ports are used.
     pub ports: Vec<ServicePort>,
     /// Whether it has an address of its own.
     pub mode: ServiceMode,
-    /// That address, at most one of each family; absent: one from the range, by its name.
+    /// That address, at most one per family. If absent, one is derived from the service's name within the service
+    /// range.
     pub vip: Vec<IpAddr>,
     /// How an instance is chosen.
     pub lb: Algorithm,
-    /// Whether a client keeps its instance.
+    /// Whether a client sticks to the same instance.
     pub affinity: Affinity,
-    /// Whether near instances are preferred.
+    /// Whether nearby instances are preferred.
     pub locality: Locality,
-    /// How long connections of an instance that is taken out may last.
+    /// How long connections to a removed instance may continue.
     pub drain: Span,
-    /// How long a new instance takes to get its whole share.
+    /// How long a new instance takes to ramp up to its full share.
     pub slow_start: Span,
-    /// How many other instances are tried for a connect that fails, unseen by the client.
+    /// How many other instances are tried, transparently to the client, when a connection attempt fails.
     pub connect_retries: u8,
-    /// How much it takes from one host.
+    /// Limits on the traffic that it accepts from one host.
     pub limits: ServiceLimits,
-    /// When an instance is left out.
+    /// When an instance is ejected.
     pub outlier: Outlier,
-    /// Below so many percent of healthy instances all of them are used; 0: never.
+    /// If the percentage of healthy instances falls below this, all instances are used; 0 means never.
     pub panic_threshold: u8,
-    /// What becomes of the connections of an instance that fails its checks.
+    /// What happens to the connections of an instance that fails its checks.
     #[serde(
         skip_serializing_if = "OnFail::is_default",
         serialize_with = "OnFail::write",
@@ -385,10 +386,10 @@ impl Default for Definition {
 }
 
 impl Definition {
-    /// Checks it against itself.
+    /// Validates the definition.
     ///
     /// # Errors
-    /// The first value that cannot be, with its field.
+    /// The first invalid value, with its field.
     pub fn check(&self) -> Result<(), SpecError> {
         let refuse = |field, why: String| Err(SpecError::new(field, why));
         if self.ports.len() > MAX_PORTS {

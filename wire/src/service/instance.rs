@@ -19,15 +19,15 @@ pub const MAX_TEXT_BYTES: usize = 700;
 /// The most checks of one instance.
 pub const MAX_CHECKS: usize = 8;
 
-/// How something is.
+/// The health of an instance or a check.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
     /// All is well.
     Passing,
-    /// It answers, and asks for less.
+    /// It responds, but asks for less traffic.
     Warning,
-    /// It does not work, or nobody knows yet.
+    /// It is failing, or its health is not known yet.
     #[default]
     Critical,
 }
@@ -44,14 +44,14 @@ impl Health {
     }
 }
 
-/// One check of an instance and how it is.
+/// One check of an instance, with its status.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct CheckStatus {
     /// Its id, unique on its host.
     pub id: String,
-    /// Its name for people.
+    /// Its display name.
     pub name: String,
-    /// How it is.
+    /// Its status.
     pub health: Health,
 }
 
@@ -64,13 +64,13 @@ pub struct Instance {
     pub id: String,
     /// Where it listens.
     pub address: IpAddr,
-    /// Its port; 0: those that the service's definition says.
+    /// Its port; 0 means the ports in the service's definition.
     pub port: u16,
     /// Its share of new connections, 0 to 256.
     pub weight: u16,
-    /// How it is: the worst of its checks.
+    /// Its health: the worst status among its checks.
     pub health: Health,
-    /// Whether it finishes what it has and gets no new connections.
+    /// Whether it is finishing its existing connections and gets no new ones.
     pub draining: bool,
     /// Whether its address lies outside the overlay.
     pub external: bool,
@@ -83,10 +83,10 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Checks it against itself.
+    /// Validates the instance.
     ///
     /// # Errors
-    /// The first value that cannot be, with its field.
+    /// The first invalid value, with its field.
     pub fn check(&self) -> Result<(), SpecError> {
         let refuse = |field, why: String| Err(SpecError::new(field, why));
         if !is_service_name(&self.service) {

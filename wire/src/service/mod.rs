@@ -18,7 +18,7 @@ pub use span::{Span, SpanError};
 #[cfg(test)]
 pub(crate) use instance::tests::instance as test_instance;
 
-/// Why a value cannot be, and which one.
+/// Which value is invalid, and why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct SpecError {
@@ -33,7 +33,7 @@ impl SpecError {
         Self { field, why }
     }
 
-    /// What is wrong with a text that names no service.
+    /// The explanation given for an invalid service name.
     #[must_use]
     pub fn name(text: &str) -> String {
         let shown: String = text.chars().take(64).flat_map(char::escape_debug).collect();
@@ -41,7 +41,7 @@ impl SpecError {
     }
 }
 
-/// Whether a text may name a service: one label of the domain name system, in lower case (RFC 1123 section 2.1).
+/// Whether a string is a valid service name: a single lower-case DNS label (RFC 1123 section 2.1).
 #[must_use]
 pub fn is_service_name(text: &str) -> bool {
     crate::dns_label::is_label(text) && !text.contains('_')

@@ -14,22 +14,22 @@ pub struct Span(u32);
 /// The units, the largest first, in milliseconds.
 const UNITS: [(&str, u32); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
-/// A text that is no length of time.
+/// A string that is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is no length of time: write a number with ms, s, m or h, as in 500ms or 1m30s, up to 49 days")]
 pub struct SpanError(String);
 
 impl Span {
-    /// No time at all.
+    /// A duration of zero.
     pub const ZERO: Self = Self(0);
 
-    /// So many milliseconds.
+    /// Builds a span from milliseconds.
     #[must_use]
     pub const fn from_millis(millis: u32) -> Self {
         Self(millis)
     }
 
-    /// So many seconds, at most 49 days.
+    /// Builds a span from seconds, up to 49 days.
     #[must_use]
     pub const fn from_secs(secs: u32) -> Self {
         Self(secs.saturating_mul(1000))
@@ -41,13 +41,13 @@ impl Span {
         self.0
     }
 
-    /// Whether it is no time at all.
+    /// Whether the duration is zero.
     #[must_use]
     pub const fn is_zero(self) -> bool {
         self.0 == 0
     }
 
-    /// As the standard library has it.
+    /// Converts to the standard library's duration type.
     #[must_use]
     pub const fn duration(self) -> Duration {
         Duration::from_millis(self.0 as u64)
