@@ -39,7 +39,7 @@ impl Direction<'_> {
         self.derive(SEAL_DOMAIN, shared)
     }
 
-    /// The tag that names this direction to the receiver.
+    /// The tag that identifies this direction to the receiver.
     pub(crate) fn tag(&self, shared: &SharedSecret) -> [u8; 8] {
         first_eight(&self.derive(TAG_DOMAIN, shared))
     }
@@ -63,7 +63,7 @@ pub(crate) struct IntroduceKeys {
 impl IntroduceKeys {
     /// From the initiator's ephemeral secret and the responder's identity, or the other way round.
     ///
-    /// `None` when the shared secret does not depend on our half.
+    /// Returns `None` if the shared secret does not depend on our key.
     pub(crate) fn new(secret: &StaticSecret, public: &PublicKey) -> Option<Self> {
         diffie_hellman(secret, public).map(|shared| Self { shared })
     }
@@ -73,7 +73,7 @@ impl IntroduceKeys {
         kdf(self.shared.as_bytes(), &[INTRODUCE_DOMAIN, cluster, &responder.0, ephemeral])
     }
 
-    /// The tag that names the INTRODUCE in its answer.
+    /// The tag that identifies the INTRODUCE in its answer.
     pub(crate) fn tag(&self, ephemeral: &[u8; 32]) -> [u8; 8] {
         first_eight(&kdf(self.shared.as_bytes(), &[INTRODUCE_TAG_DOMAIN, ephemeral]))
     }
@@ -116,13 +116,13 @@ pub(crate) fn introduce_signed_bytes(
     [INTRODUCE_SIGNATURE_DOMAIN, cluster, &responder.0, ephemeral, unsigned].concat()
 }
 
-/// A shared secret, refused where it is the same for every secret of ours.
+/// Computes a shared secret, refusing one that would be the same whatever our secret key.
 pub(crate) fn diffie_hellman(secret: &StaticSecret, public: &PublicKey) -> Option<SharedSecret> {
     let shared = secret.diffie_hellman(public);
     shared.was_contributory().then_some(shared)
 }
 
-/// Seals `content` behind `header`, which is returned in front of it.
+/// Seals `content` and returns `header` followed by the ciphertext.
 pub(crate) fn seal(key: &Key, nonce: &[u8; 24], header: Vec<u8>, content: &[u8]) -> Vec<u8> {
     let cipher = XChaCha20Poly1305::new((&**key).into());
     let ciphertext = cipher

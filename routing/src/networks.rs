@@ -162,7 +162,7 @@ impl Networks {
 /// The parts of a prefix that lie outside `holes`, which are sorted.
 #[must_use]
 pub fn without(prefix: Prefix, holes: &[Prefix]) -> Vec<Prefix> {
-    // Holes inside stand together: a covering prefix sorts before what it covers.
+    // The holes inside it are contiguous, because a covering prefix sorts before what it covers.
     let first = holes.partition_point(|hole| *hole < prefix);
     let mut around = (0..prefix.len()).filter_map(|len| Prefix::truncating(prefix.addr(), len).ok());
     let is_covered = around.any(|wider| holes.binary_search(&wider).is_ok());

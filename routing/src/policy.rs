@@ -171,7 +171,7 @@ impl Revision {
     /// Ends its trial if the time is over.
     fn lapse(&mut self, unix_now: u64, now: Instant) {
         let Some(trial) = self.trial() else { return };
-        // The second also where this host slept and its other clock stood still.
+        // The second test covers a host that was suspended while its monotonic clock stood still.
         let is_over = self.deadline.is_none_or(|deadline| deadline <= now) || time_left(trial, unix_now).is_zero();
         self.has_lapsed |= is_over;
     }
@@ -281,13 +281,13 @@ impl PolicyTracker {
         self.replaced.retain(is_in_force);
         // Its rules may be on their way into the kernel.
         self.replaced.extend(self.newest.take().filter(|newest| newest.trial().is_some()));
-        // Rules that were only on trial are nothing to go back to.
+        // Never roll back to rules that were only on trial.
         if !self.replaced.iter().any(is_in_force) {
             self.before = self.in_force.clone();
         }
         if let Ok(document) = &document {
             if document.trial.is_none() {
-                // A confirmation holds also where its own revision cannot be taken.
+                // A confirmation applies even if its own revision cannot be applied.
                 let tries = |trial: &Revision| trial.document.as_ref().is_ok_and(|tried| tried.rules == document.rules);
                 self.replaced.retain(|trial| !tries(trial));
             }
@@ -321,7 +321,7 @@ impl PolicyTracker {
         for trial in self.replaced.iter_mut().chain(&mut self.newest) {
             trial.lapse(unix_now, now);
         }
-        // Its time may have ended while the newest was still being tried.
+        // Its trial may have ended while the newest revision was still being applied.
         let overdue = self.overdue().map(|trial| trial.policy.revision);
         let mut replaced = self.replaced.iter_mut();
         let is_overdue = replaced.any(|trial| Some(trial.policy.revision) == overdue && trial.tell_end());
@@ -347,9 +347,9 @@ impl PolicyTracker {
     pub fn poll_rules(&self) -> Option<Rules> {
         let wanted = self.wanted()?;
         let is_due = match self.overdue() {
-            // It does not wait until the newest is tried again.
+            // This does not wait for the newest revision to be retried.
             Some(_) => !self.cannot_return,
-            // After a trial whose earlier rules cannot be read here, those that were in force here before it.
+            // If a trial's fallback rules cannot be parsed here, return to the rules that were in force here before it.
             None => self.retry.is_none() && (self.refusal.is_none() || self.has_lapsed()),
         };
         (is_due && self.in_force.as_ref() != Some(&wanted)).then_some(wanted)
@@ -424,7 +424,7 @@ impl PolicyTracker {
             return Some(PolicyDocument { made, rules: document.rules.clone(), trial: None });
         };
         let previous = trial.previous.as_ref();
-        // While it lasts it is nobody's to confirm.
+        // Nobody else may confirm the trial while it is running.
         newest.has_lapsed.then(|| PolicyDocument {
             made: PolicyMade::RolledBack(previous.map_or(0, |previous| previous.revision)),
             rules: previous.map(|previous| previous.rules.clone()),

@@ -129,7 +129,7 @@ pub fn transport_field(headers: &Headers) -> Option<usize> {
 fn transport_sum(packet: &[u8], headers: &Headers) -> Option<u16> {
     let start = usize::from(headers.l4_offset);
     let end = match headers.transport {
-        // The UDP length may be shorter than the IP payload; what lies behind is not covered.
+        // The UDP length may be shorter than the IP payload; the bytes after it are not covered.
         Transport::Udp(udp) => start + usize::from(udp.length),
         _ => usize::from(headers.total_len),
     };

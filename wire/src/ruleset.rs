@@ -113,7 +113,7 @@ pub fn tables(listing: &str) -> Vec<Table<'_>> {
     tables
 }
 
-/// Splits a line into words. Quoted text is one word, and so is a brace directly after a value.
+/// Splits a line into words. Quoted text is one word, and a closing brace directly after a value is a separate word.
 fn words(line: &str) -> Vec<&str> {
     let mut words = Vec::new();
     for (at, part) in line.split('"').enumerate() {

@@ -15,7 +15,7 @@ use super::peers::Peers;
 use super::transport::Transport;
 use super::view::GossipEvent;
 
-/// Questions whose answers are awaited; the oldest is forgotten first.
+/// The maximum number of outstanding queries. The oldest is dropped first.
 const MAX_QUESTIONS: usize = 256;
 /// How long an answer may take.
 const QUESTION_LIFE: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ enum Subject {
     Trace,
 }
 
-/// A question whose answer is awaited.
+/// An outstanding query.
 #[derive(Debug, Clone, Copy)]
 struct Question {
     host: HostId,
@@ -36,7 +36,7 @@ struct Question {
     sent: Instant,
 }
 
-/// The questions under way, by nonce.
+/// The outstanding queries, by nonce.
 #[derive(Debug, Default)]
 pub(super) struct Questions(BTreeMap<u64, Question>);
 
@@ -51,7 +51,7 @@ impl Questions {
         self.0.insert(nonce, question);
     }
 
-    /// Takes the question that an answer belongs to; how long it was under way.
+    /// Removes the query that an answer belongs to, and returns its round-trip time.
     fn answered(&mut self, nonce: u64, host: HostId, subject: Subject, now: Instant) -> Option<Duration> {
         let asked = self.0.get(&nonce).filter(|asked| asked.host == host && asked.subject == subject)?;
         let took = now.saturating_duration_since(asked.sent);
@@ -59,7 +59,7 @@ impl Questions {
         (took < QUESTION_LIFE).then_some(took)
     }
 
-    /// Forgets the questions to a host that is a member no more.
+    /// Forgets the queries to a former member.
     pub(super) fn forget(&mut self, host: HostId) {
         self.0.retain(|_, asked| asked.host != host);
     }

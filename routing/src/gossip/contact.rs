@@ -26,7 +26,7 @@ use crate::identity::IdentityPublic;
 /// With this many members down, sealed probes replace three of every four first contacts.
 const PROBE_CROWD: u32 = 16;
 
-/// The least pause between two alarms about one member's identity.
+/// The minimum interval between two alarms about one member's identity.
 const ALARM_GAP: Duration = Duration::from_secs(60);
 
 /// Makes and answers first contacts.
@@ -37,7 +37,7 @@ pub(super) struct Contacts {
     limiter: ContactLimiter,
     /// Tags of first contacts that await their answer.
     tags: BTreeMap<[u8; 8], HostId>,
-    /// Members whose first contact is awaited, counted once a second.
+    /// The number of members awaiting first contact, counted once a second.
     crowd: u32,
     reunion: Reunion,
 }
@@ -93,8 +93,8 @@ impl Contacts {
         let hurried = peer.contact.sought.is_some_and(|at| now.saturating_duration_since(at) < reunion::GAP);
         let pause = peer.next_contact_pause(&mut transport.rng);
         let (pause, crowd) = if hurried { (pause.min(reunion::LONGEST_PAUSE), 0) } else { (pause, self.crowd) };
-        // With very many members down the pauses grow, so that trying them stays cheap. Where a channel exists a sealed
-        // probe is far cheaper than a first contact, and finds a member that was only cut off.
+        // The retry interval grows when many members are down, to keep retries cheap. If a channel exists, a sealed
+        // probe is far cheaper than a first contact and is enough to find a member that was only cut off.
         let turn = peer.contact.turn;
         peer.contact.turn = turn.wrapping_add(1);
         if peer.pair.is_none() || self.crowd < PROBE_CROWD {
@@ -140,7 +140,7 @@ impl Contacts {
         addresses.into_iter().for_each(|to| transport.send_raw(host, to, datagram.clone()));
     }
 
-    /// Opens an INTRODUCE and verifies its signature. The sender must be a member or show a certificate.
+    /// Opens an INTRODUCE and verifies its signature. The sender must be a member or present a certificate.
     pub(super) fn open_introduce(
         &self,
         peers: &Peers,
@@ -239,7 +239,7 @@ impl Contacts {
 }
 
 impl Introducer {
-    /// Accepts the INTRODUCE if it comes from a member and is no replay; counts it whatever the outcome.
+    /// Accepts the INTRODUCE if it comes from a member and is not a replay. It is counted either way.
     pub(super) fn accept(&self, transport: &mut Transport, now: Instant) -> bool {
         let Self { host, from, stamp, .. } = *self;
         let before = transport.newest_before_removal(host);

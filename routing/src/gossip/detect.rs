@@ -18,7 +18,7 @@ use super::view::{DownReason, GossipEvent, MemberState};
 
 /// Time from the start of one round of a verification to the next.
 const ROUND_GAP: Duration = Duration::from_millis(500);
-/// The shortest time from the first failed round to a verdict; real loss comes in bursts.
+/// The minimum time from the first failed round to a verdict, since real loss comes in bursts.
 const VERDICT_FLOOR: Duration = Duration::from_secs(3);
 /// Up to this many members, all are probed in every tick.
 const SMALL_CLUSTER: usize = 8;
@@ -26,11 +26,11 @@ const SMALL_CLUSTER: usize = 8;
 const PROBES_PER_TICK: usize = 4;
 /// Members asked to probe for us in one round.
 const HELPERS: usize = 3;
-/// Own checks of one member because of rumours are this far apart at least.
+/// The minimum interval between rumour-triggered checks of one member.
 const RUMOUR_GAP: Duration = Duration::from_secs(5);
-/// Probes made for others at once.
+/// The maximum number of concurrent probes on behalf of other members.
 const MAX_RELAYS: usize = 1024;
-/// Failed rounds of one verification that count as loss.
+/// The maximum number of failed rounds in one verification that count as loss.
 const MAX_LOSSES: u32 = 4;
 /// How long a probe for another host may take.
 const RELAY_LIFE: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ pub(super) struct AnsweredRound {
     host: HostId,
     /// The address that the answer has newly proven.
     validated: Option<SocketAddr>,
-    /// Whether the probe brought the member a new plain status.
+    /// Whether the probe delivered a new plain status to the member.
     heard: bool,
     /// Whether our plain status has changed since the probe was sent.
     outdated: bool,
@@ -67,11 +67,11 @@ pub(super) struct AnsweredRound {
 
 impl Detector {
     pub(super) fn new(own: HostId) -> Self {
-        // Each host begins elsewhere: hosts that started together would otherwise probe the same members in step.
+        // Each host starts at a different member. Otherwise hosts that started together would probe in lockstep.
         Self { last_probed: Some(own), relays: BTreeMap::new(), loss: Outcomes::default() }
     }
 
-    /// Starts the probes of one tick: every member of a small cluster, a few in turn of a large one.
+    /// Starts one tick's probes: every member in a small cluster, or the next few in a large one.
     pub(super) fn probe_tick(&mut self, transport: &mut Transport, now: Instant) {
         let mut hosts: Vec<HostId> = transport
             .peers
@@ -104,7 +104,7 @@ impl Detector {
         if probe.stage == ProbeStage::First {
             let nonce = transport.rng.next_u64();
             probe.stage = ProbeStage::Direct;
-            // Counted from here: a timer that was handled late leaves the repetition its time all the same.
+            // Measured from now, so that the retry gets its full time even if the timer was handled late.
             probe.deadline = now + (timeout - repetition.min(timeout));
             probe.repeated = Some((nonce, now));
             let (message, to) = (Message::Probe { nonce, plain: probe.plain }, probe.to);
@@ -112,7 +112,7 @@ impl Detector {
             return;
         }
         if !is_reachable {
-            // There is no verdict to prepare; the next attempt of first contact comes anyway.
+            // No verdict is pending, and the next first contact will be sent anyway.
             peer.probe = None;
             return;
         }
@@ -158,7 +158,7 @@ impl Detector {
             peer.seek(now);
         }
         if verdict && by_others * 2 >= failed {
-            // Others reach it: only our path is broken. Start counting anew.
+            // Others can reach it, so only our path is broken. Restart the count.
             peer.verification =
                 Verification { started: Some(now), loss_before, next: Some(now + ROUND_GAP * 2), ..Default::default() };
             peer.verification.failed = 1;
@@ -176,7 +176,7 @@ impl Detector {
         }
     }
 
-    /// Takes the answer to a probe. Returns the round that it ends, unless the probe was made for another member.
+    /// Handles the answer to a probe. Returns the round that it ends, unless the probe was made for another member.
     pub(super) fn handle_ack(
         &mut self,
         transport: &mut Transport,
@@ -199,7 +199,7 @@ impl Detector {
         }
         peer.outcomes.push(false);
         peer.rounds.push(false);
-        // Rounds that failed before a member answered after all were lost, not unanswered.
+        // The member answered in the end, so the earlier failed rounds were packet loss.
         (0..peer.verification.failed.min(MAX_LOSSES)).for_each(|_| self.loss.push(true));
         self.loss.push(false);
         peer.measure(now.saturating_duration_since(sent));
@@ -263,8 +263,8 @@ impl AnsweredRound {
     }
 }
 
-/// Marks a member as up, because it answered something that only it could have received. Returns its previous state if it
-/// had not been counted as up; a suspect had.
+/// Marks a member as up, because it answered something that only it could have received. Returns its previous state
+/// unless it already counted as up, as a suspect does.
 pub(super) fn mark_up(transport: &mut Transport, host: HostId, now: Instant) -> Option<MemberState> {
     let peer = transport.peers.get_mut(&host)?;
     peer.verification = Verification::default();
@@ -300,7 +300,7 @@ pub(super) fn handle_indirect_ack(peers: &mut Peers, nonce: u64, target: HostId)
     }
 }
 
-/// Another member could not reach `suspect`: look for ourselves, now and then.
+/// Another member could not reach `suspect`, so check for ourselves, subject to a rate limit.
 pub(super) fn handle_suspect(transport: &mut Transport, suspect: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&suspect) else { return };
     let recent = peer.last_rumour.is_some_and(|last| now.saturating_duration_since(last) < RUMOUR_GAP);
@@ -311,7 +311,7 @@ pub(super) fn handle_suspect(transport: &mut Transport, suspect: HostId, now: In
     transport.start_probe(suspect, now);
 }
 
-/// After this process itself stood still, nobody else is to blame for missing answers.
+/// Called after this process has stalled, when missing answers are not the members' fault.
 pub(super) fn forgive_all(peers: &mut Peers, now: Instant) {
     for peer in peers.values_mut() {
         peer.probe = None;
@@ -346,7 +346,8 @@ pub(super) fn set_plain_status(transport: &mut Transport, member: HostId, plain:
     }
 }
 
-/// Asks every member for an answer right now, as after an address change of this host. The kernel chooses from where.
+/// Probes every member immediately, for example after this host's address changed. The kernel chooses the source
+/// address.
 pub(super) fn probe_now(transport: &mut Transport, now: Instant) {
     let hosts: Vec<HostId> = transport.peers.keys().copied().collect();
     for host in hosts {

@@ -22,7 +22,7 @@ use crate::membership::Heard;
 
 /// Members notice a restart within some 5 s and retry every 5 s, so by then all that can reach this host have tried.
 const ALONE_AFTER: Duration = Duration::from_secs(10);
-/// How long records take to arrive once a member answers, and how much longer for each member.
+/// How long records take to arrive once a member answers: a base time, plus extra time per member.
 const EXCHANGE_TIME: (Duration, Duration) = (Duration::from_secs(3), Duration::from_millis(5));
 
 /// How far this host has caught up with the members since its start.
@@ -37,7 +37,7 @@ enum CatchUp {
     Done,
 }
 
-/// Whether this host issues certificates, and what it lets members ask of it.
+/// Whether this host issues certificates, and the rate limits on members' requests.
 pub(super) struct IssuerRole {
     is_issuer: bool,
     catch_up: CatchUp,
@@ -52,7 +52,7 @@ impl IssuerRole {
         Self {
             is_issuer: false,
             catch_up: CatchUp::Done,
-            // Enough for a few renewals by hand, and for a member that keeps asking at its longest pause.
+            // Enough for a few manual renewals, and for a member that keeps retrying at its longest interval.
             renewals: Shares::new(10, REQUEST_PAUSE.1),
             regrants: Shares::new(32, Duration::from_secs(1)),
         }
@@ -77,13 +77,13 @@ impl IssuerRole {
 
     /// Notes that a member has the same records as this host.
     pub(super) fn digest_matched(&mut self, peers: &Peers) {
-        // Where there are others, one member is not enough: it may know as little, or echo our digest.
+        // One member is not enough if there are others: it may know as little as we do, or just echo our digest.
         if peers.len() == 1 {
             self.catch_up = CatchUp::Done;
         }
     }
 
-    /// Ends the wait once the members have had their time.
+    /// Ends the wait once the members have had enough time.
     pub(super) fn catch_up_tick(&mut self, peers: &Peers, now: Instant) {
         let exchange_time = EXCHANGE_TIME.0 + EXCHANGE_TIME.1 * peers.len() as u32;
         self.catch_up = match self.catch_up {
@@ -94,14 +94,14 @@ impl IssuerRole {
         };
     }
 
-    /// Whether most certificates contradict this host's clock and no fresh certificate of an issuer confirms it. After all
-    /// certificates have ended, somebody who knows the time renews an issuer by hand, and the others follow.
+    /// Whether most certificates contradict this host's clock and no fresh issuer certificate confirms it. If all
+    /// certificates have expired, an operator who knows the time renews an issuer manually, and the other hosts follow.
     pub(super) fn is_clock_doubted(&self, trust: &Trust, peers: &Peers, now: Instant) -> bool {
         let Some(unix) = trust.unix_now(now).filter(|_| trust.is_clock_suspect()) else { return false };
         let of_peers = peers.values().filter_map(|peer| peer.authority.certificate());
-        // An issuer judges by its own alone: another one may have a wrong clock.
+        // An issuer relies only on its own certificate, because another issuer's clock may be wrong.
         let own = trust.certificate();
-        // A new one: by a clock that is far enough ahead to end most certificates, every honest one is older than this.
+        // It must be fresh: to a clock fast enough to expire most certificates, every honest one looks older than this.
         let speaks = |held: &SignedCertificate| {
             held.certificate.rights.contains(Rights::ISSUER) && held.certificate.is_new_at(unix)
         };
@@ -167,7 +167,7 @@ pub(super) fn heard(sources: Sources<'_>) -> Heard {
     }
 }
 
-/// What members with the right `issuer` say about their ledgers. The word of other members does not count.
+/// The ledger reports of members that have the `issuer` right. Reports from other members are ignored.
 pub(super) fn other_issuers(peers: &Peers, store: &Store) -> impl Iterator<Item = (HostId, IssuerBody)> {
     let issuers = peers.values().filter(|peer| peer.authority.has(Rights::ISSUER));
     issuers.filter_map(|peer| Some((peer.host, issuer_record(store, peer.host)?.1)))

@@ -29,12 +29,13 @@ use crate::identities::{HostIdentities, Identities};
 use crate::ownership::Owner;
 use crate::rib::{Claim, ClaimSource, Rib};
 
-/// Members that a new record goes to at once.
+/// How many members a new record is sent to immediately.
 const DIRECT_MEMBERS: usize = 16;
-/// The least pause between two questions to one member.
+/// The minimum interval between two requests to one member.
 const ASK_GAP: Duration = Duration::from_secs(1);
 
-/// What a host's labels follow from beside the routes: its records by shard, version and signature, and its certificate.
+/// The inputs to a host's labels apart from the routes: its records by shard, version and signature, and its
+/// certificate.
 type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
 
 /// The labels of all addresses in the overlay, with a cache per member.
@@ -45,7 +46,7 @@ pub(super) struct LabelTable {
     own: Arc<HostIdentities>,
     /// The labels of this host's containers, as the driver gave them.
     published: Published,
-    /// Own addresses whose labels are not known yet.
+    /// Local addresses whose labels are not known yet.
     awaited: BTreeSet<IpAddr>,
     is_awaiting_changed: bool,
     uncertain: Vec<Prefix>,
@@ -65,18 +66,18 @@ impl LabelTable {
         &self.all
     }
 
-    /// Replaces the labels of this host's containers; they count from the next rebuild.
+    /// Replaces the labels of this host's containers, with effect from the next rebuild.
     pub(super) fn set_own(&mut self, labels: &Published) {
         self.published.clone_from(labels);
     }
 
-    /// Replaces the own addresses whose labels are not known yet.
+    /// Replaces the local addresses whose labels are not known yet.
     pub(super) fn set_awaited(&mut self, awaited: &BTreeSet<IpAddr>) {
         self.is_awaiting_changed |= self.awaited != *awaited;
         self.awaited.clone_from(awaited);
     }
 
-    /// Puts together what members published, as far as they own the addresses.
+    /// Merges the labels that members published for addresses that they own.
     pub(super) fn rebuild(&mut self, sources: Sources<'_>, rib: &Rib, routes_moved: bool, outbox: &mut Outbox) {
         let Sources { own_host, peers, store, trust, .. } = sources;
         let mut changed = routes_moved | std::mem::take(&mut self.is_awaiting_changed);
@@ -139,7 +140,7 @@ impl LabelTable {
     }
 }
 
-/// Sends records of ours to the members that answer, a bounded number: in a small cluster to all.
+/// Sends our records to a bounded number of reachable members; in a small cluster, to all of them.
 pub(super) fn send_at_once(transport: &mut Transport, records: &[Record]) {
     let up = transport.peers.values().filter(|peer| peer.state == MemberState::Up);
     let members: Vec<HostId> = up.take(DIRECT_MEMBERS).map(|peer| peer.host).collect();
@@ -200,7 +201,7 @@ fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostIdentities, Vec<IpAd
     let prefixes = store.host_body(peer.host).map(|body| body.prefixes).unwrap_or_default();
     let hosts: BTreeSet<IpAddr> = host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner).collect();
     let mut refused = Vec::new();
-    // An address that moves from one piece to another is in both for a moment: the newer record counts.
+    // An address that moves between pieces is briefly in both. The newer record wins.
     let mut found: BTreeMap<IpAddr, (u64, Arc<Labels>)> = BTreeMap::new();
     for record in store.of_kind(peer.host, RecordKind::IDENTITIES).filter(|record| !record.is_withdrawal()) {
         let Ok(body) = IdentitiesBody::decode(&record.body) else { continue };

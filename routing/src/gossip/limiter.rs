@@ -13,7 +13,7 @@ use super::MAX_MEMBERS;
 /// The most sources remembered at once.
 const MAX_SOURCES: usize = 1024;
 
-/// Budgets for first contacts, whose checking costs a key agreement and two signature verifications.
+/// Budgets for first contacts, each of which costs a key agreement and two signature verifications to check.
 ///
 /// Sources that are endpoints of members have budgets of their own, so that a flood from elsewhere cannot starve them.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct ContactLimiter {
     members: Sources,
 }
 
-/// The budgets of one kind of source: one for each, and a common one.
+/// The budgets for one kind of source: one per source, and a shared one.
 #[derive(Debug)]
 struct Sources {
     common: Bucket,
@@ -33,8 +33,8 @@ struct Sources {
 
 /// First contacts from one source: twenty a second.
 const PER_SOURCE: Rate = Rate { per_second: 20, burst: 20 };
-/// First contacts from all sources that are not known endpoints: about a tenth of a core. As many more from endpoints of members
-/// beyond what each may have, because others can forge a member's address to use its budget up.
+/// First contacts from all sources that are not known endpoints: about a tenth of a core. Members' endpoints share a
+/// second budget of this size on top of their own, because anyone can forge a member's address to use up its budget.
 const COMMON: Rate = Rate { per_second: 400, burst: 400 };
 /// The shortest time between two sweeps of all sources. A source's bucket takes this long to recover from one contact.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(1000 / PER_SOURCE.per_second);
@@ -53,7 +53,7 @@ impl ContactLimiter {
 
     /// Whether a first contact from `ip` may be checked.
     pub(super) fn allow(&mut self, ip: IpAddr, kind: SourceKind, now: Instant) -> bool {
-        // A stranger may have a whole /64; members are many in one.
+        // A stranger may control a whole /64, whereas many members can share one.
         let known = match (ip.is_ipv4(), kind) {
             (true, _) => mask(32),
             (false, SourceKind::Stranger) => mask(64),
@@ -64,7 +64,7 @@ impl ContactLimiter {
             SourceKind::Member => {
                 self.members.take(source, now).unwrap_or(false) || self.members.common.take(COMMON, 1, now)
             }
-            // The common budget comes first: what it has no room for is not remembered, however many sources are forged.
+            // Check the shared budget first, so that sources it rejects are never tracked, however many are forged.
             SourceKind::Stranger => {
                 self.strangers.common.has(COMMON, 1, now)
                     && self.strangers.take(source, now).unwrap_or(true)
@@ -79,7 +79,7 @@ impl Sources {
         Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_sweep: now }
     }
 
-    /// Whether the budget of one source has room; `None` where too many others are busy to remember it.
+    /// Whether a source has budget left; `None` if too many other sources are active to track it.
     fn take(&mut self, source: u128, now: Instant) -> Option<bool> {
         if self.each.len() >= MAX_SOURCES && !self.each.contains_key(&source) {
             if now < self.next_sweep {
@@ -96,7 +96,7 @@ impl Sources {
     }
 }
 
-/// A budget for each member: what one does cannot use up what the others need.
+/// A separate budget for each member, so that one member cannot starve the others.
 #[derive(Debug)]
 pub struct Shares {
     rate: Rate,
@@ -105,7 +105,7 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// Each member may do something `burst` times, and then once in `every`.
+    /// Allows each member `burst` actions at once, and then one per `every`.
     #[must_use]
     pub fn new(burst: u32, every: Duration) -> Self {
         let cost = every.as_millis() as u64;
@@ -115,7 +115,7 @@ impl Shares {
     /// Takes one from a member's budget if there is one left.
     pub fn take(&mut self, member: HostId, now: Instant) -> bool {
         if self.each.len() >= 2 * MAX_MEMBERS && !self.each.contains_key(&member) {
-            // Full budgets need not be remembered. The others are of hosts that are members no more.
+            // Full budgets need no entry. Any others belong to former members.
             let rate = self.rate;
             self.each.retain(|_, bucket| !bucket.has(rate, rate.burst, now));
             if self.each.len() >= 2 * MAX_MEMBERS {
@@ -149,13 +149,13 @@ mod tests {
         let now = Instant::now();
         let mut limiter = ContactLimiter::new(now);
         let ip = "192.0.2.1".parse().expect("address");
-        // From other ports of its address nothing is taken from it, and its own endpoint has more.
+        // Traffic from other ports at its address does not use its budget, and its own endpoint has more.
         for _ in 0..1000 {
             limiter.allow(ip, SourceKind::Stranger, now);
         }
         let passed = (0..1000).filter(|_| limiter.allow(ip, SourceKind::Member, now)).count();
         assert_eq!(passed as u64, PER_SOURCE.burst + COMMON.burst);
-        // However many addresses are forged, the work is bounded, and each member still has its own.
+        // However many addresses are forged, the work is bounded and each member keeps its own budget.
         let others = (1..=100u8).map(|n| IpAddr::from([198, 51, 100, n]));
         let passed = others.flat_map(|ip| [ip; 100]).filter(|ip| limiter.allow(*ip, SourceKind::Member, now)).count();
         assert_eq!(passed as u64, 100 * PER_SOURCE.burst);
@@ -190,7 +190,7 @@ mod tests {
         assert!(shares.take(host(2), now), "another one has its own");
         assert!(!shares.take(host(1), now + Duration::from_secs(9)));
         assert!(shares.take(host(1), now + Duration::from_secs(19)));
-        // Members come and go, and what is remembered of them is bounded.
+        // Members come and go, and the state kept for them is bounded.
         (0..10_000).for_each(|n| {
             shares.take(host(n), now + Duration::from_secs(20));
         });

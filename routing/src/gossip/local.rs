@@ -18,7 +18,7 @@ pub(super) struct LocalHost {
 }
 
 impl LocalHost {
-    /// Draws the sealing keys of this run.
+    /// Generates the sealing keys for this run.
     pub(super) fn new(identity: IdentityKey, cluster: [u8; 32], boot_epoch: u64, rng: &mut ChaCha20Rng) -> Self {
         let box_secret = StaticSecret::random_from_rng(rng);
         let box_public = PublicKey::from(&box_secret);

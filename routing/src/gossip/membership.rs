@@ -93,7 +93,7 @@ pub(super) fn fall_back_to_certificate(peers: &mut Peers, store: &Store, trust: 
     if verified != Ok(peer.member.identity) {
         return false;
     }
-    // Nothing is written down of a member by certificate.
+    // A certified member has no entry in the configuration.
     let written = std::mem::take(&mut peer.member.endpoints);
     peer.add_hints(written);
     peer.member.name.clone_from(&certificate.certificate.name);

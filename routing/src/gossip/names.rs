@@ -13,8 +13,8 @@ use crate::networks::Networks;
 use crate::ownership::Owner;
 use crate::rib::Rib;
 
-/// The names that members published for containers of theirs: only addresses that the member owns. Several members may have
-/// containers of one name, so each adds only a few addresses to it in each network.
+/// The container names that members have published, limited to addresses that the publisher owns. Several members may
+/// use the same name, so each contributes only a few addresses per name and network.
 pub(super) fn collect(
     peers: &Peers,
     store: &Store,
@@ -34,7 +34,7 @@ pub(super) fn collect(
             }
         }
     }
-    // Hardly any name has so many addresses, so the table is seldom built.
+    // Few names have this many addresses, so the table is rarely built.
     let mut blocks = None;
     let names = found.values_mut().flat_map(BTreeMap::values_mut);
     for addresses in names.filter(|addresses| addresses.len() > MAX_NAME_ADDRESSES) {

@@ -26,12 +26,12 @@ impl NetworkTable {
         &self.networks
     }
 
-    /// Replaces this host's networks; they count from the next rebuild.
+    /// Replaces this host's networks, with effect from the next rebuild.
     pub(super) fn set_own(&mut self, networks: &BTreeMap<String, NetworkEntry>) {
         self.own_networks.clone_from(networks);
     }
 
-    /// Puts together what members announce.
+    /// Merges the members' announcements.
     pub(super) fn rebuild(&mut self, sources: Sources<'_>, rib: &Rib, outbox: &mut Outbox) {
         let Sources { host, own_host, peers, store, trust, .. } = sources;
         let own = Announcement {
@@ -48,7 +48,7 @@ impl NetworkTable {
                 match record.key.kind {
                     RecordKind::HOST => {
                         let prefixes = HostBody::decode(&record.body).map(|body| body.prefixes).unwrap_or_default();
-                        // Not what is another's: nobody takes others' containers out of their networks.
+                        // Skip what another host owns: nobody may take another host's containers out of their networks.
                         let owner = Some(Owner::Member(peer.host));
                         hosts.extend(host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner));
                     }

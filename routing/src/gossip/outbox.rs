@@ -51,7 +51,7 @@ impl Outbox {
         transmit
     }
 
-    /// The next event; those about records come last, and once for each record.
+    /// The next event. Record events come last, one per record.
     pub(super) fn poll_event(&mut self) -> Option<GossipEvent> {
         let changed = |key| GossipEvent::RecordChanged { key };
         self.events.pop_front().or_else(|| self.changed.pop_first().map(changed))

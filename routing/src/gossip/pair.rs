@@ -37,19 +37,19 @@ pub(super) struct OwnSide<'a> {
     pub(super) ended_at: u64,
 }
 
-/// Why a sealed datagram was not taken.
+/// Why a sealed datagram was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OpenError {
     Unauthenticated,
     Replayed,
 }
 
-/// What is remembered of a channel that ended because its member was taken out.
+/// The state kept for a channel that ended because its member was removed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ended {
     their_box: [u8; 32],
     their_epoch: u64,
-    /// The highest sequence that was taken.
+    /// The highest sequence number accepted.
     highest: u64,
     /// The newest (boot epoch, counter) of a first contact.
     pub(super) newest_seen: Option<(u64, u64)>,
@@ -94,7 +94,7 @@ impl Pair {
             send_tag: out.tag(shared),
             receive_tag: back.tag(shared),
             gre_key: lower.gre_key(shared),
-            // The keys may be those of a channel that ended, and the other end remembers its numbers.
+            // These may be the keys of an ended channel, whose sequence numbers the other end still remembers.
             sequence: own.ended_at,
             window: ReplayWindow::default(),
         }
@@ -104,12 +104,12 @@ impl Pair {
         self.their_box == *their_box && self.their_epoch == their_epoch
     }
 
-    /// What to remember when the member is taken out.
+    /// The state to keep when the member is removed.
     pub(super) fn end(&self, newest_seen: Option<(u64, u64)>) -> Ended {
         Ended { their_box: self.their_box, their_epoch: self.their_epoch, highest: self.window.highest, newest_seen }
     }
 
-    /// Goes on where a channel with the same keys ended: nothing that could have been taken there is taken here.
+    /// Resumes from an ended channel with the same keys, so that nothing it could have accepted is accepted again.
     pub(super) fn resume(mut self, ended: Option<&Ended>) -> Self {
         if let Some(ended) = ended.filter(|ended| self.is_for(&ended.their_box, ended.their_epoch)) {
             self.window = ReplayWindow::above(ended.highest);
@@ -167,7 +167,7 @@ pub(super) struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// One that takes only numbers above this one.
+    /// A window that accepts only numbers above `highest`.
     fn above(highest: u64) -> Self {
         Self { highest, seen: [u64::MAX; WINDOW_WORDS] }
     }

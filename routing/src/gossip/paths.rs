@@ -25,23 +25,23 @@ use super::view::{GossipEvent, MemberState};
 
 /// How long the answer to a path probe may take.
 const TRIAL_LIFE: Duration = Duration::from_secs(3);
-/// Answers in a row from the preferred address before it is returned to.
+/// How many consecutive answers the preferred address must give before we return to it.
 const RETURN_AFTER: u32 = 3;
-/// The first and the longest pause between two looks at the preferred address of one member.
+/// The initial and maximum interval between probes of a member's preferred address.
 const RETURN_PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
-/// The shortest and the longest time for which an address is not returned to after packets died on the way to it.
+/// The minimum and maximum time for which an address is avoided after packets to it were lost.
 const SHUN: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
-/// The first and the longest pause between two attempts to leave a path on which packets die.
+/// The initial and maximum interval between attempts to leave a path that loses packets.
 const DETOUR_PAUSE: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
-/// How long packets must have died before the path is left; a handshake may be under way.
+/// How long a path must lose packets before we leave it, since a handshake may be in progress.
 const DETOUR_AFTER: Duration = Duration::from_secs(2);
 /// How much longer the member with the higher host id waits before it leaves such a path.
 const DETOUR_COURTESY: Duration = Duration::from_secs(5);
-/// How long the member with the lower host id stays at an address after it moved there. Without it two members that move
-/// at once may follow each other past each other for ever.
+/// How long the member with the lower host id stays at an address after switching to it. Without this, two members that
+/// switch at the same time could chase each other forever.
 const HOLD: Duration = Duration::from_millis(1500);
-/// A member behind a NAT sends to each member at least this often. Mappings live for 30 s and more (RFC 4787, section 4.3,
-/// asks for two minutes; the shortest in use are of half a minute).
+/// A member behind a NAT sends to each member at least this often. Mappings last at least 30 s: RFC 4787, section 4.3,
+/// asks for two minutes, but the shortest seen in practice is half a minute.
 const KEEPALIVE: Duration = Duration::from_secs(25);
 /// Within this time after first contact, one answer from the preferred address is enough. Later the address may be
 /// flapping.
@@ -49,7 +49,7 @@ const NEW_FOR: Duration = Duration::from_secs(60);
 /// Each tick probes one preferred address, plus one for each group of this many members. Every member has its turn
 /// within this many ticks.
 const MEMBERS_PER_RETURN_PROBE: usize = 16;
-/// Members kept open in one tick.
+/// The maximum number of keepalives per tick.
 const KEEPALIVES_PER_TICK: usize = 64;
 
 /// Whether packets reach a member and come back, as observed on the data path.
@@ -66,14 +66,14 @@ pub enum DataPath {
 pub(super) struct Paths {
     /// Path probes whose answers are awaited, at most one per address.
     trials: Vec<Trial>,
-    /// The preferred address, where it was left because packets died there and not at another one.
+    /// The preferred address, if we left it because it lost packets while another did not.
     shunned: Option<Shunned>,
-    /// When the preferred address is looked at next, and the pause after that.
+    /// When the preferred address is next probed, and the interval after that.
     next_return: Option<Instant>,
     return_pause: Duration,
     /// Answers from the preferred address in a row.
     answers: u32,
-    /// When the path in use is left next, while packets die on it, and the pause after that.
+    /// When we next try to leave the current path while it loses packets, and the interval after that.
     next_detour: Option<Instant>,
     detour_pause: Duration,
     /// When the address in use last changed.
@@ -88,12 +88,12 @@ impl Paths {
         (self.met, self.next_return) = (Some(now), None);
     }
 
-    /// Does not return to an address on which packets die: for twice as long as before where it was returned to in vain.
+    /// Avoids an address that loses packets, for twice as long as before if the last return to it failed.
     fn shun(&mut self, address: SocketAddr, now: Instant) {
-        // An address that carried packets for as long as it was shunned has a clean record again.
+        // An address gets a clean record once it has carried packets for as long as it was avoided.
         let before = self.shunned.filter(|shunned| shunned.address == address && now < shunned.until + shunned.time);
         let time = match before {
-            // The same failure, still or again.
+            // The same failure has continued or recurred.
             Some(shunned) if now < shunned.until => shunned.time,
             Some(shunned) => (shunned.time * 2).min(SHUN.1),
             None => SHUN.0,
@@ -102,7 +102,7 @@ impl Paths {
     }
 }
 
-/// An address that is not returned to.
+/// An address that is being avoided.
 #[derive(Debug, Clone, Copy)]
 struct Shunned {
     address: SocketAddr,
@@ -122,16 +122,16 @@ struct Trial {
 /// What an answer to a path probe leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// The address is used from now on: packets die on the other one.
+    /// Switch to this address, because the current one loses packets.
     Detour,
-    /// The preferred address is used from now on: nothing speaks for the other one but that it answered first.
+    /// Switch to the preferred address, because the current one was chosen only for answering first.
     Settle,
-    /// It is one of several answers before the address is used.
+    /// This is one of several answers needed before switching to the address.
     Return,
 }
 
 impl Peer {
-    /// The address that is used as long as it answers: the first that is written down or published.
+    /// The address to use for as long as it answers: the first one configured or published.
     fn preferred(&self) -> Option<SocketAddr> {
         self.member.endpoints.first().or(self.published.first()).copied()
     }
@@ -142,7 +142,7 @@ impl Peer {
     }
 }
 
-/// Replaces the given addresses of certified members, and tries those that do not answer at once.
+/// Replaces the configured addresses of certified members, and immediately tries the members that are not answering.
 pub(super) fn set_endpoints(transport: &mut Transport, given: &BTreeMap<HostId, SocketAddr>, now: Instant) {
     let of = |host: &HostId| given.get(host).copied();
     let is_other =
@@ -193,12 +193,12 @@ fn try_path(transport: &mut Transport, host: HostId, to: SocketAddr, purpose: Pu
     transport.send_to(host, &Message::PathProbe { nonce }, to);
 }
 
-/// Answers to where the path probe came from, and goes on sending to where it sent before.
+/// Replies to the path probe's source without changing the path in use.
 pub(super) fn handle_path_probe(transport: &mut Transport, host: HostId, from: SocketAddr, nonce: u64) {
     transport.answer(host, &Message::PathAck { nonce, observed: Some(from) }, from);
 }
 
-/// Takes the answer to a path probe. Returns whether it counted.
+/// Handles the answer to a path probe. Returns whether it was accepted.
 pub(super) fn handle_path_ack(
     transport: &mut Transport,
     host: HostId,
@@ -213,7 +213,7 @@ pub(super) fn handle_path_ack(
     let Some(at) = peer.paths.trials.iter().position(is_answered) else { return false };
     let trial = peer.paths.trials[at];
     if trial.purpose != Purpose::Detour && !leads && !peer.sees_us_at(observed) {
-        // The member would be moved. The trial stays, as if there were no answer.
+        // Switching would make the member switch too. Keep the trial as if there had been no answer.
         return false;
     }
     peer.paths.trials.remove(at);
@@ -238,14 +238,14 @@ pub(super) fn handle_path_ack(
     true
 }
 
-/// Sends to where the newest authenticated datagram came from, and from where it came to.
+/// Switches to the source of the newest authenticated datagram, and sends from the address on which it arrived.
 pub(super) fn follow(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
     let leads = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if peer.endpoint != Some(from) {
         let is_recent = peer.paths.moved.is_some_and(|at| now.saturating_duration_since(at) < HOLD);
-        // Only at an address that the member gave or that was written down: whoever copies a datagram and is faster
-        // than the original must not be held on to.
+        // Hold only an address that the member published or that was configured. Otherwise an attacker whose copy of a
+        // datagram arrives before the original could hold the path.
         let is_known = |at: &SocketAddr| peer.member.endpoints.contains(at) || peer.published.contains(at);
         if leads && is_recent && peer.endpoint.as_ref().is_some_and(is_known) {
             return;
@@ -266,11 +266,11 @@ fn use_path(transport: &mut Transport, host: HostId, to: SocketAddr, now: Instan
         peer.validated_source = Some(to);
         transport.outbox.emit(GossipEvent::SourceValidated { host, source: to });
     }
-    // A probe is newer than all before it, so the member moves too.
+    // A probe is newer than every earlier datagram, so the member switches too.
     transport.start_probe(host, now);
 }
 
-/// Looks at the preferred addresses of members that are reached at others, the longest overdue first.
+/// Probes the preferred address of members that are currently reached at another, most overdue first.
 pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
     let due = |peer: &Peer| {
         let paths = &peer.paths;
@@ -295,7 +295,7 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
         let known_for = paths.met.map(|met| now.saturating_duration_since(met));
         let pause = if let Some(time) = known_for.filter(|time| *time < NEW_FOR) {
             purpose = Purpose::Settle;
-            // The answer may be lost: again after one second, two, four and so on.
+            // The answer may be lost, so retry after one second, then two, four and so on.
             time.max(Duration::from_secs(1))
         } else {
             if paths.trials.iter().any(|trial| trial.purpose == Purpose::Return) || paths.return_pause.is_zero() {
@@ -332,8 +332,8 @@ pub(super) fn keepalive_tick(transport: &mut Transport, reflexive: &Reflexive, o
     hosts.into_iter().for_each(|host| transport.start_probe(host, now));
 }
 
-/// A member that is not reachable published addresses that are new to us: both ends try each other at once, which is
-/// what opens a way through two NATs.
+/// Called when an unreachable member publishes new addresses. Both ends try each other immediately, which is what opens
+/// a path through two NATs.
 pub(super) fn seek_moved(peers: &mut Peers, record: &Record, now: Instant) {
     let endpoints = HostBody::decode(&record.body).map(|body| body.endpoints).unwrap_or_default();
     let Some(peer) = peers.get_mut(&record.key.owner) else { return };

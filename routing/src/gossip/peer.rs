@@ -24,14 +24,15 @@ use crate::crypto::IntroduceKeys;
 
 /// Datagram bytes accepted from one member.
 pub(super) const MEMBER_RATE: Rate = Rate { per_second: 64 * 1024, burst: 256 * 1024 };
-/// Datagrams with one member's tag that are opened and rejected, because they are copies, forged, or beyond its budget. Each costs
-/// two microseconds or so.
+/// The rate limit on datagrams with one member's tag that are opened and then rejected as duplicate, forged or over
+/// budget. Each costs about two microseconds.
 pub(super) const REJECTED_RATE: Rate = Rate { per_second: 8192, burst: 8192 };
-/// Bytes of records sent to one member because it asks for them: three quarters of what it takes from this host.
+/// Bytes of records sent to one member on request: three quarters of what it accepts from this host.
 pub(super) const ANSWER_RATE: Rate = Rate { per_second: 48 * 1024, burst: 192 * 1024 };
-/// Digests of one member that are answered, out of what all have together.
+/// One member's share of the digests that are answered.
 pub(super) const DIGEST_RATE: Rate = Rate { per_second: 2, burst: 8 };
-/// Probes of others made for one member. A host that has lost half of a large cluster asks each of the rest for six or so a second.
+/// Indirect probes made for one member. A host that has lost half of a large cluster asks each remaining member for
+/// about six a second.
 pub(super) const HELP_RATE: Rate = Rate { per_second: 32, burst: 128 };
 /// The first retry of a first contact.
 const CONTACT_FIRST: Duration = Duration::from_millis(100);
@@ -41,7 +42,8 @@ const CONTACT_LONGEST: Duration = Duration::from_secs(5);
 pub(super) const MAX_PENDING_CONTACTS: usize = 4;
 /// Outcomes remembered.
 const OUTCOMES: u32 = 64;
-/// Outcomes of one member that say something about loss; a member of a large cluster is probed once in minutes.
+/// How many outcomes are needed to estimate one member's loss. In a large cluster a member is probed only every few
+/// minutes.
 const ENOUGH_OUTCOMES: u32 = 24;
 /// How long the previous GRE key stays valid.
 pub(super) const GRE_KEY_OVERLAP: Duration = Duration::from_secs(5);
@@ -53,7 +55,7 @@ pub(super) struct Peer {
     pub(super) member: StaticMember,
     pub(super) authority: Authority,
     pub(super) standing: Standing,
-    /// What it may go on to announce out of pools while its certificate is out of its time.
+    /// The pool prefixes that it may keep announcing while its certificate is outside its validity period.
     pub(super) frozen: BTreeSet<Prefix>,
     pub(super) host: HostId,
     pub(super) state: MemberState,
@@ -63,11 +65,13 @@ pub(super) struct Peer {
     pub(super) previous_gre_key: Option<(u32, Instant)>,
     /// The source of the newest authenticated datagram.
     pub(super) endpoint: Option<SocketAddr>,
-    /// The own address that it came to, and from which the endpoint is sent to; without one the kernel chooses.
+    /// The local address on which that datagram arrived, used as the source for the endpoint. If `None`, the kernel
+    /// chooses.
     pub(super) source: Option<IpAddr>,
     /// Endpoints of its HOST record.
     pub(super) published: Vec<SocketAddr>,
-    /// Where it was when this host joined or last ran, the newest first: for first contact, and tried last.
+    /// Its addresses from when this host joined or last ran, newest first. They are used for first contact and tried
+    /// last.
     hints: Vec<SocketAddr>,
     pub(super) validated_source: Option<SocketAddr>,
     pub(super) observed: Option<SocketAddr>,
@@ -84,28 +88,28 @@ pub(super) struct Peer {
     pub(super) verification: Verification,
     pub(super) paths: Paths,
     pub(super) plain_ours: PlainStatus,
-    /// What it heard from us last: the status in the newest probe that it answered.
+    /// The last plain status that it heard from us: the one in the newest probe that it answered.
     pub(super) plain_heard: PlainStatus,
     pub(super) plain_theirs: PlainStatus,
     pub(super) bucket: Bucket,
     /// Limits the work on datagrams that are then rejected.
     pub(super) rejected: Bucket,
-    /// What it may still ask for: bytes of records, answers to digests, probes of others.
+    /// Its remaining budgets: bytes of records, answers to digests, and indirect probes.
     pub(super) answers: Bucket,
     pub(super) digests: Bucket,
     pub(super) help: Bucket,
     /// When it was last probed out of turn, because something unexpected came from it.
     pub(super) last_prompt_probe: Option<Instant>,
-    /// When another host's word last made us probe it.
+    /// When a rumour last made us probe it.
     pub(super) last_rumour: Option<Instant>,
     /// When an older run with its identity was last reported.
     pub(super) last_older_run: Option<Instant>,
     pub(super) offers: Offers,
-    /// Records it asked for before it was proven to be where it asked from.
+    /// Records that it requested before its address was validated.
     pub(super) wanted: Vec<RecordKey>,
     pub(super) verdicts: Verdicts,
     pub(super) labels: LabelExchange,
-    /// What the index of timers holds for it.
+    /// Its entry in the timer index.
     pub(super) timer: Option<Instant>,
 }
 
@@ -119,7 +123,7 @@ pub(super) struct Contact {
     pub(super) pending: VecDeque<PendingContact>,
     /// When it was last tried early because another member came back.
     pub(super) sought: Option<Instant>,
-    /// The newest (boot epoch, counter) taken from it.
+    /// The newest (boot epoch, counter) accepted from it.
     pub(super) newest_seen: Option<(u64, u64)>,
 }
 
@@ -150,11 +154,11 @@ pub(super) struct Probe {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeStage {
-    /// Sent once; repeated at the deadline.
+    /// The probe was sent once and is repeated at the deadline.
     First,
-    /// Sent, repeated where that makes sense; others are asked at the deadline.
+    /// The probe was sent, and repeated if worthwhile. Other members are asked at the deadline.
     Direct,
-    /// Others were asked; the round has failed at the deadline.
+    /// Other members were asked. The round fails at the deadline.
     Indirect,
 }
 
@@ -166,7 +170,7 @@ impl Probe {
     }
 }
 
-/// The own rounds that precede a verdict.
+/// The verification rounds that this host runs before a verdict.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Verification {
     pub(super) failed: u32,
@@ -174,7 +178,7 @@ pub(super) struct Verification {
     pub(super) reached_by_others: u32,
     pub(super) started: Option<Instant>,
     pub(super) next: Option<Instant>,
-    /// Lost rounds in percent before these began.
+    /// The percentage of rounds lost before this verification began.
     pub(super) loss_before: u8,
 }
 
@@ -256,7 +260,7 @@ impl Peer {
         all
     }
 
-    /// Remembers where it may be; the oldest of these addresses are forgotten where they are too many.
+    /// Adds addresses at which it may be found, dropping the oldest if there are too many.
     pub(super) fn add_hints(&mut self, newer: Vec<SocketAddr>) {
         let older = std::mem::take(&mut self.hints);
         for address in newer.into_iter().chain(older) {
@@ -266,7 +270,7 @@ impl Peer {
         }
     }
 
-    /// Remembers where it was before all that is remembered.
+    /// Adds addresses that are older than all existing hints.
     pub(super) fn add_older_hints(&mut self, older: Vec<SocketAddr>) {
         let newer = std::mem::replace(&mut self.hints, older);
         self.add_hints(newer);
@@ -282,8 +286,8 @@ impl Peer {
         self.endpoint.or_else(|| self.candidates().first().copied())
     }
 
-    /// Where the next probe goes: the usual address, after a few failed rounds of verification the others in turn, and so
-    /// when the member is not reachable.
+    /// Where the next probe goes. Normally this is the usual address, but the others are tried in turn after a few
+    /// failed verification rounds or while the member is unreachable.
     pub(super) fn probe_address(&self) -> Option<SocketAddr> {
         let candidates = self.candidates();
         let reachable = self.state.is_reachable();
@@ -291,12 +295,12 @@ impl Peer {
         if candidates.is_empty() { None } else { Some(candidates[turn % candidates.len()]) }
     }
 
-    /// Every address under which it is known.
+    /// All of its known addresses.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
         self.endpoint.iter().chain(&self.member.endpoints).chain(&self.published).chain(&self.hints).copied()
     }
 
-    /// The place among the awaited first contacts of the one with this tag.
+    /// The index of the pending first contact with this tag.
     pub(super) fn awaits_contact(&self, tag: &[u8; 8]) -> Option<usize> {
         self.contact.pending.iter().position(|pending| pending.tag == *tag)
     }
@@ -308,15 +312,15 @@ impl Peer {
         })
     }
 
-    /// After how long a probe without an answer is repeated: half its time, but one and a half round trips at least; never
-    /// where that is no less than its time.
+    /// When an unanswered probe is repeated: after half its timeout, but no sooner than one and a half round trips. It
+    /// is not repeated if that would reach the timeout.
     pub(super) fn probe_repetition(&self) -> Option<Duration> {
         let timeout = self.probe_timeout();
         let pause = (timeout / 2).max(self.rtt.unwrap_or_default() * 3 / 2);
         (pause < timeout).then_some(pause)
     }
 
-    /// Takes a measured round trip into the smoothed one (RFC 6298: one eighth).
+    /// Folds a measured round trip into the smoothed value (RFC 6298: one eighth).
     pub(super) fn measure(&mut self, rtt: Duration) {
         self.rtt = Some(self.rtt.map_or(rtt, |smoothed| (smoothed * 7 + rtt) / 8));
     }
@@ -350,10 +354,10 @@ impl Peer {
 }
 
 impl Verification {
-    /// Failed rounds in a row that make a verdict.
+    /// How many consecutive rounds must fail before a verdict.
     ///
-    /// By the share of lost rounds measured before, so that a false verdict stays rarer than once in 10^9 rounds
-    /// with helpers, and in 10^7 without (section "Detection" of docs/gossip.md).
+    /// The number depends on the share of rounds lost so far. It keeps false verdicts rarer than one in 10^9 rounds
+    /// with helpers, and one in 10^7 without (section "Detection" of docs/gossip.md).
     pub(super) fn rounds_needed(&self, has_helpers: bool) -> u32 {
         match (self.loss_before, has_helpers) {
             (0..=10, true) => 6,
@@ -375,12 +379,12 @@ impl Outcomes {
         self.count = (self.count + 1).min(OUTCOMES);
     }
 
-    /// Whether there are enough to speak of loss.
+    /// Whether there are enough outcomes to estimate loss.
     pub(super) fn has_enough(&self) -> bool {
         self.count >= ENOUGH_OUTCOMES
     }
 
-    /// Lost ones in percent of those remembered.
+    /// The percentage of remembered outcomes that were losses.
     pub(super) fn loss_percent(&self) -> u8 {
         let known = if self.count == 0 { 0 } else { u64::MAX >> (OUTCOMES - self.count) };
         let lost = (self.lost & known).count_ones();

@@ -11,11 +11,11 @@ use overlay_wire::HostId;
 
 use super::peer::Peer;
 
-/// The members, and when each wants to be looked at.
+/// The members, and when each next needs attention.
 #[derive(Default)]
 pub(super) struct Peers {
     members: BTreeMap<HostId, Peer>,
-    /// The keys of `members`, for picking by number.
+    /// The keys of `members`, for lookup by index.
     order: Vec<HostId>,
     timers: BTreeSet<(Instant, HostId)>,
     /// Members whose timers may differ from the index.
@@ -57,14 +57,14 @@ impl Peers {
         self.members.values_mut()
     }
 
-    /// The members in a circle, beginning behind `last`.
+    /// Iterates over the members, starting after `last` and wrapping around.
     pub(super) fn after(&self, last: Option<HostId>) -> impl Iterator<Item = &Peer> {
         let low = last.map_or(Bound::Unbounded, Bound::Excluded);
         let wrapped = last.map(|last| self.members.range(..=last)).into_iter().flatten();
         self.members.range((low, Bound::Unbounded)).chain(wrapped).map(|(_, peer)| peer)
     }
 
-    /// The member at a place in host id order.
+    /// The member at an index in host id order.
     pub(super) fn at(&self, place: usize) -> Option<&Peer> {
         self.members.get(self.order.get(place)?)
     }

@@ -36,14 +36,14 @@ impl CurrentPolicy {
         self.current.as_ref()
     }
 
-    /// Takes the policy saved by an earlier run, unless one is known already.
+    /// Restores the policy saved by an earlier run, unless one is already known.
     pub(super) fn restore(&mut self, saved: Option<ClusterPolicy>) {
         if self.current.is_none() {
             self.current = saved;
         }
     }
 
-    /// Cuts a new policy into the bodies of its records. Returns them with the hash of the text.
+    /// Splits a new policy into record bodies. Returns them with the hash of the text.
     pub(super) fn shards(
         &self,
         trust: &Trust,
@@ -66,7 +66,7 @@ impl CurrentPolicy {
         Ok((hash, shards.iter().map(PolicyShard::encode).collect()))
     }
 
-    /// The revision for a change made now: above all published ones that honest steps can have reached.
+    /// The revision for a change made now: above all published ones, ignoring those that are impossibly high.
     pub(super) fn next_revision(&self, sources: Sources<'_>, now: Instant) -> u64 {
         let Sources { peers, store, trust, .. } = sources;
         let highest = highest_revision(unix_for_policy(trust, now));
@@ -75,7 +75,7 @@ impl CurrentPolicy {
         let stored =
             pieces.filter_map(|record| Some(PolicyShard::decode(&record.body, record.key.shard).ok()?.revision));
         let known = self.current.iter().map(|policy| policy.revision);
-        // A host whose clock is right finds room above within a second.
+        // A host with a correct clock can publish a higher revision within a second.
         stored.chain(known).filter(|revision| *revision <= highest).max().unwrap_or(0) + 1
     }
 
@@ -98,7 +98,7 @@ impl CurrentPolicy {
     }
 }
 
-/// The wall clock, by which revisions are judged; before it is told, none is too high.
+/// The wall clock against which revisions are checked. Until it is set, no revision is too high.
 fn unix_for_policy(trust: &Trust, now: Instant) -> u64 {
     trust.unix_now(now).unwrap_or(u64::MAX)
 }

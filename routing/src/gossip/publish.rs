@@ -21,7 +21,7 @@ use super::store::{MAX_RECORDS_PER_OWNER, Store, record_hash};
 use super::validation::is_valid_body;
 use super::view::GossipEvent;
 
-/// The least pause between two answers to one record of ours that came back newer than we hold it.
+/// The minimum interval between two responses to one of our records coming back newer than our copy.
 const RECLAIM_GAP: Duration = Duration::from_secs(10);
 
 /// Signs this host's records with ever higher versions.
@@ -36,13 +36,13 @@ pub(super) struct Publisher {
     next_version: u64,
 }
 
-/// What must follow when a record of ours came back from the network.
+/// What to do when one of our records comes back from the network.
 pub(super) enum Returned {
     /// Nothing.
     Done,
-    /// It outlives a run and was stored; it takes effect like any new record.
+    /// It is a kind that outlives a run, so it was stored and takes effect like any new record.
     Restored,
-    /// This body must be published above it.
+    /// This body must be published with a higher version.
     Overrule(Vec<u8>),
 }
 
@@ -86,7 +86,7 @@ impl Publisher {
 
     /// The body of our HOST record.
     ///
-    /// Addresses at which members see this host follow its own, as far as they fit.
+    /// Addresses at which members see this host are listed after its own, as many as fit.
     pub(super) fn host_body(
         &self,
         own: &OwnHost,
@@ -172,7 +172,7 @@ impl Publisher {
         }
         let outlives_a_run = matches!(key.kind, RecordKind::POLICY | RecordKind::ISSUER | RecordKind::REISSUED);
         if outlives_a_run && is_valid_body(&record) {
-            // What this host published for all in an earlier run stays published.
+            // Cluster-wide records that this host published in an earlier run stay published.
             self.next_version = self.next_version.max(record.version.saturating_add(1));
             store.merge(record);
             return Returned::Restored;
@@ -182,7 +182,7 @@ impl Publisher {
             store.merge(record);
             return Returned::Done;
         }
-        // A clone would overrule us in turn: never faster than once in ten seconds.
+        // A clone would overrule us in turn, so do this at most once every ten seconds.
         let recent = self.reclaimed.get(&key).is_some_and(|at| now.saturating_duration_since(*at) < RECLAIM_GAP);
         if recent || self.reclaimed.len() > MAX_RECORDS_PER_OWNER {
             return Returned::Done;

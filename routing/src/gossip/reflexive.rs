@@ -19,11 +19,12 @@ use super::peers::Peers;
 use super::view::GossipEvent;
 use crate::rib::Rib;
 
-/// Reports remembered, one per member. The oldest of an own address gives way first, then the oldest.
+/// How many reports are kept, one per member. The oldest report of a local address is evicted first, then the oldest
+/// overall.
 const MAX_REPORTS: usize = 16;
-/// A report older than this says nothing any more.
+/// Reports older than this are ignored.
 const REPORT_LIFE: Duration = Duration::from_secs(300);
-/// The least pause between two changes of what is published.
+/// The minimum interval between two changes to the published addresses.
 const CHANGE_GAP: Duration = Duration::from_secs(10);
 
 /// Whether addresses seen from outside are published.
@@ -43,7 +44,7 @@ struct Report {
     at: Instant,
 }
 
-/// What members report, and what follows.
+/// The members' reports, and the conclusions drawn from them.
 #[derive(Debug, Default)]
 pub(super) struct Reflexive {
     wanted: ReflexiveUse,
@@ -55,7 +56,7 @@ pub(super) struct Reflexive {
     next_change: Option<Instant>,
 }
 
-/// What is believed.
+/// The conclusions drawn from the reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Outside {
     /// At most one address per family.
@@ -64,7 +65,7 @@ struct Outside {
 }
 
 impl Reflexive {
-    /// The addresses to publish beside the own ones.
+    /// The addresses to publish in addition to the local ones.
     pub(super) fn endpoints(&self) -> &[SocketAddr] {
         &self.outside.endpoints
     }
@@ -82,7 +83,7 @@ impl Reflexive {
     fn report(&mut self, host: HostId, address: SocketAddr, own: &[SocketAddr], now: Instant) {
         self.reports.retain(|report| report.host != host && now.saturating_duration_since(report.at) < REPORT_LIFE);
         if self.reports.len() >= MAX_REPORTS {
-            // In a large cluster the few members outside would be driven out by those in the same network.
+            // In a large cluster, reports from our own network would otherwise crowd out the few from outside.
             let least = self.reports.iter().position(|report| self.is_own(report.address, own)).unwrap_or(0);
             self.reports.remove(least);
         }
@@ -93,7 +94,7 @@ impl Reflexive {
         self.reports.retain(|report| report.host != host);
     }
 
-    /// What the reports of members say that are there; as before where none of them reported anything.
+    /// Draws conclusions from the reports of members that are present. If none of them has reported, nothing changes.
     fn judge(&self, own: &[SocketAddr], is_there: impl Fn(HostId) -> bool) -> Outside {
         if !self.reports.iter().any(|report| is_there(report.host)) {
             return self.outside.clone();
@@ -103,7 +104,7 @@ impl Reflexive {
             let is_foreign = |report: &&Report| report.address.is_ipv4() == ipv4 && !self.is_own(report.address, own);
             let (there, gone): (Vec<&Report>, Vec<&Report>) =
                 self.reports.iter().filter(is_foreign).partition(|report| is_there(report.host));
-            // Those in the same network do not know better than the only member outside, which may be back soon.
+            // Members in our own network cannot overrule the only outside member, which may be back soon.
             let foreign = if there.is_empty() { gone } else { there };
             let mut votes: BTreeMap<SocketAddr, u32> = BTreeMap::new();
             foreign.into_iter().for_each(|report| *votes.entry(report.address).or_default() += 1);
@@ -111,7 +112,7 @@ impl Reflexive {
             outside.behind_nat |= reporters > 0;
             let is_believed =
                 |address: &SocketAddr| votes.get(address).is_some_and(|count| *count >= 2 || reporters == 1);
-            // Where members see several outside addresses, the majority among those that reported last changes all the time.
+            // If members see several outside addresses, the majority among the latest reports changes constantly.
             let published = self.outside.endpoints.iter().find(|address| is_believed(address));
             let most = votes.iter().max_by_key(|(address, count)| (**count, Reverse(**address))).map(|(most, _)| most);
             outside.endpoints.extend(published.or(most.filter(|most| is_believed(most))));
@@ -128,7 +129,7 @@ impl Reflexive {
         before.outside != Outside::default()
     }
 
-    /// Takes a member's report, unless the address is useless to others or inside the overlay.
+    /// Accepts a member's report, unless the address is useless to others or inside the overlay.
     pub(super) fn observe(&mut self, host: HostId, address: SocketAddr, own: &[SocketAddr], rib: &Rib, now: Instant) {
         let ip = address.ip();
         if self.wanted == ReflexiveUse::Publish
@@ -140,7 +141,7 @@ impl Reflexive {
         }
     }
 
-    /// Judges the reports again. Returns whether the HOST record changes.
+    /// Re-evaluates the reports. Returns whether the HOST record changes.
     pub(super) fn update(&mut self, peers: &Peers, outbox: &mut Outbox, own: &[SocketAddr], now: Instant) -> bool {
         if self.wanted == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
             return false;
@@ -222,7 +223,7 @@ mod tests {
         let outside = "203.0.113.5:51821";
         assert_eq!(endpoints(&[(1, outside), (2, outside)]), [outside]);
         assert_eq!(endpoints(&[(1, outside)]), [outside]);
-        // Those in the same network see the own address and say nothing of the outside.
+        // Members in the same network see the local address, which says nothing about the outside.
         assert_eq!(endpoints(&[(1, outside), (2, OWN), (3, OWN)]), [outside]);
     }
 
@@ -231,7 +232,7 @@ mod tests {
         let (outside, lie) = ("203.0.113.5:51821", "198.51.100.66:53");
         assert_eq!(endpoints(&[(1, outside), (2, outside), (3, lie)]), [outside]);
         assert_eq!(endpoints(&[(3, lie), (1, outside)]), [] as [&str; 0]);
-        // A member has one voice, however often it speaks.
+        // A member gets one vote, however often it reports.
         assert_eq!(endpoints(&[(1, outside), (3, lie), (3, lie), (3, lie)]), [] as [&str; 0]);
     }
 
@@ -244,7 +245,7 @@ mod tests {
         }
         let judged = reflexive.judge(&own, |host| host == HostId([2; 16]));
         assert_eq!(judged, Outside { endpoints: vec![outside], behind_nat: true });
-        // One that is there knows better.
+        // A report from a member that is present takes precedence.
         let other = "198.51.100.5:51821".parse().expect("an address");
         reflexive.report(HostId([3; 16]), other, &own, now);
         assert_eq!(reflexive.judge(&own, |host| host != HostId([1; 16])).endpoints, [other]);

@@ -16,8 +16,8 @@ use super::transport::Transport;
 /// The most REISSUED records of one issuer, one for each member. The oldest makes room for a new one.
 pub(super) const MAX_REISSUED_SHARDS: u16 = 32;
 
-/// Asks an issuer to change a member's grants; `false` when no issuer that could do it answers. Each `attempt` goes to the next
-/// issuer.
+/// Asks an issuer to change a member's grants. Returns `false` if no suitable issuer is reachable. Each `attempt` goes
+/// to the next issuer.
 pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request: Regrant, attempt: usize) -> bool {
     let is_up = |host: &HostId| transport.peers.get(host).is_some_and(|peer| peer.state.is_reachable());
     let issuers: Vec<HostId> =
@@ -27,7 +27,7 @@ pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request:
     true
 }
 
-/// The record for a reissued certificate: the one of the same holder, else a free one, else the oldest.
+/// The record to use for a reissued certificate: the holder's existing one, or else a free one, or else the oldest.
 pub(super) fn key_for(store: &Store, owner: HostId, certificate: &SignedCertificate) -> RecordKey {
     let is_of_holder = |record: &Record| {
         let said = decode_certificate_body(&record.body);

@@ -17,29 +17,30 @@ use super::transport::Transport;
 use super::trust::Trust;
 use super::view::GossipEvent;
 
-/// The first and the longest pause between two requests.
+/// The initial and maximum interval between two requests.
 pub(super) const REQUEST_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-/// How far this host's renewal is.
+/// The progress of this host's renewal.
 #[derive(Debug, Default)]
 pub(super) struct Renewal {
-    /// Asked for by hand.
+    /// Whether it was requested manually.
     forced: bool,
     nonce: Option<u64>,
     next: Option<Instant>,
     pause: Duration,
     last: Option<HostId>,
-    /// An answer that has not begun by this host's clock. It is used once it has, unless a better one comes first.
+    /// A certificate that is not yet valid by this host's clock. It is used once it is, unless a better one arrives
+    /// first.
     early: Option<SignedCertificate>,
 }
 
 impl Renewal {
-    /// A renewal that is due whatever the time.
+    /// A renewal that is due immediately.
     pub(super) fn by_hand() -> Self {
         Self { forced: true, ..Self::default() }
     }
 
-    /// Asks the next issuer when it is time. Returns an earlier answer once its validity has begun.
+    /// Asks the next issuer if a request is due. Returns a certificate received earlier once it becomes valid.
     pub(super) fn tick(
         &mut self,
         transport: &mut Transport,
@@ -62,7 +63,7 @@ impl Renewal {
             .filter(|peer| peer.state.is_reachable() && peer.authority.has(Rights::ISSUER))
             .map(|peer| peer.host)
             .collect();
-        // An issuer asks itself first, and others where it has not the newest key.
+        // An issuer asks itself first, and asks others if it lacks the newest key.
         if issuer_role.is_issuer() && (issuers.is_empty() || self.last != Some(transport.host())) {
             issuers = vec![transport.host()];
         }
@@ -86,8 +87,8 @@ impl Renewal {
         None
     }
 
-    /// Takes the answer to the current request. Returns the certificate if it is ours, better than the current one and
-    /// valid already. After any other answer the next issuer is asked.
+    /// Handles the answer to the current request. Returns the certificate if it is ours, better than the current one
+    /// and already valid. After any other answer, the next issuer is asked.
     pub(super) fn handle_certificate(
         &mut self,
         sources: Sources<'_>,
@@ -103,8 +104,9 @@ impl Renewal {
         let is_better = (ends_later || (has_begun && !trust.has_begun(held, now)))
             && certificate.certificate.serial != held.certificate.serial;
         let is_ours = trust.check_own(&certificate, trust.trusted()).is_ok();
-        // An issuer that does not have the new key of a rotation signs with the one that will be retired. Where nobody else has answered
-        // until the last sixth of the time, that key may be lost, and any certificate is better than none.
+        // An issuer that lacks the new key of a rotation signs with the one that will be retired. If nobody else has
+        // answered by the last sixth of the validity period, the new key may be lost, and any certificate is better
+        // than none.
         let said = &held.certificate;
         let is_late =
             trust.unix_now(now).is_some_and(|unix| unix + (said.not_after - said.not_before) / 6 >= said.not_after);
@@ -123,7 +125,7 @@ impl Renewal {
     }
 }
 
-/// Whether an authority has named the one that follows it: what it signs counts only until it is retired.
+/// Whether an authority has named a successor. If so, its signatures are valid only until it is retired.
 fn is_followed(store: &Store, ca: CaId) -> bool {
     let key = RecordKey { owner: ca.as_owner(), kind: RecordKind::AUTHORITY, shard: KEYS_SHARD };
     let said = store.get(&key).and_then(|record| AuthorityBody::decode(&record.body).ok());

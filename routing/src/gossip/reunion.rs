@@ -14,15 +14,16 @@ use rand_core::RngCore as _;
 use super::transport::Transport;
 use super::view::{DownReason, MemberState};
 
-/// Others that are tried for each member that comes back.
+/// How many other members are retried for each one that comes back.
 const TRIED_FOR_ONE: usize = 4;
-/// The pause after that try; doubled from try to try as always.
+/// The interval after that retry. As usual, it doubles with each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// They are tried within this time, not in one burst.
 const SPREAD: Duration = Duration::from_millis(100);
-/// A member is made due like this once in such a time, and tried with short pauses for so long.
+/// A member is retried early at most once in this period, and its retry intervals stay short for this long.
 pub(super) const GAP: Duration = Duration::from_secs(15);
-/// The longest of these pauses: nine tries, of which a million pairs at 10 % loss hardly lose all.
+/// The longest of these intervals. It allows nine attempts, so at 10 % loss hardly any of a million pairs loses them
+/// all.
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 /// Goes through the members that are down, a few at a time.
@@ -36,7 +37,7 @@ impl Reunion {
         Self { last_sought: Some(own) }
     }
 
-    /// Tries a few others that were given up, now that one of them is back.
+    /// Retries a few other members that are down, now that one is back.
     pub(super) fn seek_others(&mut self, transport: &mut Transport, now: Instant) {
         let is_rested = |at: Option<Instant>| at.is_none_or(|at| now.saturating_duration_since(at) >= GAP);
         let others: Vec<HostId> = transport

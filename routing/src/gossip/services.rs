@@ -36,7 +36,7 @@ pub struct HeardServices {
     pub copies: BTreeSet<String>,
 }
 
-/// Members' records as they were read last.
+/// The members' records as last read.
 #[derive(Debug, Default)]
 pub(super) struct ServiceCache(BTreeMap<HostId, CachedServices>);
 
@@ -46,12 +46,13 @@ struct CachedServices {
     /// The records with their versions.
     versions: Vec<(RecordKey, u64)>,
     services: Arc<HeardServices>,
-    /// What the member's earlier run said, while some records are still from then.
+    /// What the member published in its previous run, kept while some records still date from that run.
     earlier: Option<Arc<HeardServices>>,
 }
 
 impl HeardServices {
-    /// Reads a member's records on top of what it said earlier. Of two that tell of the same thing the newer one counts.
+    /// Reads a member's records on top of what it published earlier. If two describe the same thing, the newer one
+    /// wins.
     fn read<'r>(records: impl Iterator<Item = &'r Record>, earlier: Option<&Self>) -> Self {
         let mut read = earlier.cloned().unwrap_or_default();
         let before = std::mem::take(&mut read.instances).into_iter();
@@ -90,7 +91,7 @@ pub fn ungranted_name(patterns: Option<&str>, service: &str, meta: &BTreeMap<Str
     names.map(|name| name.trim().to_ascii_lowercase()).find(|name| !name.is_empty() && !is_granted(patterns, name))
 }
 
-/// Whether a list of names and beginnings of names covers a service.
+/// Whether a list of names and name prefixes covers a service.
 fn is_granted(patterns: Option<&str>, service: &str) -> bool {
     let fits = |pattern: &str| match pattern.strip_suffix('*') {
         Some(start) => service.starts_with(start),
@@ -115,8 +116,8 @@ impl ServiceCache {
             let cached = match cache.remove(&peer.host) {
                 Some(cached) if cached.versions == versions => cached,
                 cached => {
-                    // A restarted host shards its records differently, and they arrive one by one. Until all have arrived, an
-                    // instance that none of them names has not ended. Versions begin at the boot epoch.
+                    // A restarted host shards its records differently, and they arrive one by one. Until all have
+                    // arrived, keep instances that none of them lists. Versions start at the boot epoch.
                     let began = store.host_body(peer.host).map_or(0, |host| host.boot_epoch);
                     let are_mixed = records().any(|record| !record.is_withdrawal() && record.version < began);
                     let earlier = cached.filter(|_| are_mixed).map(|cached| cached.earlier.unwrap_or(cached.services));
@@ -153,7 +154,7 @@ fn believed(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<HeardServic
     Arc::new(read)
 }
 
-/// Which services a host may run, by its certificate; `None` means all.
+/// The services that a host's certificate lets it run; `None` means all.
 pub(super) fn patterns<'a>(trust: &'a Trust, peers: &'a Peers, host: HostId) -> Option<&'a str> {
     trust.certificate_of(peers, host)?.certificate.labels.get(SERVICES_LABEL).map(String::as_str)
 }

@@ -19,7 +19,7 @@ use super::trust::Trust;
 
 /// Pause between two pushes.
 pub(super) const PUSH_GAP: Duration = Duration::from_millis(200);
-/// Digests sent at once to members that come up; the digest of every second finds what is left.
+/// The rate limit on digests sent to members that come up. The regular digest, sent every second, catches the rest.
 const GREETING_RATE: Rate = Rate { per_second: 8, burst: 32 };
 /// Digests answered. One answer can take 40 KiB, and in a cluster that starts as a whole every digest differs.
 const EXCHANGE_RATE: Rate = Rate { per_second: 4, burst: 16 };
@@ -29,15 +29,15 @@ const MAX_OFFERS: usize = 128;
 const FANOUT: usize = 3;
 /// Datagrams of one push to one member.
 const MAX_PUSH_DATAGRAMS: usize = 8;
-/// More records than these never fit the datagrams of one push.
+/// An upper bound on how many records fit in the datagrams of one push.
 const MAX_PUSH_RECORDS: usize = 128;
 /// Buckets compared in one exchange.
 const MAX_BUCKETS_PER_EXCHANGE: usize = 16;
-/// Keys kept of a member that asked before it was proven to be where it asked from.
+/// How many requested keys are kept for a member whose address is not validated yet.
 const MAX_WAITING_WANTS: usize = 8 * MAX_WANTED;
 /// Records sent in answer to one version list.
 const MAX_OFFERED: usize = 32;
-/// The first and the longest pause before a record is offered to the same member again.
+/// The initial and maximum interval before a record is offered to the same member again.
 const OFFER_PAUSE: (Duration, Duration) = (Duration::from_millis(900), Duration::from_secs(60));
 
 /// Pushes new records and limits the rate of digest exchanges.
@@ -63,7 +63,7 @@ pub(super) struct VersionList {
 #[derive(Debug, Default)]
 pub(super) struct Offers {
     offered: BTreeMap<RecordKey, Offer>,
-    /// Until when there is no room for another one.
+    /// The time until which there is no room for another offer.
     full_until: Option<Instant>,
 }
 
@@ -124,7 +124,7 @@ impl Spreader {
             self.next_push = Some(now + TICK);
             return;
         }
-        // The urgent first, then the newest: in a burst, what was pushed least waits least.
+        // Urgent records first, then the newest: in a burst, those pushed least often wait the least.
         let mut queued: Vec<(u32, RecordKey)> = self.pushes.iter().map(|(key, left)| (*left, *key)).collect();
         queued.sort_by_key(|(left, key)| (urgency(*key), Reverse(*left), *key));
         // Owners take turns: one that publishes all the time would otherwise always have the newest.
@@ -158,7 +158,8 @@ impl Spreader {
         }
     }
 
-    /// A record came that is here already: others push it too, so it needs fewer pushes from here.
+    /// Called when a record arrives that we already have. Others are pushing it too, so it needs fewer pushes from
+    /// here.
     pub(super) fn pushed_by_others(&mut self, key: &RecordKey) {
         if let Some(left) = self.pushes.get_mut(key) {
             *left -= 1;
@@ -221,7 +222,7 @@ impl Offers {
         self.offered.len()
     }
 
-    /// Whether a record may be offered to a member now: one that it does not take is offered ever more rarely.
+    /// Whether a record may be offered to a member now. A record that it keeps ignoring is offered less and less often.
     pub(super) fn may_offer(&mut self, entry: &VersionEntry, now: Instant) -> bool {
         match self.offered.get_mut(&entry.key) {
             Some(offer) if offer.version == entry.version => {
@@ -297,8 +298,8 @@ pub(super) fn handle_versions(
     }
 }
 
-/// Sends the records that a member asks for or lacks. A member that has not answered a probe at its current address
-/// has to wait, because a forged source address would otherwise bring sixty kilobytes to a third party.
+/// Sends the records that a member requests or lacks. A member that has not answered a probe at its current address has
+/// to wait, because a forged source address could otherwise direct sixty kilobytes at a third party.
 pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId, keys: &[RecordKey], now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if !peer.is_proven() {
@@ -306,14 +307,14 @@ pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId
         peer.wanted.extend_from_slice(keys);
         peer.wanted.truncate(MAX_WAITING_WANTS);
         if is_first {
-            // One that is under way may have been sent before the member could read it.
+            // A probe already in flight may have been sent before the member could read it.
             transport.start_probe(host, now);
         }
         return;
     }
     let mut records: Vec<Record> = keys.iter().filter_map(|key| store.get(key)).cloned().collect();
     records.sort_by_key(|record| urgency(record.key));
-    // A question of one datagram may ask for fifty. What there is no room for is missing in the next digest, too.
+    // One request datagram can ask for fifty records. Any that exceed the budget show up as missing in the next digest.
     let is_paid = |record: &Record| peer.answers.take(ANSWER_RATE, record.encoded_len() as u64, now);
     let paid = records.iter().map(is_paid).take_while(|is_paid| *is_paid).count();
     transport.outbox.counters.rate_limited += u64::from(paid < records.len());
@@ -321,14 +322,14 @@ pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId
     record_messages(records).iter().for_each(|message| transport.send(host, message));
 }
 
-/// Sends what a member asked for before it was proven to be where it is.
+/// Sends the records that a member requested before its address was validated.
 pub(super) fn answer_wants(transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
     let wanted = std::mem::take(&mut peer.wanted);
     handle_want(transport, store, host, &wanted, now);
 }
 
-/// What is sent first: what takes members out, then what brings them in, then everything else.
+/// The sending priority: records that remove members, then records that add them, then everything else.
 pub(super) fn urgency(key: RecordKey) -> u8 {
     match key.kind {
         RecordKind::AUTHORITY => 0,

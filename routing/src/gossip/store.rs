@@ -13,8 +13,8 @@ use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::decode_certificate_body;
 
-/// The most records kept per owner: 290 KiB at most. Of 32 pieces of policy, 32 of identities, 16 of names, 8 of
-/// networks, 96 of instances and 64 of services none takes another's room (wire/src/gossip).
+/// The maximum number of records per owner, which is 290 KiB at most. There is room for 32 pieces of policy, 32 of
+/// identities, 16 of names, 8 of networks, 96 of instances and 64 of services all at once (wire/src/gossip).
 pub(super) const MAX_RECORDS_PER_OWNER: usize = 256;
 
 /// The most records kept of one authority: more than 10,000 revoked hosts of a few issuers.
@@ -50,7 +50,7 @@ struct Stored {
 pub(super) struct Store {
     records: BTreeMap<RecordKey, Stored>,
     buckets: Box<[u64; DIGEST_BUCKETS]>,
-    /// The keys of each bucket with version and short hash: members ask for single buckets, with small questions.
+    /// The keys in each bucket, with version and short hash. Members can ask for a single bucket with a small request.
     entries: Vec<BTreeMap<RecordKey, (u64, u64)>>,
 }
 
@@ -138,7 +138,7 @@ impl Store {
         self.records.range(first..=last).map(|(_, stored)| &stored.record)
     }
 
-    /// Forgets an owner who is no member any more.
+    /// Forgets an owner that is no longer a member.
     pub(super) fn remove_owner(&mut self, owner: HostId) {
         let keys: Vec<RecordKey> = self.of_owner(owner).map(|record| record.key).collect();
         keys.iter().for_each(|key| self.remove(key));
@@ -182,7 +182,7 @@ impl Store {
         }
     }
 
-    /// Adds an entry to its bucket's hash, or takes it out: exclusive or is its own inverse. Tells the bucket.
+    /// Adds an entry to its bucket's hash or removes it, since XOR is its own inverse. Returns the bucket.
     fn toggle(&mut self, key: &RecordKey, version: u64, hash: &[u8; 32]) -> usize {
         let mut bytes = Vec::with_capacity(RecordKey::LEN + 40);
         key.encode(&mut bytes);

@@ -112,7 +112,7 @@ impl Tables {
         true
     }
 
-    /// What ownership follows from: local configuration, grants, and the newest valid record of every key.
+    /// The inputs that determine ownership: local configuration, grants, and the newest valid record of every key.
     fn rib_input(&self, sources: Sources<'_>) -> RibInput {
         let Sources { own_host, announced, peers, store, .. } = sources;
         let members = peers.values().map(|peer| {
@@ -126,8 +126,8 @@ impl Tables {
                             (RouteAnnouncement { prefix, metric: 0 }, ClaimSource::HostRecord { version })
                         }));
                     }
-                    // All routes of a host stand in one record. What stands elsewhere is not counted, or the claims of one member
-                    // would outnumber those of everybody else.
+                    // All of a host's routes are in one record. Other shards are ignored, or one member's claims could
+                    // outnumber everyone else's.
                     RecordKind::ROUTES if shard == 0 => {
                         let routes = RoutesBody::decode(&record.body).map(|body| body.routes).unwrap_or_default();
                         let source = ClaimSource::RoutesRecord { shard, version };
@@ -156,7 +156,7 @@ impl Tables {
     }
 }
 
-/// Whether routes, networks or labels may follow from a record of this kind.
+/// Whether a record of this kind can affect routes, networks or labels.
 fn concerns_routes(kind: RecordKind) -> bool {
     matches!(
         kind,

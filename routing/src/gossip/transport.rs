@@ -22,7 +22,7 @@ use super::view::{DownReason, GossipEvent, MemberState};
 use crate::cluster::MAX_MEMBERS;
 use crate::crypto::Sealed;
 
-/// The least pause between probes out of turn to one member.
+/// The minimum interval between unscheduled probes to one member.
 const PROMPT_GAP: Duration = Duration::from_millis(200);
 
 /// Carries messages to and from members.
@@ -39,9 +39,9 @@ pub(super) struct Transport {
     /// The replay state of removed members.
     ended: BTreeMap<HostId, Ended>,
     wireguard_keys: BTreeMap<HostId, [u8; 32]>,
-    /// Every address under which a member was known when routes or members last changed.
+    /// All known member addresses as of the last change to routes or members.
     endpoints: BTreeSet<SocketAddr>,
-    /// Where members moved since then, at most one address of each.
+    /// The addresses that members have moved to since then, at most one per member.
     moved: BTreeMap<SocketAddr, HostId>,
     /// The local address at which the current datagram arrived.
     arrived_at: Option<IpAddr>,
@@ -223,7 +223,7 @@ impl Transport {
         let members = self.peers.len();
         let wanted = |peer: &&Peer| peer.state == MemberState::Up && peer.host != except;
         if members > 8 * count {
-            // Drawing until enough are found reaches few members where most are up.
+            // When most members are up, drawing at random finds enough after looking at only a few.
             let mut found = Vec::with_capacity(count);
             for _ in 0..4 * count {
                 let place = self.rng.next_u64() as usize % members;
@@ -247,13 +247,13 @@ impl Transport {
         hosts
     }
 
-    /// Collects every address under which a member is known.
+    /// Collects all known member addresses.
     pub(super) fn refresh_endpoints(&mut self) {
         self.endpoints = self.peers.values().flat_map(Peer::endpoints).collect();
         self.moved.clear();
     }
 
-    /// Whether a member is known under this address.
+    /// Whether this is a known address of a member.
     pub(super) fn is_member_address(&self, address: SocketAddr) -> bool {
         self.endpoints.contains(&address) || self.moved.contains_key(&address)
     }
@@ -264,7 +264,7 @@ impl Transport {
         self.endpoints.len() + self.moved.len()
     }
 
-    /// Derives the channel to a member anew when its HOST record brought another box key.
+    /// Rederives the channel to a member when its HOST record has a new box key.
     pub(super) fn renew_pair(&mut self, host: HostId, body: Option<HostBody>, now: Instant) {
         let own = OwnSide {
             cluster: &self.local.cluster,
@@ -300,7 +300,7 @@ impl Transport {
         }
         let cut_off = peer.pair.is_none() && peer.state.is_reachable();
         if cut_off {
-            // It withdrew its description, or published a key that is none: nothing can be sealed for it any more.
+            // It withdrew its HOST record or published an invalid key, so nothing can be sealed for it any more.
             self.member_down(host, DownReason::NoAnswer, now);
         }
         if !same_channel || self.wireguard_keys.get(&host).copied() != wireguard_key {

@@ -37,22 +37,22 @@ const MAX_HANDED_OVER: usize = 4;
 
 /// Whom a reissued certificate is for.
 pub(super) enum Reissued {
-    /// A member; the certificate counts for it from now on.
+    /// A member. The certificate applies to it from now on.
     Member(HostId),
     /// This host, which has to adopt it.
     Own(Box<SignedCertificate>),
 }
 
-/// What the machine knows of authorities.
+/// The state machine's knowledge of authorities.
 pub(super) struct Trust {
     local: Arc<LocalHost>,
     pinned: Vec<IdentityPublic>,
-    /// Derived: whose certificates and revocations count.
+    /// Derived: the authorities whose certificates and revocations are accepted.
     trusted: Vec<IdentityPublic>,
-    /// Derived: those that were followed by a trusted one; only their statement about keys is kept.
+    /// Derived: the authorities that a trusted one has succeeded. Only their statement about keys is kept.
     retired: BTreeSet<CaId>,
     revoked: BTreeSet<HostId>,
-    /// The wall clock as it was told, and when.
+    /// The wall clock as last set, and when that was.
     unix: Option<(u64, Instant)>,
     certificate: Option<SignedCertificate>,
     standing: Standing,
@@ -93,7 +93,7 @@ impl Trust {
         self.certificate.as_ref()
     }
 
-    /// What this host's certificate is worth.
+    /// The standing of this host's certificate.
     pub(super) fn standing(&self) -> Standing {
         self.standing
     }
@@ -124,12 +124,12 @@ impl Trust {
         self.unix.map(|(unix, _)| unix)
     }
 
-    /// The wall clock now; `None` before it was told.
+    /// The current wall clock; `None` until it has been set.
     pub(super) fn unix_now(&self, now: Instant) -> Option<u64> {
         self.unix.map(|(unix, at)| unix.saturating_add(now.saturating_duration_since(at).as_secs()))
     }
 
-    /// What a certificate is worth by time alone.
+    /// A certificate's standing, judged by time alone.
     fn by_time(&self, certificate: &SignedCertificate, unix: u64) -> Standing {
         match &certificate.certificate {
             certificate if unix < certificate.not_before => Standing::NotYet,
@@ -142,7 +142,7 @@ impl Trust {
         self.retired.contains(&CaId(owner.0)) || self.key_of(owner).is_some()
     }
 
-    /// The owners of what authorities say.
+    /// The owner ids of authority records.
     pub(super) fn authorities(&self) -> impl Iterator<Item = HostId> {
         let trusted = self.trusted.iter().map(|key| ca_id(key).as_owner());
         trusted.chain(self.retired.iter().map(|id| id.as_owner()))
@@ -167,7 +167,7 @@ impl Trust {
         if identity == self.local.identity.public() { Ok(()) } else { Err(GossipError::ForeignCertificate) }
     }
 
-    /// Whether an authority that counts has signed an AUTHORITY record.
+    /// Whether a trusted authority signed an AUTHORITY record.
     pub(super) fn is_genuine_authority(&self, record: &Record) -> bool {
         let Ok(body) = AuthorityBody::decode(&record.body) else { return false };
         if !body.fits_shard(record.key.shard) {
@@ -177,7 +177,7 @@ impl Trust {
         let key = match (self.key_of(owner), &body) {
             (Some(key), AuthorityBody::Keys { key: said, .. }) if key.as_bytes() == said => key,
             (Some(key), AuthorityBody::Revoked(_)) => key,
-            // A retired authority leads hosts that know nothing newer to its successor, and says nothing else.
+            // A retired authority can only point hosts with no newer information to its successor.
             (None, AuthorityBody::Keys { key: said, .. }) if self.retired.contains(&CaId(owner.0)) => {
                 match IdentityPublic::from_bytes(said) {
                     Ok(key) if ca_id(&key).as_owner() == owner => key,
@@ -248,17 +248,17 @@ impl Trust {
         }
     }
 
-    /// Sends a member that came up what authorities say, before anything else.
+    /// Sends the authority records to a member that has come up, before anything else.
     pub(super) fn hand_over_authority(&self, transport: &mut Transport, store: &Store, host: HostId) {
         let of_authority = |record: &&Record| record.key.kind == RecordKind::AUTHORITY;
-        // By owner: looking through the records of all members would cost more than all else when many come back at once.
+        // Look up by owner: scanning all members' records would dominate the cost when many come back at once.
         let of_owners = self.authorities().flat_map(|owner| store.of_owner(owner));
         let records: Vec<Record> = of_owners.filter(of_authority).cloned().collect();
         let messages = record_messages(records);
         messages.iter().take(MAX_HANDED_OVER).for_each(|message| transport.send(host, message));
     }
 
-    /// Judges every certificate by the wall clock. Returns whether any standing changed.
+    /// Checks every certificate against the wall clock. Returns whether any standing changed.
     pub(super) fn judge_standings(&mut self, peers: &mut Peers, outbox: &mut Outbox, rib: &Rib, now: Instant) -> bool {
         let Some(unix) = self.unix_now(now) else { return false };
         let of_peers = peers.values().filter_map(|peer| match &peer.authority {
@@ -321,7 +321,7 @@ impl Trust {
         is_known || is_newcomer
     }
 
-    /// Whether a certificate's time has begun, as far as this host's clock can tell.
+    /// Whether a certificate's validity has begun, as far as this host's clock can tell.
     pub(super) fn has_begun(&self, signed: &SignedCertificate, now: Instant) -> bool {
         self.clock_suspect || self.unix_now(now).is_none_or(|unix| signed.certificate.not_before <= unix)
     }
@@ -353,19 +353,20 @@ impl Trust {
         is_static || self.may_write_policy(peers, host)
     }
 
-    /// Whether a CERTIFICATE record of a member may be stored: it must be of a trusted authority and about the member.
+    /// Whether a member's CERTIFICATE record may be stored: it must come from a trusted authority and name that member.
     ///
     /// The record of a configured member is stored unchecked, because other hosts may need it.
     pub(super) fn is_acceptable_certificate(&self, peer: &Peer, record: &Record) -> bool {
         if record.key.kind != RecordKind::CERTIFICATE || peer.authority == Authority::Static {
             return true;
         }
-        // Withdrawing it would leave a member on nothing; `forget` and revocation take members out.
+        // Withdrawing it would leave the membership without a basis. Members are removed by `forget` and revocation.
         decode_certificate_body(&record.body).is_ok_and(|certificate| {
             // An older certificate may grant what has since been withdrawn. It is accepted only if the current one is
             // not valid yet, which means that its issuer's clock was ahead.
             let is_older = match &peer.authority {
-                // A reissued certificate counts whatever the member shows, and the member may not have it yet.
+                // A reissued certificate applies regardless of what the member presents, and the member may not have it
+                // yet.
                 Authority::Certificate(held) if self.reissued.get(&peer.host) == Some(held) => false,
                 Authority::Certificate(held) if peer.standing != Standing::NotYet => {
                     is_older(&certificate.certificate, &held.certificate)
@@ -385,7 +386,7 @@ impl Trust {
         })
     }
 
-    /// Takes the certificate out of a REISSUED record that was stored, if an issuer published it.
+    /// Extracts the certificate from a stored REISSUED record, if an issuer published it.
     pub(super) fn take_reissued(
         &mut self,
         peers: &Peers,
@@ -414,7 +415,7 @@ impl Trust {
         }
     }
 
-    /// The certificate that counts for a member that shows this one.
+    /// The certificate in force for a member that presents this one.
     pub(super) fn certificate_in_force(&self, host: HostId, shown: SignedCertificate) -> SignedCertificate {
         let counts = |reissued: &&SignedCertificate| {
             supersedes(&reissued.certificate, &shown.certificate)
@@ -438,7 +439,7 @@ pub(super) fn fold(
         chain.push(key);
         open.extend(statements.get(&ca_id(&key)).and_then(|(successor, _)| *successor));
     }
-    // Whoever can be reached from an authority over successors may retire it.
+    // An authority may be retired by any of its direct or indirect successors.
     let follows = |from: CaId, to: CaId| {
         let mut at = from;
         for _ in 0..MAX_CHAIN {

@@ -23,18 +23,19 @@ use super::transport::Transport;
 use super::view::{GossipEvent, MemberState};
 use crate::rib::Rib;
 
-/// The first pause between two questions to a member that lacks what we published, in a large cluster, and the longest in any.
+/// The initial interval between requests to a member that lacks our records (in a large cluster), and the maximum
+/// interval (in any).
 const VERDICT_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Pause between two looks at who is to be asked about our prefixes, and between two questions to one member when nothing
-/// changed, per member: 16 s and 17 minutes in the largest cluster.
+/// Two intervals, each per member: between scans for members to ask about our prefixes, and between requests to one
+/// member when nothing has changed. In the largest cluster they come to 16 s and 17 minutes.
 const VERDICT_GAPS_PER_MEMBER: (Duration, Duration) = (Duration::from_millis(16), Duration::from_secs(1));
-/// Members that are sent what they lack. A push reaches nearly all within milliseconds; where it did not, as in a cluster that
-/// starts as a whole, those that have it tell the others.
+/// The rate limit on sending members the records that they lack. A push reaches nearly all members within milliseconds.
+/// When it does not, as when a whole cluster starts at once, the members that have the record pass it on.
 const HANDOVER_RATE: Rate = Rate { per_second: 8, burst: 32 };
 
-/// Asks members what they made of this host's prefixes.
+/// Asks members for their verdicts on this host's prefixes.
 pub(super) struct VerdictPoller {
-    /// The version of the newest own record that members are asked about.
+    /// The version of our newest record that members are asked about.
     version: u64,
     /// No member is asked before this time.
     next_round: Instant,
@@ -44,7 +45,7 @@ pub(super) struct VerdictPoller {
     handovers: Bucket,
 }
 
-/// What the member made of this host's prefixes.
+/// The member's verdicts on this host's prefixes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Verdicts {
     version: u64,
@@ -80,7 +81,8 @@ impl VerdictPoller {
         (self.next_round, self.next_unaware) = (now, None);
     }
 
-    /// Asks members what they made of our prefixes: all now and then, those that lack what we published at ever longer pauses.
+    /// Asks members for their verdicts on our prefixes: all of them occasionally, and those that lack our records with
+    /// backoff.
     pub(super) fn tick(&mut self, transport: &mut Transport, publisher: &Publisher, now: Instant) {
         self.next_unaware = None;
         if !publisher.has_claims() {
@@ -98,7 +100,7 @@ impl VerdictPoller {
         for host in due {
             let Some(peer) = transport.peers.get_mut(&host) else { continue };
             let pause = if peer.verdicts.version >= version {
-                // Spread, so that the members asked together after a change are not asked together for ever.
+                // Add jitter, so that members asked together after a change do not stay in lockstep.
                 idle_pause / 4 * 3 + idle_pause / 2048 * (transport.rng.next_u32() % 1024)
             } else {
                 peer.verdicts.pause.max(first_pause)
@@ -110,14 +112,14 @@ impl VerdictPoller {
         }
         let unaware = self.unaware_members(&transport.peers);
         let next = unaware.iter().filter_map(|host| transport.peers.get(host)?.verdicts.next_request).min();
-        // Each look goes through all members: those that are due one after the other wait for each other.
+        // Each scan visits all members, so members that fall due close together are batched.
         self.next_unaware = next.map(|at| at.max(now + first_pause));
         if unaware.is_empty() {
             self.next_round = now + VERDICT_GAPS_PER_MEMBER.0 * transport.peers.len() as u32;
         }
     }
 
-    /// Takes a member's answer, and sends it the records that it lacks.
+    /// Handles a member's answer, and sends it the records that it lacks.
     pub(super) fn handle_verdicts(
         &mut self,
         transport: &mut Transport,
@@ -130,7 +132,7 @@ impl VerdictPoller {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         // A version above ours, from an earlier run or made up, would hide that the member lacks our next records.
         let version = version.min(self.version);
-        // Once for each question: nobody can have records sent by answers alone.
+        // Only once per request, so that unsolicited answers cannot make us send records.
         let lacks_records = std::mem::take(&mut peer.verdicts.is_asked) && version < self.version;
         if version >= peer.verdicts.version {
             let changed = peer.verdicts.version != version || peer.verdicts.entries != entries;
@@ -148,13 +150,13 @@ impl VerdictPoller {
         }
     }
 
-    /// Members that answer and have not said yet that they have everything this host published.
+    /// Reachable members that have not yet confirmed that they have everything this host published.
     pub(super) fn unaware_members(&self, peers: &Peers) -> Vec<HostId> {
         let behind = |peer: &&Peer| peer.state == MemberState::Up && peer.verdicts.version < self.version;
         peers.values().filter(behind).map(|peer| peer.host).collect()
     }
 
-    /// What each member that answered made of the prefixes this host claims, at their newest version.
+    /// The verdicts on the newest version of this host's prefixes, from each member that has answered.
     pub(super) fn announced_verdicts(&self, peers: &Peers) -> BTreeMap<HostId, Vec<(Prefix, RouteVerdict)>> {
         let current = peers.values().filter(|peer| peer.verdicts.version >= self.version);
         current.map(|peer| (peer.host, peer.verdicts.entries.clone())).collect()
@@ -169,7 +171,7 @@ impl VerdictPoller {
     }
 }
 
-/// Tells a member what became of its prefixes.
+/// Tells a member which of its prefixes were accepted.
 pub(super) fn answer_request(transport: &mut Transport, store: &Store, rib: &Rib, host: HostId) {
     let counts = |record: &&Record| is_judged(record.key.kind);
     let version = store.of_owner(host).filter(counts).map(|record| record.version).max().unwrap_or(0);
@@ -178,19 +180,19 @@ pub(super) fn answer_request(transport: &mut Transport, store: &Store, rib: &Rib
     transport.send(host, &Message::Verdicts { version, entries });
 }
 
-/// How long a member that lacks what we published is not asked again at first: as long as between two pushes, and longer where
-/// many may have to be asked.
+/// The initial delay before a member that lacks our records is asked again: one push interval, or longer if there may
+/// be many to ask.
 fn first_verdict_pause(members: usize) -> Duration {
     (VERDICT_GAPS_PER_MEMBER.0 * members as u32).clamp(PUSH_GAP, VERDICT_PAUSE.0)
 }
 
-/// How long a member that answered is not asked again about prefixes that did not change.
+/// The delay before a member that answered is asked again about unchanged prefixes.
 fn idle_verdict_pause(members: usize) -> Duration {
     (VERDICT_GAPS_PER_MEMBER.1 * members as u32).max(VERDICT_PAUSE.1)
 }
 
-/// Whether members are asked what they made of a record of this kind. The others travel elsewhere too, or change with every
-/// container: having them says nothing about having these.
+/// Whether members are asked for verdicts on a record of this kind. Other kinds also spread by other means or change
+/// with every container, so having them does not imply having these.
 pub(super) fn is_judged(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::HOST | RecordKind::ROUTES | RecordKind::NETWORKS | RecordKind::CERTIFICATE)
 }

@@ -99,7 +99,7 @@ const CLOCKS_APART_SECS: u64 = 3600;
 /// Whether a certificate predates another for the same host, and so may grant something that has since been withdrawn.
 pub(crate) fn is_older(certificate: &Certificate, held: &Certificate) -> bool {
     if certificate.serial.slot() == held.serial.slot() {
-        // An issuer that was put back to an earlier state may use lower numbers again.
+        // An issuer that was rolled back may reuse lower numbers.
         return certificate.serial < held.serial && certificate.not_before <= held.not_before;
     }
     certificate.not_before.saturating_add(CLOCKS_APART_SECS) < held.not_before

@@ -386,7 +386,7 @@ impl Issuer {
         request.allow.dedup();
         let mut next = self.next(unix_now);
         ledger::make_room(&mut next, unix_now)?;
-        // Whether a certificate with the longest name would fit is found out now and not by the joiner.
+        // Check now that a certificate with the longest name would fit, so that the joiner does not run into it.
         let name = request.name.as_deref().unwrap_or(LONGEST_NAME);
         let nobody = IdentityKey::from_bytes(&[0; 32]).public();
         self.certify(&mut next.clone(), &nobody, name, &request, unix_now).map(drop)?;

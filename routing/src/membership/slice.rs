@@ -109,7 +109,8 @@ impl Slice {
             let mut kept = 0u128;
             let size = |block: &Prefix| 1u128.checked_shl(u32::from(len - block.len())).unwrap_or(u128::MAX);
             for block in blocks {
-                // The largest block is cut in two where nothing was given yet; later ones go to whoever has less.
+                // If nothing has been handed over yet, halve the largest block. Later blocks go to whichever side has
+                // less.
                 if given == 0 && kept == 0 && block.len() < len {
                     if let Some((low, high)) = halves(&block) {
                         self.free.remove(&block);
@@ -174,7 +175,7 @@ fn buddy(block: &Prefix) -> Option<(Prefix, Prefix)> {
 fn halves(block: &Prefix) -> Option<(Prefix, Prefix)> {
     let len = block.len() + 1;
     let low = Prefix::truncating(block.addr(), len).ok()?;
-    // The bit behind the prefix, in the place where `to_bits` puts the family's addresses.
+    // The first bit after the prefix, at the position that `to_bits` uses for this family.
     let bits = to_bits(block.addr()) | (mask(len) ^ mask(block.len()));
     let high = if block.is_ipv4() {
         std::net::IpAddr::from(((bits >> 96) as u32).to_be_bytes())

@@ -72,7 +72,7 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn encode(&self) -> Zeroizing<Vec<u8>> {
-        // Room from the start: a buffer that grows leaves copies of the secret behind.
+        // Allocate up front: a growing buffer would leave copies of the secret behind.
         let room = 4096
             + self.issued.len() * 512
             + self.tokens.values().map(|entry| 512 + entry.redeemed.len() * 24).sum::<usize>()

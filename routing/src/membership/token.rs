@@ -186,7 +186,7 @@ fn unsymbol(text: &str) -> Result<Zeroizing<Vec<u8>>, TokenError> {
             bits &= (1 << held) - 1;
         }
     }
-    // Only zeros shorter than a character fill the end up.
+    // The padding must be all zeros and shorter than one character.
     if held >= 5 || bits != 0 {
         return Err(TokenError::Checksum);
     }

@@ -220,7 +220,7 @@ pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> (Vec<Identitie
     }
     let mut left_out = 0;
     for (address, labels) in left {
-        // Where it was, then where its labels are, then wherever there is room.
+        // Prefer its previous piece, then one that already has its labels, then any with room.
         let home = homes.get(&address).copied();
         let alike = pieces.iter().position(|piece| piece.groups.contains_key(labels));
         let at = home.into_iter().chain(alike).chain(0..pieces.len());

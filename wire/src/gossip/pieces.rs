@@ -30,7 +30,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         let has_changed = |key: &K, value: &V| wanted.get(key).is_some_and(|now| now != value);
         let changed = piece.iter().filter(|(key, value)| has_changed(key, value));
         let changed: Vec<K> = changed.map(|(key, _)| key.clone()).collect();
-        // An entry that stands in two pieces stays in the first.
+        // An entry that appears in two pieces stays in the first.
         piece.retain(|key, value| wanted.get(key) == Some(value) && left.remove(key).is_some());
         let mut used: usize = piece.iter().map(|(key, value)| len(key, value)).sum();
         for key in changed {

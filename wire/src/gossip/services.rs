@@ -101,7 +101,7 @@ fn decode<T: Serialize + DeserializeOwned>(version: u8, bytes: &[u8]) -> Result<
         None => Err(DecodeError::Truncated { field: "services", needed: 1, available: 0 }),
         Some((&found, rest)) if found == version && bytes.len() <= MAX_BODY_BYTES => {
             let value: T = postcard::from_bytes(rest).map_err(|_| refused)?;
-            // Numbers could be written longer than need be, and lists in another order.
+            // Reject non-canonical input: overlong numbers, or lists in a different order.
             if encode(version, &value).is_ok_and(|again| again == bytes) { Ok(value) } else { Err(refused) }
         }
         Some((&found, _)) if found == version => Err(DecodeError::TooLong { field: "services", max: MAX_BODY_BYTES }),
@@ -213,7 +213,7 @@ impl DefinitionsBody {
     ) -> (Vec<Self>, usize) {
         let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: MAX_DEFINITION_SHARDS };
         let previous = previous.into_iter().map(|piece| piece.services);
-        // The name of a copy stands there once more, and that of a service that keeps connections.
+        // The name is stored again for a copy, and again for a service that keeps connections.
         let times =
             |name: &str, said: &Said| 1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections());
         let len = |name: &String, said: &Said| times(name, said) * len_of(name) + len_of(said);

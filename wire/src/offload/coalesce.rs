@@ -248,7 +248,7 @@ fn can_coalesce(headers: &Headers, joining: Joining) -> bool {
     }
     match headers.transport {
         Transport::Tcp(tcp) => joining != Joining::Off && tcp.flags.0 & !ENDS_RUN == TcpFlags::ACK,
-        // Bytes behind the datagram (RFC 9868) would become payload.
+        // Bytes after the datagram (RFC 9868) would become payload.
         Transport::Udp(udp) => {
             joining == Joining::TcpAndUdp
                 && headers.protocol == protocol::UDP
@@ -319,7 +319,7 @@ fn append(entry: &mut Entry, start: usize, headers: &Headers) {
     match (&mut entry.headers.transport, headers.transport) {
         (Transport::Tcp(whole), Transport::Tcp(last)) => {
             entry.next_sequence = last.seq.wrapping_add(payload as u32);
-            // Whoever decides by these headers must see that the stream ends here.
+            // Later stages that read these headers must see that the stream ends here.
             whole.flags.0 |= last.flags.0 & ENDS_RUN;
         }
         (Transport::Udp(whole), Transport::Udp(_)) => whole.length += payload as u16,

@@ -24,7 +24,7 @@ pub enum PolicyFileError {
     /// A line is wrong.
     #[error(transparent)]
     Line(#[from] PolicySetError),
-    /// It is empty, perhaps because a template or an export failed.
+    /// It has neither rules nor a default, perhaps because a template or an export failed.
     #[error("it has neither a rule nor a `default` line")]
     Empty,
 }

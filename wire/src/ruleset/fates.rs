@@ -208,7 +208,7 @@ fn compare<'r, 'w>(words: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) 
         _ => words.split_at(1),
     };
     let values = values.iter().flat_map(|word| word.split(',')).filter(|value| !value.is_empty());
-    // Sets by name, and whatever else is no plain value, say nothing.
+    // Named sets, and anything else that is not a plain value, tell us nothing.
     let known = values.map(|value| value.starts_with(char::is_alphanumeric).then(|| is_own(value)).flatten());
     let known: Vec<Option<bool>> = known.collect();
     let holds =

@@ -55,13 +55,13 @@ impl Gossip {
     /// which certificates and policy revisions are valid.
     pub fn set_unix_time(&mut self, unix_now: u64, now: Instant) {
         self.trust.set_unix_time(unix_now, now);
-        // A reissued certificate may have begun since, or its key or issuer may have become known.
+        // A reissued certificate may have become valid by now, or its key or issuer may have become known.
         for key in reissued::stored_keys(&self.transport.peers, &self.store, self.local.host) {
             self.note_reissued(key, now);
         }
         self.settle_standing(now);
         self.settle_routes();
-        // A revision that was too high by the clock may count now.
+        // A revision that was too high for the clock may be valid now.
         self.settle_policy();
     }
 
@@ -71,7 +71,7 @@ impl Gossip {
     /// As [`Self::set_membership`].
     pub fn set_certificate(&mut self, certificate: SignedCertificate, now: Instant) -> Result<(), GossipError> {
         self.trust.check_own(&certificate, self.trust.trusted())?;
-        // The HOST record must fit into a first contact beside the certificate.
+        // The HOST record must fit into a first contact together with the certificate.
         self.publisher.host_body(self.publisher.own(), &self.reflexive, Some(&certificate))?;
         self.trust.set_certificate(Some(certificate));
         self.publish_certificate(now);

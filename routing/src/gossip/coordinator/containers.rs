@@ -56,7 +56,7 @@ impl Gossip {
     pub fn publish_identities(&mut self, identities: &Published, now: Instant) -> usize {
         let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
         let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
-        // A piece of acceptable labels within its room always encodes.
+        // Encoding cannot fail: the labels are valid and the piece is within its size limit.
         let bodies =
             pieces.iter().map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
         let changed = self.update_shards(RecordKind::IDENTITIES, bodies.collect(), now);
@@ -88,7 +88,7 @@ impl Gossip {
     pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
         let published = self.own_shards(RecordKind::NAMES, MAX_NAME_SHARDS, NamesBody::decode);
         let pieces = overlay_wire::gossip::names::place(&published, names);
-        // A piece of acceptable names within its room always encodes.
+        // Encoding cannot fail: the names are valid and the piece is within its size limit.
         let bodies = pieces
             .iter()
             .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
@@ -107,7 +107,7 @@ impl Gossip {
     pub fn publish_services(&mut self, instances: &BTreeMap<String, Instance>, now: Instant) -> usize {
         let before = self.own_shards(RecordKind::SERVICES, MAX_SERVICE_SHARDS, ServicesBody::decode);
         let (pieces, left_out) = ServicesBody::place(before, instances);
-        // A piece of acceptable instances within its room always encodes.
+        // Encoding cannot fail: the instances are valid and the piece is within its size limit.
         let bodies = pieces
             .iter()
             .map(|piece| if piece.instances.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });

@@ -36,7 +36,7 @@ impl Gossip {
                 self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
             }
             Ok(Envelope::Join { .. }) => self.handle_join(from, bytes, now),
-            // A joiner has its own machine; a member has asked for nothing.
+            // A joiner has its own state machine, and a member never sends a JOIN.
             Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,
             Ok(Envelope::IntroduceAck { header, tag, box_key, nonce, ciphertext }) => {
                 self.handle_introduce_ack(from, tag, &box_key, &Sealed { header, nonce, ciphertext }, now);
@@ -50,7 +50,7 @@ impl Gossip {
         let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
         self.transport.heard_from(host, from, now);
         let message = Message::decode(&opened.message);
-        // Path probes and their answers look at another path than the one in use.
+        // Path probes and their answers test a path other than the one in use.
         let moves = !matches!(message, Ok(Message::PathProbe { .. } | Message::PathAck { .. }));
         if opened.is_newest && moves {
             paths::follow(&mut self.transport, host, from, now);
@@ -158,7 +158,7 @@ impl Gossip {
         };
         self.accept_record(content.record, now);
         let Some(peer) = self.transport.peers.get_mut(&host) else { return };
-        // One answer per INTRODUCE: a copy finds no pending entry any more.
+        // Accept one answer per INTRODUCE: a duplicate no longer finds a pending entry.
         peer.contact.pending.clear();
         peer.measure(now.saturating_duration_since(sent));
         if peer.endpoint != Some(from) {
@@ -227,7 +227,7 @@ impl Gossip {
     /// Tells a member which of its prefixes were accepted.
     pub(in crate::gossip) fn handle_verdict_request(&mut self, host: HostId, now: Instant) {
         self.settle_in_time(now);
-        // While the routes are behind the records there is no answer; the member asks again.
+        // Do not answer while the routes lag behind the records; the member will ask again.
         if !self.tables.is_stale() {
             verdicts::answer_request(&mut self.transport, &self.store, self.tables.rib(), host);
         }

@@ -43,7 +43,7 @@ impl Gossip {
                 self.remove_member(host);
             }
         }
-        // Each host begins after its own id: otherwise all would contact the lowest one first, in one instant.
+        // Each host starts after its own id. Otherwise they would all contact the lowest id at the same moment.
         let behind = wanted.split_off(&self.local.host);
         let mut first_contact = now;
         for (host, member) in behind.into_iter().chain(wanted) {
@@ -112,7 +112,7 @@ impl Gossip {
             return false;
         }
         if let Some(peer) = self.transport.peers.get_mut(&host) {
-            // An introduction is as old as this host's membership, and its records are newer.
+            // An introduction dates from when this host joined, so the member's records are newer.
             peer.add_older_hints(hints);
             return true;
         }
@@ -190,7 +190,7 @@ impl Gossip {
             return;
         }
         for host in self.trust.excluded_members(&self.transport.peers) {
-            // Its routes go with it at once, however many members there are.
+            // Remove its routes immediately, however large the cluster is.
             self.tables.skip_pause(now);
             self.remove_member(host);
             self.trust.forget(host);

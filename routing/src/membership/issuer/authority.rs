@@ -116,7 +116,7 @@ impl Issuer {
     ) -> Vec<&'a str> {
         let Some(previous) = self.keys().1.map(CaKey::id) else { return Vec::new() };
         let issued = self.state().issued.iter().map(|(host, signed)| (*host, &signed.certificate));
-        // A member that did not get what was signed for it has the old one still.
+        // A member that never received its new certificate still has the old one.
         let outdated = self.heard.outdated.iter().map(|(host, signed)| (*host, &signed.certificate));
         let newest: BTreeMap<HostId, &Certificate> = issued.chain(members).chain(outdated).collect();
         let is_left = |(host, held): &(HostId, &Certificate)| held.ca == previous && !revoked.contains(host);

@@ -73,7 +73,7 @@ impl Issuer {
         if let Some((version, body)) = &heard.own
             && *version > self.state.generation
         {
-            // An earlier issuer on this host had another part of the pool: nothing is missing here then.
+            // An earlier issuer on this host had a different part of the pool, in which case nothing is missing here.
             self.is_behind |= body.slot == self.state.slots.0;
             self.state.generation = *version;
         }
@@ -176,7 +176,7 @@ impl Issuer {
                     next.next_serial = serial.counter() + 1;
                     is_unknown = true;
                 }
-                // An export that is not known here any more gave its slot away.
+                // That slot was handed out by an export that this ledger no longer knows about.
                 if (slot + 1..next.slots.1).contains(&serial.slot()) {
                     next.slots.1 = serial.slot();
                 }
@@ -216,7 +216,7 @@ impl Issuer {
             next.slice.exclude(block);
         }
         let done = act(next);
-        // Not for ever: an issuer that is forgotten leaves its part.
+        // The exclusion is temporary: when an issuer is forgotten, its part becomes available again.
         theirs.iter().for_each(|block| next.slice.release(*block));
         done
     }

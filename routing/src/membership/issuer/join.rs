@@ -107,7 +107,7 @@ impl Issuer {
         }
         let before = self.state().issued.get(&host).filter(|_| entry.redeemed.contains_key(&host));
         if let Some(held) = before {
-            // The answer was lost, or the host asks again: nothing is redeemed, the same certificate is told.
+            // The answer was lost or the host is retrying. Send the same certificate without redeeming the token again.
             return match self.admission(entry, held, context).and_then(|answer| self.sealed(&opened, &answer, context))
             {
                 Some(datagram) => JoinDecision::Answer { datagram, refusal: None },
@@ -121,7 +121,7 @@ impl Issuer {
             return refuse(JoinRefusal::UsedUp);
         };
         let name = entry.request.name.clone().unwrap_or_else(|| opened.name.clone());
-        // No refusal speaks of bad names; this one has the joiner choose another.
+        // There is no refusal for invalid names, but this one makes the joiner choose another.
         if !is_host_name(&name) || self.is_name_taken(&name, host, context) {
             return refuse(JoinRefusal::NameTaken);
         }
@@ -211,7 +211,7 @@ fn open<'a>(
     };
     let bytes = sealed.open(&keys.request_key(&transcript))?;
     let content = JoinContent::decode(&bytes).ok()?;
-    // The seal needs the digest only; the secret itself proves that the sender has the token and not the ledger.
+    // The seal needs only the digest. The secret itself proves that the sender has the token, not just the ledger.
     let digest = secret_digest(token, &content.secret);
     if !bool::from(digest.ct_eq(&*entry.secret_digest)) {
         return None;

@@ -49,13 +49,13 @@ fn end_of(entry: &Entry, issued: &BTreeMap<HostId, SignedCertificate>, unix_now:
     } else {
         return None;
     };
-    // A host whose certificate is a newer one has had the answer.
+    // A host with a newer certificate must have received the answer.
     let may_ask_again = |(host, serial): (&HostId, &Serial)| {
         issued.get(host).map(|held| &held.certificate).is_some_and(|held| {
             let signed = held.not_before.saturating_add(BACKDATE_SECS);
             held.serial == *serial && signed.saturating_add(ANSWER_KEPT_SECS) > unix_now
         })
     };
-    // A withdrawn token answers nobody.
+    // A withdrawn token gets no answers.
     (entry.is_revoked || !entry.redeemed.iter().any(may_ask_again)).then_some(end)
 }

@@ -77,7 +77,7 @@ impl Issuer {
         mut certificate: Certificate,
         unix_now: u64,
     ) -> Result<Pending<SignedCertificate>, IssuerError> {
-        // Only the admission of a host frees subnets: a clock that is ahead admits nobody, and may be renewed by hand.
+        // Only admitting a host frees subnets: an issuer with a fast clock admits nobody, but may still renew manually.
         let mut next = self.next(0);
         certificate.serial = take_serial(&mut next)?;
         (certificate.not_before, certificate.not_after) = self.validity(Some(&certificate), unix_now);
