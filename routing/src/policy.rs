@@ -424,7 +424,7 @@ impl PolicyTracker {
             return Some(PolicyDocument { made, rules: document.rules.clone(), trial: None });
         };
         let previous = trial.previous.as_ref();
-        // Nobody else may confirm the trial while it is running.
+        // A trial that is still running is not adopted, because that would confirm it.
         newest.has_lapsed.then(|| PolicyDocument {
             made: PolicyMade::RolledBack(previous.map_or(0, |previous| previous.revision)),
             rules: previous.map(|previous| previous.rules.clone()),

@@ -226,7 +226,7 @@ impl Detector {
         if !known || target == requester {
             return;
         }
-        // Asked at both ends, two members would send each other more than either takes.
+        // Without a limit, two members that both ask for help would send each other more than either accepts.
         if !transport.peers.get_mut(&requester).is_some_and(|peer| peer.help.take(HELP_RATE, 1, now)) {
             transport.outbox.counters.rate_limited += 1;
             return;

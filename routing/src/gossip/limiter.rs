@@ -115,7 +115,7 @@ impl Shares {
     /// Takes one from a member's budget if there is one left.
     pub fn take(&mut self, member: HostId, now: Instant) -> bool {
         if self.each.len() >= 2 * MAX_MEMBERS && !self.each.contains_key(&member) {
-            // Full budgets need no entry. Any others belong to former members.
+            // Full budgets need no entry. If the table is still too large, the excess belongs to former members.
             let rate = self.rate;
             self.each.retain(|_, bucket| !bucket.has(rate, rate.burst, now));
             if self.each.len() >= 2 * MAX_MEMBERS {

@@ -61,7 +61,7 @@ fn endpoints() -> Vec<SocketAddr> {
     vec!["192.0.2.1:51821".parse().expect("address")]
 }
 
-/// Where an issuer's answers come from: a NAT stands in front.
+/// The source address of the issuer's answers; it is behind a NAT.
 fn outside() -> SocketAddr {
     "203.0.113.7:51821".parse().expect("address")
 }
@@ -109,7 +109,7 @@ impl Bench {
         )
     }
 
-    /// Stores and commits an admission; the answer's datagram.
+    /// Saves and commits an admission, and returns the answer datagram.
     fn settle(&mut self, decision: JoinDecision) -> Vec<u8> {
         match decision {
             JoinDecision::Admit { pending, .. } => {
@@ -336,7 +336,7 @@ fn without_the_secret_there_is_silence() {
 
 #[test]
 fn ledger_alone_redeems_nothing() {
-    // Whoever has the ledger knows the digest, and with it the key; the secret itself is still asked for.
+    // Anyone with the ledger knows the digest and therefore the key, but the secret itself is still required.
     let mut bench = Bench::new(&["10.42.0.0/16"]);
     let token = bench.invite(request(1), 1);
     let state = bench.issuer.state_bytes();
@@ -382,7 +382,7 @@ fn joiner_believes_only_the_authority_in_its_token() {
     let mut bench = Bench { issuer: false_issuer, ..Bench::new(&["10.42.0.0/16"]) };
     assert_ne!(bench.issuer.ca(), pinned);
     assert_eq!(refusal(&bench.ask(&datagram, NOW)), Some(JoinRefusal::Revoked), "it knows no such authority");
-    // Made to claim the pinned name, it still cannot show the key behind it.
+    // Even if it claims the pinned id, it cannot present the matching key.
     bench.issuer = {
         let mut state = state::State::decode(&bench.issuer.state_bytes()).expect("whole");
         let other = bench.issuer.ca();
@@ -512,7 +512,7 @@ fn issuer_with_the_key_of_before_admits_nobody() {
     bench.trusted = other.trusted();
     assert!(bench.issuer.is_followed(&bench.trusted));
     assert_eq!(refusal(&bench.ask(&datagram, NOW)), Some(JoinRefusal::Revoked));
-    // Who rotated knows both keys, also when the old one is still trusted for a moment after its end.
+    // The issuer that rotated knows both keys, even while the old one is briefly still trusted after the rotation ends.
     assert!(!other.is_followed(&bench.trusted));
     let pending = other.finish_rotation(&[]).expect("under way");
     other.commit(pending).expect("fresh");
@@ -662,7 +662,7 @@ fn settings_and_requests_that_make_no_sense_are_refused() {
     assert!(matches!(invite(TokenRequest { labels, ..request(1) }), Err(IssuerError::Body(_))), "it would not fit");
 }
 
-/// One step of a life of issuers.
+/// One step in the life of a set of issuers.
 #[derive(Debug, Clone)]
 enum Step {
     Admit(u8),

@@ -19,14 +19,14 @@ fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Puts in force what should be, as a host does that can.
+/// Applies the desired rules, like a host that is able to.
 fn take(tracker: &mut PolicyTracker, now: Instant) {
     if let Some(rules) = tracker.poll_rules() {
         tracker.settled(rules, Ok(()), now);
     }
 }
 
-/// A tracker with revision 1, `default open`, for good.
+/// A tracker with revision 1, `default open`, not on trial.
 fn with_first(now: Instant) -> PolicyTracker {
     let mut tracker = PolicyTracker::default();
     let draft = tracker.draft(PolicyMade::Applied, rules("default open"), None, NOW);
@@ -137,7 +137,7 @@ fn trial_after_a_trial_goes_back_to_what_was_proven() {
     tracker.handle_timeout(NOW + 10, now + seconds(10));
     take(&mut tracker, now);
     assert_eq!(in_force(&tracker), (1, Some("default open\n")));
-    // Also where the one before has lapsed already.
+    // The same applies if the previous trial has already lapsed.
     let draft = tracker.draft(PolicyMade::Applied, rules("default members"), Some(10), NOW);
     assert_eq!(draft.trial.and_then(|trial| trial.previous).map(|previous| previous.revision), Some(1));
 }
@@ -155,7 +155,7 @@ fn what_cannot_be_read_or_installed_leaves_the_old_one() {
         assert_eq!((status.revision, status.outcome), (2, PolicyOutcome::Refused));
         assert!(!status.reason.is_empty());
         assert_eq!(in_force(&tracker), (1, Some("default open\n")));
-        // The next good one counts.
+        // The next good revision is applied.
         let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
         tracker.handle_policy(policy(3, &draft), NOW, now);
         take(&mut tracker, now);
@@ -185,7 +185,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
         assert_eq!(in_force(&tracker).0, 2);
         tracker
     };
-    // Not readable here; also over a restart.
+    // It cannot be parsed here, even after a restart.
     let mut tracker = on_trial();
     tracker.handle_policy(raw(3, "overlay policy 2\nzone dmz\n\n"), NOW + 10, now + seconds(10));
     let restarted = PolicyTracker::restore(tracker.save(), NOW + 10, now + seconds(10));
@@ -197,7 +197,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
         assert_eq!(in_force(&tracker), (1, Some("default open\n")));
         assert_eq!((outcome(&tracker), tracker.poll_rules()), (Some(PolicyOutcome::Refused), None));
     }
-    // Refused by the system, which then refuses the way back, too.
+    // The system refuses it, and then refuses the rollback too.
     let mut tracker = on_trial();
     let draft = tracker.draft(PolicyMade::Applied, rules("default members"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 50, now + seconds(50));
@@ -217,7 +217,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     tracker.handle_timeout(NOW + 120, now + seconds(120));
     take(&mut tracker, now + seconds(120));
     assert_eq!((in_force(&tracker).0, tracker.poll_timeout()), (3, None));
-    // The time is over while the next one is still being tried.
+    // The trial ends while the next revision is still being applied.
     let mut tracker = on_trial();
     let draft = tracker.draft(PolicyMade::Applied, rules("default members"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 59, now + seconds(59));
@@ -228,7 +228,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     assert_eq!((told, tracker.counters().lapsed), ([true, false], 1));
     take(&mut tracker, now + seconds(62));
     assert_eq!(in_force(&tracker).0, 1);
-    // One that was confirmed stays, whether the confirmation is taken or not.
+    // A confirmed trial stays in force, whether or not the confirmation can be applied.
     let mut tracker = on_trial();
     let draft = tracker.draft(PolicyMade::Confirmed(2), rules("default deny"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 50, now + seconds(50));
@@ -320,16 +320,16 @@ fn revision_that_cannot_have_been_reached_gives_way_to_any_other() {
         take(tracker, now);
         in_force(tracker).0
     };
-    // Better than none: a host that knows no other runs with these rules.
+    // Better than nothing: a host that knows no other policy uses these rules.
     assert_eq!(publish(&mut tracker, u64::MAX, "default open", NOW), u64::MAX);
     assert_eq!(publish(&mut tracker, 8, "default deny", NOW), 8);
     assert_eq!(publish(&mut tracker, u64::MAX, "default open", NOW), 8);
-    // The highest that counts leaves room for the next a second later.
+    // The highest valid revision leaves room for another one a second later.
     let highest = highest_revision(NOW);
     assert_eq!(publish(&mut tracker, highest + 1, "default open", NOW), 8);
     assert_eq!(publish(&mut tracker, highest, "default open", NOW), highest);
     assert_eq!(publish(&mut tracker, highest + 1, "default deny", NOW + 1), highest + 1);
-    // A host whose clock begins in 1970 takes what others reach in years.
+    // A host whose clock starts at 1970 still accepts revisions that take others years to reach.
     assert_eq!(publish(&mut PolicyTracker::default(), 9, "default deny", 0), 9);
     assert!(highest_revision(0) > 100_000);
 }

@@ -106,7 +106,7 @@ fn member_out_of_its_time_keeps_what_it_had_and_gets_nothing_new() {
     assert_eq!(rib.owner(ip("10.42.3.1")), None);
     let refused: Vec<_> = rib.refused().map(|refused| refused.claim.refusal).collect();
     assert_eq!(refused, vec![Some(Refusal::Expired)]);
-    // Whoever is in its time wins against it, though it was admitted later.
+    // A member with a valid certificate beats it, despite being admitted later.
     let rib = build(vec![old(), certified(2, 7, None, &["10.0.0.0/8 max 24"], &["10.50.1.0/24", "10.42.2.0/24"])]);
     assert_eq!(rib.owner(ip("10.50.1.1")), Some(Owner::Member(id(2))));
     assert_eq!(rule_of(&rib, "10.42.2.0/24", Owner::Member(id(1))), Some(Rule::ValidBeatsExpired));

@@ -94,7 +94,7 @@ pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> 
     let parts: Vec<Vec<(String, Vec<IpAddr>)>> = wanted.iter().map(parts).collect();
     let first = parts.iter().filter_map(|parts| parts.first().cloned()).collect();
     let further: Vec<&(String, Vec<IpAddr>)> = parts.iter().flat_map(|parts| parts.iter().skip(1)).collect();
-    // What is the rest of a name there is no changed first part.
+    // Do not mistake a name's continuation parts for a changed first part.
     let is_further =
         |name: &String, addresses: &Vec<IpAddr>| further.iter().any(|it| (&it.0, &it.1) == (name, addresses));
     let before = previous.iter().map(|piece| {

@@ -57,7 +57,7 @@ pub(crate) fn certificate() -> impl Strategy<Value = SignedCertificate> {
     })
 }
 
-/// The largest certificate there can be, but for its name.
+/// The largest possible certificate, apart from its name.
 fn widest(name: usize) -> SignedCertificate {
     let grants = (0..8u16).map(|n| {
         Grant::explicit(
@@ -128,7 +128,7 @@ proptest! {
             let body = piece.encode();
             prop_assert!(body.len() <= crate::gossip::record::MAX_BODY_BYTES);
             prop_assert_eq!(PolicyShard::decode(&body, shard), Ok(piece.clone()));
-            // A full piece in another place but the last is still whole there; a short one is not.
+            // A full piece is valid in any position; a short one is valid only as the last.
             if piece.piece.len() != POLICY_PIECE_BYTES && pieces.len() > 1 {
                 prop_assert!(PolicyShard::decode(&body, 0).is_err());
             }

@@ -224,7 +224,7 @@ fn damage_that_joining_would_hide_is_seen_before() {
             assert!(!is_damaged(&packet, &headers));
             packet[headers.payload_offset()] ^= 1;
             assert!(is_damaged(&packet, &headers));
-            // None at all is no wrong one in UDP.
+            // In UDP, a missing checksum is not a bad checksum.
             packet[field..field + 2].fill(0);
             assert_eq!(is_damaged(&packet, &headers), headers.tcp().is_some());
         }
@@ -308,14 +308,14 @@ proptest! {
         let (mut arena, batch) = join(&parts, Joining::TcpAndUdp, Trust::Unverified);
         prop_assert_eq!(batch.entries().len(), 1);
         let (mut whole, vnet) = super_packet(&mut arena, &batch, 0);
-        // What decides sees the super-packet only through these headers.
+        // Later stages see the super-packet only through these headers.
         prop_assert_eq!(Ok(batch.entries()[0].headers), Headers::parse(&whole));
         if vnet.needs_checksum {
             prop_assert_eq!(vnet.gso, gso);
             prop_assert_eq!(usize::from(vnet.gso_size), usize::from(size).min(len));
             complete_checksum(&mut whole, &batch.entries()[0].headers, &vnet).expect("the transport's field");
         }
-        // Both forms of zero are right in a TCP checksum, and each side here prefers another.
+        // Both forms of zero are valid in a TCP checksum, and the two sides here prefer different ones.
         let mut packet = packet;
         for bytes in [&mut whole, &mut packet] {
             let field = checksum::transport_field(&Headers::parse(bytes).expect("a valid packet")).expect("TCP or UDP");

@@ -90,7 +90,7 @@ fn ipv4_option_past_the_header_is_refused() {
     assert_eq!(Headers::parse(&bytes), Err(ParseError::Ipv4Option { kind: 0x83, offset: 20 }));
     bytes[21] = 1;
     assert_eq!(Headers::parse(&bytes), Err(ParseError::Ipv4Option { kind: 0x83, offset: 20 }));
-    // Behind the end of the list nothing is read.
+    // Nothing is read after the end of the list.
     bytes[20] = 0;
     assert!(Headers::parse(&bytes).is_ok());
 }

@@ -36,7 +36,7 @@ impl Gossip {
                 self.handle_introduce(from, &ephemeral, &Sealed { header, nonce, ciphertext }, now);
             }
             Ok(Envelope::Join { .. }) => self.handle_join(from, bytes, now),
-            // A joiner has its own state machine, and a member never sends a JOIN.
+            // A joiner has its own state machine, so a member is never waiting for this answer.
             Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,
             Ok(Envelope::IntroduceAck { header, tag, box_key, nonce, ciphertext }) => {
                 self.handle_introduce_ack(from, tag, &box_key, &Sealed { header, nonce, ciphertext }, now);

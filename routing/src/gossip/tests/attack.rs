@@ -96,7 +96,7 @@ fn garbage_and_mutated_datagrams_give_no_output() {
     let before = summary(gossip);
     outputs(gossip);
     for round in 0..4000u32 {
-        // Slowly, so that the limiter is not what keeps it silent.
+        // Send slowly, so that the silence is not caused by the rate limiter.
         now += Duration::from_millis(60);
         let mut bytes = if round % 2 == 0 {
             recorded[rng.next_u32() as usize % recorded.len()].2.clone()
@@ -215,7 +215,7 @@ fn forged_announcements_change_no_route_anywhere() {
         sim.nodes[9].gossip.announce(routes, now).expect("few routes");
         sim.run_for(SECOND * 2);
         assert!(sim.converged());
-        // The liar may believe in its own routes; nobody else does.
+        // The liar may accept its own routes; nobody else does.
         assert_eq!(owners(&sim)[..9], before[..9]);
         for node in &sim.nodes[..9] {
             let refused: Vec<_> = node.gossip.rib().refused().map(|refused| refused.claim.prefix).collect();
@@ -236,7 +236,7 @@ struct Insider {
 }
 
 impl Insider {
-    /// Node 1's process stays as it is; only the messages it sends are of our choosing.
+    /// Node 1 keeps running unchanged; we only choose the messages that it sends.
     fn take_over(sim: &mut Sim) -> Self {
         let gossip = std::mem::replace(
             &mut sim.nodes[1].gossip,
@@ -293,13 +293,13 @@ fn insider_cannot_write_or_roll_back_records_of_others() {
             Record { key: key_of(RecordKind::HOST), version: u64::MAX, body: vec![], signature: [0; 64] },
         ),
         sign(&insider.secret, Record { key: key_of(RecordKind(9)), version: 1, body: vec![1], signature: [0; 64] }),
-        // Of another cluster.
+        // A record from another cluster.
         {
             let mut record = routes_record(&key(2), u64::MAX, &["10.42.1.0/24"]);
             record.signature = key(2).sign(&record.signed_bytes(&cluster_id("other")));
             record
         },
-        // Of a host that is no member.
+        // A record from a host that is not a member.
         routes_record(&key(77), 1, &["10.42.1.0/24"]),
     ];
     forged.extend(old);
@@ -417,7 +417,7 @@ fn two_runs_of_one_identity_raise_alarms() {
     sim.run_for(SECOND * 20);
     let older = |(_, event): &&(Duration, GossipEvent)| matches!(event, GossipEvent::IdentityInUseTwice { .. });
     assert_eq!(sim.nodes[1].events.iter().filter(older).count(), 1);
-    // The clone's record reaches the first run by any other way: an alarm there, too.
+    // If the clone's record reaches the first run by another route, it raises an alarm there too.
     let record = clone.records().find(|record| record.key.kind == RecordKind::HOST).cloned().expect("its own");
     let now = sim.now;
     sim.nodes[0].gossip.accept_record(record, now);

@@ -59,7 +59,7 @@ pub(super) fn membership(index: usize, certificate: SignedCertificate, introduce
     }
 }
 
-/// A machine without configured members.
+/// A state machine without configured members.
 pub(super) fn bare(index: usize, seed: u8, now: std::time::Instant, epoch: u64) -> Gossip {
     let config = GossipConfig {
         identity: key(index),
@@ -71,7 +71,7 @@ pub(super) fn bare(index: usize, seed: u8, now: std::time::Instant, epoch: u64) 
     Gossip::new(config, [seed; 32], now, epoch).expect("valid")
 }
 
-/// `count` nodes by certificate; each but the first knows only the first.
+/// `count` certified nodes, each of which knows only the first.
 pub(super) fn cluster(count: usize, seed: u64) -> Sim {
     let mut sim = Sim::new(0, seed);
     for index in 0..count {
@@ -168,7 +168,7 @@ fn configured_and_certified_members_live_in_one_cluster() {
     assert_eq!(view(0, 1), Authority::Static);
     assert_ne!(view(0, 2), Authority::Static);
     assert_ne!(view(2, 1), Authority::Static);
-    // A member that leaves the file stays by its certificate; one without a certificate goes.
+    // A member removed from the file stays if it has a certificate, and goes if it has none.
     let now = sim.now;
     sim.nodes[0].gossip.set_members(Vec::new(), now).expect("few");
     assert_ne!(sim.nodes[0].gossip.member(key(1).host_id()).expect("a member").authority, Authority::Static);
@@ -200,7 +200,7 @@ fn revoked_host_is_gone_everywhere_and_for_ever() {
     sim.nodes[5].gossip.probe_now(now);
     sim.run_for(SECOND * 20);
     assert!(gone(&sim));
-    // Nor a restart of a host that was told: what it kept is handed back.
+    // Neither does restarting a host that knew of it: its saved records are restored.
     let kept = sim.nodes[1].gossip.records_to_keep();
     let mut again = bare(1, 77, sim.now, 2000);
     let entered = Membership { remembered: kept, ..membership(1, certify(&ca(1), said(1)), &[5]) };
@@ -242,7 +242,7 @@ fn revoked_host_learns_it_and_a_returning_host_is_told_first() {
     let mut issuer = issuer(&sim);
     revoke(&mut sim, &mut issuer, 3);
     sim.run_until(SECOND * 5, |sim| !is_member(sim, 3, 0) && !is_member(sim, 3, 1));
-    // Node 2 comes back and knows nothing of it: the first contact brings it.
+    // Node 2 comes back unaware of it, and learns of it on first contact.
     let now = sim.now;
     sim.nodes[3].alive = false;
     sim.nodes[2].alive = true;
@@ -320,7 +320,7 @@ fn certificates_of_hosts_that_are_gone_say_nothing_of_the_time() {
     set_time(&mut sim, late);
     let now = sim.now;
     for index in 0..2 {
-        // Half over: a new one of the issuer would speak for its clock by itself.
+        // Halfway through the validity: a fresh issuer certificate would by itself confirm its clock.
         let (not_before, not_after) = (late - 15 * DAY, late + 15 * DAY);
         let renewed = Certificate { serial: Serial(700 + index as u64), not_before, not_after, ..said(index) };
         sim.nodes[index].gossip.set_certificate(certify(&ca(1), renewed), now).expect("its own");
@@ -367,13 +367,13 @@ fn cluster_whose_certificates_have_all_ended_comes_back_with_its_issuer() {
     }
 }
 
-/// What it signed would count for nobody until the time has come.
+/// Nobody would accept what it signed until that time arrives.
 #[test]
 fn issuer_whose_clock_runs_ahead_renews_nobody() {
     let mut sim = Sim::new(0, 76);
     for index in 0..4 {
         let mut gossip = bare(index, index as u8 + 1, sim.now, 1000);
-        // The issuer's own was renewed two days ago.
+        // The issuer's own certificate was renewed two days ago.
         let age = if index == 0 { 2 } else { 18 };
         let (not_before, not_after) = (NOW - age * DAY, NOW + (30 - age) * DAY);
         let certificate = certify(&ca(1), Certificate { not_before, not_after, ..said(index) });
@@ -397,7 +397,7 @@ fn issuer_whose_clock_runs_ahead_renews_nobody() {
     assert!(asked(&sim) > 0);
 }
 
-/// Nobody else looks whether it is due.
+/// No other host checks whether it is due.
 #[test]
 fn lone_issuer_renews_itself_but_not_by_a_clock_that_it_doubts() {
     let mut sim = cluster(1, 79);
@@ -449,7 +449,7 @@ fn certificates_renew_by_themselves_at_two_thirds() {
     assert_eq!(requests(&sim).len(), before, "whoever has a new certificate asks no more");
 }
 
-/// What an issuer signs that was not given the new key counts for nobody once the old one is retired.
+/// Once the old key is retired, nobody accepts signatures from an issuer that never got the new one.
 #[test]
 fn issuer_with_the_key_of_before_is_passed_over() {
     let mut sim = Sim::new(0, 77);
@@ -554,7 +554,7 @@ fn retirement_counts_only_from_a_successor() {
     assert_eq!(trusted(&[0], &[(0, Some(1), &[])]), [0, 1]);
     assert_eq!(trusted(&[0], &[(0, Some(1), &[]), (1, None, &[0])]), [1]);
     assert_eq!(trusted(&[0], &[(0, Some(1), &[]), (1, Some(2), &[0]), (2, None, &[0, 1])]), [2]);
-    // The old key cannot retire the new one, an outsider nobody, and a circle does not hang.
+    // The old key cannot retire the new one, an outsider cannot retire any key, and a cycle does not cause a hang.
     assert_eq!(trusted(&[0], &[(0, Some(1), &[1])]), [0, 1]);
     assert_eq!(trusted(&[0, 3], &[(3, None, &[0])]), [0, 3]);
     assert_eq!(trusted(&[0], &[(0, Some(1), &[]), (1, Some(0), &[])]), [0, 1]);
@@ -590,7 +590,7 @@ fn policy_reaches_all_and_the_highest_whole_one_counts() {
         (statuses.len() == 6).then(|| refused.map(|(host, _)| *host).collect::<Vec<_>>())
     };
     sim.run_until(SECOND * 5, |sim| refused_at(sim) == Some(vec![key(4).host_id()]));
-    // A shorter one replaces it; whoever comes later gets it too, and its author's restart does not withdraw it.
+    // A shorter policy replaces it. Hosts that join later get it too, and its author's restart does not withdraw it.
     let now = sim.now;
     sim.nodes[0].gossip.publish_policy(2, "default deny\n", now).expect("newer");
     sim.run_until(SECOND * 5, |sim| has(sim, 2, "default deny\n"));

@@ -68,7 +68,7 @@ fn check_of_a_member_that_is_down_begins_first_contact_at_once() {
         let second = sim.id(1);
         sim.partition(&[0], &[1]);
         sim.run_until(SECOND * 60, |sim| sim.state(1, 0) == MemberState::Down);
-        // Both have tried in vain for long: the pauses between their first contacts are seconds by now.
+        // Both have been retrying for a long time, so their first contacts are now seconds apart.
         sim.run_for(SECOND * 60);
         sim.cut.clear();
         let now = sim.now;

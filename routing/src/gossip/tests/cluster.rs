@@ -24,7 +24,7 @@ fn owner(sim: &Sim, at: usize, ip: &str) -> Option<Owner> {
     sim.nodes[at].gossip.rib().owner(ip.parse().expect("address"))
 }
 
-/// Whether all have said that they have what node 0 published.
+/// Whether all members have confirmed that they have what node 0 published.
 fn is_judged(sim: &Sim) -> bool {
     sim.nodes[0].gossip.unaware_members().is_empty()
 }
@@ -273,7 +273,7 @@ fn stalled_process_blames_nobody() {
     let mut sim = Sim::new(4, 16);
     sim.run_until(SECOND, Sim::all_up);
     sim.run_for(SECOND * 3);
-    // Node 0 stands still for 30 s: nothing it would have heard arrives, and its timers fire late.
+    // Node 0 stalls for 30 s: it receives nothing, and its timers fire late.
     sim.partition(&[0], &[1, 2, 3]);
     sim.nodes[0].alive = false;
     sim.run_for(SECOND * 30);
@@ -321,7 +321,7 @@ fn names_have_nobody_asked_about_prefixes_and_stand_for_no_routes() {
     };
     publish(&mut sim, "web");
     assert!(is_judged(&sim));
-    // The routes are lost on their way, and newer names come by another host.
+    // The routes are lost in transit, and newer names arrive through another host.
     sim.cut.insert((0, 1));
     announce(&mut sim, 0, &["172.16.1.0/24"]);
     publish(&mut sim, "db");

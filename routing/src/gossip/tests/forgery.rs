@@ -26,7 +26,7 @@ fn certificate_record(key: &IdentityKey, certificate: &SignedCertificate) -> Rec
     signed(key, key.host_id(), RecordKind::CERTIFICATE, 0, 5000, certificate_body(certificate))
 }
 
-/// A running machine of node 0, and the time.
+/// A running state machine for node 0, and the current time.
 fn target() -> (Gossip, std::time::Instant) {
     let mut sim = cluster(3, 81);
     sim.run_until(SECOND * 10, all_know_all);
@@ -109,7 +109,7 @@ fn only_an_authority_revokes() {
     }
     let authority = IdentityKey::from_bytes(&[1; 32]);
     let genuine = |shard, body| signed(&authority, owner, RecordKind::AUTHORITY, shard, 9, body);
-    // In the shard of keys, or withdrawn, it is not taken either.
+    // It is also rejected in the keys shard, or as a withdrawal.
     relay(&mut gossip, genuine(0, body.clone()), now);
     relay(&mut gossip, genuine(1, Vec::new()), now);
     assert!(gossip.member(victim).is_some());
@@ -139,7 +139,7 @@ fn only_the_right_in_a_valid_certificate_writes_policy() {
     };
     publish(&mut gossip, 1);
     assert_eq!(gossip.policy(), None);
-    // With the right but a wrong hash, or a missing piece, there is nothing whole.
+    // Even with the right to publish, a wrong hash or a missing piece leaves no complete policy.
     let lawful = Certificate { rights: Rights::POLICY, serial: Serial(70), ..said(1) };
     relay(
         &mut gossip,
@@ -152,7 +152,7 @@ fn only_the_right_in_a_valid_certificate_writes_policy() {
     let partial = PolicyShard { revision: 3, hash: [1; 32], count: 2, piece: vec![b'#'; 960] };
     relay(&mut gossip, signed(&key(1), host, RecordKind::POLICY, 0, 7001, partial.encode()), now);
     assert_eq!(gossip.policy().map(|policy| policy.revision), Some(1));
-    // An older revision under a newer record is no way back.
+    // An older revision in a newer record does not roll the policy back.
     publish(&mut gossip, 4);
     assert_eq!(gossip.policy().map(|policy| policy.revision), Some(1), "its record is older than what is held");
 }
@@ -180,7 +180,7 @@ fn certificate_of_before_does_not_bring_back_what_was_taken_away() {
     assert_eq!(publish(without.0, without.1, start - 5 * day), without);
     assert_eq!(publish(Serial(70), Rights::POLICY, start - 9 * day), without, "of the same issuer");
     assert_eq!(publish(other(9), Rights::POLICY, start - 9 * day), without, "of another one");
-    // The controls: an issuer that was put back to an earlier state, and another one whose clock is a little behind.
+    // The controls: an issuer that was rolled back, and another whose clock is slightly behind.
     assert_eq!(publish(Serial(60), Rights::NONE, start - 4 * day), (Serial(60), Rights::NONE));
     assert_eq!(publish(other(10), Rights::NONE, start - 4 * day - 600), (other(10), Rights::NONE));
 }

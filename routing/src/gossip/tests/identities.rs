@@ -27,7 +27,7 @@ fn publish(sim: &mut Sim, at: usize, list: &[(&str, &str)]) -> usize {
     sim.nodes[at].gossip.publish_identities(&identities, now)
 }
 
-/// What a node knows of an address: `None` is unknown, else the role.
+/// The role that a node knows for an address; `None` if it is unknown.
 fn known(sim: &Sim, at: usize, address: &str) -> Option<String> {
     let labels = sim.nodes[at].gossip.identities().labels(ip(address))?;
     Some(labels.get("role").cloned().unwrap_or_default())
@@ -79,7 +79,7 @@ fn record_that_was_lost_comes_when_it_is_asked_for() {
     sim.nodes[1].gossip.ask_identities(host, now);
     let took = sim.run_until(SECOND, |sim| known(sim, 1, "10.42.1.9").as_deref() == Some("web"));
     assert!(took < Duration::from_millis(50), "{took:?}");
-    // Asked again at once, it does not ask again.
+    // An immediate second call sends no second request.
     let (sent, now, host) = (sim.nodes[1].gossip.counters().sent, sim.now, sim.id(0));
     for _ in 0..100 {
         sim.nodes[1].gossip.ask_identities(host, now);
@@ -91,7 +91,7 @@ fn record_that_was_lost_comes_when_it_is_asked_for() {
 #[test]
 fn member_that_a_flow_begins_towards_gets_the_labels_at_once() {
     let mut sim = met(20, 7);
-    // One that is not told at once, and hears nothing of it while the others do.
+    // A member that gets no direct push, and misses the record while the others receive it.
     let at = (1..20).max_by_key(|at| sim.id(*at)).expect("there are others");
     let others: Vec<usize> = (0..20).filter(|other| *other != at).collect();
     sim.partition(&[at], &others);
@@ -118,7 +118,7 @@ fn labels_of_others_addresses_and_of_hosts_do_not_count() {
     publish(&mut sim, 0, &[("10.42.1.9", "batch")]);
     sim.run_until(SECOND, |sim| known(sim, 2, "10.42.1.9").is_some());
     (0..3).for_each(|at| drop(refusals(&mut sim, at)));
-    // Another's container, another's host, its own host, and a container of its own.
+    // Another member's container, another member's host, its own host, and its own container.
     publish(&mut sim, 1, &[("10.42.1.9", "web"), ("10.42.1.1", "web"), ("10.42.2.1", "web"), ("10.42.2.9", "web")]);
     sim.run_until(SECOND, |sim| [0, 2].iter().all(|at| known(sim, *at, "10.42.2.9").as_deref() == Some("web")));
     for at in [0, 2] {
@@ -133,7 +133,7 @@ fn labels_of_others_addresses_and_of_hosts_do_not_count() {
         );
         assert_eq!(sim.nodes[at].gossip.counters().identities_refused, 3);
     }
-    // Told once for one record, whatever else happens.
+    // Reported once per record, whatever else happens.
     publish(&mut sim, 0, &[("10.42.1.9", "batch"), ("10.42.1.10", "")]);
     sim.run_until(SECOND, |sim| known(sim, 2, "10.42.1.10").is_some());
     assert!(refusals(&mut sim, 2).is_empty());
@@ -146,7 +146,7 @@ fn labels_follow_the_owner_of_the_prefix_and_survive_a_restart_of_the_reader() {
     sim.run_until(SECOND, |sim| known(sim, 0, "10.42.2.9").is_some());
     sim.restart(0);
     sim.run_until(SECOND * 10, |sim| known(sim, 0, "10.42.2.9").as_deref() == Some("web"));
-    // Without the prefix nothing of it is left, and nobody is waited for.
+    // Without the prefix, none of its labels remain and none are pending.
     let mut own = own_host(1);
     own.prefixes = vec![prefix("fd42:0:0:2::/64")];
     let now = sim.now;

@@ -71,7 +71,7 @@ fn halves_that_gave_each_other_up_are_one_soon_after_they_meet() {
         left.iter().all(|a| right.iter().all(|b| down(*a, *b) == Some(MemberState::Down)))
     };
     sim.run_until(SECOND * 60, is_apart);
-    // Long enough that all are tried every five seconds only.
+    // Long enough for all retries to have slowed to once every five seconds.
     sim.run_for(SECOND * 20);
     sim.cut.clear();
     let took = sim.run_until(SECOND * 30, Sim::all_up);
@@ -101,7 +101,7 @@ fn death_is_noticed_soon_in_a_cluster_that_started_as_one() {
     sim.run_until(SECOND * 10, Sim::all_up);
     for dead in [5, 29] {
         sim.nodes[dead].alive = false;
-        // By its turn in the order of ids alone a host would be probed after up to ten seconds.
+        // Going by id order alone, a host could wait up to ten seconds for its probe.
         let limit = SECOND * 8;
         let live: Vec<usize> = (0..40).filter(|at| sim.nodes[*at].alive).collect();
         sim.run_until(limit, |sim| live.iter().all(|at| sim.state(dead, *at) == MemberState::Down));
@@ -189,7 +189,7 @@ fn hosts_introduced_in_memory_are_as_if_they_had_met() {
     let probed = sim.nodes.iter().all(|node| node.gossip.counters().received > 20);
     assert!(probed, "they understand each other");
     assert!(sim.nodes[0].gossip.rib().owner("10.42.2.9".parse().expect("address")).is_some());
-    // A restart is found by first contact, as ever.
+    // A restart is still detected by first contact.
     sim.restart(1);
     sim.run_until(SECOND * 5, |sim| sim.all_up() && sim.converged());
 }

@@ -28,13 +28,13 @@ fn met(count: usize, endpoints: Vec<SocketAddr>) -> (Sim, Vec<HostId>) {
     (sim, ids)
 }
 
-/// What a host sends to the first one when it is asked whether that answers.
+/// What a host sends to the first host when asked to check that it answers.
 fn question(gossip: &mut Gossip, first: HostId, now: Instant) -> Vec<u8> {
     gossip.check(first, now);
     gossip.poll_transmit().expect("a probe").bytes
 }
 
-/// As one with a changing IPv6 address that the kernel prefers, or with an address for its services.
+/// Like a host with a temporary IPv6 address that the kernel prefers, or with a separate address for its services.
 #[test]
 fn host_that_is_listed_at_another_address_than_the_kernel_chooses_stays_there() {
     for (seed, host) in [(0, 0), (1, 1)] {
@@ -57,9 +57,10 @@ fn host_that_is_listed_at_another_address_than_the_kernel_chooses_stays_there() 
         sim.dead.clear();
         let healed = sim.now;
         sim.run_until(SECOND * 400, |sim| is_at(sim, listed));
-        // What is sent meanwhile does not leave from an address that was only looked at: three answers, ten seconds apart.
+        // Meanwhile, nothing is sent from an address that is only being probed. That takes three answers, ten seconds
+        // apart.
         assert!(sim.now - healed >= SECOND * 20, "seed {seed}: {:?}", sim.now - healed);
-        // Datagrams that cross may take it back once.
+        // Datagrams that cross in flight may switch it back once.
         sim.run_for(SECOND * 120);
         sim.nodes.iter_mut().for_each(|node| node.events.clear());
         sim.run_for(SECOND * 600);
@@ -95,7 +96,7 @@ fn only_a_members_own_datagrams_say_from_where_it_is_sent_to() {
     let forged = question(&mut sim.nodes[2].gossip, ids[0], now);
     let real = question(&mut sim.nodes[1].gossip, ids[0], now);
     let target = &mut sim.nodes[0].gossip;
-    // The third host writes the address of the second on its datagram.
+    // The third host forges the second host's address on its datagram.
     target.handle_datagram_to(Some(other), address(1), &forged, now);
     assert_eq!(target.source_towards(ids[2], address(1)), Some(other), "the control: it was taken");
     assert_eq!(target.source_towards(ids[1], address(1)), Some(address(0).ip()));

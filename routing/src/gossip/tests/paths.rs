@@ -27,7 +27,7 @@ fn dual(count: usize, seed: u64) -> Sim {
         sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
     }
     sim.run_until(SECOND * 5, |sim| sim.all_up() && sim.converged());
-    // First contact goes to all addresses, and whichever answers first is used until the first one is returned to.
+    // First contact goes to all addresses. Whichever answers first is used until the path returns to the preferred one.
     sim.run_until(SECOND * 60, |sim| {
         (0..count).all(|at| (0..count).all(|of| at == of || endpoint(sim, at, of) == Some(address(of))))
     });
@@ -73,7 +73,7 @@ fn other_family_takes_over_and_the_first_is_returned_to_once() {
         sim.dead.clear();
         let healed = sim.now;
         sim.run_until(SECOND * 400, |sim| both_at(sim, address));
-        // Not at the first answer: three, ten seconds apart.
+        // One answer is not enough: it takes three, ten seconds apart.
         assert!(sim.now - healed >= SECOND * 20, "seed {seed}: {:?}", sim.now - healed);
         sim.nodes.iter_mut().for_each(|node| node.events.clear());
         sim.run_for(SECOND * 600);
@@ -96,7 +96,7 @@ fn address_that_was_gone_for_a_moment_is_returned_to_after_several_answers() {
     }
 }
 
-/// What may be sent in clear depends on the address, so a member must not stay at another by chance.
+/// Whether packets may be sent unencrypted depends on the address, so a member must not stay at another one by chance.
 #[test]
 fn new_member_is_soon_at_its_first_address_whichever_answered_first() {
     for seed in 0..24 {
@@ -114,7 +114,7 @@ fn new_member_is_soon_at_its_first_address_whichever_answered_first() {
     }
 }
 
-/// The same where the first looks at that address are lost.
+/// The same when the first probes of that address are lost.
 #[test]
 fn new_member_is_soon_at_its_first_address_also_when_a_datagram_is_lost() {
     for seed in 0..24 {
@@ -135,8 +135,8 @@ fn new_member_is_soon_at_its_first_address_also_when_a_datagram_is_lost() {
     }
 }
 
-/// Two hosts with an address of each family, published in an order of their own, which were told where the other is: at the
-/// IPv6 address first. Their files list the members that `configured` gives.
+/// Two hosts with an address in each family, each publishing them in its own order. Both are told to try the other's
+/// IPv6 address first. Their files list the members that `configured` returns.
 fn introduced(seed: u64, published: [[SocketAddr; 2]; 2], configured: fn(usize) -> Vec<StaticMember>) -> Sim {
     let mut sim = Sim::new(0, seed);
     for (index, endpoints) in published.into_iter().enumerate() {
@@ -154,7 +154,7 @@ fn introduced(seed: u64, published: [[SocketAddr; 2]; 2], configured: fn(usize) 
     sim
 }
 
-/// Where an issuer answered a request to join says nothing about where it is best reached.
+/// The address from which an issuer answered a JOIN says nothing about where it is best reached.
 #[test]
 fn member_of_a_certificate_is_soon_at_the_first_address_that_it_publishes() {
     for seed in 0..24 {
@@ -166,7 +166,7 @@ fn member_of_a_certificate_is_soon_at_the_first_address_that_it_publishes() {
     }
 }
 
-/// Nor where the file lists the member and gives no address.
+/// The same holds when the file lists the member without an address.
 #[test]
 fn listed_member_without_an_address_is_soon_at_the_first_one_that_it_publishes() {
     let listed = |other| vec![StaticMember { endpoints: Vec::new(), ..member(other) }];
@@ -311,7 +311,7 @@ fn restarted_host_looks_for_members_where_they_were() {
 fn one_lost_probe_moves_nothing() {
     let mut sim = dual(2, 7);
     for _ in 0..20 {
-        // Shorter than the pause between two rounds.
+        // Shorter than the interval between two rounds.
         sim.dead.extend([address(0), address(1)]);
         sim.run_for(Duration::from_millis(400));
         sim.dead.clear();
@@ -356,7 +356,7 @@ fn address_on_which_packets_die_each_time_is_returned_to_ever_more_rarely() {
         sim.nodes[1].gossip.note_data_path(ids[0], found, now);
         sim.run_for(SECOND);
     }
-    // After 5, 10 and 20 minutes; by the same pause each time there would be eleven.
+    // After 5, 10 and 20 minutes. With a constant interval there would be eleven.
     assert_eq!(returns, 3);
     assert_eq!(downs(&sim), 0);
 }
@@ -428,7 +428,7 @@ fn held_back_datagram_of_a_lower_number_moves_nothing() {
     let received = |sim: &Sim| sim.nodes[1].gossip.counters().received;
     let (stranger, before) = ("203.0.113.66:4444".parse().expect("an address"), received(&sim));
     sim.deliver(stranger, to, &held);
-    // It is authentic and new to the window, so it is taken, and is not the newest, so nothing follows from its source.
+    // It is authentic and not a replay, so it is accepted. It is not the newest, so its source address is ignored.
     assert_eq!(received(&sim), before + 1);
     assert_eq!(endpoint(&sim, 1, 0), Some(address(0)));
     sim.deliver(stranger, to, &held);
@@ -444,7 +444,7 @@ fn held_back_datagram_of_a_lower_number_moves_nothing() {
     assert_eq!(endpoint(&sim, 1, 0), Some(stranger));
 }
 
-/// Three hosts, the first two behind NATs of a kind; the third is public.
+/// Three hosts: the first two are behind NATs of the given kind, and the third is public.
 fn behind_nats(kind: NatKind, seed: u64) -> Sim {
     let mut sim = Sim::new(3, seed);
     let now = sim.now;
@@ -540,7 +540,8 @@ fn behind_a_nat_nobody_is_left_without_a_datagram_for_long() {
     assert_eq!(kept_open(&mut sim, 2, 26), 0, "no NAT stands in front of it");
 }
 
-/// What the first host publishes, one after another, while 23 members tell it in turn where they see it, four a second.
+/// The addresses that the first host publishes over time, while 23 members take turns reporting where they see it, four
+/// a second.
 fn published_outside(seen_by: impl Fn(usize) -> SocketAddr) -> Vec<Vec<SocketAddr>> {
     let mut sim = Sim::new(24, 41);
     sim.run_until(SECOND * 10, Sim::all_up);
@@ -567,7 +568,7 @@ fn address_seen_by_few_of_many_members_stays_published() {
     assert!(published_outside(|_| address(0)).concat().is_empty(), "the control");
 }
 
-/// A round that is lost now and then would have it withdrawn and published again each time.
+/// Otherwise every occasional lost round would cause it to be withdrawn and republished.
 #[test]
 fn address_stays_published_while_one_of_those_that_see_it_is_being_verified() {
     let mut sim = Sim::new(4, 41);
@@ -615,7 +616,7 @@ fn hosts_that_all_moved_while_they_were_down_meet_where_the_command_line_says() 
     }
     let took = moved.run_until(SECOND * 20, all_know_all);
     assert!(took <= SECOND * 5, "{took:?}");
-    // Taken back, the member is reached where it says that it is.
+    // Once readmitted, the member is reached at the address that it publishes.
     let now = moved.now;
     moved.nodes[1].gossip.set_endpoints(&BTreeMap::new(), now);
     moved.run_for(SECOND * 10);

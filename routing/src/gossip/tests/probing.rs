@@ -19,7 +19,7 @@ fn lost_probe_is_repeated_before_anybody_else_is_asked() {
     assert_eq!(view(&sim).loss_percent, 0, "the control: nothing was lost yet");
     let sent = sim.sent.len();
     sim.nodes.iter_mut().for_each(|node| node.events.clear());
-    // Everything of one instant is lost: both probes, the digests, the questions.
+    // Everything sent at one instant is lost: both probes, the digests and the requests.
     sim.partition(&[0], &[1]);
     sim.run_until(SECOND * 2, |sim| sim.sent.len() > sent);
     sim.cut.clear();
@@ -44,6 +44,6 @@ fn probe_is_repeated_after_one_and_a_half_round_trips_or_not_at_all() {
         peer.probe_repetition().map(|pause| pause.as_millis())
     };
     assert_eq!([repetition(None), repetition(Some(1)), repetition(Some(200))], [Some(250), Some(50), Some(300)]);
-    // Beyond two thirds of a second the longest time of a probe is over before an answer is late.
+    // Above two thirds of a second, the maximum probe timeout expires before an answer counts as late.
     assert_eq!([repetition(Some(600)), repetition(Some(667)), repetition(Some(3000))], [Some(900), None, None]);
 }

@@ -15,7 +15,7 @@ use crate::gossip::{SERVICES_LABEL, VIRTUAL_HOST_KEYS};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Has node 1 publish instances by number.
+/// Makes node 1 publish the instances with these numbers.
 fn publish(sim: &mut Sim, numbers: Range<u8>) {
     let one = |n: u8| {
         let registration = Registration::new("web", IpAddr::from([10, 42, 2, n]), 8080);
@@ -38,7 +38,7 @@ fn known(sim: &mut Sim) -> usize {
 fn instances_of_a_host_that_starts_anew_are_never_missing() {
     let mut sim = Sim::new(2, 61);
     sim.run_until(SECOND, |sim| sim.all_up() && sim.converged());
-    // In its records they stand as they came, and after the restart by id.
+    // Its records list them in order of arrival, and after the restart in order of id.
     publish(&mut sim, 100..200);
     publish(&mut sim, 1..200);
     sim.run_until(SECOND * 10, Sim::converged);
@@ -60,7 +60,7 @@ fn instances_of_a_host_that_starts_anew_are_never_missing() {
         }
     }
     assert!(were_mixed, "the control: the records came one by one");
-    // One that ends is gone with the record that named it.
+    // An instance that ends disappears along with the record that listed it.
     sim.delay = delay;
     sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     publish(&mut sim, 1..199);

@@ -30,7 +30,7 @@ fn signed(index: usize, kind: RecordKind, shard: u16, body: Vec<u8>) -> Record {
     record
 }
 
-/// Has node 0 take a message of another node; what it sends then.
+/// Delivers another node's message to node 0, and returns what node 0 sends in response.
 fn ask(sim: &mut Sim, from: usize, message: &Message) -> Vec<Transmit> {
     let (now, to) = (sim.now, sim.id(0));
     let gossip = &mut sim.nodes[from].gossip;

@@ -28,7 +28,8 @@ impl Node {
         Self { gossip, address, others: Vec::new(), nat: None, events: Vec::new(), alive: true, epoch }
     }
 
-    /// The own address that a datagram leaves from: the first of its family where gossip names none that there is.
+    /// The source address of a datagram: the one gossip chose if the node has it, or else its first address in that
+    /// family.
     fn source_of(&self, transmit: &Transmit) -> SocketAddr {
         let all = std::iter::once(&self.address).chain(&self.others);
         let own: Vec<SocketAddr> = all.filter(|own| own.is_ipv4() == transmit.to.is_ipv4()).copied().collect();
@@ -37,7 +38,7 @@ impl Node {
     }
 }
 
-/// A NAT in front of a node. Only those that were sent to get in.
+/// A NAT in front of a node. It only lets in traffic from addresses that the node has sent to.
 pub(crate) struct Nat {
     pub(crate) ip: IpAddr,
     pub(crate) kind: NatKind,
@@ -173,7 +174,7 @@ impl Sim {
         Node::new(gossip, address(index), epoch)
     }
 
-    /// Kills a node without a word and starts it again with a later boot epoch.
+    /// Kills a node without warning and restarts it with a later boot epoch.
     pub(crate) fn restart(&mut self, index: usize) {
         let (count, epoch) = (self.nodes.len(), self.nodes[index].epoch + 1);
         self.nodes[index] = self.boot(index, count, epoch);
@@ -216,7 +217,7 @@ impl Sim {
         self.run_until_or(end, |_| false);
     }
 
-    /// Runs until the condition holds; the time it took, or a panic after `limit`.
+    /// Runs until the condition holds and returns the time taken. Panics after `limit`.
     pub(crate) fn run_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Duration {
         let began = self.now;
         assert!(self.run_until_or(began + limit, condition), "the condition did not hold within {limit:?}");

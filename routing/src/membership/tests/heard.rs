@@ -106,12 +106,12 @@ fn restored_issuer_gives_nothing_again_and_takes_no_token_of_before() {
     assert!(next.certificate.serial > held.certificate.serial);
     let (_, taken) = joiner(&bench.invite(request(1), 2), 4, "h1");
     assert_eq!(refusal(&bench.ask(&taken, NOW)), Some(JoinRefusal::NameTaken));
-    // What it admitted before is its own again: forgotten, it is free one day.
+    // It owns its earlier admissions again: once such a host is forgotten, its subnet eventually becomes free.
     let pending = bench.issuer.forget(key(1).host_id(), NOW).expect("room");
     assert_eq!(bench.issuer.commit(pending).expect("fresh").freed.len(), 1);
 }
 
-/// Members of the release before do not keep the version of the ledger, and its issuers publish none.
+/// In the previous release, members do not keep the ledger's version and issuers do not publish it.
 #[test]
 fn unknown_serial_proves_a_restore_unless_another_issuer_has_the_slot() {
     for (rights, withdrawn) in [(Rights::NONE, 1), (Rights::ISSUER, 0)] {
@@ -128,7 +128,7 @@ fn unknown_serial_proves_a_restore_unless_another_issuer_has_the_slot() {
     }
 }
 
-/// A withdrawn token leaves no trace among the members but the version of the ledger.
+/// The only trace that a withdrawn token leaves among the members is the ledger's version.
 #[test]
 fn token_withdrawn_after_the_snapshot_stays_withdrawn() {
     let mut bench = Bench::new(&["10.42.0.0/16"]);
@@ -161,7 +161,7 @@ fn revocation_by_a_restored_issuer_is_added_to_those_of_before() {
     revoke(&mut bench.issuer, &mut members, a);
     revoke(&mut bench.issuer, &mut members, b);
     bench.issuer = Issuer::restore(&snapshot).expect("whole");
-    // Before it hears of anything: members drop this one.
+    // Before it hears from the members, which drop this one.
     revoke(&mut bench.issuer, &mut members, c);
     assert_eq!(members.revoked(), BTreeSet::from([a, b]));
     members.tell(first, &mut bench.issuer);
@@ -194,7 +194,7 @@ fn two_issuers_of_one_export_share_its_part_and_their_revocations() {
         for (host, issuer) in &twins {
             members.know(*host, issuer);
         }
-        // Both at once: neither has heard of what the other gives now.
+        // Both at once: neither knows what the other is allocating.
         let at_once = twins.each_mut().map(|(host, issuer)| {
             members.tell(*host, issuer);
             let n = 20 + 2 * round + u8::from(*host == key(11).host_id());
