@@ -12,6 +12,7 @@ mod network;
 mod networks;
 mod policy;
 mod request;
+mod request_table;
 mod service;
 mod status;
 mod trace;

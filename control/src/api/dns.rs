@@ -4,26 +4,22 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// What can be asked about names.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DnsRequest {
-    /// How the server of this host is. Answer: `Dns`.
-    Status,
-    /// Gives an endpoint of this host these names instead of those it had; they end with it. Answer: `Done`.
-    SetNames {
-        /// The endpoint.
-        endpoint: String,
-        /// Its names: labels, in any case.
-        names: Vec<String>,
-    },
-}
+use super::request_table::requests;
 
-impl DnsRequest {
-    /// Whether it changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        matches!(self, Self::SetNames { .. })
+requests! {
+    /// What can be asked about names.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum DnsRequest {
+        /// How the server of this host is. Answer: `Dns`.
+        Status => changes: false,
+        /// Gives an endpoint of this host these names instead of those it had; they end with it. Answer: `Done`.
+        SetNames {
+            /// The endpoint.
+            endpoint: String,
+            /// Its names: labels, in any case.
+            names: Vec<String>,
+        } => changes: true,
     }
 }
 

@@ -3,6 +3,8 @@
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
+use super::request_table::requests;
+
 /// What one direction is limited to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -18,36 +20,27 @@ pub struct LimitRate {
     pub packets: Option<u64>,
 }
 
-/// What can be asked about limits.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LimitRequest {
-    /// Limits something. Answer: `Done`.
-    Set {
-        /// A container of this host, an address or prefix, or `peer:NAME`.
-        selector: String,
-        /// What it may send; absent: as before.
-        from: Option<LimitRate>,
-        /// What may be sent to it; absent: as before.
-        to: Option<LimitRate>,
-    },
-    /// Every limit. Answer: `Limits`.
-    List,
-    /// Takes a limit away. Answer: `Done`.
-    Remove {
-        /// As it was set.
-        selector: String,
-    },
-}
-
-impl LimitRequest {
-    /// Whether the request changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        match self {
-            Self::Set { .. } | Self::Remove { .. } => true,
-            Self::List => false,
-        }
+requests! {
+    /// What can be asked about limits.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum LimitRequest {
+        /// Limits something. Answer: `Done`.
+        Set {
+            /// A container of this host, an address or prefix, or `peer:NAME`.
+            selector: String,
+            /// What it may send; absent: as before.
+            from: Option<LimitRate>,
+            /// What may be sent to it; absent: as before.
+            to: Option<LimitRate>,
+        } => changes: true,
+        /// Every limit. Answer: `Limits`.
+        List => changes: false,
+        /// Takes a limit away. Answer: `Done`.
+        Remove {
+            /// As it was set.
+            selector: String,
+        } => changes: true,
     }
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::ApiError;
+use super::request_table::requests;
 use crate::codes::Code;
 use crate::time::Timestamp;
 
@@ -75,95 +76,91 @@ pub struct InviteRequest {
     pub may_change_policy: bool,
 }
 
-/// What can be asked about membership.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MembershipRequest {
-    /// Founds a cluster with this host as its first issuer. Answer: `Joined`.
-    Init(InitRequest),
-    /// Becomes a member with a token. Answer: `Joined`.
-    Join {
-        /// The token.
-        token: SecretText,
-        /// The name asked for; absent: the machine's.
-        name: Option<String>,
-        /// Underlay prefixes inside which unencrypted encapsulations are acceptable, for this host.
-        trusted_underlay: Vec<Prefix>,
-        /// Whether a pool that overlaps a network of this host is taken; otherwise it is refused.
-        #[serde(default)]
-        force: bool,
-    },
-    /// Gives the membership up. Answer: `Done`.
-    Leave {
-        /// Whether the identity stays on disk.
-        keep_identity: bool,
-    },
-    /// Makes a token. Answer: `Invitation`.
-    Invite(InviteRequest),
-    /// The tokens of this issuer. Answer: `Tokens`.
-    TokenList,
-    /// Withdraws a token. Answer: `Done`.
-    TokenRevoke {
-        /// Its id.
-        id: String,
-    },
-    /// The certificates known here. Answer: `Certificates`.
-    CertList,
-    /// Asks an issuer for a new certificate for this host now. Answer: `Done`.
-    CertRenew,
-    /// Cuts a member off for good. Answer: `Done`.
-    CertRevoke {
-        /// Its name or host id.
-        member: String,
-    },
-    /// Cuts a member off for good and gives its subnets back after a while. Answer: `Done`.
-    NodeForget {
-        /// Its name or host id.
-        member: String,
-    },
-    /// Lets a member announce a network behind it. Answer: `Done`.
-    RouteGrant {
-        /// The network.
-        prefix: Prefix,
-        /// The member's name or host id.
-        member: String,
-    },
-    /// Ends such a grant. Answer: `Done`.
-    RouteRevoke {
-        /// The network.
-        prefix: Prefix,
-        /// The member's name or host id.
-        member: String,
-    },
-    /// The authority's key and half of what this issuer has left to give, encrypted. Answer: `Export`.
-    CaExport {
-        /// What it is encrypted with.
-        passphrase: SecretText,
-    },
-    /// Makes this member an issuer. Answer: `Done`.
-    CaImport {
-        /// What `CaExport` gave, in base64.
-        export: SecretText,
-        /// What it was encrypted with.
-        passphrase: SecretText,
-    },
-    /// Replaces the authority's key, with the old one still trusted; or retires the old one. Answer: `Done`.
-    CaRotate {
-        /// Whether the old key is retired now.
-        finish: bool,
-        /// Whether that cuts off hosts that have no certificate of the new one; otherwise it is refused while there are any.
-        #[serde(default)]
-        force: bool,
-    },
+requests! {
+    /// What can be asked about membership.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum MembershipRequest {
+        /// Founds a cluster with this host as its first issuer. Answer: `Joined`.
+        Init(request: InitRequest) => changes: true,
+        /// Becomes a member with a token. Answer: `Joined`.
+        Join {
+            /// The token.
+            token: SecretText,
+            /// The name asked for; absent: the machine's.
+            name: Option<String>,
+            /// Underlay prefixes inside which unencrypted encapsulations are acceptable, for this host.
+            trusted_underlay: Vec<Prefix>,
+            /// Whether a pool that overlaps a network of this host is taken; otherwise it is refused.
+            #[serde(default)]
+            force: bool,
+        } => changes: true,
+        /// Gives the membership up. Answer: `Done`.
+        Leave {
+            /// Whether the identity stays on disk.
+            keep_identity: bool,
+        } => changes: true,
+        /// Makes a token. Answer: `Invitation`.
+        Invite(request: InviteRequest) => changes: true,
+        /// The tokens of this issuer. Answer: `Tokens`.
+        TokenList => changes: true,
+        /// Withdraws a token. Answer: `Done`.
+        TokenRevoke {
+            /// Its id.
+            id: String,
+        } => changes: true,
+        /// The certificates known here. Answer: `Certificates`.
+        CertList => changes: false,
+        /// Asks an issuer for a new certificate for this host now. Answer: `Done`.
+        CertRenew => changes: true,
+        /// Cuts a member off for good. Answer: `Done`.
+        CertRevoke {
+            /// Its name or host id.
+            member: String,
+        } => changes: true,
+        /// Cuts a member off for good and gives its subnets back after a while. Answer: `Done`.
+        NodeForget {
+            /// Its name or host id.
+            member: String,
+        } => changes: true,
+        /// Lets a member announce a network behind it. Answer: `Done`.
+        RouteGrant {
+            /// The network.
+            prefix: Prefix,
+            /// The member's name or host id.
+            member: String,
+        } => changes: true,
+        /// Ends such a grant. Answer: `Done`.
+        RouteRevoke {
+            /// The network.
+            prefix: Prefix,
+            /// The member's name or host id.
+            member: String,
+        } => changes: true,
+        /// The authority's key and half of what this issuer has left to give, encrypted. Answer: `Export`.
+        CaExport {
+            /// What it is encrypted with.
+            passphrase: SecretText,
+        } => changes: true,
+        /// Makes this member an issuer. Answer: `Done`.
+        CaImport {
+            /// What `CaExport` gave, in base64.
+            export: SecretText,
+            /// What it was encrypted with.
+            passphrase: SecretText,
+        } => changes: true,
+        /// Replaces the authority's key, with the old one still trusted; or retires the old one. Answer: `Done`.
+        CaRotate {
+            /// Whether the old key is retired now.
+            finish: bool,
+            /// Whether that cuts off hosts that have no certificate of the new one; otherwise it is refused while there are any.
+            #[serde(default)]
+            force: bool,
+        } => changes: true,
+    }
 }
 
 impl MembershipRequest {
-    /// Whether the request changes anything, or shows what only those may see who may change things.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        !matches!(self, Self::CertList)
-    }
-
     /// Whether the answer may take longer than others: other hosts are asked or waited for, or a passphrase is stretched.
     #[must_use]
     pub fn is_slow(&self) -> bool {

@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::request_table::requests;
+
 /// A protocol with ports that can be published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -138,33 +140,27 @@ impl PortSelector {
     }
 }
 
-/// What can be asked about published ports.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NatRequest {
-    /// Publishes a port, kept over restarts until it is taken back or its container goes. The same again is fine.
-    /// Answer: `PublishedPorts` with the one.
-    Publish(PublishRequest),
-    /// Publishes several ports together, or none of them. Answer: `PublishedPorts` in the order of these.
-    PublishAll(Vec<PublishRequest>),
-    /// The same for an engine that has opened sockets on the ports to keep others away.
-    PublishBeside {
-        /// The ports.
-        ports: Vec<PublishRequest>,
-        /// The inodes of the engine's sockets; any other socket on a port is still in the way.
-        sockets: Vec<u64>,
-    },
-    /// Takes ports back. Answer: `Done`; unchanged where there is none.
-    Unpublish(PortSelector),
-    /// Every published port. Answer: `PublishedPorts`.
-    List,
-}
-
-impl NatRequest {
-    /// Whether it changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        !matches!(self, Self::List)
+requests! {
+    /// What can be asked about published ports.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum NatRequest {
+        /// Publishes a port, kept over restarts until it is taken back or its container goes. The same again is fine.
+        /// Answer: `PublishedPorts` with the one.
+        Publish(request: PublishRequest) => changes: true,
+        /// Publishes several ports together, or none of them. Answer: `PublishedPorts` in the order of these.
+        PublishAll(request: Vec<PublishRequest>) => changes: true,
+        /// The same for an engine that has opened sockets on the ports to keep others away.
+        PublishBeside {
+            /// The ports.
+            ports: Vec<PublishRequest>,
+            /// The inodes of the engine's sockets; any other socket on a port is still in the way.
+            sockets: Vec<u64>,
+        } => changes: true,
+        /// Takes ports back. Answer: `Done`; unchanged where there is none.
+        Unpublish(request: PortSelector) => changes: true,
+        /// Every published port. Answer: `PublishedPorts`.
+        List => changes: false,
     }
 }
 

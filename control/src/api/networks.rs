@@ -6,31 +6,27 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkMode;
 use serde::{Deserialize, Serialize};
 
-/// What can be asked about networks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NetworkRequest {
-    /// Makes a network, or takes part in one that others made. Answer: `Done`.
-    Create(NetworkCreate),
-    /// Every network of the cluster. Answer: `Networks`.
-    List,
-    /// One network. Answer: `Networks` with one.
-    Show {
-        /// Its name.
-        name: String,
-    },
-    /// Takes this host out of a network; the last host ends it. Answer: `Done`.
-    Remove {
-        /// Its name.
-        name: String,
-    },
-}
+use super::request_table::requests;
 
-impl NetworkRequest {
-    /// Whether it changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        matches!(self, Self::Create(_) | Self::Remove { .. })
+requests! {
+    /// What can be asked about networks.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum NetworkRequest {
+        /// Makes a network, or takes part in one that others made. Answer: `Done`.
+        Create(request: NetworkCreate) => changes: true,
+        /// Every network of the cluster. Answer: `Networks`.
+        List => changes: false,
+        /// One network. Answer: `Networks` with one.
+        Show {
+            /// Its name.
+            name: String,
+        } => changes: false,
+        /// Takes this host out of a network; the last host ends it. Answer: `Done`.
+        Remove {
+            /// Its name.
+            name: String,
+        } => changes: true,
     }
 }
 
@@ -82,36 +78,30 @@ pub struct NetworkHost {
     pub wants: String,
 }
 
-/// What can be asked about this host's addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum IpamRequest {
-    /// How full each block is. Answer: `Usage`.
-    Show,
-    /// Every address that is held. Answer: `Addresses`.
-    List,
-    /// Compares leases, links and addresses. Answer: `Findings`.
-    Check {
-        /// Whether to repair what is found.
-        fix: bool,
-    },
-    /// Frees an address that rests or is reserved. Answer: `Done`.
-    Release {
-        /// The address.
-        address: IpAddr,
-    },
-    /// Keeps an address from being given. Answer: `Done`.
-    Reserve {
-        /// The address.
-        address: IpAddr,
-    },
-}
-
-impl IpamRequest {
-    /// Whether it changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        matches!(self, Self::Release { .. } | Self::Reserve { .. } | Self::Check { fix: true })
+requests! {
+    /// What can be asked about this host's addresses.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum IpamRequest {
+        /// How full each block is. Answer: `Usage`.
+        Show => changes: false,
+        /// Every address that is held. Answer: `Addresses`.
+        List => changes: false,
+        /// Compares leases, links and addresses. Answer: `Findings`.
+        Check {
+            /// Whether to repair what is found.
+            fix: bool,
+        } => changes: *fix,
+        /// Frees an address that rests or is reserved. Answer: `Done`.
+        Release {
+            /// The address.
+            address: IpAddr,
+        } => changes: true,
+        /// Keeps an address from being given. Answer: `Done`.
+        Reserve {
+            /// The address.
+            address: IpAddr,
+        } => changes: true,
     }
 }
 

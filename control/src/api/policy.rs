@@ -3,42 +3,34 @@
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
+use super::request_table::requests;
 use crate::time::Timestamp;
 
-/// What can be asked about the policy of the whole cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PolicyRequest {
-    /// Publishes rules for all hosts. Answer: `PolicyWritten`.
-    Apply {
-        /// The rules, one per line, as they were written.
-        text: String,
-        /// Go back after so many seconds unless confirmed; absent: for good.
-        confirm_s: Option<u32>,
-    },
-    /// Keeps what is on trial. Answer: `PolicyWritten`.
-    Confirm,
-    /// Puts an earlier revision in force again. Answer: `PolicyWritten`.
-    Rollback {
-        /// Which; 0: no policy of the cluster, each host's own counts.
-        revision: u64,
-        /// Go back after so many seconds unless confirmed; absent: for good.
-        confirm_s: Option<u32>,
-    },
-    /// The newest revision and who has it. Answer: `ClusterPolicy`.
-    Status,
-    /// The texts to compare. Answer: `PolicyTexts`.
-    Texts,
-}
-
-impl PolicyRequest {
-    /// Whether the request changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        match self {
-            Self::Apply { .. } | Self::Confirm | Self::Rollback { .. } => true,
-            Self::Status | Self::Texts => false,
-        }
+requests! {
+    /// What can be asked about the policy of the whole cluster.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum PolicyRequest {
+        /// Publishes rules for all hosts. Answer: `PolicyWritten`.
+        Apply {
+            /// The rules, one per line, as they were written.
+            text: String,
+            /// Go back after so many seconds unless confirmed; absent: for good.
+            confirm_s: Option<u32>,
+        } => changes: true,
+        /// Keeps what is on trial. Answer: `PolicyWritten`.
+        Confirm => changes: true,
+        /// Puts an earlier revision in force again. Answer: `PolicyWritten`.
+        Rollback {
+            /// Which; 0: no policy of the cluster, each host's own counts.
+            revision: u64,
+            /// Go back after so many seconds unless confirmed; absent: for good.
+            confirm_s: Option<u32>,
+        } => changes: true,
+        /// The newest revision and who has it. Answer: `ClusterPolicy`.
+        Status => changes: false,
+        /// The texts to compare. Answer: `PolicyTexts`.
+        Texts => changes: false,
     }
 }
 

@@ -20,6 +20,7 @@ use super::network::{
 };
 use super::networks::{IpamRequest, IpamResponse, NetworkInfo, NetworkRequest};
 use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PolicyWritten};
+use super::request_table::requests;
 use super::service::{ServiceRequest, ServiceResponse};
 use super::status::{PeerStatus, Status, VersionInfo};
 use super::trace::{Trace, TraceRequest};
@@ -44,238 +45,184 @@ pub struct ConfigText {
     pub text: String,
 }
 
-/// What can be asked.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Request {
-    /// Everything about the host and its peers. Answer: `Status`.
-    Status,
-    /// Every peer. Answer: `Peers`.
-    PeerList,
-    /// One peer. Answer: `Peer`.
-    PeerShow {
-        /// Its name.
-        name: String,
-    },
-    /// Adds a foreign peer, kept in the CLI layer. Answer: `Done`.
-    PeerAdd {
-        /// The peer.
-        peer: ForeignPeer,
-    },
-    /// Removes a foreign peer that the command line added. Answer: `Done`.
-    PeerRemove {
-        /// Its name.
-        name: String,
-    },
-    /// Sets the encapsulation with a member, or the default one, kept in the CLI layer. Answer: `Done`.
-    PeerSet {
-        /// The member's name; absent: the default of all that name none.
-        name: Option<String>,
-        /// The encapsulation.
-        encapsulation: EncapsulationSetting,
-    },
-    /// Says where a member is reached, kept in the CLI layer. Answer: `Done`.
-    PeerEndpoint {
-        /// The member's name.
-        name: String,
-        /// An address or a name, with or without a port; absent: as without this.
-        endpoint: Option<String>,
-    },
-    /// Every known prefix. Answer: `Routes`.
-    RouteList,
-    /// The route a packet to an address takes. Answer: `Route`.
-    RouteGet {
-        /// The address.
-        address: IpAddr,
-    },
-    /// Announces a prefix behind this host, kept in the CLI layer. Answer: `RouteAdded`.
-    RouteAdd {
-        /// The prefix.
-        prefix: Prefix,
-    },
-    /// Withdraws a prefix that the command line announced. Answer: `Done`.
-    RouteRemove {
-        /// The prefix.
-        prefix: Prefix,
-    },
-    /// Who claims a prefix and which claim counts. Answer: `RouteWhy`.
-    RouteWhy {
-        /// The prefix; a single address as /32 or /128.
-        prefix: Prefix,
-    },
-    /// The policy in force. Answer: `Policy`.
-    PolicyShow,
-    /// Whether a policy would be accepted. Answer: `Done`.
-    PolicyCheck {
-        /// The policy.
-        policy: PolicySet,
-    },
-    /// Replaces the policy of the CLI layer, which counts where the cluster has none. Answer: `Done`.
-    PolicyApply {
-        /// The policy; absent: drop the one of the CLI layer.
-        policy: Option<PolicySet>,
-    },
-    /// The policy of the whole cluster.
-    ClusterPolicy(PolicyRequest),
-    /// Judges a packet. Answer: `Verdict`.
-    PolicyTest(PolicyTest),
-    /// The path of a packet, on this host and on the other. Answer: `Trace`.
-    Trace(TraceRequest),
-    /// Limits on rates.
-    Limit(LimitRequest),
-    /// Tracked flows. Answer: `Flows`.
-    FlowList {
-        /// Which.
-        selector: FlowSelector,
-        /// At most this many.
-        limit: u32,
-    },
-    /// Cuts flows. Answer: `Killed`.
-    FlowKill {
-        /// Which.
-        selector: FlowSelector,
-    },
-    /// Begins to attach a container. Answer: `Lease`.
-    EndpointPrepare(EndpointRequest),
-    /// The caller has configured the namespace. Answer: `Done`.
-    EndpointCommit {
-        /// The lease.
-        lease: u64,
-    },
-    /// The caller could not configure the namespace. Answer: `Done`.
-    EndpointAbort {
-        /// The lease.
-        lease: u64,
-    },
-    /// Detaches a container. Answer: `Done`.
-    EndpointRemove {
-        /// Its name.
-        name: String,
-    },
-    /// Changes the labels of a container. Answer: `Done`.
-    EndpointLabel(LabelChange),
-    /// Every container on this host. Answer: `Endpoints`.
-    EndpointList,
-    /// Holds an address for a plugin. Answer: `Held`.
-    AddressHold(AddressHold),
-    /// Releases a held address; one that is not held is fine. Answer: `Done`.
-    AddressRelease {
-        /// For whom it was held.
-        owner: String,
-        /// The address.
-        address: IpAddr,
-    },
-    /// Where addresses come from and which are held. Answer: `Addresses`.
-    AddressList,
-    /// Published ports.
-    Nat(NatRequest),
-    /// Names of containers.
-    Dns(DnsRequest),
-    /// Services. Answer: `Service`, or `Done`.
-    Service(ServiceRequest),
-    /// Networks of the cluster. Answer: `Networks`, or `Done`.
-    Network(NetworkRequest),
-    /// Addresses of this host. Answer: `Ipam`, or `Done`.
-    Ipam(IpamRequest),
-    /// Checks a configuration, or the daemon's own file again. Answer: `Done`.
-    ConfigCheck {
-        /// The text; absent: the daemon's own file.
-        text: Option<ConfigText>,
-    },
-    /// Every value in force with its origin. Answer: `Settings`.
-    ConfigShow,
-    /// What a reload would change. Answer: `Changes`.
-    ConfigDiff,
-    /// Reads the file again and applies it whole or not at all. Answer: `Changes`.
-    ConfigReload,
-    /// Begins to ping a peer by name or address. Answer: `PingStarted`.
-    PingStart {
-        /// A peer's name or an overlay address.
-        target: String,
-        /// How many probes, 1 to 1000.
-        count: u32,
-        /// Inner packet size in bytes.
-        size: u16,
-        /// The time between probes, in milliseconds.
-        interval_ms: u32,
-    },
-    /// How far a ping is. Answer: `Ping`.
-    PingPoll {
-        /// Which.
-        id: u64,
-    },
-    /// Whether the host is ready. Answer: `Ready`.
-    WaitReady,
-    /// Looks for what is wrong around the daemon. Answer: `Findings`.
-    Doctor {
-        /// Check, fix or undo.
-        mode: DoctorMode,
-        /// Ask this peer right now.
-        peer: Option<String>,
-    },
-    /// Membership, certificates and tokens. Answer: `Membership`, or `Done`.
-    Membership(MembershipRequest),
-    /// Follow packets: `Done`, then a `Captured` for each batch until the connection closes.
-    Capture(CaptureRequest),
-    /// Follow events: `Done`, then an `Event` for each until the connection closes.
-    EventsFollow,
-    /// What runs. Answer: `Version`.
-    Version,
-}
-
-impl Request {
-    /// Whether the request changes anything, and so needs more than the right to look.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        match self {
-            Self::PeerAdd { .. }
-            | Self::PeerRemove { .. }
-            | Self::PeerSet { .. }
-            | Self::PeerEndpoint { .. }
-            | Self::RouteAdd { .. }
-            | Self::RouteRemove { .. }
-            | Self::PolicyApply { .. }
-            | Self::FlowKill { .. }
-            | Self::EndpointPrepare(_)
-            | Self::EndpointCommit { .. }
-            | Self::EndpointAbort { .. }
-            | Self::EndpointRemove { .. }
-            | Self::EndpointLabel(_)
-            | Self::Capture(_)
-            | Self::AddressHold(_)
-            | Self::AddressRelease { .. }
-            | Self::ConfigReload => true,
-            Self::Trace(request) => request.send,
-            Self::Limit(request) => request.is_change(),
-            Self::Membership(request) => request.is_change(),
-            Self::Nat(request) => request.is_change(),
-            Self::Dns(request) => request.is_change(),
-            Self::ClusterPolicy(request) => request.is_change(),
-            Self::Service(request) => request.is_change(),
-            Self::Network(request) => request.is_change(),
-            Self::Ipam(request) => request.is_change(),
-            Self::Doctor { mode, .. } => *mode != DoctorMode::Check,
-            Self::Status
-            | Self::PeerList
-            | Self::PeerShow { .. }
-            | Self::RouteList
-            | Self::RouteGet { .. }
-            | Self::RouteWhy { .. }
-            | Self::PolicyShow
-            | Self::PolicyCheck { .. }
-            | Self::PolicyTest(_)
-            | Self::FlowList { .. }
-            | Self::EndpointList
-            | Self::AddressList
-            | Self::ConfigCheck { .. }
-            | Self::ConfigShow
-            | Self::ConfigDiff
-            | Self::PingStart { .. }
-            | Self::PingPoll { .. }
-            | Self::WaitReady
-            | Self::EventsFollow
-            | Self::Version => false,
-        }
+requests! {
+    /// What can be asked.
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum Request {
+        /// Everything about the host and its peers. Answer: `Status`.
+        Status => changes: false,
+        /// Every peer. Answer: `Peers`.
+        PeerList => changes: false,
+        /// One peer. Answer: `Peer`.
+        PeerShow {
+            /// Its name.
+            name: String,
+        } => changes: false,
+        /// Adds a foreign peer, kept in the CLI layer. Answer: `Done`.
+        PeerAdd {
+            /// The peer.
+            peer: ForeignPeer,
+        } => changes: true,
+        /// Removes a foreign peer that the command line added. Answer: `Done`.
+        PeerRemove {
+            /// Its name.
+            name: String,
+        } => changes: true,
+        /// Sets the encapsulation with a member, or the default one, kept in the CLI layer. Answer: `Done`.
+        PeerSet {
+            /// The member's name; absent: the default of all that name none.
+            name: Option<String>,
+            /// The encapsulation.
+            encapsulation: EncapsulationSetting,
+        } => changes: true,
+        /// Says where a member is reached, kept in the CLI layer. Answer: `Done`.
+        PeerEndpoint {
+            /// The member's name.
+            name: String,
+            /// An address or a name, with or without a port; absent: as without this.
+            endpoint: Option<String>,
+        } => changes: true,
+        /// Every known prefix. Answer: `Routes`.
+        RouteList => changes: false,
+        /// The route a packet to an address takes. Answer: `Route`.
+        RouteGet {
+            /// The address.
+            address: IpAddr,
+        } => changes: false,
+        /// Announces a prefix behind this host, kept in the CLI layer. Answer: `RouteAdded`.
+        RouteAdd {
+            /// The prefix.
+            prefix: Prefix,
+        } => changes: true,
+        /// Withdraws a prefix that the command line announced. Answer: `Done`.
+        RouteRemove {
+            /// The prefix.
+            prefix: Prefix,
+        } => changes: true,
+        /// Who claims a prefix and which claim counts. Answer: `RouteWhy`.
+        RouteWhy {
+            /// The prefix; a single address as /32 or /128.
+            prefix: Prefix,
+        } => changes: false,
+        /// The policy in force. Answer: `Policy`.
+        PolicyShow => changes: false,
+        /// Whether a policy would be accepted. Answer: `Done`.
+        PolicyCheck {
+            /// The policy.
+            policy: PolicySet,
+        } => changes: false,
+        /// Replaces the policy of the CLI layer, which counts where the cluster has none. Answer: `Done`.
+        PolicyApply {
+            /// The policy; absent: drop the one of the CLI layer.
+            policy: Option<PolicySet>,
+        } => changes: true,
+        /// The policy of the whole cluster.
+        ClusterPolicy(request: PolicyRequest) => changes: request.is_change(),
+        /// Judges a packet. Answer: `Verdict`.
+        PolicyTest(request: PolicyTest) => changes: false,
+        /// The path of a packet, on this host and on the other. Answer: `Trace`.
+        Trace(request: TraceRequest) => changes: request.send,
+        /// Limits on rates.
+        Limit(request: LimitRequest) => changes: request.is_change(),
+        /// Tracked flows. Answer: `Flows`.
+        FlowList {
+            /// Which.
+            selector: FlowSelector,
+            /// At most this many.
+            limit: u32,
+        } => changes: false,
+        /// Cuts flows. Answer: `Killed`.
+        FlowKill {
+            /// Which.
+            selector: FlowSelector,
+        } => changes: true,
+        /// Begins to attach a container. Answer: `Lease`.
+        EndpointPrepare(request: EndpointRequest) => changes: true,
+        /// The caller has configured the namespace. Answer: `Done`.
+        EndpointCommit {
+            /// The lease.
+            lease: u64,
+        } => changes: true,
+        /// The caller could not configure the namespace. Answer: `Done`.
+        EndpointAbort {
+            /// The lease.
+            lease: u64,
+        } => changes: true,
+        /// Detaches a container. Answer: `Done`.
+        EndpointRemove {
+            /// Its name.
+            name: String,
+        } => changes: true,
+        /// Changes the labels of a container. Answer: `Done`.
+        EndpointLabel(request: LabelChange) => changes: true,
+        /// Every container on this host. Answer: `Endpoints`.
+        EndpointList => changes: false,
+        /// Holds an address for a plugin. Answer: `Held`.
+        AddressHold(request: AddressHold) => changes: true,
+        /// Releases a held address; one that is not held is fine. Answer: `Done`.
+        AddressRelease {
+            /// For whom it was held.
+            owner: String,
+            /// The address.
+            address: IpAddr,
+        } => changes: true,
+        /// Where addresses come from and which are held. Answer: `Addresses`.
+        AddressList => changes: false,
+        /// Published ports.
+        Nat(request: NatRequest) => changes: request.is_change(),
+        /// Names of containers.
+        Dns(request: DnsRequest) => changes: request.is_change(),
+        /// Services. Answer: `Service`, or `Done`.
+        Service(request: ServiceRequest) => changes: request.is_change(),
+        /// Networks of the cluster. Answer: `Networks`, or `Done`.
+        Network(request: NetworkRequest) => changes: request.is_change(),
+        /// Addresses of this host. Answer: `Ipam`, or `Done`.
+        Ipam(request: IpamRequest) => changes: request.is_change(),
+        /// Checks a configuration, or the daemon's own file again. Answer: `Done`.
+        ConfigCheck {
+            /// The text; absent: the daemon's own file.
+            text: Option<ConfigText>,
+        } => changes: false,
+        /// Every value in force with its origin. Answer: `Settings`.
+        ConfigShow => changes: false,
+        /// What a reload would change. Answer: `Changes`.
+        ConfigDiff => changes: false,
+        /// Reads the file again and applies it whole or not at all. Answer: `Changes`.
+        ConfigReload => changes: true,
+        /// Begins to ping a peer by name or address. Answer: `PingStarted`.
+        PingStart {
+            /// A peer's name or an overlay address.
+            target: String,
+            /// How many probes, 1 to 1000.
+            count: u32,
+            /// Inner packet size in bytes.
+            size: u16,
+            /// The time between probes, in milliseconds.
+            interval_ms: u32,
+        } => changes: false,
+        /// How far a ping is. Answer: `Ping`.
+        PingPoll {
+            /// Which.
+            id: u64,
+        } => changes: false,
+        /// Whether the host is ready. Answer: `Ready`.
+        WaitReady => changes: false,
+        /// Looks for what is wrong around the daemon. Answer: `Findings`.
+        Doctor {
+            /// Check, fix or undo.
+            mode: DoctorMode,
+            /// Ask this peer right now.
+            peer: Option<String>,
+        } => changes: *mode != DoctorMode::Check,
+        /// Membership, certificates and tokens. Answer: `Membership`, or `Done`.
+        Membership(request: MembershipRequest) => changes: request.is_change(),
+        /// Follow packets: `Done`, then a `Captured` for each batch until the connection closes.
+        Capture(request: CaptureRequest) => changes: true,
+        /// Follow events: `Done`, then an `Event` for each until the connection closes.
+        EventsFollow => changes: false,
+        /// What runs. Answer: `Version`.
+        Version => changes: false,
     }
 }
 

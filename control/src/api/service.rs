@@ -5,89 +5,85 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Registration, ServicePort};
 use serde::{Deserialize, Serialize};
 
-/// What can be asked about services.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ServiceRequest {
-    /// Every service. Answer: `Services`.
-    List,
-    /// One service. Answer: `Services`.
-    Show {
-        /// Its name.
-        name: String,
-    },
-    /// Says what a service is, for the whole cluster. Answer: `Done`.
-    Define {
-        /// Its name.
-        name: String,
-        /// What it is.
-        definition: Box<Definition>,
-    },
-    /// Says that a service is no more; its instances stay registered. Answer: `Done`.
-    Remove {
-        /// Its name.
-        name: String,
-    },
-    /// Registers an instance on this host, or replaces it whole. Answer: `Done`.
-    Register(Box<Registration>),
-    /// Says which instances run in a container. Answer: `Done`, with a note for each that was refused.
-    Attach(Box<EndpointServices>),
-    /// Lets the instances in a container finish what they have. Answer: `Done`.
-    DrainEndpoint {
-        /// The endpoint's name.
-        endpoint: String,
-    },
-    /// Takes an instance of this host away. Answer: `Done`.
-    Deregister {
-        /// Its id.
-        id: String,
-    },
-    /// Sets the share of new connections of an instance of this host. Answer: `Done`.
-    Weight {
-        /// Its id.
-        id: String,
-        /// 0 to 256.
-        weight: u16,
-    },
-    /// Lets an instance of this host finish what it has, or gives it new connections again. Answer: `Done`.
-    Drain {
-        /// Its id.
-        id: String,
-        /// Whether it is to finish.
-        draining: bool,
-    },
-    /// Puts an instance, or this host, in maintenance, or back. Answer: `Done`.
-    Maintenance {
-        /// The instance's id; absent: the whole host.
-        id: Option<String>,
-        /// Why; absent: it is back.
-        reason: Option<String>,
-    },
-    /// The checks of this host. Answer: `Checks`.
-    Checks,
-    /// Tells how it is to a check with a TTL. Answer: `Done`.
-    TellCheck {
-        /// Its id.
-        id: String,
-        /// How it is.
-        health: Health,
-        /// Anything for people.
-        note: String,
-    },
-    /// Which instance a client would get, and why. Answer: `Choice`.
-    Explain {
-        /// The service.
-        name: String,
-        /// The client.
-        client: IpAddr,
-    },
-}
+use super::request_table::requests;
 
-impl ServiceRequest {
-    /// Whether it changes anything.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        !matches!(self, Self::List | Self::Show { .. } | Self::Checks | Self::Explain { .. })
+requests! {
+    /// What can be asked about services.
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum ServiceRequest {
+        /// Every service. Answer: `Services`.
+        List => changes: false,
+        /// One service. Answer: `Services`.
+        Show {
+            /// Its name.
+            name: String,
+        } => changes: false,
+        /// Says what a service is, for the whole cluster. Answer: `Done`.
+        Define {
+            /// Its name.
+            name: String,
+            /// What it is.
+            definition: Box<Definition>,
+        } => changes: true,
+        /// Says that a service is no more; its instances stay registered. Answer: `Done`.
+        Remove {
+            /// Its name.
+            name: String,
+        } => changes: true,
+        /// Registers an instance on this host, or replaces it whole. Answer: `Done`.
+        Register(request: Box<Registration>) => changes: true,
+        /// Says which instances run in a container. Answer: `Done`, with a note for each that was refused.
+        Attach(request: Box<EndpointServices>) => changes: true,
+        /// Lets the instances in a container finish what they have. Answer: `Done`.
+        DrainEndpoint {
+            /// The endpoint's name.
+            endpoint: String,
+        } => changes: true,
+        /// Takes an instance of this host away. Answer: `Done`.
+        Deregister {
+            /// Its id.
+            id: String,
+        } => changes: true,
+        /// Sets the share of new connections of an instance of this host. Answer: `Done`.
+        Weight {
+            /// Its id.
+            id: String,
+            /// 0 to 256.
+            weight: u16,
+        } => changes: true,
+        /// Lets an instance of this host finish what it has, or gives it new connections again. Answer: `Done`.
+        Drain {
+            /// Its id.
+            id: String,
+            /// Whether it is to finish.
+            draining: bool,
+        } => changes: true,
+        /// Puts an instance, or this host, in maintenance, or back. Answer: `Done`.
+        Maintenance {
+            /// The instance's id; absent: the whole host.
+            id: Option<String>,
+            /// Why; absent: it is back.
+            reason: Option<String>,
+        } => changes: true,
+        /// The checks of this host. Answer: `Checks`.
+        Checks => changes: false,
+        /// Tells how it is to a check with a TTL. Answer: `Done`.
+        TellCheck {
+            /// Its id.
+            id: String,
+            /// How it is.
+            health: Health,
+            /// Anything for people.
+            note: String,
+        } => changes: true,
+        /// Which instance a client would get, and why. Answer: `Choice`.
+        Explain {
+            /// The service.
+            name: String,
+            /// The client.
+            client: IpAddr,
+        } => changes: false,
     }
 }
 
