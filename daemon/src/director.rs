@@ -342,7 +342,7 @@ impl Director {
                     self.transmit();
                 }
                 GossipEvent::OwnIdentityElsewhere { .. } => {
-                    *self.parts.gossip_view.twin.lock() = Some("another machine of this cluster".to_owned());
+                    self.parts.problem_board.set_duplicate_identity("another machine of this cluster");
                 }
                 _ => {}
             }

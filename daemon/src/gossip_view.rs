@@ -12,7 +12,6 @@ use overlay_routing::networks::Networks;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::gossip::RouteVerdict;
 use overlay_wire::{HostId, Prefix};
-use parking_lot::Mutex;
 
 use crate::peer_table::PeerTable;
 
@@ -63,8 +62,6 @@ pub struct GossipView {
     pub(crate) view: ArcSwap<View>,
     /// Where members reach this host.
     pub(crate) own_endpoints: ArcSwap<Vec<SocketAddr>>,
-    /// Where another machine speaks with this host's identity, if one was seen.
-    pub(crate) twin: Mutex<Option<String>>,
 }
 
 impl GossipView {

@@ -18,6 +18,8 @@ pub(crate) enum Reporter {
     Names,
     /// The HTTP server.
     Http,
+    /// Saving the flow table.
+    Flows,
     /// Saving the issuer's state.
     Issuer,
     /// Saving the membership.
@@ -30,13 +32,17 @@ pub(crate) enum Reporter {
 
 /// The problems that each reporter has now.
 #[derive(Debug, Default)]
-pub(crate) struct ProblemBoard(Mutex<BTreeMap<Reporter, Vec<Problem>>>);
+pub(crate) struct ProblemBoard {
+    problems: Mutex<BTreeMap<Reporter, Vec<Problem>>>,
+    /// Where another machine uses this host's identity. It has no problem code: `doctor` reports it, `status` does not.
+    duplicate_identity: Mutex<Option<String>>,
+}
 
 impl ProblemBoard {
     /// Replaces a reporter's problems, and returns those it had before.
     pub(crate) fn set(&self, reporter: Reporter, problems: impl IntoIterator<Item = Problem>) -> Vec<Problem> {
         let problems = problems.into_iter().collect();
-        self.0.lock().insert(reporter, problems).unwrap_or_default()
+        self.problems.lock().insert(reporter, problems).unwrap_or_default()
     }
 
     /// Logs and records why a server could not start.
@@ -56,9 +62,19 @@ impl ProblemBoard {
         self.set(reporter, error.map(problem))
     }
 
+    /// Records where another machine was seen using this host's identity.
+    pub(crate) fn set_duplicate_identity(&self, place: &str) {
+        *self.duplicate_identity.lock() = Some(place.to_owned());
+    }
+
+    /// Where another machine uses this host's identity, if one was seen.
+    pub(crate) fn duplicate_identity(&self) -> Option<String> {
+        self.duplicate_identity.lock().clone()
+    }
+
     /// The problems of these reporters.
     pub(crate) fn of(&self, reporters: &[Reporter]) -> Vec<Problem> {
-        let all = self.0.lock();
+        let all = self.problems.lock();
         reporters.iter().filter_map(|reporter| all.get(reporter)).flatten().cloned().collect()
     }
 }

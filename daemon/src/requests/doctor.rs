@@ -22,6 +22,7 @@ use crate::health::doctor::{self, Reach};
 use crate::host_facts::{HostFacts, plumbing_config};
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
+use crate::problem_board::ProblemBoard;
 use crate::requests::ask::Prober;
 use crate::requests::peers::PeerReport;
 use crate::requests::status::StatusReport;
@@ -52,6 +53,8 @@ pub(crate) struct Examiner {
     pub(super) packet_path: Arc<PacketPath>,
     /// The peers.
     pub(super) peer_table: Arc<PeerTable>,
+    /// What is wrong.
+    pub(super) problem_board: Arc<ProblemBoard>,
     /// The configuration.
     pub(super) settings: Arc<Settings>,
     /// Says how peers are.
@@ -99,7 +102,7 @@ impl Examiner {
                 || config.peers.iter().any(|peer| plain(peer.kind.encapsulation())),
             overhead: self.largest_overhead(),
             reach: self.reach_of_all(),
-            twin: self.gossip_view.twin.lock().clone(),
+            duplicate_identity: self.problem_board.duplicate_identity(),
             identity: Some(self.host_facts.id),
             identity_file: (config.role == Role::Static).then(|| config.node.identity_file.clone()),
             ..doctor::Inputs::default()

@@ -33,7 +33,6 @@ use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
 use crate::settings::Settings;
-use crate::storage::flows::SaveFigures;
 
 /// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
 /// and a rekey.
@@ -49,8 +48,6 @@ pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 /// Says how this host is.
 #[derive(Debug)]
 pub(crate) struct StatusReport {
-    /// What saving the flow table did.
-    pub(super) flow_saves: Arc<SaveFigures>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
     /// This host.
@@ -267,17 +264,7 @@ impl StatusReport {
         problems.extend(crate::uapi::exposure());
         problems.extend(fallbacks::problem(&self.packet_path));
         problems.extend(super::next_start::problem(&self.settings));
-        if let Some(why) = self.flow_saves.problem.lock().clone() {
-            problems.push(Problem {
-                code: ProblemCode::FlowsNotSaved.into(),
-                what: "tracked flows cannot be saved for a restart".to_owned(),
-                why,
-                next: format!(
-                    "make room, or make {} writable for the daemon's user; until then a restart forgets what passes by state",
-                    config.paths.state_dir.display()
-                ),
-            });
-        }
+        problems.extend(self.problem_board.of(&[Reporter::Flows]));
         if config.overlay.offload && self.host_facts.offload == Offload::None {
             problems.push(Problem {
                 code: ProblemCode::NoOffload.into(),

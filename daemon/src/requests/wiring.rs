@@ -207,7 +207,6 @@ impl Api {
             service_requests: Arc::clone(&service_requests),
         });
         let status_report = Arc::new(StatusReport {
-            flow_saves: parts.flow_saves.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
             member_state: parts.member_state.clone(),
@@ -223,6 +222,7 @@ impl Api {
             was_ready: Default::default(),
         });
         let examiner = Arc::new(Examiner {
+            problem_board: parts.problem_board.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
             packet_path: parts.packet_path.clone(),

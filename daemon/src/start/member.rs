@@ -56,7 +56,7 @@ use crate::packet_path::PacketPath;
 use crate::requests::{Api, Parts};
 use crate::settings::check_identities;
 use crate::storage;
-use crate::storage::flows::{FlowSaver, FlowStore};
+use crate::storage::flows::{FlowSaver, FlowStore, SaverParts};
 
 /// Handshake messages between worker and handshake thread, at most.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -248,8 +248,15 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     }
     .map_err(|error| internal("the handshake thread cannot start", error))?;
 
-    let saver = FlowSaver::start(flows, conntrack, Arc::clone(&parts.flow_saves), parts.events.clone())
-        .map_err(|error| internal("the thread that saves flows cannot start", error))?;
+    let saver = SaverParts {
+        store: flows,
+        state_dir: parts.settings.config.load().paths.state_dir.clone(),
+        table: conntrack,
+        figures: Arc::clone(&parts.flow_saves),
+        events: parts.events.clone(),
+        problem_board: Arc::clone(&parts.problem_board),
+    };
+    let saver = FlowSaver::start(saver).map_err(|error| internal("the thread that saves flows cannot start", error))?;
 
     let tasks =
         Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, kept, kept_flows }).await;

@@ -88,11 +88,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             kernel_tunnels,
             offload,
         }),
-        gossip_view: Arc::new(GossipView {
-            view: Default::default(),
-            own_endpoints: Default::default(),
-            twin: Default::default(),
-        }),
+        gossip_view: Arc::new(GossipView { view: Default::default(), own_endpoints: Default::default() }),
         packet_path: Arc::new(packet_path),
         member_state: Arc::new(MembershipState {
             own_certificate: Default::default(),

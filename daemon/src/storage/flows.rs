@@ -19,7 +19,8 @@ use blake2::{Blake2s256, Digest};
 use overlay_dataplane::{Conntrack, Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
 use overlay_wire::HostId;
 
-pub use saver::{FlowSaver, SaveFigures};
+pub use saver::SaveFigures;
+pub(crate) use saver::{FlowSaver, SaverParts};
 
 mod saver;
 #[cfg(test)]

@@ -294,7 +294,7 @@ fn machine(config: &PlumbingConfig, facts: &Facts) -> Check {
     let name = "machine-id";
     let own_identity = own_identity(&facts.inputs);
     let is_set = |id: &str| !id.is_empty() && id != "uninitialized";
-    if let Some(place) = &facts.inputs.twin {
+    if let Some(place) = &facts.inputs.duplicate_identity {
         let why = format!("another host at {place} has the identity of this one: a cloned machine");
         return Check::advised(name, why, own_identity);
     }

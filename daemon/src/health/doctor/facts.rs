@@ -40,7 +40,7 @@ pub struct Inputs {
     /// What the peer answered that `--peer` names.
     pub asked: Option<Asked>,
     /// Where another host speaks with this host's identity, if one was seen.
-    pub twin: Option<String>,
+    pub duplicate_identity: Option<String>,
     /// This host's identity.
     pub identity: Option<HostId>,
     /// Where its key is, on a host that is a member by its file: others get a new one by joining anew.

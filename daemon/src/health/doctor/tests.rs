@@ -121,7 +121,7 @@ fn each_fault_is_found_by_its_own_check_with_a_way_out() {
             ask(f, |_| {});
             f.inputs.clock_offsets = vec![("h2".into(), 61)];
         }),
-        ("machine-id", |f| f.inputs.twin = Some("192.0.2.7:51821".into())),
+        ("machine-id", |f| f.inputs.duplicate_identity = Some("192.0.2.7:51821".into())),
         ("machine-id", |f| f.machine.id.clear()),
         ("machine-id", |f| f.machine.id = "m2".into()),
         ("machine-id", |f| f.machine.hardware = [vec![9]].into()),

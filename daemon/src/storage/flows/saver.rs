@@ -1,16 +1,19 @@
 //! The thread that saves flows while packets pass.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
 use overlay_dataplane::{Conntrack, SavedWhile};
-use parking_lot::Mutex;
 
 use super::FlowStore;
 use crate::health::events::EventLog;
+use crate::problem_board::{ProblemBoard, Reporter};
 
 /// How often flows are saved. Those opened since are lost by a kill, so it is short; a table of usual size takes a few
 /// milliseconds.
@@ -20,7 +23,7 @@ const PAUSE_PER_WORK: u32 = 50;
 /// And this many times as long as the save took, waiting for the disk included: a slow disk is ours for a tenth at most.
 const PAUSE_PER_SAVE: u32 = 10;
 
-/// What saving did so far, for metrics and status.
+/// What saving did so far, for metrics.
 #[derive(Debug, Default)]
 pub struct SaveFigures {
     /// Saves that succeeded.
@@ -31,13 +34,11 @@ pub struct SaveFigures {
     pub flows: AtomicU64,
     /// How long the last save took, in microseconds.
     pub took_us: AtomicU64,
-    /// Why the last save did not succeed.
-    pub problem: Mutex<Option<String>>,
 }
 
 /// The running thread.
 #[derive(Debug)]
-pub struct FlowSaver {
+pub(crate) struct FlowSaver {
     stop: Sender<SavedWhile>,
     thread: JoinHandle<()>,
 }
@@ -47,34 +48,32 @@ impl FlowSaver {
     ///
     /// # Errors
     /// When no thread can be made.
-    pub fn start(
-        store: FlowStore,
-        table: Arc<Conntrack>,
-        figures: Arc<SaveFigures>,
-        events: EventLog,
-    ) -> std::io::Result<Self> {
+    pub(crate) fn start(parts: SaverParts) -> std::io::Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(1);
-        let work = Work { store, table, figures, events };
-        let thread = std::thread::Builder::new().name("flows".into()).spawn(move || work.run(&stopped))?;
+        let thread = std::thread::Builder::new().name("flows".into()).spawn(move || parts.run(&stopped))?;
         Ok(Self { stop, thread })
     }
 
     /// Saves once more and ends; call it when no packet passes any more, or say that they may.
-    pub fn finish(self, saved: SavedWhile) {
+    pub(crate) fn finish(self, saved: SavedWhile) {
         // The thread ends only on this word.
         let _ = self.stop.send(saved);
         let _ = self.thread.join();
     }
 }
 
-struct Work {
-    store: FlowStore,
-    table: Arc<Conntrack>,
-    figures: Arc<SaveFigures>,
-    events: EventLog,
+/// What the thread saves, where to, and where it reports.
+pub(crate) struct SaverParts {
+    pub(crate) store: FlowStore,
+    /// The state directory, which the problem names.
+    pub(crate) state_dir: PathBuf,
+    pub(crate) table: Arc<Conntrack>,
+    pub(crate) figures: Arc<SaveFigures>,
+    pub(crate) events: EventLog,
+    pub(crate) problem_board: Arc<ProblemBoard>,
 }
 
-impl Work {
+impl SaverParts {
     fn run(&self, stopped: &Receiver<SavedWhile>) {
         let mut pause = EVERY;
         loop {
@@ -97,26 +96,36 @@ impl Work {
         let start = Instant::now();
         let outcome = self.store.save(&self.table, saved);
         let took = start.elapsed();
-        let mut problem = self.figures.problem.lock();
         match outcome {
             Ok(flows) => {
                 self.figures.saved.fetch_add(1, Relaxed);
                 self.figures.flows.store(flows as u64, Relaxed);
                 self.figures.took_us.store(took.as_micros() as u64, Relaxed);
-                if problem.take().is_some() {
+                if !self.problem_board.set(Reporter::Flows, None).is_empty() {
                     self.events.info("flows-saved", None, "flows are saved again");
                 }
             }
             Err(error) => {
                 self.figures.failed.fetch_add(1, Relaxed);
-                // Told once, not every few seconds.
-                if problem.is_none() {
+                // Logged once, not every few seconds.
+                if self.problem_board.set(Reporter::Flows, [self.problem(error.to_string())]).is_empty() {
                     self.events.warn("flows-not-saved", None, error.to_string());
                 }
-                *problem = Some(error.to_string());
             }
         }
         took
+    }
+
+    fn problem(&self, why: String) -> Problem {
+        Problem {
+            code: ProblemCode::FlowsNotSaved.into(),
+            what: "tracked flows cannot be saved for a restart".to_owned(),
+            why,
+            next: format!(
+                "make room, or make {} writable for the daemon's user; until then a restart forgets what passes by state",
+                self.state_dir.display()
+            ),
+        }
     }
 }
 

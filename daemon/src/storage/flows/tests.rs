@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::health::events::EventLog;
+use crate::problem_board::{ProblemBoard, Reporter};
 
 const HOST: HostId = HostId([7; 16]);
 
@@ -208,6 +209,17 @@ fn earlier_boot_and_a_clock_set_back_give_no_flows() {
     assert!(matches!(world.store.load(before), Ok(Loaded::EarlierBoot)));
 }
 
+fn saver_parts(world: &World, table: Arc<Conntrack>, figures: &Arc<SaveFigures>) -> SaverParts {
+    SaverParts {
+        store: world.store.clone(),
+        state_dir: "state".into(),
+        table,
+        figures: Arc::clone(figures),
+        events: EventLog::default(),
+        problem_board: Arc::default(),
+    }
+}
+
 #[test]
 fn failed_save_leaves_the_last_file_and_is_told_once() {
     let world = World::saved();
@@ -215,21 +227,23 @@ fn failed_save_leaves_the_last_file_and_is_told_once() {
     let obstacle = world.path().with_extension("new");
     std::fs::create_dir(&obstacle).expect("writable");
     let (figures, events) = (Arc::new(SaveFigures::default()), EventLog::default());
-    let mut told = events.subscribe();
+    let board = Arc::new(ProblemBoard::default());
+    let mut logged = events.subscribe();
     let save = || {
-        let saver = FlowSaver::start(world.store.clone(), filled(2), Arc::clone(&figures), events.clone());
+        let parts = saver_parts(&world, filled(2), &figures);
+        let saver = FlowSaver::start(SaverParts { events: events.clone(), problem_board: Arc::clone(&board), ..parts });
         saver.expect("a thread").finish(SavedWhile::Stopped);
     };
     save();
     save();
     assert_eq!(world.bytes(), before);
     assert_eq!(figures.failed.load(Relaxed), 2);
-    assert!(figures.problem.lock().is_some());
+    assert_eq!(board.of(&[Reporter::Flows]).len(), 1);
     std::fs::remove_dir(&obstacle).expect("there");
     save();
     assert_eq!((figures.saved.load(Relaxed), figures.flows.load(Relaxed)), (1, 2));
-    assert!(figures.problem.lock().is_none());
-    let kinds: Vec<String> = std::iter::from_fn(|| told.try_recv().ok()).map(|event| event.kind).collect();
+    assert!(board.of(&[Reporter::Flows]).is_empty());
+    let kinds: Vec<String> = std::iter::from_fn(|| logged.try_recv().ok()).map(|event| event.kind).collect();
     assert_eq!(kinds, ["flows-not-saved", "flows-saved"]);
 }
 
@@ -237,7 +251,7 @@ fn failed_save_leaves_the_last_file_and_is_told_once() {
 fn running_daemon_saves_by_itself() {
     let world = World::new();
     let figures = Arc::new(SaveFigures::default());
-    let saver = FlowSaver::start(world.store.clone(), filled(3), Arc::clone(&figures), EventLog::default());
+    let saver = FlowSaver::start(saver_parts(&world, filled(3), &figures));
     let deadline = Instant::now() + Duration::from_secs(60);
     while figures.saved.load(Relaxed) == 0 {
         assert!(Instant::now() < deadline, "nothing was saved");
