@@ -9,6 +9,7 @@ pub(crate) mod signals;
 mod sockets;
 pub(crate) mod standby;
 mod tasks;
+mod threads;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! The time as a member: everything is started in the order in which each part needs the one before, and stopped in
 //! reverse.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -11,17 +11,16 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use overlay_config::{Config, secret};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::{Conntrack, Engine, SavedWhile};
+use overlay_dataplane::{Conntrack, HostPolicy};
 use overlay_forwarder::capture::Captures;
 use overlay_forwarder::counters::PathCounters;
 use overlay_forwarder::device::{Credits, DeviceConfig, DeviceError, Offload, OffloadFaults, Queue, QueueIndex};
-use overlay_forwarder::handshake::HandshakeThread;
 use overlay_forwarder::shared::{HandshakeMessage, LockWaits, Shared};
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_forwarder::wireguard::Keys;
-use overlay_forwarder::worker::{Worker, WorkerHandle, WorkerParts, Workers};
+use overlay_forwarder::worker::{WorkerHandle, Workers};
 use overlay_plumbing::lease::Journal;
 use overlay_plumbing::ledger::Ledger;
 use overlay_plumbing::{self, PlumbingHandle};
@@ -36,6 +35,7 @@ use super::parts::{Ingredients, assemble};
 use super::signals::{Asked, Signals, monotonic, notify};
 use super::sockets::{Sockets, open_sockets};
 use super::tasks::{Starting, Tasks};
+use super::threads::{STOP_WITHIN, ThreadInputs, Threads, WorkerInbox};
 use super::{Next, Process};
 use crate::asking::Listeners;
 use crate::clock::unix_ms;
@@ -56,7 +56,7 @@ use crate::packet_path::PacketPath;
 use crate::requests::{Api, Parts};
 use crate::settings::check_identities;
 use crate::storage;
-use crate::storage::flows::{FlowSaver, FlowStore, SaverParts};
+use crate::storage::flows::FlowStore;
 
 /// Handshake messages between worker and handshake thread, at most.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -64,8 +64,6 @@ const HANDSHAKE_QUEUE: usize = 512;
 const GOSSIP_QUEUE: usize = 2048;
 /// Joiners and callers that wait for the issuer, at most.
 const WORK_QUEUE: usize = 256;
-/// How long the handshake thread may take to see that it is to end.
-const STOP_WITHIN: Duration = Duration::from_secs(1);
 /// Largest underlay MTU used without being asked to: jumbo frames.
 const MAX_UNDERLAY_MTU: u16 = 9000;
 
@@ -146,26 +144,12 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let seen = kept.iter().flat_map(|kept| &kept.peers).filter_map(|peer| peer.endpoints.first().copied());
     let mtu = tun_mtu(&config, seen);
     let (device, queues, found) = open_device(&config, mtu, workers, &mut sockets)?;
-    let offload = queues[0].offload();
 
     let saved_policy = kept.as_ref().map(|kept| kept.cluster_policy.clone()).unwrap_or_default();
     let policy = PolicyState::restored(saved_policy, Instant::now());
     let first_policy = remembered_host_policy(process, &config, kept.as_ref(), &policy)?;
-    let started = overlay_plumbing::start(plumbing_config(&config, mtu), first_policy).await;
-    let (plumbing, first, plumbing_thread) = started.map_err(|error| {
-        remove_device(&queues[0], found);
-        plumbing_error(&error)
-    })?;
-    for problem in &first.problems {
-        tracing::warn!(code = problem.code, why = %problem.why, next = %problem.next, "{}", problem.what);
-    }
-    let kernel_tunnels = plumbing.change(async move |plumber| plumber.kernel_tunnels().await).await.unwrap_or_default();
-    if !kernel_tunnels.is_empty()
-        && let Err(error) = refuse_kernel_tunnels(&config, &kernel_tunnels)
-    {
-        undo(&queues[0], &plumbing, found).await;
-        return Err(error);
-    }
+    let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, first_policy, &queues[0], found).await?;
+    let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, &queues[0], found).await?;
 
     let (change, changes) = mpsc::channel(64);
     let (leave, left) = watch::channel(false);
@@ -176,35 +160,20 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let kept_flows = KeptFlows::new(process.store.directory());
     let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
         shared_state(&config, &queues[0], &kept_flows, start);
-    let mut seed = [0; 16];
-    OsRng.fill_bytes(&mut seed);
-    let conntrack = Arc::new(Conntrack::new(config.limits.conntrack_entries as usize, seed, start));
-    let channels: Vec<_> =
-        queues.iter().map(|_| WorkerHandle::channel()).collect::<Result<_, _>>().map_err(no_descriptor)?;
-    let workers = Workers::new(channels.iter().map(|(worker, ..)| worker.clone()).collect());
-
+    let (packet_path, worker_inboxes) = packet_path(&config, shared, queues.len())?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
     let events = EventLog::default();
-    let registry = Registry::open(process.store.directory(), events.clone(), start).map_err(|error| error.to_api())?;
-    if let Err(error) = registry.apply(&config.services, &Catalogue::default(), unix_ms()) {
-        events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
-    }
     let ingredients = Ingredients {
-        packet_path: PacketPath {
-            shared: Arc::clone(&shared),
-            workers: workers.clone(),
-            conntrack: Arc::clone(&conntrack),
-            revision: Default::default(),
-        },
+        packet_path,
         identity: identity.public(),
         keys: keys.clone(),
         mtu,
         kernel_tunnels,
-        offload,
+        offload: queues[0].offload(),
         work: work.clone(),
         leave,
         policy,
-        registry: Arc::new(registry),
+        registry: open_registry(process, &config, &events, start)?,
         changes: change.clone(),
         limits,
         events,
@@ -216,89 +185,119 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let started = issuer(&parts, &identity, &sockets, works).and_then(|issuer| {
         Ok((director(&parts, &backend, identity, &sockets, inputs, issuer.issuer.is_some())?, issuer))
     });
-    let (mut director, issuer) = match started {
-        Ok(started) => started,
-        Err(error) => {
-            undo(&queues[0], &plumbing, found).await;
-            return Err(error);
-        }
-    };
-    // Before the first packet.
+    if started.is_err() {
+        undo(&queues[0], &plumbing, found).await;
+    }
+    let (mut director, issuer) = started?;
+
+    // Flows are restored before the first packet.
     let flows = restored_flows(&parts);
     director.begin();
-    let mut worker_threads = Vec::new();
-    for (index, (queue, (_, commands, wake))) in queues.into_iter().zip(channels).enumerate() {
-        let worker = WorkerParts {
-            device: device.clone(),
-            queue,
-            engine: Engine::for_worker(&conntrack, start),
-            commands,
-            wake,
-            receive: sockets.receive(index),
-            send: sockets.send(index),
-            listen_port: parts.settings.config.load().overlay.listen_port,
-        };
-        let thread = std::thread::Builder::new().name(format!("worker-{index}"));
-        let thread = Worker::new(Arc::clone(&shared), worker).and_then(|worker| thread.spawn(move || worker.run()));
-        worker_threads.push(thread.map_err(|error| internal("a worker thread cannot start", error))?);
-    }
-    let handshake_thread = {
-        let thread = HandshakeThread::new(Arc::clone(&shared), keys, handshake_messages, sockets.first());
-        std::thread::Builder::new().name("handshakes".into()).spawn(move || thread.run())
-    }
-    .map_err(|error| internal("the handshake thread cannot start", error))?;
-
-    let saver = SaverParts {
-        store: flows,
-        state_dir: parts.settings.config.load().paths.state_dir.clone(),
-        table: conntrack,
-        figures: Arc::clone(&parts.flow_saves),
-        events: parts.events.clone(),
-        problem_board: Arc::clone(&parts.problem_board),
-    };
-    let saver = FlowSaver::start(saver).map_err(|error| internal("the thread that saves flows cannot start", error))?;
-
+    let inputs = ThreadInputs { queues, worker_inboxes, keys, handshake_messages, flows };
+    let threads = Threads::start(&parts, &device, &sockets, inputs)?;
     let tasks =
         Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, kept, kept_flows }).await;
     parts.events.info("started", None, format!("overlayd {} is up", env!("CARGO_PKG_VERSION")));
     notify(&[sd_notify::NotifyState::Ready]);
 
-    let end = supervise(&mut process.signals, &parts, &change, left, (&worker_threads, &handshake_thread)).await;
-    let why = match &end {
-        End::Asked => "asked to stop",
-        End::Left => "this host leaves the cluster",
-        End::Failed(cause) => cause,
-    };
-    parts.events.info("stopping", None, why);
-    if end != End::Left {
-        notify(&[sd_notify::NotifyState::Stopping]);
-    }
-    tasks.stop().await;
-    // Containers outlive the daemon: tables, links and routes stay, and the next start finds everything in place.
-    let leaves = end == End::Left;
-    workers.stop(leaves);
-    let ending = move || {
-        let ended: Vec<_> = worker_threads.into_iter().map(JoinHandle::join).collect();
-        let saved = if ended.iter().all(Result::is_ok) { SavedWhile::Stopped } else { SavedWhile::Running };
-        saver.finish(saved);
-    };
-    let _ = tokio::task::spawn_blocking(ending).await;
-    // The port must be free for what comes next. The thread takes from its queue all the time, so there is room.
-    if shared.handshakes.send_timeout(HandshakeMessage::Stop, STOP_WITHIN).is_ok() {
-        let _ = tokio::task::spawn_blocking(move || handshake_thread.join()).await;
-    }
-    if leaves {
-        stop_plumbing(&plumbing).await;
-        let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
-    } else if tokio::time::timeout(STOP_WITHIN, plumbing.settled()).await.is_err() {
-        tracing::info!("the host plumbing was busy at the end; the next start goes on with it");
-    }
+    let end = supervise(&mut process.signals, &parts, &change, left, &threads).await;
+    Running { tasks, threads, plumbing_thread }.stop(&parts, &end).await;
     process.text.clone_from(&parts.settings.file_text.lock());
-    match end {
-        End::Asked => Ok(Next::Stop),
-        End::Left => Ok(Next::Standby(None)),
-        End::Failed(cause) => Ok(Next::Failed(internal("a part of the daemon ended on its own", cause))),
+    Ok(end.next())
+}
+
+/// The tasks and threads of a member.
+struct Running {
+    tasks: Tasks,
+    threads: Threads,
+    plumbing_thread: JoinHandle<()>,
+}
+
+impl Running {
+    /// Stops the tasks, then the packet path. The plumbing is removed only if this host leaves the cluster.
+    async fn stop(self, parts: &Parts, end: &End) {
+        let Self { tasks, threads, plumbing_thread } = self;
+        let leaves = *end == End::Left;
+        parts.events.info("stopping", None, end.reason());
+        if !leaves {
+            notify(&[sd_notify::NotifyState::Stopping]);
+        }
+        tasks.stop().await;
+        // Containers outlive the daemon: tables, links and routes stay, and the next start finds everything in place.
+        parts.packet_path.workers.stop(leaves);
+        threads.finish(&parts.packet_path).await;
+        if leaves {
+            stop_plumbing(&parts.plumbing).await;
+            let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
+        } else if tokio::time::timeout(STOP_WITHIN, parts.plumbing.settled()).await.is_err() {
+            tracing::info!("the host plumbing was busy at the end; the next start goes on with it");
+        }
     }
+}
+
+/// Starts the plumbing and logs the problems of its first pass. On failure, a device that this start made is removed.
+async fn start_plumbing(
+    config: &Config,
+    mtu: Mtu,
+    policy: HostPolicy,
+    queue: &Queue,
+    found: Found,
+) -> Result<(PlumbingHandle, JoinHandle<()>), ApiError> {
+    let started = overlay_plumbing::start(plumbing_config(config, mtu), policy).await;
+    let (plumbing, first, thread) = started.map_err(|error| {
+        remove_device(queue, found);
+        plumbing_error(&error)
+    })?;
+    for problem in &first.problems {
+        tracing::warn!(code = problem.code, why = %problem.why, next = %problem.next, "{}", problem.what);
+    }
+    Ok((plumbing, thread))
+}
+
+/// Lists the kernel tunnels that are up. If they conflict with the configuration, the start is undone.
+async fn check_kernel_tunnels(
+    config: &Config,
+    plumbing: &PlumbingHandle,
+    queue: &Queue,
+    found: Found,
+) -> Result<BTreeMap<String, String>, ApiError> {
+    let tunnels = plumbing.change(async move |plumber| plumber.kernel_tunnels().await).await.unwrap_or_default();
+    if !tunnels.is_empty()
+        && let Err(error) = refuse_kernel_tunnels(config, &tunnels)
+    {
+        undo(queue, plumbing, found).await;
+        return Err(error);
+    }
+    Ok(tunnels)
+}
+
+/// Creates the flow table and a command channel for each worker.
+fn packet_path(
+    config: &Config,
+    shared: Arc<Shared>,
+    workers: usize,
+) -> Result<(PacketPath, Vec<WorkerInbox>), ApiError> {
+    let mut seed = [0; 16];
+    OsRng.fill_bytes(&mut seed);
+    let conntrack = Arc::new(Conntrack::new(config.limits.conntrack_entries as usize, seed, shared.start));
+    let channels =
+        (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
+    let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
+    Ok((PacketPath { shared, workers: Workers::new(handles), conntrack, revision: Default::default() }, inboxes))
+}
+
+/// Opens the service registry and applies the services of the configuration file.
+fn open_registry(
+    process: &Process,
+    config: &Config,
+    events: &EventLog,
+    start: Instant,
+) -> Result<Arc<Registry>, ApiError> {
+    let registry = Registry::open(process.store.directory(), events.clone(), start).map_err(|error| error.to_api())?;
+    if let Err(error) = registry.apply(&config.services, &Catalogue::default(), unix_ms()) {
+        events.warn("services", None, format!("those of the file are not on disk yet: {error}"));
+    }
+    Ok(Arc::new(registry))
 }
 
 /// Opens the TUN device with a queue for each worker, as far as it has queues.
@@ -348,7 +347,7 @@ fn remembered_host_policy(
     config: &Config,
     kept: Option<&SavedMembership>,
     policy: &PolicyState,
-) -> Result<overlay_dataplane::HostPolicy, ApiError> {
+) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let mut labels = journal.identities();
@@ -463,10 +462,7 @@ async fn stop_plumbing(plumbing: &PlumbingHandle) {
 }
 
 /// Plain encapsulations are refused while a kernel tunnel would receive their packets beside us.
-fn refuse_kernel_tunnels(
-    config: &Config,
-    tunnels: &std::collections::BTreeMap<String, String>,
-) -> Result<(), ApiError> {
+fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) -> Result<(), ApiError> {
     let names: Vec<&str> = tunnels.keys().map(String::as_str).collect();
     let plain_is_asked = config.overlay.encapsulation != Encapsulation::Wireguard
         || config.members.iter().any(|member| member.encapsulation.is_some_and(|kind| !kind.is_encrypted()))
@@ -615,13 +611,31 @@ enum End {
     Failed(String),
 }
 
+impl End {
+    fn reason(&self) -> &str {
+        match self {
+            Self::Asked => "asked to stop",
+            Self::Left => "this host leaves the cluster",
+            Self::Failed(cause) => cause,
+        }
+    }
+
+    fn next(self) -> Next {
+        match self {
+            Self::Asked => Next::Stop,
+            Self::Left => Next::Standby(None),
+            Self::Failed(cause) => Next::Failed(internal("a part of the daemon ended on its own", cause)),
+        }
+    }
+}
+
 /// Waits for a signal to stop, for this host to leave, or for a part to end on its own. Feeds the watchdog.
 async fn supervise(
     signals: &mut Signals,
     parts: &Parts,
     change: &mpsc::Sender<Change>,
     mut left: watch::Receiver<bool>,
-    (workers, handshakes): (&[JoinHandle<()>], &JoinHandle<()>),
+    threads: &Threads,
 ) -> End {
     let mut check = tokio::time::interval(Duration::from_secs(1));
     loop {
@@ -641,11 +655,8 @@ async fn supervise(
             // The sender lives in the parts, which outlive this.
             Ok(_) = left.wait_for(|left| *left) => return End::Left,
             _ = check.tick() => {
-                if workers.iter().any(JoinHandle::is_finished) {
-                    return End::Failed("a worker thread ended".to_owned());
-                }
-                if handshakes.is_finished() {
-                    return End::Failed("the handshake thread ended".to_owned());
+                if let Some(cause) = threads.failure() {
+                    return End::Failed(cause.to_owned());
                 }
                 // Only a daemon whose every loop turns feeds the watchdog.
                 if parts.packet_path.workers.report().await.is_some() {

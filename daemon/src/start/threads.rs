@@ -1,0 +1,113 @@
+//! The threads of the packet path: the workers, the handshake thread and the thread that saves flows.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use crossbeam_channel::Receiver;
+use overlay_control::ApiError;
+use overlay_dataplane::{Engine, SavedWhile};
+use overlay_forwarder::device::{DeviceConfig, Queue};
+use overlay_forwarder::handshake::HandshakeThread;
+use overlay_forwarder::shared::{HandshakeMessage, WorkerCommand};
+use overlay_forwarder::wireguard::Keys;
+use overlay_forwarder::worker::{Worker, WorkerParts};
+
+use super::sockets::Sockets;
+use crate::errors::internal;
+use crate::packet_path::PacketPath;
+use crate::requests::Parts;
+use crate::storage::flows::{FlowSaver, FlowStore, SaverParts};
+
+/// How long stopping waits for the handshake thread to accept the message, and for the plumbing to settle.
+pub(super) const STOP_WITHIN: Duration = Duration::from_secs(1);
+
+/// A worker's end of its channel: the commands, and the descriptor that is readable while one waits.
+pub(super) type WorkerInbox = (Receiver<WorkerCommand>, OwnedFd);
+
+/// What the threads take ownership of.
+pub(super) struct ThreadInputs {
+    /// One TUN queue per worker.
+    pub(super) queues: Vec<Queue>,
+    /// One inbox per worker.
+    pub(super) worker_inboxes: Vec<WorkerInbox>,
+    pub(super) keys: Keys,
+    pub(super) handshake_messages: Receiver<HandshakeMessage>,
+    pub(super) flows: FlowStore,
+}
+
+/// The running threads.
+pub(super) struct Threads {
+    workers: Vec<JoinHandle<()>>,
+    handshakes: JoinHandle<()>,
+    saver: FlowSaver,
+}
+
+impl Threads {
+    /// Starts the workers, then the handshake thread, then the flow saver.
+    pub(super) fn start(
+        parts: &Parts,
+        device: &DeviceConfig,
+        sockets: &Sockets,
+        inputs: ThreadInputs,
+    ) -> Result<Self, ApiError> {
+        let ThreadInputs { queues, worker_inboxes, keys, handshake_messages, flows } = inputs;
+        let PacketPath { shared, conntrack, .. } = &*parts.packet_path;
+        let mut workers = Vec::new();
+        for (index, (queue, (commands, wake))) in queues.into_iter().zip(worker_inboxes).enumerate() {
+            let worker = WorkerParts {
+                device: device.clone(),
+                queue,
+                engine: Engine::for_worker(conntrack, shared.start),
+                commands,
+                wake,
+                receive: sockets.receive(index),
+                send: sockets.send(index),
+                listen_port: parts.settings.config.load().overlay.listen_port,
+            };
+            let thread = std::thread::Builder::new().name(format!("worker-{index}"));
+            let thread = Worker::new(Arc::clone(shared), worker).and_then(|worker| thread.spawn(move || worker.run()));
+            workers.push(thread.map_err(|error| internal("a worker thread cannot start", error))?);
+        }
+
+        let thread = HandshakeThread::new(Arc::clone(shared), keys, handshake_messages, sockets.first());
+        let handshakes = std::thread::Builder::new().name("handshakes".into()).spawn(move || thread.run());
+        let handshakes = handshakes.map_err(|error| internal("the handshake thread cannot start", error))?;
+
+        let saver = FlowSaver::start(SaverParts {
+            store: flows,
+            state_dir: parts.settings.config.load().paths.state_dir.clone(),
+            table: Arc::clone(conntrack),
+            figures: Arc::clone(&parts.flow_saves),
+            events: parts.events.clone(),
+            problem_board: Arc::clone(&parts.problem_board),
+        });
+        let saver = saver.map_err(|error| internal("the thread that saves flows cannot start", error))?;
+        Ok(Self { workers, handshakes, saver })
+    }
+
+    /// Says which thread has ended on its own, if a worker or the handshake thread has.
+    pub(super) fn failure(&self) -> Option<&'static str> {
+        if self.workers.iter().any(JoinHandle::is_finished) {
+            return Some("a worker thread ended");
+        }
+        self.handshakes.is_finished().then_some("the handshake thread ended")
+    }
+
+    /// Waits for the workers, which the caller has asked to stop, saves the flows one last time, and stops the handshake
+    /// thread.
+    pub(super) async fn finish(self, packet_path: &PacketPath) {
+        let Self { workers, handshakes, saver } = self;
+        let ending = move || {
+            let ended: Vec<_> = workers.into_iter().map(JoinHandle::join).collect();
+            let saved = if ended.iter().all(Result::is_ok) { SavedWhile::Stopped } else { SavedWhile::Running };
+            saver.finish(saved);
+        };
+        let _ = tokio::task::spawn_blocking(ending).await;
+        // The port must be free for what comes next. The thread drains its queue all the time, so there is room.
+        if packet_path.shared.handshakes.send_timeout(HandshakeMessage::Stop, STOP_WITHIN).is_ok() {
+            let _ = tokio::task::spawn_blocking(move || handshakes.join()).await;
+        }
+    }
+}
