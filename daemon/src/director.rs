@@ -208,7 +208,7 @@ impl Director {
         let mut path_probes = PathProbes::default();
         let mut openings = self.parts.plumbing.openings();
         let mut names = self.parts.plumbing.names();
-        let mut identities = self.parts.plumbing.identities();
+        let mut labels = self.parts.plumbing.labels();
         let mut residents = self.parts.plumbing.residents();
         let mut registered = self.parts.service_state.registry.subscribe();
         // Somebody may have registered since the beginning.
@@ -264,7 +264,7 @@ impl Director {
                     self.publish_names();
                     self.drain(false);
                 }
-                Ok(()) = identities.changed() => self.settle_labels(),
+                Ok(()) = labels.changed() => self.settle_labels(),
                 Ok(()) = residents.changed() => {
                     self.end_services();
                     if linked(&residents.borrow()).next().is_some() {

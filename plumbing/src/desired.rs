@@ -206,15 +206,15 @@ pub fn exclude_host_networks(
     routes: &mut BTreeMap<RouteKey, RouteSpec>,
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
-    kept: &KeptNetworks,
+    protected: &KeptNetworks,
 ) {
     let key = |destination: Prefix| RouteKey { table: config.tables.overlay, destination };
     let (lost, led): (Vec<Prefix>, Vec<Prefix>) =
-        learned_destinations(config, learned).into_iter().partition(|prefix| kept.covers(prefix));
+        learned_destinations(config, learned).into_iter().partition(|prefix| protected.covers(prefix));
     for prefix in lost.into_iter().filter(|prefix| !learned.virtuals.contains(prefix)) {
         routes.remove(&key(prefix));
     }
-    for network in led.iter().flat_map(|prefix| kept.overlapping(prefix)) {
+    for network in led.iter().flat_map(|prefix| protected.overlapping(prefix)) {
         routes.entry(key(*network)).or_insert(RouteSpec { target: Target::Elsewhere, source: None });
     }
 }

@@ -267,25 +267,25 @@ impl Space {
         for own in &self.own {
             let inside: Vec<&(String, Prefix)> = self.blocks.iter().filter(|(_, block)| own.covers(block)).collect();
             let in_blocks = inside.iter().fold(0u128, |sum, (_, block)| sum.saturating_add(size(block)));
-            let kept = RESERVED + u128::from(own.is_ipv4());
+            let set_aside = RESERVED + u128::from(own.is_ipv4());
             // The last address is for nobody, whoever has the block around it.
             let last = broadcast(own).filter(|last| inside.iter().any(|(_, block)| block.contains(*last)));
-            let kept_here = kept - u128::from(last.is_some());
-            usage.push(self.usage_of(DEFAULT_NETWORK, *own, size(own).saturating_sub(in_blocks), kept_here));
+            let set_aside_here = set_aside - u128::from(last.is_some());
+            usage.push(self.usage_of(DEFAULT_NETWORK, *own, size(own).saturating_sub(in_blocks), set_aside_here));
             for (network, block) in inside {
-                let kept = u128::from(last.is_some_and(|last| block.contains(last)));
-                usage.push(self.usage_of(network, *block, size(block), kept));
+                let set_aside = u128::from(last.is_some_and(|last| block.contains(last)));
+                usage.push(self.usage_of(network, *block, size(block), set_aside));
             }
         }
         usage
     }
 
-    fn usage_of(&self, network: &str, prefix: Prefix, size: u128, kept: u128) -> IpamUsage {
+    fn usage_of(&self, network: &str, prefix: Prefix, size: u128, set_aside: u128) -> IpamUsage {
         let mut counts = Counts::default();
         let taken = self.taken.iter().filter(|(address, _)| prefix.contains(**address));
         taken.filter(|(address, _)| self.network_of(**address) == network).for_each(|(_, holder)| counts.add(holder));
         let Counts { used, resting, reserved } = counts;
-        let free = size.saturating_sub(kept).saturating_sub(u128::from(used + resting + reserved));
+        let free = size.saturating_sub(set_aside).saturating_sub(u128::from(used + resting + reserved));
         let free = u64::try_from(free).unwrap_or(u64::MAX);
         IpamUsage { network: network.to_owned(), prefix, used, resting, reserved, free }
     }

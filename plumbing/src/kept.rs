@@ -70,9 +70,9 @@ mod tests {
 
     #[test]
     fn prefix_loses_what_the_host_keeps_and_nothing_else() {
-        let kept: KeptNetworks =
+        let protected: KeptNetworks =
             list("fd07::/64 10.0.7.2/32 10.0.7.0/24 10.0.4.0/24 10.0.7.0/25").into_iter().collect();
-        assert_eq!(kept.all(), list("10.0.4.0/24 10.0.7.0/24 fd07::/64"));
+        assert_eq!(protected.all(), list("10.0.4.0/24 10.0.7.0/24 fd07::/64"));
         for (prefix, rest) in [
             ("10.0.7.0/24", ""),
             ("10.0.7.128/25", ""),
@@ -82,8 +82,8 @@ mod tests {
             ("fd07::/63", "fd07:0:0:1::/64"),
         ] {
             let prefix = prefix.parse().unwrap();
-            assert_eq!(kept.rest_of(prefix), list(rest), "{prefix}");
-            assert_eq!(kept.covers(&prefix), rest.is_empty(), "{prefix}");
+            assert_eq!(protected.rest_of(prefix), list(rest), "{prefix}");
+            assert_eq!(protected.covers(&prefix), rest.is_empty(), "{prefix}");
         }
     }
 }

@@ -248,7 +248,7 @@ impl Journal {
 
     /// The labels of this host's containers.
     #[must_use]
-    pub fn identities(&self) -> OwnLabels {
+    pub fn labels(&self) -> OwnLabels {
         let mut labels = OwnLabels::default();
         for lease in self.all_live() {
             if lease.labels_awaited {
@@ -424,10 +424,10 @@ mod tests {
         let mut journal = Journal::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
         journal.save(Lease { labels_awaited: true, ..lease("a", LeaseState::Committed) }).unwrap();
-        let labels = Journal::open(dir.path()).unwrap().identities();
+        let labels = Journal::open(dir.path()).unwrap().labels();
         assert!(labels.known.is_empty() && labels.awaited.contains(&address));
         journal.save(lease("a", LeaseState::Committed)).unwrap();
-        let labels = journal.identities();
+        let labels = journal.labels();
         assert!(labels.known[&address].is_empty() && labels.awaited.is_empty());
     }
 

@@ -86,9 +86,9 @@ impl GivenNames {
         if self.names.keys().all(|lease| is_live(*lease)) {
             return Ok(());
         }
-        let kept = self.names.iter().filter(|(lease, _)| is_live(**lease));
-        let kept = kept.map(|(lease, names)| (*lease, names.clone())).collect();
-        self.replace(kept)
+        let live = self.names.iter().filter(|(lease, _)| is_live(**lease));
+        let live = live.map(|(lease, names)| (*lease, names.clone())).collect();
+        self.replace(live)
     }
 
     fn replace(&mut self, names: BTreeMap<u64, Vec<String>>) -> Result<(), PlumbingError> {

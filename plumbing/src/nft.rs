@@ -302,14 +302,14 @@ mod tests {
 
     #[test]
     fn listing_is_kept_but_for_what_packets_put_into_sets() {
-        let kept = "table inet t {\n\tset seen {\n\t\ttype ipv4_addr\n\t\tflags dynamic,timeout\n\t}\n\n\tset list {\n\
+        let stable = "table inet t {\n\tset seen {\n\t\ttype ipv4_addr\n\t\tflags dynamic,timeout\n\t}\n\n\tset list {\n\
                     \t\ttype ipv4_addr\n\t\telements = { 192.0.2.1,\n\t\t\t     192.0.2.2 }\n\t}\n}\n";
         let dynamic = "flags dynamic,timeout\n";
         for elements in ["192.0.2.7 expires 3s", "192.0.2.7,\n\t\t\t     192.0.2.8,\n\t\t\t     192.0.2.9"] {
             let filled = format!("{dynamic}\t\telements = {{ {elements} }}\n");
-            assert_eq!(without_dynamic_elements(&kept.replace(dynamic, &filled)), kept);
+            assert_eq!(without_dynamic_elements(&stable.replace(dynamic, &filled)), stable);
         }
-        assert_eq!(without_dynamic_elements(kept), kept);
+        assert_eq!(without_dynamic_elements(stable), stable);
     }
 
     #[test]

@@ -237,18 +237,18 @@ impl Plumber {
 
     /// Says whether there is work that no caller waits for, to be done when the thread is idle.
     #[must_use]
-    pub fn has_chores(&self) -> bool {
+    pub fn has_idle_work(&self) -> bool {
         self.shortcut.is_due() || self.guards.needs_listing() || self.publisher.needs_listing()
     }
 
     /// Does the work that no caller waits for: applies the shortcut and lists new tables.
-    pub fn do_chores(&mut self) {
+    pub fn do_idle_work(&mut self) {
         self.shortcut.apply();
-        self.remember_tables();
+        self.cache_table_listings();
     }
 
     /// Lists the tables that were installed since the last call, for later comparison.
-    pub fn remember_tables(&mut self) {
+    pub fn cache_table_listings(&mut self) {
         self.guards.cache_listings();
         self.publisher.cache_listing();
     }
@@ -301,19 +301,19 @@ impl Plumber {
 
     /// Returns the networks that no peer may take over.
     #[must_use]
-    pub fn kept(&self) -> &KeptNetworks {
-        self.routing.kept()
+    pub fn protected(&self) -> &KeptNetworks {
+        self.routing.protected()
     }
 
     /// Says whether a peer has a prefix outside the pool, in which case every change to the host's own routes matters.
     #[must_use]
-    pub fn minds_host_routes(&self) -> bool {
+    pub fn depends_on_host_routes(&self) -> bool {
         self.routing.depends_on_host_routes()
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.
     #[must_use]
-    pub fn minds_foreign_rules(&self) -> bool {
+    pub fn has_firewall_problems(&self) -> bool {
         self.firewalls.cause_problems()
     }
 
@@ -326,7 +326,7 @@ impl Plumber {
     ///
     /// # Errors
     /// When the kernel refuses it or `nft` cannot be run; then nothing has changed.
-    pub fn try_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
+    pub fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         self.guards.apply_host_policy(policy)
     }
 }
@@ -427,14 +427,14 @@ impl Plumber {
 
     /// Returns the addresses of containers that their engine confines to the overlay.
     #[must_use]
-    pub fn enclosed(&self) -> BTreeSet<IpAddr> {
+    pub fn internal_addresses(&self) -> BTreeSet<IpAddr> {
         self.endpoints.internal_addresses()
     }
 
     /// Returns the labels of this host's containers.
     #[must_use]
-    pub fn identities(&self) -> OwnLabels {
-        self.endpoints.journal().identities()
+    pub fn labels(&self) -> OwnLabels {
+        self.endpoints.journal().labels()
     }
 
     /// Changes and saves the labels of an endpoint. Returns whether anything changed.
@@ -488,7 +488,7 @@ impl Plumber {
     ///
     /// # Errors
     /// When the address or range is not this host's, is taken, or is used up.
-    pub fn hold(&mut self, wanted: &AddressHold) -> Result<HeldAddress, PlumbingError> {
+    pub fn reserve_for_plugin(&mut self, wanted: &AddressHold) -> Result<HeldAddress, PlumbingError> {
         self.addresses.reserve_for_plugin(wanted, &mut self.endpoints)
     }
 
@@ -496,7 +496,7 @@ impl Plumber {
     ///
     /// # Errors
     /// When the change cannot be saved.
-    pub fn release_held(&mut self, address: IpAddr, owner: &str) -> Result<bool, PlumbingError> {
+    pub fn release_for_plugin(&mut self, address: IpAddr, owner: &str) -> Result<bool, PlumbingError> {
         self.addresses.release_for_plugin(address, owner)
     }
 
@@ -538,7 +538,7 @@ impl Plumber {
     ///
     /// # Errors
     /// When links cannot be listed.
-    pub async fn check(&mut self, fix: bool) -> Result<Vec<IpamFinding>, PlumbingError> {
+    pub async fn audit(&mut self, fix: bool) -> Result<Vec<IpamFinding>, PlumbingError> {
         let links = self.kernel.links().await?;
         let mut findings = Vec::new();
         for (what, repair) in

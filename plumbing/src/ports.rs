@@ -173,9 +173,9 @@ impl Ports {
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
     pub fn retain(&mut self, wanted: impl Fn(&Publication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
-        let (kept, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(wanted);
+        let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(wanted);
         if !gone.is_empty() {
-            self.replace(kept)?;
+            self.replace(retained)?;
         }
         Ok(gone.into_iter().map(|one| one.port).collect())
     }

@@ -89,9 +89,9 @@ pub struct PlumbingHandle {
     problems: Arc<Mutex<Vec<Problem>>>,
     openings: watched::Receiver<Openings>,
     names: watched::Receiver<ContainerNames>,
-    identities: watched::Receiver<OwnLabels>,
+    labels: watched::Receiver<OwnLabels>,
     residents: watched::Receiver<Residents>,
-    enclosed: watched::Receiver<BTreeSet<IpAddr>>,
+    internal_addresses: watched::Receiver<BTreeSet<IpAddr>>,
     own_networks: OwnNetworks,
 }
 
@@ -102,7 +102,7 @@ struct Outputs {
     names: watched::Sender<ContainerNames>,
     labels: watched::Sender<OwnLabels>,
     residents: watched::Sender<Residents>,
-    enclosed: watched::Sender<BTreeSet<IpAddr>>,
+    internal_addresses: watched::Sender<BTreeSet<IpAddr>>,
 }
 
 /// Starts the plumbing thread in this thread's network namespace and reconciles once, with this policy between containers
@@ -119,8 +119,8 @@ pub async fn start(
     let problems = Arc::new(Mutex::new(Vec::new()));
     let (send_openings, openings) = watched::channel(Openings::default());
     let (send_names, names) = watched::channel(ContainerNames::new());
-    let (send_enclosed, enclosed) = watched::channel(BTreeSet::new());
-    let (send_labels, identities) = watched::channel(OwnLabels::default());
+    let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
+    let (send_labels, labels) = watched::channel(OwnLabels::default());
     let (send_residents, residents) = watched::channel(Residents::default());
     let outputs = Outputs {
         problems: Arc::clone(&problems),
@@ -128,7 +128,7 @@ pub async fn start(
         names: send_names,
         labels: send_labels,
         residents: send_residents,
-        enclosed: send_enclosed,
+        internal_addresses: send_internal_addresses,
     };
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -140,7 +140,8 @@ pub async fn start(
     let thread =
         std::thread::Builder::new().name("plumbing".into()).spawn(body).map_err(PlumbingError::NetlinkSocket)?;
     let (first, own_networks) = opened.await.map_err(|_| PlumbingError::Stopped)??;
-    let handle = PlumbingHandle { commands, problems, openings, names, identities, residents, enclosed, own_networks };
+    let handle =
+        PlumbingHandle { commands, problems, openings, names, labels, residents, internal_addresses, own_networks };
     Ok((handle, first, thread))
 }
 
@@ -237,14 +238,14 @@ impl PlumbingHandle {
 
     /// The addresses of containers that an engine wants without a way to the outside.
     #[must_use]
-    pub fn enclosed(&self) -> watched::Ref<'_, BTreeSet<IpAddr>> {
-        self.enclosed.borrow()
+    pub fn internal_addresses(&self) -> watched::Ref<'_, BTreeSet<IpAddr>> {
+        self.internal_addresses.borrow()
     }
 
     /// The labels of this host's containers; told anew when they change.
     #[must_use]
-    pub fn identities(&self) -> watched::Receiver<OwnLabels> {
-        self.identities.clone()
+    pub fn labels(&self) -> watched::Receiver<OwnLabels> {
+        self.labels.clone()
     }
 
     /// The containers that there are; told anew when one comes, goes or is named.
@@ -296,7 +297,7 @@ async fn serve(
     plumber.set_host_policy(policy);
     plumber.adopt_routes().await;
     let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
-    plumber.remember_tables();
+    plumber.cache_table_listings();
     if ready.send(Ok((first, plumber.own_networks()))).is_err() {
         return;
     }
@@ -358,11 +359,11 @@ async fn serve(
                 Some(command) => handle(&mut plumber, command, &mut applied, outputs).await,
             }}
             Some(change) = changed.recv() => {
-                if change == Change::HostRoutes && !plumber.minds_host_routes() {
+                if change == Change::HostRoutes && !plumber.depends_on_host_routes() {
                     continue;
                 }
                 if change == Change::ForeignRules {
-                    recheck = recheck.or(plumber.minds_foreign_rules().then(|| Instant::now() + FOREIGN_GAP));
+                    recheck = recheck.or(plumber.has_firewall_problems().then(|| Instant::now() + FOREIGN_GAP));
                     continue;
                 }
                 let scope = if change == Change::Nft { Scope::Everything } else { Scope::Routing };
@@ -372,11 +373,11 @@ async fn serve(
                     None => ((Instant::now() + GATHER).max(last + LEAST_GAP), scope),
                 });
             }
-            () = sleep_until(asked + QUIET), if plumber.has_chores() => plumber.do_chores(),
+            () = sleep_until(asked + QUIET), if plumber.has_idle_work() => plumber.do_idle_work(),
             () = sleep_until(due), if pending.is_some() => {
                 let scope = pending.take().map_or(Scope::Everything, |(_, scope)| scope);
                 if scope == Scope::Everything {
-                    plumber.remember_tables();
+                    plumber.cache_table_listings();
                 }
                 reconcile(&mut plumber, scope, outputs).await;
                 last = Instant::now();
@@ -392,7 +393,7 @@ async fn serve(
             }
             _ = full.tick() => {
                 pending = None;
-                plumber.do_chores();
+                plumber.do_idle_work();
                 reconcile(&mut plumber, Scope::Everything, outputs).await;
                 last = Instant::now();
             }
@@ -452,9 +453,9 @@ async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<De
 impl Outputs {
     /// Wakes the watchers of whatever has changed.
     fn publish(&self, plumber: &Plumber) {
-        send_if_changed(&self.openings, Openings { published: plumber.openings(), kept: plumber.kept().clone() });
-        send_if_changed(&self.enclosed, plumber.enclosed());
-        send_if_changed(&self.labels, plumber.identities());
+        send_if_changed(&self.openings, Openings { published: plumber.openings(), kept: plumber.protected().clone() });
+        send_if_changed(&self.internal_addresses, plumber.internal_addresses());
+        send_if_changed(&self.labels, plumber.labels());
         send_if_changed(&self.residents, Arc::new(plumber.residents()));
         send_if_changed(&self.names, plumber.names());
     }

@@ -13,7 +13,7 @@ impl Director {
     /// Publishes the labels that the plumbing has; in force on this host when it returns, but for what the kernel filters:
     /// which policy of those that the plumbing was given has them, unless it could not be given.
     pub(super) fn publish_labels(&mut self) -> Option<u64> {
-        self.labels_published = self.parts.plumbing.identities().borrow().clone();
+        self.labels_published = self.parts.plumbing.labels().borrow().clone();
         self.gossip.await_identities(&self.labels_published.awaited);
         let left_out = self.gossip.publish_identities(&self.labels_published.known, Instant::now());
         let before = std::mem::replace(&mut self.labels_left_out, left_out);
@@ -28,7 +28,7 @@ impl Director {
 
     /// Publishes them where that was not done yet.
     pub(super) fn settle_labels(&mut self) {
-        if *self.parts.plumbing.identities().borrow() != self.labels_published {
+        if *self.parts.plumbing.labels().borrow() != self.labels_published {
             self.publish_labels();
         }
     }

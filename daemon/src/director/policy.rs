@@ -158,7 +158,7 @@ impl Director {
         self.policy.is_trying = true;
         let (plumbing, changes) = (self.parts.plumbing.clone(), self.parts.director.changes.clone());
         tokio::spawn(async move {
-            let outcome = plumbing.change(async move |plumber| plumber.try_host_policy(&wanted)).await;
+            let outcome = plumbing.change(async move |plumber| plumber.apply_host_policy(&wanted)).await;
             let outcome = outcome.map_err(|error| PolicyRefusal::System(error.to_string()));
             // The director may have ended meanwhile.
             let _ = changes.send(Change::Policy(PolicyChange::Tried { rules, read, outcome })).await;

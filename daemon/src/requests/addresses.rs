@@ -20,7 +20,7 @@ impl EndpointRequests {
                 plumbing.read(|plumber| plumber.addresses()).await.map_err(refused)?,
             ))),
             IpamRequest::Check { fix } => {
-                let findings = plumbing.change(async move |plumber| plumber.check(fix).await).await.map_err(refused)?;
+                let findings = plumbing.change(async move |plumber| plumber.audit(fix).await).await.map_err(refused)?;
                 for finding in findings.iter().filter(|finding| finding.fixed) {
                     self.events.info("ipam-fixed", None, finding.what.clone());
                 }

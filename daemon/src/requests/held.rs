@@ -12,7 +12,7 @@ use crate::requests::endpoints::EndpointRequests;
 impl EndpointRequests {
     pub(super) async fn address_hold(&self, wanted: AddressHold) -> Result<Response, ApiError> {
         let before = self.plumbing.own_networks();
-        let held = self.plumbing.change(async move |plumber| plumber.hold(&wanted)).await;
+        let held = self.plumbing.change(async move |plumber| plumber.reserve_for_plugin(&wanted)).await;
         self.tell_of_blocks(&before).await?;
         Ok(Response::Held(held.map_err(|error| refused(&self.with_owner(error)))?))
     }
@@ -20,7 +20,7 @@ impl EndpointRequests {
     pub(super) async fn address_release(&self, owner: String, address: IpAddr) -> Result<Response, ApiError> {
         let had = self
             .plumbing
-            .change(async move |plumber| plumber.release_held(address, &owner))
+            .change(async move |plumber| plumber.release_for_plugin(address, &owner))
             .await
             .map_err(|error| refused(&error))?;
         Ok(done(had, Vec::new()))

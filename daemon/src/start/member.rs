@@ -350,7 +350,7 @@ fn remembered_host_policy(
 ) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let mut labels = journal.identities();
+    let mut labels = journal.labels();
     drop(journal);
     if let Some(own) = kept.and_then(SavedMembership::certificate) {
         labels.known.extend(
@@ -547,7 +547,7 @@ fn director(
     if let Err(error) = gossip.publish_networks(&parts.plumbing.own_networks(), now) {
         tracing::error!(cause = %error, "the networks of this host cannot be announced");
     }
-    let labels_published = parts.plumbing.identities().borrow().clone();
+    let labels_published = parts.plumbing.labels().borrow().clone();
     gossip.await_identities(&labels_published.awaited);
     gossip.publish_identities(&labels_published.known, now);
     let parts = Arc::new(DirectorParts {

@@ -38,7 +38,7 @@ pub(super) struct Routing {
     /// All ranges of virtual addresses.
     virtuals: Vec<Prefix>,
     host_networks: HostNetworks,
-    kept: KeptNetworks,
+    protected: KeptNetworks,
 }
 
 impl Routing {
@@ -49,7 +49,7 @@ impl Routing {
             learned: LearnedRoutes::default(),
             virtuals: Vec::new(),
             host_networks: HostNetworks::default(),
-            kept: KeptNetworks::default(),
+            protected: KeptNetworks::default(),
         }
     }
 
@@ -64,8 +64,8 @@ impl Routing {
     }
 
     /// Returns the networks that no peer may take over.
-    pub(super) fn kept(&self) -> &KeptNetworks {
-        &self.kept
+    pub(super) fn protected(&self) -> &KeptNetworks {
+        &self.protected
     }
 
     /// Says whether a peer has a prefix outside the pool, in which case every change to the host's own routes matters.
@@ -114,7 +114,7 @@ impl Routing {
     ) -> BTreeMap<RouteKey, RouteSpec> {
         let mut routes = desired::routes(&self.config, &self.learned, attachments, tun);
         routes.retain(|key, _| can_carry(key.destination.addr()));
-        desired::exclude_host_networks(&mut routes, &self.config, &self.learned, &self.kept);
+        desired::exclude_host_networks(&mut routes, &self.config, &self.learned, &self.protected);
         routes
     }
 
@@ -186,7 +186,7 @@ impl Routing {
     /// Reports the prefixes of peers that yield to a network of the host, wholly or in part.
     pub(super) fn shadowed(&self) -> Vec<Problem> {
         let shadowed = |prefix: Prefix| {
-            let (first, others) = self.kept.overlapping(&prefix).split_first()?;
+            let (first, others) = self.protected.overlapping(&prefix).split_first()?;
             let place = match self.host_networks.own().find(|(network, _)| network == first) {
                 Some((_, interface)) => format!("{first} on {interface}"),
                 None => format!("the underlay address {} of a peer", first.addr()),
@@ -234,7 +234,7 @@ impl Routing {
         self.learned.virtuals = self.virtuals.iter().filter(is_free).copied().collect();
         let own = self.host_networks.own().map(|(network, _)| network);
         let own = own.chain(self.learned.underlay.iter().copied().map(Prefix::host));
-        self.kept = own.filter(|network| !self.is_in_pool(network)).collect();
+        self.protected = own.filter(|network| !self.is_in_pool(network)).collect();
     }
 
     /// Retains former underlay addresses while a prefix covers them: a peer that is down or uses its other address may return to them.

@@ -380,9 +380,9 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
             (ok, seen, crossed)
         };
         assert_eq!(outcome(""), (true, 2, 2), "into the TUN and out of it, before the short way is there");
-        assert!(plumber.has_chores());
-        plumber.do_chores();
-        assert!(!plumber.has_chores());
+        assert!(plumber.has_idle_work());
+        plumber.do_idle_work();
+        assert!(!plumber.has_idle_work());
         assert_eq!(outcome(""), (true, 0, 2));
         one.sh("ping -c 1 -W 2 fd42:0:0:1::5");
         // What the stack has to answer or to put together, and what it has to drop.
@@ -401,7 +401,7 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         assert!(!outcome("").0);
         sh("nft delete table inet wall");
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
-        plumber.do_chores();
+        plumber.do_idle_work();
         assert_eq!(outcome(""), (true, 0, 2));
         plumber.remove_all().await.unwrap();
         assert!(!run("nft list ruleset").1.contains("shortcut"));

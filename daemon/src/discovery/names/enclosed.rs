@@ -32,6 +32,6 @@ impl Enclosed {
         let view = self.gossip_view.view.load();
         let mut internal = view.networks.iter().filter(|(_, network)| network.options.internal);
         internal.any(|(_, network)| network.blocks().any(|block| block.contains(client)))
-            || self.plumbing.enclosed().contains(&client)
+            || self.plumbing.internal_addresses().contains(&client)
     }
 }
