@@ -53,8 +53,8 @@ impl Listeners {
     }
 
     /// Hands on what a member said, if the event is that.
-    pub fn tell(&mut self, event: &GossipEvent) {
-        let told = match event {
+    pub fn notify(&mut self, event: &GossipEvent) {
+        let answer = match event {
             GossipEvent::CheckAnswered { host, round_trip } => {
                 MemberAnswer::Reached { host: *host, round_trip: Some(*round_trip) }
             }
@@ -65,7 +65,7 @@ impl Listeners {
             _ => return,
         };
         // A listener that is gone, or so slow that its queue is full, hears no more.
-        self.0.retain(|listener| listener.try_send(told).is_ok());
+        self.0.retain(|listener| listener.try_send(answer).is_ok());
     }
 }
 
@@ -93,12 +93,12 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(4);
         listeners.add(sender);
         let host = HostId([7; 16]);
-        listeners.tell(&GossipEvent::RoutesChanged);
-        listeners.tell(&GossipEvent::MemberUp { host });
+        listeners.notify(&GossipEvent::RoutesChanged);
+        listeners.notify(&GossipEvent::MemberUp { host });
         assert_eq!(receiver.try_recv().ok(), Some(MemberAnswer::Reached { host, round_trip: None }));
         assert!(receiver.try_recv().is_err(), "other events are nobody's answer");
         drop(receiver);
-        listeners.tell(&GossipEvent::MemberUp { host });
+        listeners.notify(&GossipEvent::MemberUp { host });
         assert!(listeners.0.is_empty());
     }
 }

@@ -79,7 +79,7 @@ const UNDERLAY_EVERY: Duration = Duration::from_secs(10);
 const PATHS_EVERY: Duration = Duration::from_millis(250);
 
 /// How often what gossip learned is kept on disk.
-const KEEP_EVERY: Duration = Duration::from_secs(2);
+const SAVE_EVERY: Duration = Duration::from_secs(2);
 
 pub use endpoints::{Underlay, own_endpoints};
 pub(crate) use membership::{enter, publish};
@@ -151,7 +151,7 @@ pub struct Director {
     /// How many policies it was given.
     pub host_policies_given: u64,
     /// When a loop was last reported.
-    pub loop_told: Option<Instant>,
+    pub loop_reported_at: Option<Instant>,
     /// What members may still write to the journal.
     pub(crate) journal: Journal,
     /// What waits to be rebuilt.
@@ -165,9 +165,9 @@ pub struct Director {
     /// To the keeper; holds what it was last given.
     pub(crate) keeper: tokio::sync::watch::Sender<Option<SavedMembership>>,
     /// Whether gossip learned something worth keeping.
-    pub(crate) is_unkept: bool,
+    pub(crate) has_unsaved_changes: bool,
     /// Whether it is to be kept at once.
-    pub(crate) must_keep: bool,
+    pub(crate) must_save: bool,
     /// The policy of the whole cluster.
     pub(crate) policy: PolicyDriver,
     /// Addresses of containers whose labels do not fit what this host may publish.
@@ -193,7 +193,7 @@ impl Director {
     /// Runs until `stop` is told; [`Self::begin`] comes first.
     pub async fn run(mut self, mut stop: tokio::sync::watch::Receiver<bool>) {
         let changed = self.underlay.open(&self.parts);
-        let mut look: Option<Instant> = None;
+        let mut scan_at: Option<Instant> = None;
         let mut probe = tokio::time::interval(PROBE_FIRST);
         probe.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut lost = tokio::time::interval(PROBE_LOST);
@@ -213,7 +213,7 @@ impl Director {
         let mut registered = self.parts.service_state.registry.subscribe();
         // Somebody may have registered since the beginning.
         registered.mark_changed();
-        let mut keep = tokio::time::interval(KEEP_EVERY);
+        let mut keep = tokio::time::interval(SAVE_EVERY);
         keep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let timers = [self.gossip.poll_timeout(), self.policy.poll_timeout(), self.stale.due(Instant::now())];
@@ -251,12 +251,12 @@ impl Director {
                 }
                 _ = lost.tick() => self.probe_lost(),
                 _ = underlay.tick() => {
-                    self.tell_time();
+                    self.update_wall_clock();
                     self.refresh_underlay().await;
                 }
-                () = changed.notified() => look = look.or_else(|| Some(self.underlay.next_look(Instant::now()))),
-                () = tokio::time::sleep_until(look.unwrap_or(due).into()), if look.is_some() => {
-                    look = None;
+                () = changed.notified() => scan_at = scan_at.or_else(|| Some(self.underlay.next_scan(Instant::now()))),
+                () = tokio::time::sleep_until(scan_at.unwrap_or(due).into()), if scan_at.is_some() => {
+                    scan_at = None;
                     self.refresh_underlay().await;
                 }
                 Ok(()) = openings.changed() => self.drain(true),
@@ -282,7 +282,7 @@ impl Director {
                     self.rebuild_services();
                     self.drain(false);
                 }
-                _ = keep.tick(), if self.is_unkept => self.keep(),
+                _ = keep.tick(), if self.has_unsaved_changes => self.keep(),
                 _ = paths.tick() => {
                     let is_asked = self.parts.settings.config.load().may_send_plain();
                     let has_ipsec = is_asked && has_ipsec_policies();
@@ -347,7 +347,7 @@ impl Director {
                 _ => {}
             }
             self.trace_event(&event);
-            self.listeners.tell(&event);
+            self.listeners.notify(&event);
             let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
             self.journal.record(&self.parts.events, &event, name, now);
             self.policy_event(&event);
@@ -383,7 +383,7 @@ impl Director {
                 .send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
         }
         self.policy_turn();
-        if self.must_keep {
+        if self.must_save {
             self.keep();
         }
         // Last, so that what an answer says of this host is in force before the answer leaves.
@@ -495,7 +495,7 @@ impl Director {
                 let _ = answer.send(self.gossip.member(host));
             }
             Change::AskTrace(host, packet, answer) => self.ask_trace(host, *packet, answer),
-            Change::TellTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
+            Change::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
             Change::Rebuild(done) => {
                 self.drain(true);
                 let _ = done.send(());
@@ -606,8 +606,8 @@ impl Director {
             },
             WorkerEvent::Loop => {
                 let now = Instant::now();
-                if self.loop_told.is_none_or(|told| now.saturating_duration_since(told) > Duration::from_secs(10)) {
-                    self.loop_told = Some(now);
+                if self.loop_reported_at.is_none_or(|at| now.saturating_duration_since(at) > Duration::from_secs(10)) {
+                    self.loop_reported_at = Some(now);
                     events.warn(
                         "underlay-loop",
                         None,

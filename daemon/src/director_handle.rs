@@ -28,7 +28,7 @@ pub enum Change {
     /// Ask a member what it would do with a packet; `None` when it cannot be asked. Changes nothing.
     AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
     /// What a member that asked is told.
-    TellTrace(HostId, u64, TraceAnswer),
+    AnswerTrace(HostId, u64, TraceAnswer),
     /// Build what the packet path works with anew, from limits and from what the plumbing has told.
     Rebuild(oneshot::Sender<()>),
     /// Something about membership.

@@ -110,7 +110,7 @@ fn open_store(state_dir: &Path) -> Result<Store, ApiError> {
 /// Whether a start failed on the identity of a host that keeps a membership. Where the two do not fit any more `overlayctl leave`
 /// is the way out, and a daemon must run to do it.
 fn needs_leave(store: &Store, error: &ApiError) -> bool {
-    error.code == Code::Identity.name() && store.kept().is_some()
+    error.code == Code::Identity.name() && store.saved_membership().is_some()
 }
 
 async fn serve(config_path: &Path, text: String, config: Config) -> Result<(), ApiError> {
@@ -196,8 +196,8 @@ mod tests {
             force: false,
         };
         let identity = IdentityKey::from_bytes(&[7; 32]);
-        let (kept, _issuer) = found(&request, &identity, "h1", 51821).expect("a cluster");
-        store.save(kept).expect("room");
+        let (saved, _issuer) = found(&request, &identity, "h1", 51821).expect("a cluster");
+        store.save(saved).expect("room");
         assert!(needs_leave(&store, &error(Code::Identity)));
         assert!(!needs_leave(&store, &error(Code::PortInUse)), "the service manager tries again");
     }

@@ -13,7 +13,7 @@ use super::access::Right;
 /// Connections at a time; more are refused with a sentence.
 const ALL: usize = 64;
 /// Those of users who may only look, together.
-const LOOKING: usize = 48;
+const READ_ONLY: usize = 48;
 /// Those of one user who may only look.
 const OF_ONE: usize = 24;
 
@@ -25,7 +25,7 @@ pub(super) struct Places(Arc<Mutex<Taken>>);
 struct Taken {
     all: usize,
     /// Users who may only look.
-    looking: BTreeMap<u32, usize>,
+    read_only: BTreeMap<u32, usize>,
 }
 
 /// One place; free again on drop.
@@ -33,7 +33,7 @@ struct Taken {
 pub(super) struct Place {
     places: Places,
     /// The user, where they may only look.
-    looking: Option<u32>,
+    read_only: Option<u32>,
 }
 
 impl Places {
@@ -43,22 +43,22 @@ impl Places {
     /// With what to tell them when there is none.
     pub(super) fn take(&self, uid: u32, right: Right) -> Result<Place, ApiError> {
         let mut taken = self.0.lock();
-        let looking = (right < Right::Change).then_some(uid);
+        let read_only = (right < Right::Change).then_some(uid);
         if taken.all >= ALL {
             return Err(busy(ALL, "that is as many as the daemon allows"));
         }
-        if let Some(uid) = looking {
-            if taken.looking.values().sum::<usize>() >= LOOKING {
-                return Err(busy(LOOKING, "that is as many as users who may only look have together"));
+        if let Some(uid) = read_only {
+            if taken.read_only.values().sum::<usize>() >= READ_ONLY {
+                return Err(busy(READ_ONLY, "that is as many as users who may only look have together"));
             }
-            let own = taken.looking.entry(uid).or_default();
+            let own = taken.read_only.entry(uid).or_default();
             if *own >= OF_ONE {
                 return Err(busy(OF_ONE, "that is as many as one user who may only look has"));
             }
             *own += 1;
         }
         taken.all += 1;
-        Ok(Place { places: self.clone(), looking })
+        Ok(Place { places: self.clone(), read_only })
     }
 }
 
@@ -66,12 +66,12 @@ impl Drop for Place {
     fn drop(&mut self) {
         let mut taken = self.places.0.lock();
         taken.all -= 1;
-        if let Some(uid) = self.looking
-            && let Some(own) = taken.looking.get_mut(&uid)
+        if let Some(uid) = self.read_only
+            && let Some(own) = taken.read_only.get_mut(&uid)
         {
             *own -= 1;
             if *own == 0 {
-                taken.looking.remove(&uid);
+                taken.read_only.remove(&uid);
             }
         }
     }
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!(root.len(), 16);
         assert_eq!(places.take(0, Right::Change).expect_err("full").code, "BUSY");
         drop((held, root));
-        assert!(places.0.lock().all == 0 && places.0.lock().looking.is_empty());
+        assert!(places.0.lock().all == 0 && places.0.lock().read_only.is_empty());
         assert_eq!(fill(0, Right::Change).len(), ALL);
     }
 }

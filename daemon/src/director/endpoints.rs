@@ -39,7 +39,7 @@ pub struct Underlay {
     found: BTreeSet<IpAddr>,
     /// The source address that the kernel uses towards each address of a member.
     ways: BTreeMap<SocketAddr, IpAddr>,
-    last_look: Option<Instant>,
+    last_scan: Option<Instant>,
     pub(super) sources: Sources,
     lookups: Lookups,
 }
@@ -66,8 +66,8 @@ impl Underlay {
     }
 
     /// When to look after word of a change.
-    pub(super) fn next_look(&self, now: Instant) -> Instant {
-        self.last_look.map_or(now + GATHER, |last| (now + GATHER).max(last + LEAST_GAP))
+    pub(super) fn next_scan(&self, now: Instant) -> Instant {
+        self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + LEAST_GAP))
     }
 }
 
@@ -79,14 +79,14 @@ impl Director {
 
     /// Looks at the underlay again: own addresses may have changed, the sources the kernel uses, and MTUs.
     pub(super) async fn refresh_underlay(&mut self) {
-        self.look_up_names(Instant::now());
+        self.resolve_names(Instant::now());
         self.point_to_members(Instant::now());
         let config = self.parts.settings.config.load_full();
         let view = self.parts.gossip_view.view.load_full();
         let ways = ways(&config, &view.members);
         let sources: BTreeSet<IpAddr> = ways.values().copied().collect();
-        let is_first = self.underlay.last_look.is_none();
-        self.underlay.last_look = Some(Instant::now());
+        let is_first = self.underlay.last_scan.is_none();
+        self.underlay.last_scan = Some(Instant::now());
         if let Some(uplinks) = &self.underlay.uplinks {
             // Members that were reached from an address return to it after an outage, as long as it is published.
             let used = &sources | &self.underlay.found;

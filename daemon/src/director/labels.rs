@@ -18,8 +18,9 @@ impl Director {
         let left_out = self.gossip.publish_identities(&self.labels_published.known, Instant::now());
         let before = std::mem::replace(&mut self.labels_left_out, left_out);
         if left_out > before {
-            let told = format!("{left_out} addresses of containers do not fit: rules about labels deny them elsewhere");
-            self.parts.events.warn("labels-full", None, told);
+            let message =
+                format!("{left_out} addresses of containers do not fit: rules about labels deny them elsewhere");
+            self.parts.events.warn("labels-full", None, message);
         }
         // Changed labels have everything built anew.
         self.drain(!self.host_policy_taken);

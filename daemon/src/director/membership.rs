@@ -31,7 +31,7 @@ fn decode(records: &[Bytes]) -> impl Iterator<Item = Record> {
 
 /// The records to keep: those that gossip holds, and the HOST records kept `before` of members that have not sent theirs since the
 /// start. Gossip takes nothing but the addresses out of these, and the next start needs them too.
-fn records_to_keep(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
+fn records_to_save(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
     let held = gossip.records_to_keep();
     let mut keys: BTreeSet<RecordKey> = held.iter().map(|record| record.key).collect();
     let is_missed = |record: &Record| {
@@ -48,18 +48,18 @@ fn records_to_keep(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
 }
 
 /// What gossip is told of a membership that was kept.
-fn membership(kept: &SavedMembership, is_issuer: bool) -> Membership {
-    let introductions = kept.peers.iter().filter_map(|peer| {
+fn membership(saved: &SavedMembership, is_issuer: bool) -> Membership {
+    let introductions = saved.peers.iter().filter_map(|peer| {
         let certificate = SignedCertificate::decode(&peer.certificate.0).ok()?;
         Some(Introduction { certificate, endpoints: peer.endpoints.clone() })
     });
     Membership {
         unix_now: unix_now(),
-        trusted: kept.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok()).collect(),
-        certificate: kept.certificate(),
+        trusted: saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok()).collect(),
+        certificate: saved.certificate(),
         introductions: introductions.collect(),
-        remembered: decode(&kept.records).collect(),
-        policy: kept.cluster_policy.newest.clone(),
+        remembered: decode(&saved.records).collect(),
+        policy: saved.cluster_policy.newest.clone(),
         is_issuer,
     }
 }
@@ -70,11 +70,11 @@ fn membership(kept: &SavedMembership, is_issuer: bool) -> Membership {
 /// When the certificate is not this host's, or this host is revoked.
 pub(crate) fn enter(
     gossip: &mut Gossip,
-    kept: &SavedMembership,
+    saved: &SavedMembership,
     is_issuer: bool,
     now: Instant,
 ) -> Result<(), ApiError> {
-    gossip.set_membership(membership(kept, is_issuer), now).map_err(|error| {
+    gossip.set_membership(membership(saved, is_issuer), now).map_err(|error| {
         ApiError::new(
             Code::Identity,
             "this host's membership does not count",
@@ -86,7 +86,7 @@ pub(crate) fn enter(
 
 impl Director {
     /// Tells gossip the wall clock.
-    pub(super) fn tell_time(&mut self) {
+    pub(super) fn update_wall_clock(&mut self) {
         self.gossip.set_unix_time(unix_now(), Instant::now());
     }
 
@@ -125,18 +125,18 @@ impl Director {
     /// Does what an event about membership asks for, beyond the rebuild that follows. Gives the host to be cut off.
     pub(super) fn membership_event(&mut self, event: &GossipEvent) -> Option<HostId> {
         // `status` hears of it when something is kept.
-        self.must_keep |= matches!(event, GossipEvent::ClockSuspected { .. });
+        self.must_save |= matches!(event, GossipEvent::ClockSuspected { .. });
         let events = self.parts.events.clone();
         let name = |host: &HostId| self.parts.gossip_view.name_of(*host, &self.parts.peer_table);
         match event {
             GossipEvent::MemberAdded { host } => {
                 let name = self.gossip.member(*host).map_or_else(|| host.to_string(), |member| member.name);
                 events.info("member-added", Some(&name), "its certificate is of a trusted authority");
-                self.is_unkept = true;
+                self.has_unsaved_changes = true;
             }
             GossipEvent::MemberRevoked { host } => {
                 events.warn("member-revoked", Some(&name(host)), "an authority revoked it: its sessions and flows are cut");
-                self.must_keep = true;
+                self.must_save = true;
                 return Some(*host);
             }
             GossipEvent::OwnIdentityRevoked => {
@@ -146,9 +146,9 @@ impl Director {
                     None,
                     "an authority revoked this host: no member talks to it any more; `overlayctl leave` makes it new",
                 );
-                self.must_keep = true;
+                self.must_save = true;
             }
-            GossipEvent::TrustChanged => self.must_keep = true,
+            GossipEvent::TrustChanged => self.must_save = true,
             GossipEvent::JoinReceived { from, datagram } => {
                 // A full queue is the limit on what joiners can ask; they ask again.
                 let _ = self.work.try_send(Work::Join { from: *from, datagram: datagram.clone() });
@@ -165,7 +165,7 @@ impl Director {
                     None,
                     format!("this host's certificate has number {}", certificate.certificate.serial),
                 );
-                self.must_keep = true;
+                self.must_save = true;
             }
             GossipEvent::ClockSuspected { suspected: true } => events.record(
                 Severity::Error,
@@ -175,7 +175,7 @@ impl Director {
             ),
             GossipEvent::ClockSuspected { suspected: false } => events.info("clock", None, "certificates are judged again"),
             GossipEvent::RecordChanged { key } => {
-                self.is_unkept = true;
+                self.has_unsaved_changes = true;
                 if FOR_ISSUERS.contains(&key.kind) {
                     self.parts.member_state.issuer_news.send_modify(|_| ());
                 }
@@ -195,25 +195,26 @@ impl Director {
     }
 
     /// What is to be kept now; nothing on a host without a certificate.
-    fn kept(&self) -> Option<SavedMembership> {
-        let mut kept = self.keeper.borrow().clone()?;
-        kept.authorities = self.gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
+    fn membership_to_save(&self) -> Option<SavedMembership> {
+        let mut saved = self.keeper.borrow().clone()?;
+        saved.authorities =
+            self.gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
         if let Some(certificate) = self.gossip.certificate() {
-            kept.certificate = Bytes(certificate.to_bytes());
+            saved.certificate = Bytes(certificate.to_bytes());
         }
-        kept.records = records_to_keep(&self.gossip, &kept.records);
-        kept.cluster_policy = self.policy.save();
-        Some(kept)
+        saved.records = records_to_save(&self.gossip, &saved.records);
+        saved.cluster_policy = self.policy.save();
+        Some(saved)
     }
 
     /// Gives the keeper what changed.
     pub(super) fn keep(&mut self) {
-        (self.is_unkept, self.must_keep) = (false, false);
-        let Some(kept) = self.kept() else { return };
+        (self.has_unsaved_changes, self.must_save) = (false, false);
+        let Some(saved) = self.membership_to_save() else { return };
         publish(&self.parts.member_state, &self.gossip);
         self.keeper.send_if_modified(|newest| {
-            let differs = newest.as_ref() != Some(&kept);
-            *newest = Some(kept);
+            let differs = newest.as_ref() != Some(&saved);
+            *newest = Some(saved);
             differs
         });
     }
@@ -247,7 +248,7 @@ mod tests {
     }
 
     /// A host that starts with what it kept.
-    fn start(host: u8, kept: &SavedMembership, endpoints: Vec<SocketAddr>, epoch: u64) -> Gossip {
+    fn start(host: u8, saved: &SavedMembership, endpoints: Vec<SocketAddr>, epoch: u64) -> Gossip {
         let now = Instant::now();
         let own = OwnHost {
             name: format!("h{host}"),
@@ -262,7 +263,7 @@ mod tests {
         let (members, foreign) = (Vec::new(), Vec::new());
         let config = GossipConfig { identity: key(host), cluster: cluster_id("prod"), own, members, foreign };
         let mut gossip = Gossip::new(config, [host; 32], now, epoch).expect("a valid configuration");
-        enter(&mut gossip, kept, false, now).expect("its certificate counts");
+        enter(&mut gossip, saved, false, now).expect("its certificate counts");
         gossip
     }
 
@@ -277,7 +278,7 @@ mod tests {
             policy: DefaultPolicy::Members,
             force: false,
         };
-        let (mut kept, mut issuer) = found(&request, &key(1), "h1", 51821).expect("a cluster");
+        let (mut saved, mut issuer) = found(&request, &key(1), "h1", 51821).expect("a cluster");
         let invitation = TokenRequest {
             uses: 1,
             ttl_secs: 60,
@@ -290,17 +291,17 @@ mod tests {
         let pending = issuer.admit(&key(2).public(), "h2", &invitation, unix_now()).expect("there is room");
         let certificate = issuer.commit(pending).expect("nothing came between");
         let address = SocketAddr::from(([192, 0, 2, 2], 51821));
-        let other = SavedMembership { certificate: Bytes(certificate.to_bytes()), ..kept.clone() };
-        kept.records = records_to_keep(&start(2, &other, vec![address], 1), &[]);
+        let other = SavedMembership { certificate: Bytes(certificate.to_bytes()), ..saved.clone() };
+        saved.records = records_to_save(&start(2, &other, vec![address], 1), &[]);
         for epoch in 1..=3 {
-            let gossip = start(1, &kept, Vec::new(), epoch);
+            let gossip = start(1, &saved, Vec::new(), epoch);
             let member = gossip.member(key(2).host_id()).expect("its certificate was kept");
             assert_eq!(member.candidates, [address], "start {epoch}");
-            kept.records = records_to_keep(&gossip, &kept.records);
+            saved.records = records_to_save(&gossip, &saved.records);
         }
         // Without its certificate it is no member.
-        let before = std::mem::take(&mut kept.records);
-        let records = records_to_keep(&start(1, &kept, Vec::new(), 4), &before);
+        let before = std::mem::take(&mut saved.records);
+        let records = records_to_save(&start(1, &saved, Vec::new(), 4), &before);
         assert!(decode(&records).all(|record| record.key.owner == key(1).host_id()));
     }
 }

@@ -57,8 +57,8 @@ impl Director {
                         document.trial.as_ref().map(|trial| format!(", for {} s unless confirmed", trial.seconds));
                     format!(": {}{}", made(document.made), trial.unwrap_or_default())
                 });
-                let told = format!("{by} published revision {}{made}", policy.revision);
-                self.parts.events.info("policy-published", None, told);
+                let message = format!("{by} published revision {}{made}", policy.revision);
+                self.parts.events.info("policy-published", None, message);
                 self.policy.has_moved = true;
             }
             GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => self.hear_policy(),
@@ -109,7 +109,7 @@ impl Director {
         }
         let rules = self.parts.policy_state.state.load().rules.clone();
         self.parts.policy_state.state.store(Arc::new(PolicyState { tracker: self.policy.tracker.clone(), rules }));
-        self.must_keep = true;
+        self.must_save = true;
     }
 
     /// Publishes the newest as this host's own where its author may not write any more: its records go with it, and hosts

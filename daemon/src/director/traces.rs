@@ -70,7 +70,7 @@ impl Director {
                 let (changes, host, nonce) = (self.parts.director.changes.clone(), *host, *nonce);
                 let answer = (self.answer_trace)(host, *packet);
                 tokio::spawn(async move {
-                    let _ = changes.send(Change::TellTrace(host, nonce, answer.await)).await;
+                    let _ = changes.send(Change::AnswerTrace(host, nonce, answer.await)).await;
                     drop(place);
                 });
             }
@@ -92,13 +92,13 @@ mod tests {
 
     #[test]
     fn member_that_asks_all_the_time_leaves_others_their_answers() {
-        let mut desk = Traces::default();
+        let mut traces = Traces::default();
         let host = |at: u8| HostId([at; 16]);
-        let mut held: Vec<_> = (0..20).filter_map(|_| desk.take(host(1))).collect();
+        let mut held: Vec<_> = (0..20).filter_map(|_| traces.take(host(1))).collect();
         assert_eq!(held.len(), AT_ONCE_OF_ONE);
-        held.extend((2..20).filter_map(|at| desk.take(host(at))));
+        held.extend((2..20).filter_map(|at| traces.take(host(at))));
         assert_eq!(held.len(), AT_ONCE);
         held.clear();
-        assert!(desk.take(host(1)).is_some());
+        assert!(traces.take(host(1)).is_some());
     }
 }

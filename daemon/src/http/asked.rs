@@ -81,8 +81,8 @@ impl Question {
             )));
         }
         if let Some(other) = pairs.get("dc").filter(|dc| !dc.is_empty() && *dc != datacenter) {
-            let told = format!("No path to datacenter {}", other.escape_debug());
-            return Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, told));
+            let message = format!("No path to datacenter {}", other.escape_debug());
+            return Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, message));
         }
         let index = match pairs.get("index").filter(|text| !text.is_empty()) {
             Some(text) => Some(text.parse::<u64>().map_err(|_| bad("Invalid index".to_owned()))?),

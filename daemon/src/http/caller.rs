@@ -151,7 +151,7 @@ pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
         Some(Client::User(_)) if guest::is_read(request.method()) => Ok(()),
         Some(Client::User(_)) => may_change(request),
-        Some(Client::Container { .. }) if guest::is_read(request.method()) => guest::may_look(request.uri().path()),
+        Some(Client::Container { .. }) if guest::is_read(request.method()) => guest::may_read(request.uri().path()),
         Some(Client::Container { .. }) => may_change(request),
         None => Err(Refusal::new(StatusCode::FORBIDDEN, "only this host and its containers are answered")),
     }
@@ -159,7 +159,7 @@ pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
 
 /// Refuses a change to those who may make none.
 pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
-    let told = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group, or ask \
+    let message = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group, or ask \
                 an administrator";
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
         Some(Client::User(user)) if user.right() == Right::Change => match user.loopback {
@@ -167,7 +167,7 @@ pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
             None => Ok(()),
         },
         Some(Client::Container { may_register, .. }) => guest::may_write(request.uri().path(), *may_register),
-        _ => Err(Refusal::new(StatusCode::FORBIDDEN, told)),
+        _ => Err(Refusal::new(StatusCode::FORBIDDEN, message)),
     }
 }
 
@@ -176,11 +176,11 @@ fn may_change_over_loopback(path: &str) -> Result<(), Refusal> {
     if OVER_LOOPBACK.iter().any(|open| path.starts_with(open)) || super::consul::is_missing(path) {
         return Ok(());
     }
-    let told = format!(
+    let message = format!(
         "over loopback services are registered, and nothing else is changed: a container with the host's network reaches it too. Ask \
          at the socket file, `curl --unix-socket /run/overlay/http.sock http://localhost{path}`, or use overlayctl"
     );
-    Err(Refusal::new(StatusCode::FORBIDDEN, told))
+    Err(Refusal::new(StatusCode::FORBIDDEN, message))
 }
 
 /// The user of the socket at `client` that is connected to `server`, by the list of all sockets (proc(5), `/proc/net/tcp`).

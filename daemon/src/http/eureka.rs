@@ -142,8 +142,8 @@ async fn register(
 ) -> Answer {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if kind.contains("xml") {
-        let told = "registrations are taken as JSON: tell the client to encode them so";
-        return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, told));
+        let message = "registrations are taken as JSON: tell the client to encode them so";
+        return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
     let registration = http.read_body(&by, move |by| eureka::registration(&app, &body, by)).await?;
     http.register_client(&by, registration, UnnamedChecks::Stay).await?;
@@ -159,7 +159,7 @@ async fn renew(
 ) -> Answer {
     let health =
         if pairs.get("status").is_none_or(|status| status == "UP") { Health::Passing } else { Health::Critical };
-    http.tell(&by, &eureka::heartbeat(&id), health, String::new()).await?;
+    http.report_health(&by, &eureka::heartbeat(&id), health, String::new()).await?;
     Ok(StatusCode::OK.into_response())
 }
 

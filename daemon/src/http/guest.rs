@@ -43,7 +43,7 @@ fn forbidden(why: &str) -> Refusal {
 }
 
 /// Whether a container may look at a path.
-pub(super) fn may_look(path: &str) -> Result<(), Refusal> {
+pub(super) fn may_read(path: &str) -> Result<(), Refusal> {
     if is_below(path, &OPEN) && !is_below(path, &CLOSED) {
         return Ok(());
     }
@@ -53,9 +53,9 @@ pub(super) fn may_look(path: &str) -> Result<(), Refusal> {
 /// Whether it may change anything at a path.
 pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
     if !may_register {
-        let told = "containers find services here and register none: the host's administrator allows that with \
+        let message = "containers find services here and register none: the host's administrator allows that with \
                     `containers = \"register\"` in [services]";
-        return Err(forbidden(told));
+        return Err(forbidden(message));
     }
     if is_below(path, &WRITABLE) { Ok(()) } else { Err(forbidden("this is open to users of the host alone")) }
 }
@@ -170,7 +170,7 @@ mod tests {
         for open in
             ["/v1/health/service/web", "/v1/catalog/services", "/v1/agent/self", "/eureka/apps", "/v1/sd/prometheus"]
         {
-            assert!(may_look(open).is_ok(), "{open}");
+            assert!(may_read(open).is_ok(), "{open}");
         }
         for closed in [
             "/",
@@ -181,7 +181,7 @@ mod tests {
             "/v1/overlay/events",
             "/page.js",
         ] {
-            assert!(may_look(closed).is_err(), "{closed}");
+            assert!(may_read(closed).is_err(), "{closed}");
         }
         assert!(may_write("/v1/agent/service/register", true).is_ok());
         assert!(may_write("/v1/agent/service/register", false).is_err());

@@ -67,7 +67,7 @@ const SOCKET: &str = "http.sock";
 const MAX_WAITING: usize = 16_384;
 
 /// How often there is a look whether this host has heard of everything.
-const SETTLE_LOOK: Duration = Duration::from_millis(50);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts that the HTTP server answers from.
 #[derive(Debug)]
@@ -141,7 +141,7 @@ impl HttpState {
     async fn settle(&self) {
         let shared = &self.parts.packet_path.shared;
         while !has_settled(shared) {
-            tokio::time::sleep(SETTLE_LOOK).await;
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
         }
         self.settled.send_replace(true);
     }
@@ -280,13 +280,13 @@ async fn serve(
         let server = server::Server { entrance, limits, figures: Arc::clone(&parts.http_figures) };
         running.spawn(server.run(router, stop.clone()));
     }
-    let telling = async {
+    let notifying = async {
         tokio::join!(http.settle(), http.waiters.run(&parts.service_state.catalogue));
         Ok(())
     };
     tokio::select! {
         // All end together, when they are told to.
         Some(ended) = running.join_next() => ended.map_err(std::io::Error::other)?,
-        outcome = telling => outcome,
+        outcome = notifying => outcome,
     }
 }

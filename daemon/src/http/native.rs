@@ -66,7 +66,7 @@ impl HttpState {
     async fn services(&self, name: Option<String>) -> Result<Vec<overlay_control::api::ServiceInfo>, Refusal> {
         let request = name.map_or(ServiceRequest::List, |name| ServiceRequest::Show { name });
         match self.ask_services(request).await? {
-            ControlResponse::Service(told) => match *told {
+            ControlResponse::Service(response) => match *response {
                 ServiceResponse::Services(services) => Ok(services),
                 _ => Err(unexpected()),
             },
@@ -146,7 +146,7 @@ async fn flows(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {
 async fn explain(State(http): State<Arc<HttpState>>, Path(name): Path<String>, pairs: Pairs) -> Answer {
     let client = value(&pairs, "client")?.ok_or_else(|| Refusal::field("client", "name the address of a client"))?;
     match http.ask_services(ServiceRequest::Explain { name, client }).await? {
-        ControlResponse::Service(told) => match *told {
+        ControlResponse::Service(response) => match *response {
             ServiceResponse::Choice(choices) => Ok(answer(StatusCode::OK, &choices)),
             _ => Err(unexpected().into()),
         },
@@ -247,7 +247,7 @@ async fn events(State(http): State<Arc<HttpState>>) -> Answer {
         let text = match stream.ready.pop_front() {
             Some(text) => text,
             None => match tokio::time::timeout(SIGN_EVERY, stream.events.recv()).await {
-                Ok(Ok(event)) => told(&event),
+                Ok(Ok(event)) => event_bytes(&event),
                 Ok(Err(RecvError::Lagged(count))) => format!("event: lost\ndata: {{\"count\":{count}}}\n\n").into(),
                 Ok(Err(RecvError::Closed)) => return None,
                 Err(_) => Bytes::from_static(b":\n\n"),
@@ -260,6 +260,6 @@ async fn events(State(http): State<Arc<HttpState>>) -> Answer {
 }
 
 /// One event. JSON has no line ends of its own.
-fn told(event: &Event) -> Bytes {
+fn event_bytes(event: &Event) -> Bytes {
     format!("event: {}\ndata: {}\n\n", event.kind, serde_json::to_string(event).unwrap_or_default()).into()
 }

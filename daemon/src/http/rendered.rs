@@ -25,16 +25,16 @@ pub(super) struct Rendered(Mutex<VecDeque<(Key, Bytes)>>);
 impl Rendered {
     /// The answer that is kept, or a new one.
     pub(super) fn get(&self, key: Key, make: impl FnOnce() -> Vec<u8>) -> Bytes {
-        let mut kept = self.0.lock();
-        if let Some((_, bytes)) = kept.iter().rev().find(|(known, _)| *known == key) {
+        let mut cache = self.0.lock();
+        if let Some((_, bytes)) = cache.iter().rev().find(|(known, _)| *known == key) {
             return bytes.clone();
         }
         let bytes = Bytes::from(make());
         // That with an older number is not asked for again.
-        kept.retain(|(known, _)| known.path != key.path || known.filter != key.filter);
-        kept.push_back((key, bytes.clone()));
-        while kept.len() > MAX_ANSWERS || kept.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > MAX_BYTES {
-            kept.pop_front();
+        cache.retain(|(known, _)| known.path != key.path || known.filter != key.filter);
+        cache.push_back((key, bytes.clone()));
+        while cache.len() > MAX_ANSWERS || cache.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > MAX_BYTES {
+            cache.pop_front();
         }
         bytes
     }

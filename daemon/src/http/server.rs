@@ -191,8 +191,8 @@ fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
     match who_is_asked(request.uri(), request.headers(), local) {
         Asked::ThisHost => {}
         Asked::SomebodyElse => {
-            let told = "this is another host: ask by its address or as localhost";
-            return Err(Refusal::new(StatusCode::FORBIDDEN, told));
+            let message = "this is another host: ask by its address or as localhost";
+            return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
         Asked::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
         Asked::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request names one host")),
@@ -233,10 +233,10 @@ async fn with_body(
     client: Option<IpAddr>,
 ) -> Result<(Request, Option<Share>), Refusal> {
     let (parts, mut body) = request.into_parts();
-    let is_kept = !guest::is_read(&parts.method);
+    let needs_body = !guest::is_read(&parts.method);
     let too_large = || {
-        let told = format!("a body has at most {MAX_BODY_BYTES} bytes");
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, told)
+        let message = format!("a body has at most {MAX_BODY_BYTES} bytes");
+        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     };
     if HttpBody::size_hint(&body).lower() > MAX_BODY_BYTES as u64 {
         return Err(too_large());
@@ -251,13 +251,13 @@ async fn with_body(
             if length > MAX_BODY_BYTES {
                 return Err(too_large());
             }
-            if !is_kept {
+            if !needs_body {
                 continue;
             }
             if length > SMALL_BYTES && share.is_none() {
-                let told = "too many large bodies are on their way already; try again later";
+                let message = "too many large bodies are on their way already; try again later";
                 let room = memory.for_body(client, MAX_BODY_BYTES);
-                share = Some(room.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, told))?);
+                share = Some(room.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))?);
             }
             bytes.extend_from_slice(&piece);
         }
@@ -281,8 +281,8 @@ async fn counted(response: Response, memory: &Memory, client: Option<IpAddr>) ->
     match bytes.and_then(|bytes| memory.for_answer(client, bytes)) {
         Some(bytes) => Response::from_parts(parts, Body::from(bytes)),
         None => {
-            let told = "too many large answers wait for their clients to take them; try again later";
-            Refusal::new(StatusCode::TOO_MANY_REQUESTS, told).into_response()
+            let message = "too many large answers wait for their clients to take them; try again later";
+            Refusal::new(StatusCode::TOO_MANY_REQUESTS, message).into_response()
         }
     }
 }

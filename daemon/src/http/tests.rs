@@ -207,9 +207,9 @@ fn request_ends_with_its_client() {
                 tokio::task::yield_now().await;
             }
         };
-        let patience = Duration::from_secs(10);
-        tokio::time::timeout(patience, until(1)).await.expect("it waits");
+        let timeout = Duration::from_secs(10);
+        tokio::time::timeout(timeout, until(1)).await.expect("it waits");
         drop(stream);
-        tokio::time::timeout(patience, until(0)).await.expect("its place is free again");
+        tokio::time::timeout(timeout, until(0)).await.expect("its place is free again");
     });
 }

@@ -20,7 +20,7 @@ pub(super) struct Waiters {
 struct Waiter<'a> {
     waiters: &'a Waiters,
     part: &'a Part,
-    told: watch::Receiver<u64>,
+    changes: watch::Receiver<u64>,
 }
 
 impl Drop for Waiter<'_> {
@@ -37,15 +37,15 @@ impl Waiters {
     /// Waits until a part has another number than `known`, or for so long.
     pub(super) async fn wait(&self, view: &View, part: &Part, known: u64, wait: Duration) {
         let deadline = Instant::now() + wait;
-        let told = {
+        let changes = {
             let mut parts = self.parts.lock();
             // No part has the number 0, so the next change is always told.
             parts.entry(part.clone()).or_insert_with(|| watch::Sender::new(0)).subscribe()
         };
-        let mut waiter = Waiter { waiters: self, part, told };
+        let mut waiter = Waiter { waiters: self, part, changes };
         // Looked at only after it listens, so that no change falls between.
         while view.load().index(part) == known {
-            match timeout_at(deadline, waiter.told.changed()).await {
+            match timeout_at(deadline, waiter.changes.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => return,
             }
@@ -56,14 +56,14 @@ impl Waiters {
     pub(super) async fn run(&self, view: &View) {
         let mut changed = view.subscribe();
         while changed.changed().await.is_ok() {
-            self.tell(&view.load());
+            self.notify(&view.load());
         }
     }
 
-    fn tell(&self, watched: &Watched) {
+    fn notify(&self, watched: &Watched) {
         for (part, sender) in self.parts.lock().iter() {
             let now = watched.index(part);
-            sender.send_if_modified(|told| std::mem::replace(told, now) != now);
+            sender.send_if_modified(|index| std::mem::replace(index, now) != now);
         }
     }
 }
@@ -103,7 +103,7 @@ mod tests {
         let part = |name: &str| Part::Service(name.to_owned());
         let (web, db) = (part("web"), part("db"));
         let known = |part: &Part| view.load().index(part);
-        let patience = Duration::from_secs(1);
+        let timeout = Duration::from_secs(1);
         let change = async {
             // The others are asked first, so they wait by now.
             tokio::task::yield_now().await;
@@ -111,8 +111,8 @@ mod tests {
         };
         let is_woken = async |part: &Part| {
             let start = Instant::now();
-            waiters.wait(&view, part, known(part), patience).await;
-            start.elapsed() < patience
+            waiters.wait(&view, part, known(part), timeout).await;
+            start.elapsed() < timeout
         };
         let work = async { tokio::join!(is_woken(&web), is_woken(&web), is_woken(&db), change) };
         let (one, two, other, ()) = tokio::select! {
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!((one, two, other), (true, true, false));
         assert!(waiters.parts.lock().is_empty(), "nothing is left of those who waited");
         let start = Instant::now();
-        waiters.wait(&view, &web, 5, patience).await;
-        assert!(start.elapsed() < patience, "who knows an old number does not wait");
+        waiters.wait(&view, &web, 5, timeout).await;
+        assert!(start.elapsed() < timeout, "who knows an old number does not wait");
     }
 }

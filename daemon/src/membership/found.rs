@@ -69,9 +69,9 @@ pub(crate) fn found(
         issuer.admit(&identity.public(), name, &own, unix_now()).map_err(|error| invalid(error.to_string()))?;
     let certificate = issuer.commit(pending).map_err(|error| invalid(error.to_string()))?;
     let authorities = issuer.trusted().iter().map(|key| PublicKey(*key.as_bytes())).collect();
-    let mut kept = SavedMembership::new(&settings, authorities, &certificate);
-    kept.trusted_underlay.clone_from(&request.trusted_underlay);
-    Ok((kept, issuer))
+    let mut saved = SavedMembership::new(&settings, authorities, &certificate);
+    saved.trusted_underlay.clone_from(&request.trusted_underlay);
+    Ok((saved, issuer))
 }
 
 /// Refuses a pool that has no subnet for a second host in one of its families.

@@ -165,12 +165,12 @@ impl IssuerTask {
         self.publish();
         let mut news = self.member_state.issuer_news.subscribe();
         news.mark_changed();
-        let mut look = tokio::time::interval(FOLLOW_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut follow_timer = tokio::time::interval(FOLLOW_EVERY);
+        follow_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let work = tokio::select! {
                 _ = stop.changed() => return,
-                _ = look.tick(), if self.issuer.is_some() => None,
+                _ = follow_timer.tick(), if self.issuer.is_some() => None,
                 Some(work) = self.work.recv() => Some(work),
             };
             if self.issuer.is_some() || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _))) {
@@ -221,7 +221,7 @@ impl IssuerTask {
         self.member_state.issuer.store(view.map(Arc::new));
     }
 
-    async fn tell(&self, change: MembershipChange) {
+    async fn send_to_director(&self, change: MembershipChange) {
         // The director ends only with the daemon.
         let _ = self.director.changes.send(Change::Membership(change)).await;
     }
@@ -341,7 +341,7 @@ impl IssuerTask {
                     let host = IdentityPublic::from_bytes(&certificate.certificate.identity).map(|key| key.host_id());
                     if host.is_ok_and(|host| self.member_state.certificate_of(host, &self.gossip_view).is_some()) {
                         // A member that joins again must not go on with what its old certificate allowed.
-                        self.tell(MembershipChange::Reissued(certificate.clone())).await;
+                        self.send_to_director(MembershipChange::Reissued(certificate.clone())).await;
                     }
                     let certificate = &certificate.certificate;
                     let grants: Vec<String> = certificate.grants.iter().map(ToString::to_string).collect();
@@ -365,7 +365,8 @@ impl IssuerTask {
         let pending = self.signer()?.renew(held, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
         self.events.info("certificate-renewed", Some(&held.certificate.name), "the member asked for it");
-        self.tell(MembershipChange::AnswerCertificate { host, nonce, certificate: Box::new(certificate) }).await;
+        self.send_to_director(MembershipChange::AnswerCertificate { host, nonce, certificate: Box::new(certificate) })
+            .await;
         Ok(())
     }
 
@@ -373,7 +374,7 @@ impl IssuerTask {
         let own = self.member_state.certificate().ok_or_else(not_issuer)?;
         let pending = self.signer()?.renew(&own, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
-        self.tell(MembershipChange::OwnCertificate(Box::new(certificate))).await;
+        self.send_to_director(MembershipChange::OwnCertificate(Box::new(certificate))).await;
         Ok(())
     }
 
@@ -390,7 +391,7 @@ impl IssuerTask {
         self.clock_is_believed()?;
         let pending = self.signer()?.regrant(&held, prefix, action, unix_now()).map_err(|error| refused(&error))?;
         let certificate = self.commit(pending).await?;
-        self.tell(MembershipChange::Reissued(Box::new(certificate))).await;
+        self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;
         self.listen().await;
         let kind = match action {
             GrantAction::Give => "route-granted",
@@ -407,7 +408,7 @@ impl IssuerTask {
 
     /// Publishes a revocation, and says that it counts only once gossip agrees.
     async fn cut_off(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
-        self.tell(MembershipChange::PublishAuthority(records)).await;
+        self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         self.follow().await;
         if !self.member_state.revoked.load().contains(&host) {
             return Err(ApiError::new(

@@ -18,7 +18,7 @@ use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
 
 /// How long an issuer may take to answer: several repetitions over a bad path.
-const PATIENCE: Duration = Duration::from_secs(15);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The largest datagram of the exchange.
 const MAX_DATAGRAM: usize = 2048;
 
@@ -51,11 +51,11 @@ pub(crate) async fn join(
     let endpoints = token.endpoints.clone();
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);
-    let joiner = Joiner::new(token, identity, name, seed, Instant::now(), PATIENCE).map_err(|error| {
+    let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(|error| {
         ApiError::new(Code::Invalid, "the join cannot begin", error.to_string(), "correct what is named and try again")
     })?;
     match exchange(joiner, config).await? {
-        JoinEvent::Admitted(admission) => Ok(kept(&admission)),
+        JoinEvent::Admitted(admission) => Ok(saved_membership(&admission)),
         JoinEvent::Refused(refusal) => Err(refused(refusal)),
         JoinEvent::NoAnswer if are_private_elsewhere(&endpoints, config.plumbing.mark_socket) => {
             Err(or_out_of_reach(no_answer(&endpoints)))
@@ -120,12 +120,13 @@ fn take(joiner: &mut Joiner, received: std::io::Result<(usize, SocketAddr)>, buf
     }
 }
 
-fn kept(admission: &Admission) -> SavedMembership {
+fn saved_membership(admission: &Admission) -> SavedMembership {
     let authorities = std::iter::once(admission.ca).chain(admission.other_ca).map(PublicKey).collect();
-    let mut kept = SavedMembership::new(&admission.settings, authorities, &admission.certificate);
-    kept.peers
+    let mut saved = SavedMembership::new(&admission.settings, authorities, &admission.certificate);
+    saved
+        .peers
         .push(SavedPeer { certificate: Bytes(admission.issuer.to_bytes()), endpoints: admission.endpoints.clone() });
-    kept
+    saved
 }
 
 fn refused(refusal: JoinRefusal) -> ApiError {
@@ -163,7 +164,7 @@ fn no_answer(endpoints: &[SocketAddr]) -> ApiError {
     let listed = endpoints.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     ApiError::new(
         Code::JoinTimeout,
-        format!("nobody answered within {} s", PATIENCE.as_secs()),
+        format!("nobody answered within {} s", JOIN_TIMEOUT.as_secs()),
         format!(
             "UDP to {listed} or back is filtered, overlayd does not run there, it does not know this token, or who answers \
              does not hold the authority's key that the token names"

@@ -16,23 +16,23 @@ use crate::storage::{BootEpoch, save_boot_epoch};
 /// How long to wait before a write that failed is tried again.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Writes what comes through `kept` until `stop` is told; the newest counts.
+/// Writes what comes through `updates` until `stop` is told; the newest counts.
 pub(crate) async fn keep(
     events: EventLog,
     problem_board: Arc<ProblemBoard>,
     store: Store,
-    mut kept: watch::Receiver<Option<SavedMembership>>,
+    mut updates: watch::Receiver<Option<SavedMembership>>,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut is_unwritten = false;
     loop {
         tokio::select! {
             biased;
-            changed = kept.changed() => if changed.is_err() { return },
+            changed = updates.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(RETRY), if is_unwritten => {}
             _ = stop.wait_for(|stop| *stop) => return,
         }
-        let newest = kept.borrow_and_update().clone();
+        let newest = updates.borrow_and_update().clone();
         let Some(newest) = newest else { continue };
         let writer = store.clone();
         let written = tokio::task::spawn_blocking(move || writer.save(newest)).await;
@@ -48,7 +48,7 @@ pub(crate) async fn keep(
 }
 
 /// Writes the boot epoch until it is on disk or `stop` is told, and shows the problem as long as it is not.
-pub(crate) async fn keep_epoch(
+pub(crate) async fn save_epoch(
     events: EventLog,
     problem_board: Arc<ProblemBoard>,
     settings: Arc<Settings>,

@@ -14,7 +14,7 @@ mod store;
 pub(crate) use found::found;
 pub(crate) use issuer::{IssuerRequest, IssuerTask, IssuerView, Unrenewed, Work};
 pub(crate) use join::join;
-pub(crate) use keeper::{keep, keep_epoch};
+pub(crate) use keeper::{keep, save_epoch};
 pub(crate) use leave::leave;
 pub(crate) use name::{host_name, identity_or_new};
 pub(crate) use saved::{Bytes, SavedMembership};

@@ -41,12 +41,12 @@ impl Store {
     pub(crate) fn open(directory: &Arc<StateDir>) -> Result<Self, StateError> {
         let (membership, loaded) = Slots::open(directory, MEMBERSHIP, MEMBERSHIP_VERSION)?;
         let mut damage: Vec<String> = loaded.iter().filter_map(|loaded| loaded.damage.clone()).collect();
-        let kept = loaded.map(|loaded| decode(directory, &loaded)).transpose()?;
+        let saved = loaded.map(|loaded| decode(directory, &loaded)).transpose()?;
         let (issuer, loaded) = Slots::open(directory, ISSUER, ISSUER_VERSION)?;
         damage.extend(loaded.and_then(|loaded| loaded.damage));
         Ok(Self(Arc::new(Inner {
             directory: Arc::clone(directory),
-            membership: Mutex::new((membership, kept)),
+            membership: Mutex::new((membership, saved)),
             issuer: Mutex::new(issuer),
             damage,
             is_closed: AtomicBool::new(false),
@@ -68,14 +68,14 @@ impl Store {
     }
 
     /// What is kept of the membership.
-    pub(crate) fn kept(&self) -> Option<SavedMembership> {
+    pub(crate) fn saved_membership(&self) -> Option<SavedMembership> {
         self.0.membership.lock().1.clone()
     }
 
     /// Whether a revision of the cluster's policy would outlive a restart.
     pub(crate) fn has_policy(&self, revision: u64, hash: &[u8; 32]) -> bool {
         let membership = self.0.membership.lock();
-        let newest = membership.1.as_ref().and_then(|kept| kept.cluster_policy.newest.as_ref());
+        let newest = membership.1.as_ref().and_then(|saved| saved.cluster_policy.newest.as_ref());
         newest.is_some_and(|newest| (newest.revision, &newest.hash) == (revision, hash))
     }
 
@@ -85,8 +85,8 @@ impl Store {
     }
 
     /// The configuration layer that this would be.
-    pub(crate) fn layer_of(&self, kept: &SavedMembership) -> Option<MembershipLayer> {
-        kept.layer(self.0.directory.path().join(MEMBERSHIP).display().to_string())
+    pub(crate) fn layer_of(&self, saved: &SavedMembership) -> Option<MembershipLayer> {
+        saved.layer(self.0.directory.path().join(MEMBERSHIP).display().to_string())
     }
 
     /// What was found damaged and put right at the start.
@@ -128,14 +128,14 @@ impl Store {
     ///
     /// # Errors
     /// When it cannot be written; what was kept before stays.
-    pub(crate) fn save(&self, kept: SavedMembership) -> Result<(), StateError> {
+    pub(crate) fn save(&self, saved: SavedMembership) -> Result<(), StateError> {
         let mut membership = self.0.membership.lock();
-        if self.is_closed() || membership.1.as_ref() == Some(&kept) {
+        if self.is_closed() || membership.1.as_ref() == Some(&saved) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&kept).expect("plain values serialise");
+        let bytes = serde_json::to_vec(&saved).expect("plain values serialise");
         membership.0.store(&bytes)?;
-        membership.1 = Some(kept);
+        membership.1 = Some(saved);
         Ok(())
     }
 
@@ -167,9 +167,9 @@ impl Store {
 
 fn decode(directory: &StateDir, loaded: &Loaded) -> Result<SavedMembership, StateError> {
     let damaged = |why: String| StateError::Damaged { path: directory.path().join(MEMBERSHIP), why };
-    let kept: SavedMembership = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
-    if kept.certificate().is_none() {
+    let saved: SavedMembership = serde_json::from_slice(&loaded.payload).map_err(|error| damaged(error.to_string()))?;
+    if saved.certificate().is_none() {
         return Err(damaged("its certificate is none".to_owned()));
     }
-    Ok(kept)
+    Ok(saved)
 }

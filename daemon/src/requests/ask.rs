@@ -143,10 +143,10 @@ impl Prober {
         let view = self.gossip_view.view.load_full();
         let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(CLOCKS);
         let mut waiting: Vec<(HostId, &str)> = reachable.map(|member| (member.host, member.name.as_str())).collect();
-        let mut told = Vec::new();
+        let mut offsets = Vec::new();
         let Some(mut answers) = self.question(waiting.iter().map(|(host, _)| *host).collect(), Question::Clock).await
         else {
-            return told;
+            return offsets;
         };
         let deadline = tokio::time::Instant::now() + LAST_ANSWER;
         while !waiting.is_empty() {
@@ -158,11 +158,11 @@ impl Prober {
             };
             if let Some(at) = waiting.iter().position(|(asked, _)| *asked == host) {
                 let (_, name) = waiting.swap_remove(at);
-                told.extend(ahead.map(|ahead| (name.to_owned(), seconds(ahead))));
+                offsets.extend(ahead.map(|ahead| (name.to_owned(), seconds(ahead))));
             }
         }
-        told.sort();
-        told
+        offsets.sort();
+        offsets
     }
 
     /// Measures the paths to reachable members. In a large cluster each run starts at another member.
@@ -190,8 +190,8 @@ impl Prober {
     }
 
     async fn question(&self, members: Vec<HostId>, question: Question) -> Option<mpsc::Receiver<MemberAnswer>> {
-        let (told, answers) = mpsc::channel(64);
-        self.director.changes.send(Change::Ask(members, question, told)).await.ok().map(|()| answers)
+        let (listener, answers) = mpsc::channel(64);
+        self.director.changes.send(Change::Ask(members, question, listener)).await.ok().map(|()| answers)
     }
 
     async fn member(&self, host: HostId) -> Option<MemberView> {
@@ -232,8 +232,8 @@ impl Prober {
             let mut answers = self.question(vec![member], Question::Reach).await?;
             let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
             let answer = tokio::time::timeout(wait, async {
-                while let Some(told) = answers.recv().await {
-                    if let MemberAnswer::Reached { host, round_trip } = told
+                while let Some(answer) = answers.recv().await {
+                    if let MemberAnswer::Reached { host, round_trip } = answer
                         && host == member
                     {
                         return Some(round_trip.unwrap_or_else(|| begun.elapsed()));
@@ -255,8 +255,8 @@ impl Prober {
             let mut answers = self.question(vec![member], Question::Clock).await?;
             let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
             let answer = tokio::time::timeout(wait, async {
-                while let Some(told) = answers.recv().await {
-                    match told {
+                while let Some(answer) = answers.recv().await {
+                    match answer {
                         MemberAnswer::Clock { host, ahead_ms } if host == member => return Some(ahead_ms),
                         // It may be about to come up: asked again below.
                         MemberAnswer::NoClock { host } if host == member => std::future::pending().await,
@@ -291,22 +291,22 @@ impl Prober {
     /// Finds the largest packet that comes back, by echoes of many sizes at once, closer in each round.
     async fn find_size(&self, member: Option<HostId>, target: Target) -> Option<Sizes> {
         let peer = self.peer_table.find_peer(&PeerKind::Member(member?))?;
-        let (told, outside, overhead) = told_size(&self.packet_path, peer.index)?;
+        let (advertised, outside, overhead) = advertised_size(&self.packet_path, peer.index)?;
         let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(LONGEST_TRIP);
-        let mut sizes = Sizes { told, largest: told.min(SMALLEST), overhead, route: None };
-        if self.largest_of(target, &[told], wait).await.is_some() {
-            return Some(Sizes { largest: told, ..sizes });
+        let mut sizes = Sizes { advertised, largest: advertised.min(SMALLEST), overhead, route: None };
+        if self.largest_of(target, &[advertised], wait).await.is_some() {
+            return Some(Sizes { largest: advertised, ..sizes });
         }
         sizes.route = doctor::route_words(outside, self.settings.config.load().plumbing.mark_socket);
-        let mut refused = told;
+        let mut refused = advertised;
         for _ in 0..2 * SIZE_ROUNDS {
             let gap = refused - sizes.largest;
             if gap <= 1 {
                 // On a busy host all echoes of one size may have been late, and then there are larger ones that come back.
-                if refused == told || self.largest_of(target, &[refused], wait).await.is_none() {
+                if refused == advertised || self.largest_of(target, &[refused], wait).await.is_none() {
                     break;
                 }
-                (sizes.largest, refused) = (refused, told);
+                (sizes.largest, refused) = (refused, advertised);
                 continue;
             }
             let between = |part: u16| sizes.largest + (u32::from(gap) * u32::from(part) / u32::from(SIZES)) as u16;
@@ -317,7 +317,7 @@ impl Prober {
             sizes.largest = sizes.largest.max(largest);
         }
         // Chance may have taken the first echoes of the full size; what is told to users must not hang on that.
-        let again = self.largest_of(target, &[told], wait).await;
+        let again = self.largest_of(target, &[advertised], wait).await;
         Some(Sizes { largest: again.unwrap_or(sizes.largest), ..sizes })
     }
 
@@ -414,12 +414,12 @@ fn targets(host_facts: &HostFacts, view: &MemberView, encapsulation: Encapsulati
 }
 
 /// The inner MTU of a peer, its underlay address, and what its encapsulation adds.
-fn told_size(packet_path: &PacketPath, index: PeerIndex) -> Option<(u16, IpAddr, u16)> {
+fn advertised_size(packet_path: &PacketPath, index: PeerIndex) -> Option<(u16, IpAddr, u16)> {
     let snapshot = packet_path.shared.snapshot.load();
-    let told = u16::try_from(worker::inner_mtu(&snapshot, index)).ok()?;
+    let advertised = u16::try_from(worker::inner_mtu(&snapshot, index)).ok()?;
     let path = snapshot.peer(index)?;
     let to = path.plain.or(path.peer.state.lock().path)?.to.ip();
-    Some((told, to, sizes::overhead(path.encapsulation, to, &path.gre)))
+    Some((advertised, to, sizes::overhead(path.encapsulation, to, &path.gre)))
 }
 
 fn no_clock(status: &PeerStatus, udp: Option<Udp>) -> String {

@@ -70,7 +70,7 @@ impl EndpointRequests {
     pub(super) async fn endpoint_prepare(&self, request: EndpointRequest) -> Result<Response, ApiError> {
         let before = self.plumbing.own_networks();
         let prepared = self.plumbing.prepare(request).await;
-        self.tell_of_blocks(&before).await?;
+        self.announce_blocks(&before).await?;
         let lease = prepared.map_err(|error| refused(&self.with_owner(error)))?;
         // Before the caller can let the container send anything.
         if let Err(error) = self.labels_in_force().await {
@@ -83,7 +83,7 @@ impl EndpointRequests {
     }
 
     /// Where a network has a block more than before: nobody is to take its first packets for another network's.
-    pub(super) async fn tell_of_blocks(&self, before: &Arc<BTreeMap<String, NetworkEntry>>) -> Result<(), ApiError> {
+    pub(super) async fn announce_blocks(&self, before: &Arc<BTreeMap<String, NetworkEntry>>) -> Result<(), ApiError> {
         if !Arc::ptr_eq(before, &self.plumbing.own_networks()) {
             self.network_requests.announce_networks().await?;
             self.network_requests.members_aware().await;

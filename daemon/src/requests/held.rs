@@ -13,7 +13,7 @@ impl EndpointRequests {
     pub(super) async fn address_hold(&self, wanted: AddressHold) -> Result<Response, ApiError> {
         let before = self.plumbing.own_networks();
         let held = self.plumbing.change(async move |plumber| plumber.reserve_for_plugin(&wanted)).await;
-        self.tell_of_blocks(&before).await?;
+        self.announce_blocks(&before).await?;
         Ok(Response::Held(held.map_err(|error| refused(&self.with_owner(error)))?))
     }
 

@@ -42,7 +42,7 @@ impl LimitRequests {
             }
             LimitRequest::Set { selector, from, to } => self.limit_set(&selector, from, to).await,
             LimitRequest::Remove { selector } => {
-                let removed = self.limits.remove(&selector).map_err(unkept)?;
+                let removed = self.limits.remove(&selector).map_err(not_saved)?;
                 if !removed {
                     return Err(not_found("limit", &selector, "overlayctl limit list"));
                 }
@@ -64,7 +64,7 @@ impl LimitRequests {
             return Err(invalid("no rate is given", "there is nothing to set", "give --rate or --pps"));
         }
         let target = self.limit_target(selector).await?;
-        match self.limits.set(selector, target, from, to).map_err(unkept)? {
+        match self.limits.set(selector, target, from, to).map_err(not_saved)? {
             None => Err(ApiError::new(
                 Code::Busy,
                 format!("{MAX_LIMITS} limits are set"),
@@ -132,7 +132,7 @@ fn invalid(what: &str, why: &str, next: &str) -> ApiError {
     ApiError::new(Code::Invalid, what, why, next)
 }
 
-fn unkept(error: StateError) -> ApiError {
+fn not_saved(error: StateError) -> ApiError {
     ApiError::new(
         Code::Io,
         "the limit was not changed",

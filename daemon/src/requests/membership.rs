@@ -135,7 +135,7 @@ impl MembershipRequests {
         }
         let outcome = crate::membership::leave(&self.member_state.store, &config, keep_identity);
         // Also where only the identity stayed.
-        if self.member_state.store.kept().is_none() {
+        if self.member_state.store.saved_membership().is_none() {
             self.member_state.leave.send_replace(true);
         }
         outcome?;

@@ -24,7 +24,7 @@ use crate::settings::Settings;
 /// How long an endpoint waits until the members that answer know of a new block.
 const AWARE_WITHIN: Duration = Duration::from_millis(1500);
 /// The pause between two looks whether they do.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Answers requests about networks.
 #[derive(Debug)]
@@ -188,7 +188,7 @@ impl NetworkRequests {
     pub(super) async fn members_aware(&self) {
         let deadline = Instant::now() + AWARE_WITHIN;
         while !self.gossip_view.view.load().unaware.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -141,9 +141,9 @@ mod tests {
         let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
         let candidates = vec![address("10.0.0.5:51821")];
         let member = MemberView { candidates, ..member(MemberState::Down, Instant::now()) };
-        let told =
+        let explained =
             |member: &MemberView, is_elsewhere: bool| explain(member, OwnSide::BehindNat, 51821, |_| is_elsewhere);
-        let (elsewhere, near) = (told(&member, true), told(&member, false));
+        let (elsewhere, near) = (explained(&member, true), explained(&member, false));
         assert!(
             elsewhere.cause == Cause::Elsewhere && elsewhere.next.contains("node.endpoints there"),
             "{elsewhere:?}"
@@ -151,7 +151,7 @@ mod tests {
         assert!(elsewhere.why.starts_with(&near.why), "{elsewhere:?}");
         assert!(near.cause == Cause::Silence && near.next.contains("overlayctl doctor --peer h2"), "{near:?}");
         let heard = MemberView { last_heard: Some(Instant::now()), ..member };
-        assert_eq!(told(&heard, true), near, "a private network may be routed");
+        assert_eq!(explained(&heard, true), near, "a private network may be routed");
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl From<RegistryError> for ApiError {
             RegistryError::Full => (Code::Busy, "take instances away that are not used"),
             RegistryError::NotOwn(_) => (Code::Permission, "use ids that no other instance on this host has"),
             RegistryError::ShareUsed => (Code::Permission, "take one away first"),
-            RegistryError::NotTold(_) => (Code::Invalid, "register the check with a TTL to tell it how it is"),
+            RegistryError::NotTtl(_) => (Code::Invalid, "register the check with a TTL to tell it how it is"),
         };
         Self::new(code, "nothing was changed", error.to_string(), next)
     }
@@ -119,7 +119,7 @@ impl ServiceRequests {
                 self.in_registry(move |registry| registry.set_maintenance(Actor::Host, id.as_deref(), reason)).await?;
             }
             ServiceRequest::TellCheck { id, health, note } => {
-                self.service_state.registry.tell_check(Actor::Host, &id, health, note)?;
+                self.service_state.registry.report_check(Actor::Host, &id, health, note)?;
             }
         }
         self.director.call(Change::Services).await?;

@@ -436,8 +436,8 @@ impl Tracer {
     async fn ask_part(&self, host: HostId, packet: &gossip::TracedPacket) -> (Vec<TraceStep>, Option<String>) {
         let name = self.gossip_view.name_of(host, &self.peer_table);
         for _ in 0..TRIES {
-            let (told, answer) = tokio::sync::oneshot::channel();
-            if self.director.changes.send(Change::AskTrace(host, Box::new(*packet), told)).await.is_err() {
+            let (reply_to, answer) = tokio::sync::oneshot::channel();
+            if self.director.changes.send(Change::AskTrace(host, Box::new(*packet), reply_to)).await.is_err() {
                 break;
             }
             match tokio::time::timeout(ANSWER, answer).await {

@@ -14,12 +14,12 @@ pub(super) struct Locks(#[expect(dead_code, reason = "held, never read")] Vec<Fi
 
 /// How long the locks of a daemon that was killed may outlive it. A program that it was about to start, `nft` say, has all of
 /// its descriptors until it runs, which takes a moment on a busy host.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a lock is tried.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) async fn lock(paths: [PathBuf; 2]) -> Result<Locks, ApiError> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut held = Vec::new();
     for path in paths {
         let opened = File::options().create(true).truncate(false).write(true).open(&path);
@@ -108,7 +108,7 @@ mod tests {
         let began = Instant::now();
         let error = lock(paths).await.expect_err("held");
         assert_eq!(error.code, Code::AlreadyRunning.name());
-        assert!(began.elapsed() >= PATIENCE);
+        assert!(began.elapsed() >= LOCK_TIMEOUT);
     }
 
     #[test]

@@ -46,7 +46,7 @@ use crate::director::{
     own_host, publish, static_members,
 };
 use crate::director_handle::Change;
-use crate::discovery::services::{KeptFlows, Registry};
+use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::errors::{device_error, internal, plumbing_error};
 use crate::health::events::EventLog;
 use crate::host_facts::{host_addresses, plumbing_config};
@@ -140,26 +140,27 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let boot_epoch = storage::next_boot_epoch(&config.paths.state_dir, unix_ms())?;
     let workers = worker_count(&config);
     let mut sockets = open_sockets(&config, workers)?;
-    let kept = process.store.kept();
-    let seen = kept.iter().flat_map(|kept| &kept.peers).filter_map(|peer| peer.endpoints.first().copied());
+    let membership = process.store.saved_membership();
+    let seen =
+        membership.iter().flat_map(|membership| &membership.peers).filter_map(|peer| peer.endpoints.first().copied());
     let mtu = tun_mtu(&config, seen);
     let (device, queues, found) = open_device(&config, mtu, workers, &mut sockets)?;
 
-    let saved_policy = kept.as_ref().map(|kept| kept.cluster_policy.clone()).unwrap_or_default();
+    let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = PolicyState::restored(saved_policy, Instant::now());
-    let first_policy = remembered_host_policy(process, &config, kept.as_ref(), &policy)?;
+    let first_policy = remembered_host_policy(process, &config, membership.as_ref(), &policy)?;
     let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, first_policy, &queues[0], found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, &queues[0], found).await?;
 
     let (change, changes) = mpsc::channel(64);
     let (leave, left) = watch::channel(false);
     let (work, works) = mpsc::channel(WORK_QUEUE);
-    let (keeper, kept) = watch::channel(kept);
+    let (keeper, membership) = watch::channel(membership);
     // Time begins here: the plumbing may have taken long, and others could not be heard meanwhile.
     let start = Instant::now();
-    let kept_flows = KeptFlows::new(process.store.directory());
+    let service_flows = ServiceFlowFile::new(process.store.directory());
     let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
-        shared_state(&config, &queues[0], &kept_flows, start);
+        shared_state(&config, &queues[0], &service_flows, start);
     let (packet_path, worker_inboxes) = packet_path(&config, shared, queues.len())?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
     let events = EventLog::default();
@@ -196,7 +197,8 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let inputs = ThreadInputs { queues, worker_inboxes, keys, handshake_messages, flows };
     let threads = Threads::start(&parts, &device, &sockets, inputs)?;
     let tasks =
-        Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, kept, kept_flows }).await;
+        Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, membership, service_flows })
+            .await;
     parts.events.info("started", None, format!("overlayd {} is up", env!("CARGO_PKG_VERSION")));
     notify(&[sd_notify::NotifyState::Ready]);
 
@@ -345,19 +347,19 @@ fn open_device(
 fn remembered_host_policy(
     process: &Process,
     config: &Config,
-    kept: Option<&SavedMembership>,
+    membership: Option<&SavedMembership>,
     policy: &PolicyState,
 ) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let mut labels = journal.labels();
     drop(journal);
-    if let Some(own) = kept.and_then(SavedMembership::certificate) {
+    if let Some(own) = membership.and_then(SavedMembership::certificate) {
         labels.known.extend(
             host_addresses(&config.node.prefixes).into_iter().map(|address| (address, own.certificate.labels.clone())),
         );
     }
-    let (services, served) = kept_services(process, config, kept);
+    let (services, served) = saved_services(process, config, membership);
     let remembered = Remembered { networks: ledger.networks(), labels, services, served };
     Ok(first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered))
 }
@@ -370,7 +372,12 @@ struct Inboxes {
 }
 
 /// What the threads of the packet path share.
-fn shared_state(config: &Config, queue: &Queue, kept_flows: &KeptFlows, start: Instant) -> (Arc<Shared>, Inboxes) {
+fn shared_state(
+    config: &Config,
+    queue: &Queue,
+    service_flows: &ServiceFlowFile,
+    start: Instant,
+) -> (Arc<Shared>, Inboxes) {
     let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
     let (worker_event, worker_events) = mpsc::channel(64);
@@ -379,7 +386,7 @@ fn shared_state(config: &Config, queue: &Queue, kept_flows: &KeptFlows, start: I
     let shared = Arc::new(Shared {
         snapshot: ArcSwap::from_pointee(Snapshot::default()),
         services: ArcSwap::default(),
-        translator: kept_flows.restore(config.limits.conntrack_entries as usize / 4, translator_seed, start),
+        translator: service_flows.restore(config.limits.conntrack_entries as usize / 4, translator_seed, start),
         counters: PathCounters::default(),
         offload_faults: OffloadFaults::probe(queue.joining()),
         start,
@@ -422,10 +429,10 @@ fn remove_device(queue: &Queue, found: Found) {
 }
 
 /// The instances of the last run, and the ports at which programs of this host serve them: containers may be connected there.
-fn kept_services(
+fn saved_services(
     process: &Process,
     config: &Config,
-    kept: Option<&SavedMembership>,
+    membership: Option<&SavedMembership>,
 ) -> (Catalogue, BTreeSet<SocketAddr>) {
     // The registry is opened for good when the time of its checks begins, and an error is reported then.
     let Ok(registry) = Registry::open(process.store.directory(), EventLog::default(), Instant::now()) else {
@@ -433,7 +440,7 @@ fn kept_services(
     };
     let (name, prefixes) = (&config.node.name, &config.node.prefixes);
     registry.follow_host(&host_addresses(prefixes), prefixes);
-    let certificate = kept.and_then(SavedMembership::certificate);
+    let certificate = membership.and_then(SavedMembership::certificate);
     let granted = certificate.as_ref().and_then(|own| own.certificate.labels.get(SERVICES_LABEL));
     let catalogue = registry.first_catalogue(name, granted.map(String::as_str));
     let served = registry.served(&catalogue, name);
@@ -449,7 +456,7 @@ fn restored_flows(parts: &Parts) -> FlowStore {
     );
     match store.restore(&parts.packet_path.conntrack) {
         Ok(None) => {}
-        Ok(Some(told)) => parts.events.info("flows-restored", None, told),
+        Ok(Some(summary)) => parts.events.info("flows-restored", None, summary),
         Err(why) => parts.events.warn("flows-not-restored", None, why),
     }
     store
@@ -539,8 +546,8 @@ fn director(
     };
     let now = Instant::now();
     let mut gossip = Gossip::new(gossip_config, seed, now, inputs.boot_epoch).map_err(refused)?;
-    if let Some(kept) = inputs.keeper.borrow().as_ref() {
-        enter(&mut gossip, kept, is_issuer, now)?;
+    if let Some(membership) = inputs.keeper.borrow().as_ref() {
+        enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);
     }
     gossip.announce(announcements(&config), now).map_err(refused)?;
@@ -588,15 +595,15 @@ fn director(
         labels_published,
         host_policy_taken: true,
         host_policies_given: 0,
-        loop_told: None,
+        loop_reported_at: None,
         journal: crate::director::Journal::default(),
         stale: crate::director::Stale::default(),
         listeners: Listeners::default(),
         traces: crate::director::Traces::default(),
         work: inputs.work,
         keeper: inputs.keeper,
-        is_unkept: false,
-        must_keep: false,
+        has_unsaved_changes: false,
+        must_save: false,
     })
 }
 

@@ -193,7 +193,7 @@ impl Standby {
     }
 
     fn refuse_second(&self) -> Result<(), ApiError> {
-        let Some(kept) = self.store.kept() else {
+        let Some(saved) = self.store.saved_membership() else {
             self.store.reopen();
             return Ok(());
         };
@@ -202,7 +202,7 @@ impl Standby {
         Err(ApiError::new(
             Code::AlreadyMember,
             "this host is a member already",
-            format!("it is a member of {}{why}", kept.cluster),
+            format!("it is a member of {}{why}", saved.cluster),
             "`overlayctl leave` gives the membership up",
         ))
     }
@@ -216,14 +216,14 @@ impl Standby {
         let config = self.read_for_member(&mut text)?;
         let name = host_name(request.name.as_deref())?;
         let identity = identity_or_new(&config.node.identity_file)?;
-        let (kept, issuer) = found(&request, &identity, &name, config.overlay.listen_port)?;
+        let (saved, issuer) = found(&request, &identity, &name, config.overlay.listen_port)?;
         let next = format!(
             "choose another --pool, such as 10.42.0.0/16; or write `cidr = [\"RANGE\"]` with a free range under [services] in {} on \
              every host; nothing was changed",
             self.config_path.display()
         );
-        leaves_services(&config, &kept.pool, &next)?;
-        let config = self.check(&text, &kept)?;
+        leaves_services(&config, &saved.pool, &next)?;
+        let config = self.check(&text, &saved)?;
         if !request.encapsulation.is_encrypted() && config.overlay.trusted_underlay.is_empty() {
             return Err(ApiError::new(
                 Code::Invalid,
@@ -239,7 +239,7 @@ impl Standby {
         }
         // The issuer first: a membership without its authority would be one that nobody can extend.
         self.on_disk(move |store| store.save_issuer(&issuer.state_bytes())).await?;
-        self.become_member(kept, &identity).await
+        self.become_member(saved, &identity).await
     }
 
     async fn join(
@@ -261,15 +261,15 @@ impl Standby {
         let config = self.read_for_member(&mut text)?;
         let name = host_name(name)?;
         let identity = identity_or_new(&config.node.identity_file)?;
-        let mut kept = join(token.reveal(), &identity, &name, &config).await?;
-        kept.trusted_underlay = trusted_underlay;
+        let mut saved = join(token.reveal(), &identity, &name, &config).await?;
+        saved.trusted_underlay = trusted_underlay;
         let next = format!(
             "write the cluster's `cidr` under [services] in {} (`overlayctl config show` on a member prints it), and join again with \
              the same token",
             self.config_path.display()
         );
-        leaves_services(&config, &kept.pool, &next)?;
-        let config = self.check(&text, &kept)?;
+        leaves_services(&config, &saved.pool, &next)?;
+        let config = self.check(&text, &saved)?;
         if overlap == Overlap::Refuse {
             let next = format!(
                 "give that network of this host other addresses, or take it down where nothing needs it, and join again with the \
@@ -279,12 +279,12 @@ impl Standby {
             );
             leaves_host_networks(&config, &next).await?;
         }
-        self.become_member(kept, &identity).await
+        self.become_member(saved, &identity).await
     }
 
     /// Refuses a membership that does not fit the file.
-    fn check(&self, text: &str, kept: &SavedMembership) -> Result<Config, ApiError> {
-        load_text(text, &self.config_path, self.store.layer_of(kept).as_ref())
+    fn check(&self, text: &str, saved: &SavedMembership) -> Result<Config, ApiError> {
+        load_text(text, &self.config_path, self.store.layer_of(saved).as_ref())
     }
 
     async fn on_disk(
@@ -296,9 +296,9 @@ impl Standby {
         written.unwrap_or(Ok(())).map_err(|error| error.to_api())
     }
 
-    async fn become_member(&self, kept: SavedMembership, identity: &IdentityKey) -> Result<Response, ApiError> {
-        let joined = joined(&kept, identity);
-        self.on_disk(move |store| store.save(kept)).await?;
+    async fn become_member(&self, saved: SavedMembership, identity: &IdentityKey) -> Result<Response, ApiError> {
+        let joined = joined(&saved, identity);
+        self.on_disk(move |store| store.save(saved)).await?;
         let _ = self.ready.try_send(());
         Ok(Response::Membership(MembershipResponse::Joined(joined?)))
     }
@@ -341,16 +341,16 @@ async fn leaves_host_networks(config: &Config, next: &str) -> Result<(), ApiErro
 }
 
 /// What a host is told that became a member.
-fn joined(kept: &SavedMembership, identity: &IdentityKey) -> Result<Joined, ApiError> {
-    let certificate = kept.certificate().ok_or_else(|| {
+fn joined(saved: &SavedMembership, identity: &IdentityKey) -> Result<Joined, ApiError> {
+    let certificate = saved.certificate().ok_or_else(|| {
         ApiError::new(Code::Internal, "the certificate cannot be read", "it was made here", "report this")
     })?;
     Ok(Joined {
-        cluster: kept.cluster.clone(),
+        cluster: saved.cluster.clone(),
         name: certificate.certificate.name.clone(),
         id: identity.host_id(),
         identity: PublicKey(*identity.public().as_bytes()),
-        prefixes: kept.own_prefixes(),
+        prefixes: saved.own_prefixes(),
         expires: Timestamp::from_unix_ms(certificate.certificate.not_after.saturating_mul(1000)),
     })
 }
@@ -380,7 +380,9 @@ impl Backend for Standby {
                 let overlap = if force { Overlap::Accept } else { Overlap::Refuse };
                 self.join(&token, name.as_deref(), trusted_underlay, overlap).await
             }
-            Request::Membership(MembershipRequest::Leave { keep_identity }) if self.store.kept().is_some() => {
+            Request::Membership(MembershipRequest::Leave { keep_identity })
+                if self.store.saved_membership().is_some() =>
+            {
                 let config = self.config().await?;
                 leave(&self.store, &config, keep_identity)?;
                 clear_host(&config.paths.state_dir).await;
@@ -529,7 +531,8 @@ mod tests {
         let place = tempfile::tempdir().expect("a directory");
         let (standby, paths) = standby(place.path());
         std::fs::write(&standby.config_path, format!("puddle = 1\n{paths}")).expect("writable");
-        let told = standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::Status).await.expect_err("no member");
-        assert!(told.code == "NOT_MEMBER" && told.why.contains(":1: puddle"), "{told}");
+        let refusal =
+            standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::Status).await.expect_err("no member");
+        assert!(refusal.code == "NOT_MEMBER" && refusal.why.contains(":1: puddle"), "{refusal}");
     }
 }

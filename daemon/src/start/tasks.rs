@@ -11,12 +11,12 @@ use tokio::task;
 
 use super::Process;
 use crate::director::Director;
-use crate::discovery::names::{self, Enclosed, NameParts};
+use crate::discovery::names::{self, InternalClients, NameParts};
 use crate::discovery::services::checks::CheckParts;
-use crate::discovery::services::{self, KeptFlows};
+use crate::discovery::services::{self, ServiceFlowFile};
 use crate::health::metrics;
 use crate::http::HttpParts;
-use crate::membership::{IssuerTask, SavedMembership, keep, keep_epoch};
+use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::problem_board::Reporter;
 use crate::requests::{Api, Parts};
 use crate::uapi::WgDevice;
@@ -27,8 +27,8 @@ pub(super) struct Starting {
     pub(super) director: Director,
     pub(super) issuer: IssuerTask,
     pub(super) boot_epoch: storage::BootEpoch,
-    pub(super) kept: watch::Receiver<Option<SavedMembership>>,
-    pub(super) kept_flows: KeptFlows,
+    pub(super) membership: watch::Receiver<Option<SavedMembership>>,
+    pub(super) service_flows: ServiceFlowFile,
 }
 
 /// The running tasks.
@@ -48,11 +48,11 @@ pub(super) struct Tasks {
 impl Tasks {
     /// Starts them all; a server that cannot start becomes a problem.
     pub(super) async fn start(process: &Process, parts: &Parts, backend: &Arc<Api>, starting: Starting) -> Self {
-        let Starting { director, issuer, boot_epoch, kept, kept_flows } = starting;
+        let Starting { director, issuer, boot_epoch, membership, service_flows } = starting;
         let (stop, stopped) = watch::channel(false);
         let director = tokio::spawn(director.run(stopped.clone()));
         let issuer = tokio::spawn(issuer.run(stopped.clone()));
-        let epoch = keep_epoch(
+        let epoch = save_epoch(
             parts.events.clone(),
             parts.problem_board.clone(),
             parts.settings.clone(),
@@ -60,7 +60,7 @@ impl Tasks {
             stopped.clone(),
         );
         let keeper =
-            keep(parts.events.clone(), parts.problem_board.clone(), process.store.clone(), kept, stopped.clone());
+            keep(parts.events.clone(), parts.problem_board.clone(), process.store.clone(), membership, stopped.clone());
         let keeper = tokio::spawn(async move {
             tokio::join!(keeper, epoch);
         });
@@ -93,7 +93,7 @@ impl Tasks {
             service_state: parts.service_state.clone(),
             settings: parts.settings.clone(),
         });
-        let checks = tokio::spawn(services::checks::run(check_parts, kept_flows, stopped.clone()));
+        let checks = tokio::spawn(services::checks::run(check_parts, service_flows, stopped.clone()));
         Self { stop, director, names, http, checks, issuer, keeper, api, uapi, figures }
     }
 
@@ -137,7 +137,7 @@ fn serve_names(parts: &Parts, stop: watch::Receiver<bool>, asked: &mut Vec<OwnSe
         counters: Arc::clone(&parts.name_state.counters),
         upstreams: Arc::clone(&parts.name_state.upstreams),
         addresses: parts.host_facts.addresses.clone(),
-        enclosed: Enclosed {
+        internal_clients: InternalClients {
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
             plumbing: parts.plumbing.clone(),

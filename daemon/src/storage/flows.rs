@@ -238,7 +238,7 @@ impl FlowStore {
             Ok(Loaded::EarlierBoot) => Ok(Some(format!("{shown} is of an earlier boot and is not used"))),
             Ok(Loaded::Flows { bytes, saved, gap }) => {
                 let restored = table.restore(&bytes, saved, gap, Instant::now());
-                Ok(Some(told(restored, saved, gap)))
+                Ok(Some(summary(restored, saved, gap)))
             }
             Err(error) => {
                 Err(format!("{shown} is not used and no flow is restored: {error}{}", self.set_aside(&error)))
@@ -265,7 +265,7 @@ impl FlowStore {
     }
 }
 
-fn told(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
+fn summary(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
     let how = match saved {
         SavedWhile::Stopped => "since the last stop",
         SavedWhile::Running => "after they were last saved",

@@ -62,7 +62,7 @@ impl Slots {
         name: &'static str,
         version: u16,
     ) -> Result<(Self, Option<Loaded>), StateError> {
-        let (mut slots, loaded, is_behind) = Self::look(directory, name, version)?;
+        let (mut slots, loaded, is_behind) = Self::inspect(directory, name, version)?;
         if let Some(loaded) = &loaded
             && is_behind
         {
@@ -79,11 +79,11 @@ impl Slots {
     /// # Errors
     /// As [`Self::open`].
     pub fn peek(directory: &Arc<StateDir>, name: &'static str, version: u16) -> Result<Option<Loaded>, StateError> {
-        Self::look(directory, name, version).map(|(_, loaded, _)| loaded)
+        Self::inspect(directory, name, version).map(|(_, loaded, _)| loaded)
     }
 
     /// The newest whole copy, and whether the other one is damaged, older or absent.
-    fn look(
+    fn inspect(
         directory: &Arc<StateDir>,
         name: &'static str,
         version: u16,

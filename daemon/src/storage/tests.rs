@@ -199,16 +199,16 @@ fn link_to_the_directory_is_followed_unless_it_is_another_users() {
 fn link_or_pipe_or_open_file_in_place_of_a_slot_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     stored(directory.path(), &[b"mine"]);
-    let kept = directory.path().join("kept");
+    let moved = directory.path().join("kept");
     let path = slot(directory.path(), "a");
-    fs::rename(&path, &kept).expect("moved");
-    symlink(&kept, &path).expect("a link");
+    fs::rename(&path, &moved).expect("moved");
+    symlink(&moved, &path).expect("a link");
     assert!(matches!(open(directory.path()), Err(StateError::Io { .. })));
     fs::remove_file(&path).expect("removed");
     assert!(Command::new("mkfifo").arg(&path).status().expect("mkfifo runs").success());
     assert!(matches!(open(directory.path()), Err(StateError::NotRegular(_))));
     fs::remove_file(&path).expect("removed");
-    fs::rename(&kept, &path).expect("moved back");
+    fs::rename(&moved, &path).expect("moved back");
     fs::set_permissions(&path, Permissions::from_mode(0o666)).expect("chmod");
     assert!(matches!(open(directory.path()), Err(StateError::Writable { .. })));
     fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("chmod");

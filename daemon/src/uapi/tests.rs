@@ -313,14 +313,14 @@ fn directory_open_to_those_who_may_only_look_is_told() {
 
     let directory = tempfile::tempdir().unwrap();
     let group = std::fs::metadata(directory.path()).unwrap().gid();
-    let told = |mode: u32, readers: Option<u32>| {
+    let warning = |mode: u32, readers: Option<u32>| {
         std::fs::set_permissions(directory.path(), std::fs::Permissions::from_mode(mode)).unwrap();
         super::server::exposure(directory.path(), readers).map(|problem| problem.why)
     };
-    assert!(told(0o775, Some(group)).unwrap().starts_with("the group overlay"));
-    assert!(told(0o777, None).unwrap().starts_with("every user"));
-    assert_eq!(told(0o755, Some(group)), None);
+    assert!(warning(0o775, Some(group)).unwrap().starts_with("the group overlay"));
+    assert!(warning(0o777, None).unwrap().starts_with("every user"));
+    assert_eq!(warning(0o755, Some(group)), None);
     // Another group: root's, in the shipped unit.
-    assert_eq!(told(0o775, Some(group + 1)), None);
+    assert_eq!(warning(0o775, Some(group + 1)), None);
     assert_eq!(super::server::exposure(&directory.path().join("missing"), Some(group)), None);
 }

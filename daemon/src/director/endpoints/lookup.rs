@@ -131,7 +131,7 @@ impl Lookups {
 
 impl Director {
     /// Puts in force what was found about names, and asks again about those where nobody answers.
-    pub(in crate::director) fn look_up_names(&mut self, now: Instant) {
+    pub(in crate::director) fn resolve_names(&mut self, now: Instant) {
         let config = self.parts.settings.config.load_full();
         let lookups = &mut self.underlay.lookups;
         while let Some(found) = lookups.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
@@ -205,16 +205,16 @@ fn standings(
 }
 
 /// Looks a name up on a thread of its own.
-fn ask(name: HostName, answer: mpsc::Sender<Found>, told: Arc<Notify>) {
+fn ask(name: HostName, answer: mpsc::Sender<Found>, wake: Arc<Notify>) {
     let (asked, refused) = (name.clone(), answer.clone());
-    let look = move || {
+    let resolve = move || {
         let found = (name.host.as_str(), name.port).to_socket_addrs();
         let found = found.map(Iterator::collect).map_err(|error| error.to_string());
         // The receiver is gone when this host leaves its cluster.
         let _ = answer.try_send((name, found));
-        told.notify_one();
+        wake.notify_one();
     };
-    if let Err(error) = std::thread::Builder::new().name("lookup".to_owned()).spawn(look) {
+    if let Err(error) = std::thread::Builder::new().name("lookup".to_owned()).spawn(resolve) {
         let _ = refused.try_send((asked, Err(error.to_string())));
     }
 }
@@ -242,7 +242,7 @@ mod tests {
         }
 
         /// Looks after so many seconds, and lets the resolver answer; whether it was asked.
-        fn look(&mut self, after: u64, standing: Standing, answer: Result<&[u8], &str>) -> bool {
+        fn resolve(&mut self, after: u64, standing: Standing, answer: Result<&[u8], &str>) -> bool {
             self.now += Duration::from_secs(after);
             let due = self.lookups.due(&BTreeMap::from([(name("h2"), standing)]), self.now);
             for asked in &due {
@@ -260,12 +260,12 @@ mod tests {
     #[test]
     fn name_is_looked_up_again_while_nobody_answers_and_not_otherwise() {
         let mut bench = Bench::new();
-        assert!(bench.look(0, Standing::Silent, Ok(&[1])));
+        assert!(bench.resolve(0, Standing::Silent, Ok(&[1])));
         assert_eq!(bench.address(), Some(address(1)));
-        assert!(!bench.look(3600, Standing::Answers, Ok(&[2])));
-        assert!(bench.look(10, Standing::Silent, Ok(&[2])), "it moved");
+        assert!(!bench.resolve(3600, Standing::Answers, Ok(&[2])));
+        assert!(bench.resolve(10, Standing::Silent, Ok(&[2])), "it moved");
         assert_eq!(bench.address(), Some(address(2)));
-        let asked = (0..3600).filter(|_| bench.look(1, Standing::Silent, Ok(&[2]))).count();
+        let asked = (0..3600).filter(|_| bench.resolve(1, Standing::Silent, Ok(&[2]))).count();
         assert!((50..80).contains(&asked), "once a minute in the long run: {asked}");
     }
 
@@ -275,7 +275,7 @@ mod tests {
         let mut seen = |standing| {
             (0..4)
                 .map(|_| {
-                    assert!(bench.look(60, standing, Ok(&[66, 1, 2])));
+                    assert!(bench.resolve(60, standing, Ok(&[66, 1, 2])));
                     bench.address()
                 })
                 .collect::<Vec<_>>()
@@ -287,11 +287,11 @@ mod tests {
     #[test]
     fn resolver_that_fails_takes_no_address_away_and_is_named_where_there_is_none() {
         let mut bench = Bench::new();
-        assert!(bench.look(0, Standing::Silent, Err("no such host")));
+        assert!(bench.resolve(0, Standing::Silent, Err("no such host")));
         assert_eq!(bench.lookups.problems(), BTreeMap::from([("h2:51821".to_owned(), "no such host".to_owned())]));
-        assert!(bench.look(60, Standing::Silent, Ok(&[66])));
+        assert!(bench.resolve(60, Standing::Silent, Ok(&[66])));
         assert!(bench.lookups.problems()["h2:51821"].contains("outside the overlay"));
-        assert!(bench.look(60, Standing::Silent, Ok(&[1])) && bench.look(60, Standing::Silent, Err("away")));
+        assert!(bench.resolve(60, Standing::Silent, Ok(&[1])) && bench.resolve(60, Standing::Silent, Err("away")));
         assert_eq!((bench.address(), bench.lookups.problems().len()), (Some(address(1)), 0));
     }
 

@@ -3,9 +3,9 @@
 //! It listens on high ports of the host's overlay addresses; the plumbing leads questions of containers and of the host
 //! there. What is ours is answered from [`Zone`], which the director swaps whole; everything else is passed on.
 
-mod enclosed;
 mod flight;
 mod forward;
+mod internal_clients;
 mod limit;
 mod server;
 mod settling;
@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use crate::discovery::consul_agent::leave_to_agent;
 use overlay_plumbing::ports::table::OwnServer;
 
-pub(crate) use enclosed::Enclosed;
+pub(crate) use internal_clients::InternalClients;
 pub(crate) use settling::has_settled;
 pub use state::NameState;
 pub(crate) use stock::{Share, Stock};
@@ -57,7 +57,7 @@ pub(crate) struct NameParts {
     /// This host's addresses on the overlay.
     pub(crate) addresses: Vec<IpAddr>,
     /// For whom nothing is passed on.
-    pub(crate) enclosed: Enclosed,
+    pub(crate) internal_clients: InternalClients,
 }
 
 /// Starts the server in this thread's network namespace; it ends when `stop` is told. Where it listens.

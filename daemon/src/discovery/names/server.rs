@@ -84,8 +84,8 @@ pub(super) async fn serve(sockets: Sockets, parts: NameParts, mut stop: watch::R
     });
     let settle = Rc::clone(&state);
     tokio::task::spawn_local(async move {
-        let NameParts { zone, enclosed, .. } = &settle.parts;
-        settle.settling.run(|| zone.load().serial(), || has_settled(enclosed.shared())).await;
+        let NameParts { zone, internal_clients, .. } = &settle.parts;
+        settle.settling.run(|| zone.load().serial(), || has_settled(internal_clients.shared())).await;
     });
     for place in sockets.places {
         for lane in place.lanes {
@@ -131,7 +131,7 @@ impl State {
             Answered::Elsewhere => {
                 // A server that asks us what we would ask it: a circle.
                 let circle = self.parts.upstreams.servers().iter().any(|server| server.ip() == client);
-                if !circle && !self.parts.enclosed.contains(client) {
+                if !circle && !self.parts.internal_clients.contains(client) {
                     return Fate::Forward;
                 }
                 count(&counters.refused);

@@ -11,7 +11,7 @@ use overlay_forwarder::shared::Shared;
 /// How long after its start the daemon is believed that it has not heard everything yet.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 /// How often there is a look at what was heard.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Questions kept at once. Who asks one more gets no answer, and asks again.
 const MOST: usize = 1000;
 
@@ -44,7 +44,7 @@ impl Settling {
         while !has_settled() {
             let now = Some(serial());
             self.heard.send_if_modified(|known| std::mem::replace(known, now) != now);
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.heard.send_replace(None);
     }
@@ -95,9 +95,9 @@ mod tests {
     #[tokio::test]
     async fn no_more_than_so_many_questions_are_kept() {
         let settling = Settling::default();
-        let kept: Vec<_> = (0..MOST).map(|_| settling.heard.subscribe()).collect();
+        let pending: Vec<_> = (0..MOST).map(|_| settling.heard.subscribe()).collect();
         assert_eq!(settling.until(|| Some(())).await, None);
-        drop(kept);
+        drop(pending);
         assert_eq!(settling.until(|| Some(())).await, Some(()));
     }
 }

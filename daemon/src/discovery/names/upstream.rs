@@ -11,7 +11,7 @@ const MAX_SERVERS: usize = 3;
 /// Lines of the file that are looked at.
 const MAX_WRITTEN: usize = 16;
 /// How often the file is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The port of servers.
 const PORT: u16 = 53;
 /// The largest file read, in bytes.
@@ -34,7 +34,7 @@ enum Source {
 
 #[derive(Debug, Default)]
 struct Read {
-    looked: Option<Instant>,
+    checked_at: Option<Instant>,
     modified: Option<SystemTime>,
     /// The servers as the file writes them.
     written: Vec<String>,
@@ -54,16 +54,16 @@ impl Upstreams {
             Source::Configured(servers) => self.usable(servers.iter().map(|ip| SocketAddr::new(*ip, PORT))),
             Source::File(path) => {
                 let mut read = self.read.lock();
-                if read.looked.is_none_or(|looked| looked.elapsed() >= LOOK_EVERY) {
-                    read.looked = Some(Instant::now());
-                    self.look(path, &mut read);
+                if read.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= RELOAD_INTERVAL) {
+                    read.checked_at = Some(Instant::now());
+                    self.reload(path, &mut read);
                 }
                 read.servers.clone()
             }
         }
     }
 
-    fn look(&self, path: &Path, read: &mut Read) {
+    fn reload(&self, path: &Path, read: &mut Read) {
         let metadata = std::fs::metadata(path).ok().filter(|metadata| metadata.len() <= MAX_BYTES);
         let modified = metadata.and_then(|metadata| metadata.modified().ok());
         if modified.is_none() || modified != read.modified {

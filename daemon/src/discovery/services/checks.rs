@@ -10,17 +10,17 @@ use overlay_wire::service::Health;
 use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
 
-use super::kept_flows::Saving;
+use super::flow_file::Saving;
 use super::places::Places;
 use super::registry::Due;
-use super::{KeptFlows, flow_log, probe};
+use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
 use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
 use crate::settings::Settings;
 
 /// How often results are kept on disk.
-const KEEP_EVERY: Duration = Duration::from_secs(2);
+const SAVE_EVERY: Duration = Duration::from_secs(2);
 
 /// The parts that checks work with.
 #[derive(Debug)]
@@ -36,9 +36,9 @@ pub(crate) struct CheckParts {
 }
 
 /// Runs until it is told to stop.
-pub(crate) async fn run(parts: Arc<CheckParts>, flows: KeptFlows, stop: watch::Receiver<bool>) {
+pub(crate) async fn run(parts: Arc<CheckParts>, flows: ServiceFlowFile, stop: watch::Receiver<bool>) {
     // Side by side: no check waits for the disk.
-    tokio::join!(check(&parts, stop.clone()), keep(&parts, &flows, stop));
+    tokio::join!(check(&parts, stop.clone()), save_periodically(&parts, &flows, stop));
 }
 
 async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
@@ -72,9 +72,9 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Writes every now and then, and once more at the end.
-async fn keep(parts: &Arc<CheckParts>, flows: &KeptFlows, mut stop: watch::Receiver<bool>) {
+async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut stop: watch::Receiver<bool>) {
     let mut saving = Saving::default();
-    let mut turn = tokio::time::interval(KEEP_EVERY);
+    let mut turn = tokio::time::interval(SAVE_EVERY);
     turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let is_last = tokio::select! {
@@ -85,11 +85,11 @@ async fn keep(parts: &Arc<CheckParts>, flows: &KeptFlows, mut stop: watch::Recei
             saving = saving.without_rest();
         }
         let (parts, flows, mut next) = (Arc::clone(parts), flows.clone(), saving);
-        let kept = tokio::task::spawn_blocking(move || {
-            keep_all(&parts, &flows, &mut next);
+        let saved = tokio::task::spawn_blocking(move || {
+            save_all(&parts, &flows, &mut next);
             next
         });
-        saving = kept.await.unwrap_or(saving);
+        saving = saved.await.unwrap_or(saving);
         if is_last {
             return;
         }
@@ -110,7 +110,7 @@ fn refusal(tables: &Tables, due: &Due) -> Option<String> {
 }
 
 /// Writes what a restart is to find.
-fn keep_all(parts: &CheckParts, flows: &KeptFlows, saving: &mut Saving) {
+fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
     parts.service_state.registry.find_listeners();
     parts.service_state.registry.settle();
     flows.save(&parts.packet_path.shared.translator, saving);

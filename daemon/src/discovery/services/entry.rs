@@ -120,7 +120,7 @@ impl Entry {
         let listener = same.and_then(|before| before.listener);
         let mut old = before.map(|before| before.checks).unwrap_or_default();
         let checks = registration.checks.iter().map(|spec| {
-            let kept = old.remove(&spec.id).filter(|check| check.spec == *spec);
+            let unchanged = old.remove(&spec.id).filter(|check| check.spec == *spec);
             let new = || Check {
                 spec: spec.clone(),
                 state: CheckState::new(spec, now),
@@ -128,7 +128,7 @@ impl Entry {
                 due: now,
                 run: None,
             };
-            (spec.id.clone(), kept.unwrap_or_else(new))
+            (spec.id.clone(), unchanged.unwrap_or_else(new))
         });
         let checks = checks.collect();
         Self {

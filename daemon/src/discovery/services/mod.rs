@@ -5,8 +5,8 @@
 
 pub(crate) mod checks;
 mod entry;
+mod flow_file;
 mod flow_log;
-mod kept_flows;
 mod listener;
 mod places;
 mod probe;
@@ -23,7 +23,7 @@ use overlay_services::Watched;
 use tokio::sync::watch;
 
 pub use entry::Origin;
-pub(crate) use kept_flows::KeptFlows;
+pub(crate) use flow_file::ServiceFlowFile;
 pub use registry::{Actor, Attachment, Registry, RegistryError, UnnamedChecks};
 pub(crate) use registry::{Homeless, Unreachable};
 pub use state::ServiceState;

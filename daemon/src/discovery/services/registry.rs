@@ -74,7 +74,7 @@ pub enum RegistryError {
     ShareUsed,
     /// It waits for nobody.
     #[error("check `{0}` runs by itself: only one with a TTL can be told how it is")]
-    NotTold(String),
+    NotTtl(String),
     /// It cannot be kept, so it is not in force either.
     #[error("{0}")]
     State(#[from] StateError),
@@ -212,15 +212,15 @@ impl Registry {
             (state.of_file, state.maintenance) = (before.of_file, before.maintenance);
             drop(state);
             // Somebody may have seen it.
-            self.tell();
+            self.notify_changed();
             return Err(error.into());
         }
         drop((state, file));
-        self.tell();
+        self.notify_changed();
         Ok(outcome)
     }
 
-    fn tell(&self) {
+    fn notify_changed(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 
@@ -413,7 +413,7 @@ impl Registry {
         }
         drop(state);
         self.is_unsaved.store(true, Relaxed);
-        self.tell();
+        self.notify_changed();
     }
 
     /// Takes what the configuration file says now. Where that is new, it counts above what was `heard`.
@@ -431,7 +431,7 @@ impl Registry {
             self.is_unsaved.store(true, Relaxed);
         }
         drop(file);
-        self.tell();
+        self.notify_changed();
         written
     }
 
@@ -440,8 +440,8 @@ impl Registry {
     pub fn published(&self) -> BTreeMap<String, Instance> {
         let state = self.state.lock();
         let of_host = state.host_checks();
-        let told = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_stranded);
-        told.filter_map(|(id, entry)| Some((id.clone(), entry.published(&of_host, &state.addresses)?))).collect()
+        let visible = state.instances().filter(|(_, entry)| !entry.is_away && !entry.is_stranded);
+        visible.filter_map(|(id, entry)| Some((id.clone(), entry.published(&of_host, &state.addresses)?))).collect()
     }
 
     /// Instances as they are, by id.
@@ -511,11 +511,11 @@ impl Registry {
     ///
     /// # Errors
     /// When there is no such check, or it runs by itself.
-    pub fn tell_check(&self, by: Actor, id: &str, health: Health, output: String) -> Result<bool, RegistryError> {
+    pub fn report_check(&self, by: Actor, id: &str, health: Health, output: String) -> Result<bool, RegistryError> {
         let mut state = self.state.lock();
         let check = by.holder_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
         if !matches!(check.spec.probe, Probe::Ttl(_)) {
-            return Err(RegistryError::NotTold(id.to_owned()));
+            return Err(RegistryError::NotTtl(id.to_owned()));
         }
         let change = check.state.handle_result(health, output, Instant::now());
         drop(state);
@@ -564,8 +564,8 @@ impl State {
 
     /// The time of a new word about a service, above what was heard and what is kept here: at the start nobody was heard yet.
     fn next_word(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
-        let kept = self.definitions.get(name).map_or(0, |said| said.at_ms);
-        said_after(kept.max(heard.said_at(name)), now_ms)
+        let local = self.definitions.get(name).map_or(0, |said| said.at_ms);
+        said_after(local.max(heard.said_at(name)), now_ms)
     }
 }
 

@@ -116,18 +116,18 @@ impl TableBuilder {
         for member in &service.members {
             let key = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
             let is_draining = member.instance.draining;
-            let mut kept = self.backends.remove(&key).unwrap_or_else(|| {
+            let mut tracked = self.backends.remove(&key).unwrap_or_else(|| {
                 let state = BackendState::default();
                 state.since_ms.store(now_ms, Relaxed);
                 SavedMembership { state: Arc::new(state), draining: None, away: None }
             });
             if !member.is_usable() {
                 // It begins anew when it is back.
-                kept.state.since_ms.store(now_ms, Relaxed);
+                tracked.state.since_ms.store(now_ms, Relaxed);
             }
-            kept.draining = if is_draining { kept.draining.or(Some(now_ms)) } else { None };
-            kept.away = (member.presence == Presence::Gone).then(|| kept.away.unwrap_or(now_ms));
-            to.insert(key, kept);
+            tracked.draining = if is_draining { tracked.draining.or(Some(now_ms)) } else { None };
+            tracked.away = (member.presence == Presence::Gone).then(|| tracked.away.unwrap_or(now_ms));
+            to.insert(key, tracked);
         }
     }
 
@@ -150,9 +150,9 @@ impl TableBuilder {
         let backends =
             backends.filter_map(|(member, share, target)| {
                 let name = (Arc::clone(&service.name), Arc::clone(&member.node), member.instance.id.clone());
-                let kept = known.get(&name)?;
+                let tracked = known.get(&name)?;
                 let address = member.instance.address;
-                let ends = [kept.draining.map(|since| since + drain), kept.away.map(|since| since + AWAY_MS)];
+                let ends = [tracked.draining.map(|since| since + drain), tracked.away.map(|since| since + AWAY_MS)];
                 Some(Backend {
                     id: format!("{}/{}", member.node, member.instance.id).into(),
                     address: SocketAddr::new(address, *target),
@@ -163,7 +163,7 @@ impl TableBuilder {
                     host: input.catalogue.nodes.get(&member.node).and_then(|node| {
                         node.addresses.iter().copied().find(|host| host.is_ipv4() == address.is_ipv4())
                     }),
-                    state: Arc::clone(&kept.state),
+                    state: Arc::clone(&tracked.state),
                 })
             });
         let mut backends: Vec<Backend> = backends.collect();
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn failed_instance_keeps_its_connections_where_its_service_says_so_but_no_datagrams() {
-        let is_kept = |on_fail, protocol: PortProtocol| {
+        let is_retained = |on_fail, protocol: PortProtocol| {
             let mut failed = catalogue(Some(Presence::Here));
             let web = Arc::make_mut(failed.services.get_mut("web").expect("the service"));
             web.members[0].instance.health = Health::Critical;
@@ -274,11 +274,11 @@ mod tests {
             let vip = SocketAddr::new(web.vips[0], 80);
             let table = table(&mut TableBuilder::default(), &failed, 1, (true, false));
             let frontend = table.find(vip, protocol.number()).expect("the service");
-            let kept = frontend.backend(([10, 42, 2, 4], 80).into());
-            kept.is_some_and(|backend| backend.weight == 0 && backend.drained_at == 0)
+            let tracked = frontend.backend(([10, 42, 2, 4], 80).into());
+            tracked.is_some_and(|backend| backend.weight == 0 && backend.drained_at == 0)
         };
-        assert!(is_kept(OnFail::Keep, PortProtocol::Tcp));
-        assert!(!is_kept(OnFail::Reset, PortProtocol::Tcp) && !is_kept(OnFail::Keep, PortProtocol::Udp));
+        assert!(is_retained(OnFail::Keep, PortProtocol::Tcp));
+        assert!(!is_retained(OnFail::Reset, PortProtocol::Tcp) && !is_retained(OnFail::Keep, PortProtocol::Udp));
     }
 
     #[test]

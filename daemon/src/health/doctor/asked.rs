@@ -120,7 +120,7 @@ pub struct Data {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sizes {
     /// What senders are told: the largest inner packet, in bytes.
-    pub told: u16,
+    pub advertised: u16,
     /// The largest inner packet that came back.
     pub largest: u16,
     /// Bytes that the encapsulation in use adds.
@@ -262,7 +262,7 @@ fn no_data(asked: &Asked) -> String {
 /// The checks of the paths to several members: one for each that loses large packets, or one for all.
 #[must_use]
 pub fn paths(paths: &[(String, Sizes)]) -> Vec<Check> {
-    let narrow = paths.iter().filter(|(_, sizes)| sizes.largest < sizes.told);
+    let narrow = paths.iter().filter(|(_, sizes)| sizes.largest < sizes.advertised);
     let mut checks: Vec<Check> = narrow.map(|(peer, found)| sizes(peer, Some(found))).collect();
     if checks.is_empty() && !paths.is_empty() {
         let names: Vec<&str> = paths.iter().map(|(peer, _)| peer.as_str()).collect();
@@ -273,14 +273,14 @@ pub fn paths(paths: &[(String, Sizes)]) -> Vec<Check> {
 
 fn sizes(peer: &str, found: Option<&Sizes>) -> Check {
     let name = "peer-mtu";
-    let Some(Sizes { told, largest, overhead, route }) = found else {
+    let Some(Sizes { advertised, largest, overhead, route }) = found else {
         return Check::skipped(name, format!("nothing came back from {peer}, so sizes were not tried"));
     };
-    if largest >= told {
-        return Check::ok(name, format!("packets of {told} bytes, the inner MTU, come back from {peer}"));
+    if largest >= advertised {
+        return Check::ok(name, format!("packets of {advertised} bytes, the inner MTU, come back from {peer}"));
     }
     let why = format!(
-        "packets of {largest} bytes come back from {peer}, larger ones vanish though up to {told} are allowed: a router \
+        "packets of {largest} bytes come back from {peer}, larger ones vanish though up to {advertised} are allowed: a router \
          on the way has a smaller MTU and its \"too big\" messages do not arrive"
     );
     let let_through = "let ICMP type 3 (IPv4) and ICMPv6 type 2 through on the way";

@@ -36,14 +36,14 @@ pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> V
     let interfaces = interfaces().await.unwrap_or_default();
     let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
     let (config, known) = (config.clone(), Facts { interfaces, rule_conflicts, inputs, ..Facts::default() });
-    let found = tokio::task::spawn_blocking(move || look(mode, &config, known)).await;
+    let found = tokio::task::spawn_blocking(move || examine(mode, &config, known)).await;
     found.unwrap_or_else(|error| {
         let why = format!("it ended before it had looked at everything: {error}");
         vec![Finding { check: "doctor".to_owned(), status: FindingStatus::Bad, why, fix: None, undo: None }]
     })
 }
 
-fn look(mode: DoctorMode, config: &PlumbingConfig, known: Facts) -> Vec<Finding> {
+fn examine(mode: DoctorMode, config: &PlumbingConfig, known: Facts) -> Vec<Finding> {
     let _running = RUNNING.lock();
     let mut remedies = Remedies::open(&config.state_dir);
     if mode == DoctorMode::Undo {

@@ -202,16 +202,16 @@ impl Remedies {
     /// Takes back every fix, newest first: check, command, outcome. What fails stays in the journal.
     pub fn undo_all(&mut self) -> Vec<(String, String, Result<(), String>)> {
         let mut outcomes = Vec::new();
-        let mut kept = Vec::new();
+        let mut remaining = Vec::new();
         for (check, action) in std::mem::take(&mut self.journal.done).into_iter().rev() {
             let result = action.undo();
             outcomes.push((check.clone(), action.undo_command(), result.clone()));
             if result.is_err() {
-                kept.push((check, action));
+                remaining.push((check, action));
             }
         }
-        kept.reverse();
-        self.journal.done = kept;
+        remaining.reverse();
+        self.journal.done = remaining;
         if let Err(why) = self.save() {
             outcomes.push(("undo".to_owned(), String::new(), Err(why)));
         }

@@ -47,7 +47,7 @@ fn healthy() -> Facts {
 const LOST: Data = Data { carrier: Carrier::Wireguard, sent: 3, answered: 0, heard: false };
 
 fn sizes(largest: u16) -> Sizes {
-    Sizes { told: 1420, largest, overhead: 60, route: Some("192.0.2.2 via 192.0.2.254 dev eth0 onlink".into()) }
+    Sizes { advertised: 1420, largest, overhead: 60, route: Some("192.0.2.2 via 192.0.2.254 dev eth0 onlink".into()) }
 }
 
 /// A peer that answered everything, but for what is changed.
@@ -151,14 +151,14 @@ fn what_a_peer_did_not_answer_names_protocol_place_and_direction() {
     let refused = found("peer-udp", |asked| asked.udp = Some(Udp::Refused));
     assert!(refused.why.contains("overlayd is not running there"), "{}", refused.why);
     let no_path = |cause| Some(NoPath { why: "the reason".into(), next: "the cure".into(), cause });
-    for (cause, udp, is_told) in [
+    for (cause, udp, is_advised) in [
         (Cause::Nats, Udp::Refused, true),
         (Cause::Elsewhere, Udp::Refused, false),
         (Cause::Elsewhere, Udp::Silent { heard: false }, true),
         (Cause::Silence, Udp::Silent { heard: false }, false),
     ] {
         let check = found("peer-udp", |asked| (asked.udp, asked.no_path) = (Some(udp), no_path(cause)));
-        assert_eq!(check.advice.as_deref() == Some("the cure"), is_told, "{cause:?} {udp:?}: {}", check.why);
+        assert_eq!(check.advice.as_deref() == Some("the cure"), is_advised, "{cause:?} {udp:?}: {}", check.why);
     }
     for (carrier, protocol) in [(Carrier::Gre, 47), (Carrier::Ipv4, 4), (Carrier::Ipv6, 41)] {
         let lost = found("peer-data", |asked| asked.data[0] = Data { carrier, heard: true, ..LOST });
@@ -248,10 +248,10 @@ async fn what_doctor_waits_for_holds_up_nothing_else_of_the_runtime() {
         let _ = released.recv_timeout(Duration::from_secs(5));
     });
     held.recv().unwrap();
-    let mut looking = std::pin::pin!(run(DoctorMode::Check, &config, Inputs::default()));
-    assert!(tokio::time::timeout(Duration::from_millis(20), &mut looking).await.is_err());
+    let mut examining = std::pin::pin!(run(DoctorMode::Check, &config, Inputs::default()));
+    assert!(tokio::time::timeout(Duration::from_millis(20), &mut examining).await.is_err());
     drop(release);
-    assert!(!looking.await.is_empty());
+    assert!(!examining.await.is_empty());
     other.join().unwrap();
 }
 
@@ -263,9 +263,9 @@ fn fixes_are_applied_once_and_undone_exactly() {
         sh(&format!("nft -f {}", config.state_dir.join("theirs.nft").display()));
         sh("echo 0 > /proc/sys/net/ipv4/ip_forward; echo 0 > /proc/sys/net/ipv6/conf/all/forwarding");
         let status = |findings: &[Finding], name: &str| findings.iter().find(|f| f.check == name).unwrap().status;
-        let looked = run(DoctorMode::Check, &config, Inputs::default()).await;
+        let examined = run(DoctorMode::Check, &config, Inputs::default()).await;
         for name in ["forward-chain", "forwarding-ipv4", "forwarding-ipv6"] {
-            assert_eq!(status(&looked, name), FindingStatus::Bad, "{name}");
+            assert_eq!(status(&examined, name), FindingStatus::Bad, "{name}");
         }
         assert_eq!(sh("nft list ruleset"), before);
         let fixed = run(DoctorMode::Fix, &config, Inputs::default()).await;

@@ -33,7 +33,7 @@ pub(super) async fn own(State(http): State<Arc<HttpState>>, question: Question) 
     let parts = &http.parts;
     let config = parts.settings.config.load_full();
     let (name, id, dns) = (&config.node.name, parts.host_facts.id.to_string(), config.services.consul_dns);
-    let told = |reader: &Reader<'_>| {
+    let render = |reader: &Reader<'_>| {
         let address = parts.host_facts.addresses.first().map(IpAddr::to_string).unwrap_or_default();
         let body = json!({
             "Config": {
@@ -58,7 +58,7 @@ pub(super) async fn own(State(http): State<Arc<HttpState>>, question: Question) 
         });
         answer(StatusCode::OK, &body)
     };
-    http.read_own(&question, Part::Nodes, told).await
+    http.read_own(&question, Part::Nodes, render).await
 }
 
 fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> Value {
@@ -83,7 +83,7 @@ pub(super) async fn members(State(http): State<Arc<HttpState>>, question: Questi
         let member = view.members.iter().find(|member| member.name == name);
         member.is_some_and(|member| member.down_reason == Some(DownReason::Left))
     };
-    let told = |reader: &Reader<'_>| {
+    let render = |reader: &Reader<'_>| {
         let one = |node: &Arc<overlay_services::catalogue::Node>| {
             let status = match node.presence {
                 Presence::Gone if has_left(&node.name) => 3,
@@ -95,7 +95,7 @@ pub(super) async fn members(State(http): State<Arc<HttpState>>, question: Questi
         };
         answer(StatusCode::OK, &reader.catalogue.nodes.values().map(one).collect::<Vec<_>>())
     };
-    http.read_own(&question, Part::Nodes, told).await
+    http.read_own(&question, Part::Nodes, render).await
 }
 
 /// The port of an instance, as the rest of the cluster sees it.
@@ -105,24 +105,24 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
 }
 
 pub(super) async fn services(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
-    let told = |reader: &Reader<'_>| {
+    let render = |reader: &Reader<'_>| {
         let own = http.parts.service_state.registry.instances();
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
         let all: BTreeMap<&String, consul::Service<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
         answer(StatusCode::OK, &all)
     };
-    http.read_own(&question, Part::All, told).await
+    http.read_own(&question, Part::All, render).await
 }
 
 pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<String>, question: Question) -> Answer {
-    let told = |reader: &Reader<'_>| match http.parts.service_state.registry.instances().get(&id) {
+    let render = |reader: &Reader<'_>| match http.parts.service_state.registry.instances().get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
             answer(StatusCode::OK, &service_of(own, port, reader.datacenter, reader.index))
         }
         None => unknown_service(&id).into_response(),
     };
-    http.read_own(&question, Part::All, told).await
+    http.read_own(&question, Part::All, render).await
 }
 
 /// What only this host knows of its checks, as far as the caller may know it.
@@ -159,7 +159,7 @@ impl Known {
 
 pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, question: Question) -> Answer {
     let node = http.parts.settings.config.load().node.name.clone();
-    let told = |reader: &Reader<'_>| {
+    let render = |reader: &Reader<'_>| {
         let registry = &http.parts.service_state.registry;
         let (own, of_host, known) = (registry.instances(), registry.host_checks(), Known::new(&http, &by));
         // The host has its checks even without an instance.
@@ -170,7 +170,7 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, question:
         let all = own.values().flat_map(|instance| known.checks_of(&node, instance, reader.index)).chain(of_host);
         answer(StatusCode::OK, &all.map(|check| (check.id().to_owned(), check)).collect::<BTreeMap<_, _>>())
     };
-    http.read_own(&question, Part::All, told).await
+    http.read_own(&question, Part::All, render).await
 }
 
 pub(super) async fn health_by_name(
@@ -200,7 +200,7 @@ async fn health_of(
     as_list: bool,
 ) -> Answer {
     let node = http.parts.settings.config.load().node.name.clone();
-    let told = |reader: &Reader<'_>| {
+    let render = |reader: &Reader<'_>| {
         let (own, known) = (http.parts.service_state.registry.instances(), Known::new(http, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
@@ -225,7 +225,7 @@ async fn health_of(
         let mut all: Vec<Value> = asked.iter().map(one).collect();
         if as_list { answer(status, &all) } else { answer(status, &all.pop()) }
     };
-    http.read_own(question, Part::All, told).await
+    http.read_own(question, Part::All, render).await
 }
 
 pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, pairs: Pairs, body: Bytes) -> Answer {
@@ -238,8 +238,8 @@ pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, pairs: 
 
 fn unknown_service(id: &str) -> Refusal {
     let id: String = id.chars().take(128).flat_map(char::escape_debug).collect();
-    let told = format!("Unknown service ID \"{id}\". Ensure that the service ID is passed, not the service name.");
-    Refusal::new(StatusCode::NOT_FOUND, told)
+    let message = format!("Unknown service ID \"{id}\". Ensure that the service ID is passed, not the service name.");
+    Refusal::new(StatusCode::NOT_FOUND, message)
 }
 
 impl HttpState {

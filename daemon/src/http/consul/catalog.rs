@@ -57,7 +57,7 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, Path(name): Path<
 
 /// A host with a map of its instances; `null` when there is none, as Consul has it.
 pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
-    let told = |reader: &consul::Reader<'_>| {
+    let render = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| {
             let services: BTreeMap<String, consul::Service<'_>> =
                 services.into_iter().map(|service| (service.id().to_owned(), service)).collect();
@@ -65,7 +65,7 @@ pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<St
         });
         text(&found)
     };
-    http.read(&question, Part::All, told).await
+    http.read(&question, Part::All, render).await
 }
 
 /// The same with a list.
@@ -74,11 +74,11 @@ pub(super) async fn node_services(
     Path(name): Path<String>,
     question: Question,
 ) -> Answer {
-    let told = |reader: &consul::Reader<'_>| {
+    let render = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| json!({ "Node": node, "Services": services }));
         text(&found)
     };
-    http.read(&question, Part::All, told).await
+    http.read(&question, Part::All, render).await
 }
 
 pub(super) async fn node_health(
@@ -86,8 +86,8 @@ pub(super) async fn node_health(
     Path(name): Path<String>,
     question: Question,
 ) -> Answer {
-    let told = |reader: &consul::Reader<'_>| text(&reader.node_health(&name).unwrap_or_default());
-    http.read(&question, Part::All, told).await
+    let render = |reader: &consul::Reader<'_>| text(&reader.node_health(&name).unwrap_or_default());
+    http.read(&question, Part::All, render).await
 }
 
 pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<String>, question: Question) -> Answer {
@@ -130,8 +130,8 @@ fn check_node(http: &HttpState, node: &str) -> Result<(), Refusal> {
     if node == own {
         return Ok(());
     }
-    let told = format!("Node: only instances of this host, `{own}`, are registered here");
-    Err(Refusal::new(StatusCode::FORBIDDEN, told))
+    let message = format!("Node: only instances of this host, `{own}`, are registered here");
+    Err(Refusal::new(StatusCode::FORBIDDEN, message))
 }
 
 /// Registers an instance outside of the overlay.
@@ -154,8 +154,8 @@ pub(super) async fn deregister(State(http): State<Arc<HttpState>>, by: By, body:
         // As Consul, which takes it for done.
         None => return Ok(answer(StatusCode::OK, &true)),
         Some((known, _)) if !known.external => {
-            let told = "ServiceID: this instance is inside the overlay; use /v1/agent/service/deregister";
-            return Err(Refusal::new(StatusCode::FORBIDDEN, told));
+            let message = "ServiceID: this instance is inside the overlay; use /v1/agent/service/deregister";
+            return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
         Some(_) => http.deregister(&by, &id).await?,
     }

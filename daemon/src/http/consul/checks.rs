@@ -22,11 +22,11 @@ type Answer = Result<Response, Refusal>;
 fn refused(error: RegistryError) -> Refusal {
     match error {
         RegistryError::Unknown { what: "check", name } => {
-            let told = format!(
+            let message = format!(
                 "Unknown check ID \"{}\". Ensure that the check ID is passed, not the check name.",
                 name.escape_debug()
             );
-            Refusal::new(StatusCode::NOT_FOUND, told)
+            Refusal::new(StatusCode::NOT_FOUND, message)
         }
         other => ApiError::from(other).into(),
     }
@@ -34,14 +34,14 @@ fn refused(error: RegistryError) -> Refusal {
 
 impl HttpState {
     /// Tells a check how it is. Who only says again what is known waits for nobody.
-    pub(in super::super) async fn tell(
+    pub(in super::super) async fn report_health(
         &self,
         by: &By,
         id: &str,
         health: Health,
         output: String,
     ) -> Result<(), Refusal> {
-        if self.parts.service_state.registry.tell_check(by.actor(), id, health, output).map_err(refused)? {
+        if self.parts.service_state.registry.report_check(by.actor(), id, health, output).map_err(refused)? {
             self.parts.director.call(Change::Services).await?;
         }
         Ok(())
@@ -49,7 +49,7 @@ impl HttpState {
 }
 
 async fn note(http: &HttpState, by: &By, id: &str, pairs: &Pairs, health: Health) -> Answer {
-    http.tell(by, id, health, pairs.get("note").unwrap_or_default().to_owned()).await?;
+    http.report_health(by, id, health, pairs.get("note").unwrap_or_default().to_owned()).await?;
     Ok(StatusCode::OK.into_response())
 }
 
@@ -66,8 +66,8 @@ pub(super) async fn fail(State(http): State<Arc<HttpState>>, by: By, Path(id): P
 }
 
 pub(super) async fn update(State(http): State<Arc<HttpState>>, by: By, Path(id): Path<String>, body: Bytes) -> Answer {
-    let told = consul::told(&body)?;
-    http.tell(&by, &id, told.health, told.output).await?;
+    let update = consul::told(&body)?;
+    http.report_health(&by, &id, update.health, update.output).await?;
     Ok(StatusCode::OK.into_response())
 }
 
@@ -75,8 +75,8 @@ pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, body: B
     let (instance, check) = http.read_body(&by, move |by| consul::check(&body, by)).await?;
     by.check_target(&check)?;
     if instance.is_none() && by.container().is_some() {
-        let told = "ServiceID: a check without it counts for every instance of the host; name one of your container";
-        return Err(Refusal::new(StatusCode::FORBIDDEN, told));
+        let message = "ServiceID: a check without it counts for every instance of the host; name one of your container";
+        return Err(Refusal::new(StatusCode::FORBIDDEN, message));
     }
     let set = http.parts.service_requests.in_registry(move |registry| match instance {
         Some(instance) => Ok(registry.set_check(by.actor(), &instance, check)),

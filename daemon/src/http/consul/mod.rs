@@ -112,11 +112,11 @@ impl HttpState {
     ) -> Result<Response, Refusal> {
         self.settled().await;
         let (path, filter) = (question.path.clone(), question.filter.clone());
-        let told = |reader: &Reader<'_>| {
+        let render = |reader: &Reader<'_>| {
             let body = self.rendered.get(Key { path, filter, index: reader.index }, || answer(reader));
             ([(header::CONTENT_TYPE, "application/json")], body).into_response()
         };
-        self.read_own(question, part, told).await
+        self.read_own(question, part, render).await
     }
 
     /// The same for answers that also tell what only this host knows.

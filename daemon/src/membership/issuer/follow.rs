@@ -15,7 +15,7 @@ impl IssuerTask {
     /// Asks gossip what members hold. Everything that the director was told before is in force by then.
     pub(super) async fn heard(&self) -> Heard {
         let (answer, answered) = oneshot::channel();
-        self.tell(MembershipChange::Hear(answer)).await;
+        self.send_to_director(MembershipChange::Hear(answer)).await;
         answered.await.unwrap_or_default()
     }
 
@@ -45,7 +45,7 @@ impl IssuerTask {
         // First, because this needs no disk.
         let records = self.issuer()?.authority_records().map_err(|error| refused(&error))?;
         if !records.is_empty() {
-            self.tell(MembershipChange::PublishAuthority(records)).await;
+            self.send_to_director(MembershipChange::PublishAuthority(records)).await;
             self.listen().await;
         }
         let Some(pending) = self.issuer()?.catch_up() else { return self.publish_ledger().await };
@@ -61,7 +61,7 @@ impl IssuerTask {
     /// Tells the members how far the ledger on disk is.
     pub(super) async fn publish_ledger(&self) -> Result<(), ApiError> {
         let (version, body) = self.issuer()?.said();
-        self.tell(MembershipChange::PublishIssuer(version, body)).await;
+        self.send_to_director(MembershipChange::PublishIssuer(version, body)).await;
         Ok(())
     }
 

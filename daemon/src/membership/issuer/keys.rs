@@ -97,8 +97,8 @@ impl IssuerTask {
         self.write(pending.state_bytes()).await?;
         let certificate = issuer.commit(pending).map_err(not_committed)?;
         self.issuer = Some(issuer);
-        self.tell(MembershipChange::OwnCertificate(Box::new(certificate))).await;
-        self.tell(MembershipChange::BecomeIssuer).await;
+        self.send_to_director(MembershipChange::OwnCertificate(Box::new(certificate))).await;
+        self.send_to_director(MembershipChange::BecomeIssuer).await;
         self.follow().await;
         self.events.info("issuer", None, "this host holds the authority's key now");
         Ok(done("this host is an issuer now; `overlayctl invite` works here"))
@@ -110,7 +110,7 @@ impl IssuerTask {
         let next = CaKey::generate(&mut OsRng);
         let pending = self.signer()?.begin_rotation(&next, &self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
-        self.tell(MembershipChange::PublishAuthority(records)).await;
+        self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         self.listen().await;
         self.renew_own().await?;
         let notes = [
@@ -128,7 +128,7 @@ impl IssuerTask {
         }
         let pending = self.trusted_issuer()?.finish_rotation(&self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
-        self.tell(MembershipChange::PublishAuthority(records)).await;
+        self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         Ok(done("the old key is retired"))
     }
 
@@ -158,7 +158,7 @@ impl IssuerTask {
             if hosts.is_empty() {
                 break;
             }
-            let (listener, mut told) = mpsc::channel(2 * hosts.len() + 16);
+            let (listener, mut answers) = mpsc::channel(2 * hosts.len() + 16);
             // The director ends only with the daemon.
             let _ = self
                 .director
@@ -167,7 +167,7 @@ impl IssuerTask {
                 .await;
             let deadline = tokio::time::Instant::now() + ROLL_CALL.1;
             while !hosts.is_empty()
-                && let Ok(Some(answer)) = tokio::time::timeout_at(deadline, told.recv()).await
+                && let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.recv()).await
             {
                 if let MemberAnswer::Reached { host, .. } = answer {
                     hosts.remove(&host);

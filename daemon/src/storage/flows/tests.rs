@@ -109,8 +109,8 @@ fn saved_flows_come_back_and_the_file_is_private() {
     assert_eq!(world.path().metadata().expect("there").permissions().mode() & 0o777, 0o600);
     assert!(matches!(world.load(), Ok(Loaded::Flows { saved: SavedWhile::Stopped, .. })));
     let restored = table();
-    let told = world.store.restore(&restored).expect("usable").expect("a file");
-    assert!(told.starts_with("5 flows are taken up again"), "{told}");
+    let message = world.store.restore(&restored).expect("usable").expect("a file");
+    assert!(message.starts_with("5 flows are taken up again"), "{message}");
     let ports: Vec<u16> = shown(&restored).iter().map(|flow| flow.tuple.src_port).collect();
     assert_eq!(ports, [1, 2, 3, 4, 5]);
     // Packets pass from here on, and the file says so at once.
@@ -153,8 +153,8 @@ fn unusable_file_is_told_in_one_line_and_written_anew() {
     let world = World::saved();
     std::fs::write(world.path(), b"ovlflows and nothing else that belongs here").expect("writable");
     let empty = table();
-    let told = world.store.restore(&empty).expect_err("damaged");
-    assert!(told.contains("no flow is restored") && !told.contains('\n'), "{told}");
+    let message = world.store.restore(&empty).expect_err("damaged");
+    assert!(message.contains("no flow is restored") && !message.contains('\n'), "{message}");
     assert!(empty.is_empty());
     assert!(matches!(world.load(), Ok(Loaded::Flows { .. })));
 }
@@ -165,10 +165,10 @@ fn newer_file_is_kept_aside_as_it_is() {
     let mut bytes = world.bytes();
     bytes[9] = 2;
     std::fs::write(world.path(), &bytes).expect("writable");
-    let told = world.store.restore(&table()).expect_err("newer");
-    assert!(told.contains("version 2, this release knows 1"), "{told}");
+    let message = world.store.restore(&table()).expect_err("newer");
+    assert!(message.contains("version 2, this release knows 1"), "{message}");
     let aside = world.directory.path().join("flows.state.newer");
-    assert!(told.contains(&aside.display().to_string()), "{told}");
+    assert!(message.contains(&aside.display().to_string()), "{message}");
     assert_eq!(std::fs::read(aside).expect("kept"), bytes);
 }
 

@@ -107,7 +107,7 @@ impl Registry {
             self.is_unsaved.store(true, Relaxed);
         }
         if has_ended || has_moved {
-            self.tell();
+            self.notify_changed();
         }
         has_ended || has_moved
     }
@@ -195,32 +195,32 @@ mod tests {
             there.get_mut(name).unwrap().addresses = vec![ip.parse().unwrap()];
             there
         };
-        let told = |registry: &Registry| registry.published().into_keys().collect::<Vec<_>>();
+        let published = |registry: &Registry| registry.published().into_keys().collect::<Vec<_>>();
         let own = || Registration { checks: Vec::new(), ..instance("bank") };
         registry.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
         registry.keep_attached(&at("bank", 1, "10.42.1.4"));
-        assert_eq!(told(&registry), ["bank"]);
+        assert_eq!(published(&registry), ["bank"]);
         assert!(registry.keep_attached(&BTreeMap::new()), "others are to hear of it");
-        assert!(told(&registry).is_empty());
+        assert!(published(&registry).is_empty());
         registry.keep_attached(&at("stranger", 2, "10.42.1.4"));
-        assert!(told(&registry).is_empty());
+        assert!(published(&registry).is_empty());
         let homeless = registry.homeless();
         assert_eq!((homeless[0].id.as_str(), homeless[0].container.as_str()), ("bank", "bank"));
         // Also after a restart of the daemon.
         registry.settle();
         let again = self::registry(directory.path());
         again.keep_attached(&at("stranger", 2, "10.42.1.4"));
-        assert!(told(&again).is_empty());
+        assert!(published(&again).is_empty());
         // Its own container is back, at another address and at its own.
         again.keep_attached(&at("bank", 3, "10.42.1.5"));
-        assert!(told(&again).is_empty());
+        assert!(published(&again).is_empty());
         again.keep_attached(&at("bank", 4, "10.42.1.4"));
-        assert_eq!((told(&again), again.homeless().len()), (vec!["bank".to_owned()], 0));
+        assert_eq!((published(&again), again.homeless().len()), (vec!["bank".to_owned()], 0));
         // Who registers it for the other container means that one.
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));
         again.register(own(), Origin::Cli, UnnamedChecks::Go).unwrap();
         again.keep_attached(&at("stranger", 5, "10.42.1.4"));
-        assert_eq!(told(&again), ["bank"]);
+        assert_eq!(published(&again), ["bank"]);
     }
 
     #[test]
@@ -291,7 +291,7 @@ mod tests {
         pass(&registry, &["own"]);
         let memory = CheckSpec { id: "memory".into(), ..CheckSpec::new(Probe::Ttl(Span::from_secs(60))) };
         registry.set_check(Actor::Host, "own", memory).unwrap();
-        registry.tell_check(Actor::Host, "memory", Health::Warning, "nearly full".into()).unwrap();
+        registry.report_check(Actor::Host, "memory", Health::Warning, "nearly full".into()).unwrap();
         registry.register(instance("own"), Origin::Http, UnnamedChecks::Stay).unwrap();
         assert_eq!((registry.checks().len(), health()), (2, Health::Warning));
         registry.register(instance("own"), Origin::Http, UnnamedChecks::Go).unwrap();

@@ -65,7 +65,7 @@ impl Registry {
             let Some(known) = entry.and_then(|entry| entry.listener.as_mut()) else { continue };
             if std::mem::replace(known, known.after(found)) != *known {
                 self.is_unsaved.store(true, Relaxed);
-                self.tell();
+                self.notify_changed();
             }
         }
     }

@@ -51,12 +51,12 @@ impl Registry {
             Change::None => return,
             Change::Turned(health) => self.events.info("check", Some(id), format!("it is {}", health.name())),
             Change::Flapping(hold) => {
-                let told = format!("it changes all the time and counts as critical for {} s", hold.as_secs());
-                self.events.warn("check-flapping", Some(id), told);
+                let message = format!("it changes all the time and counts as critical for {} s", hold.as_secs());
+                self.events.warn("check-flapping", Some(id), message);
             }
         }
         self.is_unsaved.store(true, Relaxed);
-        self.tell();
+        self.notify_changed();
     }
 
     /// What the time does: the checks whose turn it is, and when to ask again.
@@ -73,8 +73,8 @@ impl Registry {
                 if change != Change::None {
                     changes.push((id.clone(), change));
                 }
-                let patience = check.spec.deregister_after;
-                let is_over = |past: Duration| !patience.is_zero() && past >= patience.duration();
+                let timeout = check.spec.deregister_after;
+                let is_over = |past: Duration| !timeout.is_zero() && past >= timeout.duration();
                 // Eureka's clients say with each heartbeat how they are: who still sends them has not ended.
                 let is_heard = *id == eureka::heartbeat(instance) && !check.state.left(now).is_zero();
                 if entry.origin != Origin::File && !is_heard && check.state.critical_for(now).is_some_and(is_over) {
@@ -111,7 +111,7 @@ impl Registry {
         }
         if !ended.is_empty() || !back.is_empty() {
             self.is_unsaved.store(true, Relaxed);
-            self.tell();
+            self.notify_changed();
         }
         for id in back {
             self.events.info("instance", Some(&id), "its container runs on after all: it gets connections again");

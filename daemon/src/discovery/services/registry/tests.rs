@@ -109,7 +109,7 @@ fn container_that_took_the_id_of_a_check_first_gives_way_to_the_host() {
         registry.set_check(Actor::Container(GUEST), "labelled", ttl("two")).unwrap();
         by_host(&registry, origin, instance("web", NEIGHBOUR, &[ttl("one"), ttl("two")]));
         for id in ["one", "two"] {
-            registry.tell_check(Actor::Host, id, Health::Passing, String::new()).unwrap();
+            registry.report_check(Actor::Host, id, Health::Passing, String::new()).unwrap();
         }
         assert_eq!(registry.instances()["web"].health, Health::Passing, "{origin:?}");
         assert_eq!(registry.instances().into_keys().collect::<Vec<_>>(), ["labelled", "web"]);
@@ -125,7 +125,7 @@ fn every_change_by_a_container_asks_whose_instance_it_is() {
         registry.register_guest(guest(), instance("web", GUEST, &[]), UnnamedChecks::Go),
         registry.register_guest(guest(), instance("own", GUEST, &[ttl("alive")]), UnnamedChecks::Go),
         registry.set_check(by, "web", ttl("more")),
-        registry.tell_check(by, "alive", Health::Passing, String::new()).map(drop),
+        registry.report_check(by, "alive", Health::Passing, String::new()).map(drop),
         registry.remove_check(by, "alive"),
         registry.set_maintenance(by, Some("web"), Some("mine".into())),
         registry.deregister(by, "web"),
@@ -136,7 +136,7 @@ fn every_change_by_a_container_asks_whose_instance_it_is() {
 }
 
 /// A check that waits a day for its answer.
-fn patient(address: IpAddr) -> CheckSpec {
+fn slow_check(address: IpAddr) -> CheckSpec {
     let day = Span::from_secs(86_400);
     CheckSpec { interval: day, timeout: day, ..CheckSpec::new(Probe::Tcp((address, 80).into())) }
 }
@@ -148,13 +148,13 @@ fn due(registry: &Registry) -> Vec<Due> {
 #[test]
 fn container_that_never_answers_leaves_places_for_other_checks() {
     let ((registry, _place), places) = (empty(), Places::new());
-    let many = (0..32).map(|number| instance(&format!("s{number}"), GUEST, &vec![patient(GUEST); 8]));
+    let many = (0..32).map(|number| instance(&format!("s{number}"), GUEST, &vec![slow_check(GUEST); 8]));
     registry.attach(&guest(), many.collect(), Origin::Docker).unwrap();
     let stuck = due(&registry);
     assert_eq!((stuck.len(), stuck[0].timeout.as_secs()), (256, 60));
     let mut runs: Vec<_> = stuck.iter().map(|due| Box::pin(places.run(due, pending::<()>()))).collect();
     assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));
-    by_host(&registry, Origin::Docker, instance("web", NEIGHBOUR, &[patient(NEIGHBOUR)]));
+    by_host(&registry, Origin::Docker, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
     assert_eq!(places.run(&due(&registry)[0], ready(())).now_or_never(), Some(Some(())));
 }
 
@@ -162,7 +162,7 @@ fn container_that_never_answers_leaves_places_for_other_checks() {
 fn run_of_a_replaced_check_ends_and_its_result_does_not_count() {
     let ((registry, _place), places) = (empty(), Places::new());
     let register = |notes: &str| {
-        let check = CheckSpec { notes: notes.into(), ..patient(GUEST) };
+        let check = CheckSpec { notes: notes.into(), ..slow_check(GUEST) };
         registry.register_guest(guest(), instance("web", GUEST, &[check]), UnnamedChecks::Go).unwrap();
         due(&registry).remove(0)
     };
@@ -178,7 +178,7 @@ fn run_of_a_replaced_check_ends_and_its_result_does_not_count() {
 fn check_of_the_file_gets_its_result_although_another_has_its_id() {
     let (registry, _place) = empty();
     by_host(&registry, Origin::Cli, instance("a", GUEST, &[ttl("service:web")]));
-    by_host(&registry, Origin::File, instance("web", NEIGHBOUR, &[patient(NEIGHBOUR)]));
+    by_host(&registry, Origin::File, instance("web", NEIGHBOUR, &[slow_check(NEIGHBOUR)]));
     registry.handle_result(&due(&registry)[0], Health::Passing, String::new());
     assert_eq!(registry.instances()["web"].health, Health::Passing);
 }
@@ -216,15 +216,15 @@ fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_chec
         let (registry, _place) = empty();
         by_host(&registry, Origin::Http, full(checks));
         for check in checks {
-            registry.tell_check(Actor::Host, &check.id, Health::Passing, String::new()).unwrap();
+            registry.report_check(Actor::Host, &check.id, Health::Passing, String::new()).unwrap();
         }
         let looks_healthy = || {
-            let told = registry.published().remove("full").unwrap();
-            !told.draining && told.checks.iter().all(|check| check.health == Health::Passing)
+            let published = registry.published().remove("full").unwrap();
+            !published.draining && published.checks.iter().all(|check| check.health == Health::Passing)
         };
         registry.set_host_check(ttl("disk")).unwrap();
         assert!(!looks_healthy(), "{checks:?}");
-        registry.tell_check(Actor::Host, "disk", Health::Passing, String::new()).unwrap();
+        registry.report_check(Actor::Host, "disk", Health::Passing, String::new()).unwrap();
         assert!(looks_healthy(), "{checks:?}");
     }
 }
@@ -233,11 +233,11 @@ fn instance_without_room_for_a_failing_check_looks_failed_to_who_reads_only_chec
 fn instance_that_outgrows_its_room_by_a_move_is_still_acceptable_to_others() {
     let (registry, _place) = empty();
     registry.follow_host(&[OWN], &["10.42.1.0/24".parse().unwrap()]);
-    by_host(&registry, Origin::Http, full(&[patient(OWN)]));
+    by_host(&registry, Origin::Http, full(&[slow_check(OWN)]));
     registry.follow_host(&[[10, 42, 100, 1].into()], &["10.42.100.0/24".parse().unwrap()]);
     assert!(registry.instances()["full"].check().is_err(), "the control: it has grown");
-    let told = &registry.published()["full"];
-    assert_eq!((told.check(), told.health), (Ok(()), Health::Critical));
+    let published = &registry.published()["full"];
+    assert_eq!((published.check(), published.health), (Ok(()), Health::Critical));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::packet_path::PacketPath;
 
 /// The containers of internal networks.
 #[derive(Debug, Clone)]
-pub(crate) struct Enclosed {
+pub(crate) struct InternalClients {
     /// What gossip last reported.
     pub(crate) gossip_view: Arc<GossipView>,
     /// The packet path.
@@ -21,7 +21,7 @@ pub(crate) struct Enclosed {
     pub(crate) plumbing: PlumbingHandle,
 }
 
-impl Enclosed {
+impl InternalClients {
     /// What the packet path knows of this host.
     pub(super) fn shared(&self) -> &Shared {
         &self.packet_path.shared

@@ -26,7 +26,7 @@ const PAUSE_PER_WORK: u32 = 50;
 const PAUSE_PER_SAVE: u32 = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct SavedMembership {
+struct Contents {
     version: u16,
     /// Containers of an earlier boot are gone, and their addresses may be others' by now.
     boot: [u8; 16],
@@ -60,9 +60,9 @@ impl Saving {
 
 /// The file.
 #[derive(Debug, Clone)]
-pub(crate) struct KeptFlows(Arc<StateDir>);
+pub(crate) struct ServiceFlowFile(Arc<StateDir>);
 
-impl KeptFlows {
+impl ServiceFlowFile {
     pub(crate) fn new(directory: &Arc<StateDir>) -> Self {
         Self(Arc::clone(directory))
     }
@@ -70,15 +70,15 @@ impl KeptFlows {
     /// Makes the table, with the flows of the last run in it.
     pub(crate) fn restore(&self, capacity: usize, seed: [u8; 16], now: Instant) -> Translator {
         let boot = BootTime::now().map(|clock| clock.boot).ok();
-        let kept = self.load(capacity).unwrap_or_else(|cause| {
+        let file = self.load(capacity).unwrap_or_else(|cause| {
             tracing::warn!(cause, "connections through virtual addresses begin anew: their file is not used");
             None
         });
-        let Some(kept) = kept.filter(|kept| kept.version == VERSION && Some(kept.boot) == boot) else {
+        let Some(file) = file.filter(|file| file.version == VERSION && Some(file.boot) == boot) else {
             return Translator::new(capacity, seed, now);
         };
         // The same keys put each flow where it was.
-        let translator = Translator::new(capacity, kept.seed, now);
+        let translator = Translator::new(capacity, file.seed, now);
         let flow = |(protocol, client, vip, backend, mask, idle_ms, expects)| SavedFlow {
             protocol,
             client,
@@ -88,7 +88,7 @@ impl KeptFlows {
             idle_ms,
             expects,
         };
-        let flows: Vec<SavedFlow> = kept.flows.into_iter().map(flow).collect();
+        let flows: Vec<SavedFlow> = file.flows.into_iter().map(flow).collect();
         let count = translator.restore(&flows, now);
         if count > 0 {
             tracing::info!(count, "flows through virtual addresses are taken up again");
@@ -96,7 +96,7 @@ impl KeptFlows {
         translator
     }
 
-    fn load(&self, capacity: usize) -> Result<Option<SavedMembership>, String> {
+    fn load(&self, capacity: usize) -> Result<Option<Contents>, String> {
         let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(USUAL_BYTES);
         let read = self.0.read(FILE, most).map_err(|error| error.to_string())?;
         read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
@@ -116,8 +116,8 @@ impl KeptFlows {
         let Ok(clock) = BootTime::now() else { return };
         let flow = |it: SavedFlow| (it.protocol, it.client, it.vip, it.backend, it.mask, it.idle_ms, it.expects);
         let flows = flows.into_iter().map(flow).collect();
-        let kept = SavedMembership { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
-        let written = serde_json::to_vec(&kept).map_err(|error| error.to_string());
+        let file = Contents { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
+        let written = serde_json::to_vec(&file).map_err(|error| error.to_string());
         let worked = start.elapsed();
         if let Err(error) = written.and_then(|bytes| self.0.replace(FILE, &bytes).map_err(|error| error.to_string())) {
             tracing::debug!(cause = error, "flows through virtual addresses are not kept for now");
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     /// A state directory, and a table with one flow.
-    fn world(now: Instant) -> (tempfile::TempDir, KeptFlows, Translator) {
+    fn world(now: Instant) -> (tempfile::TempDir, ServiceFlowFile, Translator) {
         let place = tempfile::tempdir().expect("a directory");
         let directory = Arc::new(StateDir::open(place.path()).expect("a state directory"));
         let translator = Translator::new(1024, [7; 16], now);
@@ -152,22 +152,22 @@ mod tests {
             expects: [1, 2],
         };
         assert_eq!(translator.restore(&[flow], now), 1);
-        (place, KeptFlows::new(&directory), translator)
+        (place, ServiceFlowFile::new(&directory), translator)
     }
 
     #[test]
     fn file_of_a_large_table_is_read_and_one_beyond_all_bounds_is_not() {
         let now = Instant::now();
-        let (place, kept, translator) = world(now);
-        kept.save(&translator, &mut Saving::default());
+        let (place, file, translator) = world(now);
+        file.save(&translator, &mut Saving::default());
         let path = place.path().join(FILE);
         let mut bytes = std::fs::read(&path).expect("saved");
         // Space behind JSON means nothing.
         bytes.resize(USUAL_BYTES as usize + 1, b' ');
         std::fs::write(&path, bytes).expect("writable");
-        assert_eq!(kept.restore(100_000, [8; 16], now).len(), 1);
-        assert!(kept.load(1024).is_err());
-        assert!(kept.restore(1024, [8; 16], now).is_empty());
+        assert_eq!(file.restore(100_000, [8; 16], now).len(), 1);
+        assert!(file.load(1024).is_err());
+        assert!(file.restore(1024, [8; 16], now).is_empty());
     }
 
     #[test]
@@ -183,11 +183,11 @@ mod tests {
         let (ms, now) = (Duration::from_millis, Instant::now());
         assert_eq!(pause_after(ms(100), ms(200)), ms(5000));
         assert_eq!(pause_after(ms(10), ms(3000)), ms(30_000));
-        let (place, kept, translator) = world(now);
+        let (place, file, translator) = world(now);
         let mut saving = Saving { rests_until: Some(now + Duration::from_secs(3600)), ..Saving::default() };
-        kept.save(&translator, &mut saving);
+        file.save(&translator, &mut saving);
         assert!(!place.path().join(FILE).exists());
-        kept.save(&translator, &mut saving.without_rest());
+        file.save(&translator, &mut saving.without_rest());
         assert!(place.path().join(FILE).exists());
     }
 }
