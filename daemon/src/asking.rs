@@ -1,4 +1,4 @@
-//! What members are asked on demand, and those who wait for what they say.
+//! On-demand questions to members, and the listeners that wait for the answers.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub enum MemberAnswer {
     },
 }
 
-/// Those who wait for what members say.
+/// The listeners that wait for members' answers.
 #[derive(Debug, Default)]
 pub struct Listeners(Vec<mpsc::Sender<MemberAnswer>>);
 
@@ -52,7 +52,7 @@ impl Listeners {
         self.0.push(listener);
     }
 
-    /// Hands on what a member said, if the event is that.
+    /// Passes the event to the listeners if it is a member's answer.
     pub fn notify(&mut self, event: &GossipEvent) {
         let answer = match event {
             GossipEvent::CheckAnswered { host, round_trip } => {
@@ -69,7 +69,7 @@ impl Listeners {
     }
 }
 
-/// How far another clock is ahead that was looked at about half a round trip ago.
+/// How far another clock is ahead, given that it was read about half a round trip ago.
 fn ahead_ms(theirs: u64, now: u64, round_trip: Duration) -> i64 {
     let then = now.saturating_sub(round_trip.as_millis() as u64 / 2);
     theirs.wrapping_sub(then).cast_signed()

@@ -1,4 +1,5 @@
-//! The policy of the whole cluster as the control side shares it: what the director publishes, and what the API asks of it.
+//! The control plane's shared state of the cluster-wide policy: what the director publishes, and the changes that the
+//! API requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

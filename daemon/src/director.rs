@@ -72,20 +72,20 @@ const PROBE_FIRST: Duration = Duration::from_millis(100);
 const PROBE_LOST: Duration = Duration::from_millis(250);
 /// How long the quick probes last.
 const PROBE_FIRST_FOR: Duration = Duration::from_secs(5);
-/// How often addresses, routes and MTUs of the underlay are looked at again.
+/// How often the underlay's addresses, routes and MTUs are scanned.
 const UNDERLAY_EVERY: Duration = Duration::from_secs(10);
 /// How often the kernel is asked whether a router has told it of a smaller MTU towards a peer. A stream stalls until then,
 /// so it is well below the time after which TCP backs off for long.
 const PATHS_EVERY: Duration = Duration::from_millis(250);
 
-/// How often what gossip learned is kept on disk.
+/// How often what gossip has learned is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
 pub use endpoints::{Underlay, own_endpoints};
 pub(crate) use membership::{enter, publish};
 pub(crate) use policy::{PolicyDriver, made as policy_made};
 
-/// Addresses of no host in particular: the way to them is the default route (RFC 5737, RFC 3849).
+/// Documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
 pub(crate) const ANYWHERE: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9),
@@ -130,7 +130,7 @@ pub struct Director {
     pub(crate) parts: Arc<DirectorParts>,
     /// Gossip.
     pub gossip: Gossip,
-    /// To send with.
+    /// The sockets that gossip is sent from.
     pub sockets: GossipSockets,
     /// Gossip datagrams from the worker.
     pub datagrams: mpsc::Receiver<Datagram>,
@@ -156,7 +156,7 @@ pub struct Director {
     pub(crate) journal: Journal,
     /// What waits to be rebuilt.
     pub(crate) stale: Stale,
-    /// Who waits for what members say.
+    /// The listeners that wait for members' answers.
     pub listeners: Listeners,
     /// Questions about packets, asked and to be answered.
     pub(crate) traces: Traces,
@@ -164,15 +164,15 @@ pub struct Director {
     pub(crate) work: mpsc::Sender<Work>,
     /// To the keeper; holds what it was last given.
     pub(crate) keeper: tokio::sync::watch::Sender<Option<SavedMembership>>,
-    /// Whether gossip learned something worth keeping.
+    /// Whether gossip has learned something that should be saved.
     pub(crate) has_unsaved_changes: bool,
-    /// Whether it is to be kept at once.
+    /// Whether it must be saved at once.
     pub(crate) must_save: bool,
     /// The policy of the whole cluster.
     pub(crate) policy: PolicyDriver,
     /// Addresses of containers whose labels do not fit what this host may publish.
     pub(crate) labels_left_out: usize,
-    /// Works out what a member that asks about a packet is told.
+    /// Computes the answer to a member's trace request.
     pub(crate) answer_trace: AnswerTrace,
     /// Services.
     pub(crate) services: ServiceDriver,
@@ -190,7 +190,7 @@ impl Director {
         self.drain(true);
     }
 
-    /// Runs until `stop` is told; [`Self::begin`] comes first.
+    /// Runs until `stop` is set. Call [`Self::begin`] first.
     pub async fn run(mut self, mut stop: tokio::sync::watch::Receiver<bool>) {
         let changed = self.underlay.open(&self.parts);
         let mut scan_at: Option<Instant> = None;
@@ -468,7 +468,7 @@ impl Director {
         self.apply_to_host(routes, rebuilt.host_policy);
     }
 
-    /// Hands the plumbing what is wanted of the host, where that has changed.
+    /// Passes the desired state to the plumbing, if it has changed.
     fn apply_to_host(&mut self, routes: LearnedRoutes, policy: HostPolicy) {
         let unchanged = self.desired.as_ref().map(|desired| &desired.host_policy).filter(|given| ***given == policy);
         let is_new_policy = unchanged.is_none();

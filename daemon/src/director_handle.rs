@@ -1,4 +1,4 @@
-//! What other tasks ask of the director, and how.
+//! The requests that other tasks send to the director, and the handle that they send them with.
 
 use std::sync::Arc;
 
@@ -21,15 +21,15 @@ pub enum Change {
     Reload(oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
     /// Apply this configuration, read already.
     Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
-    /// Ask members something by gossip; what they say is told until the receiver is dropped. Changes nothing.
+    /// Ask members something by gossip. Answers are delivered until the receiver is dropped. Changes nothing.
     Ask(Vec<HostId>, Question, mpsc::Sender<MemberAnswer>),
     /// What is known of a member at this moment. Changes nothing.
     Member(HostId, oneshot::Sender<Option<MemberView>>),
     /// Ask a member what it would do with a packet; `None` when it cannot be asked. Changes nothing.
     AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
-    /// What a member that asked is told.
+    /// Send the answer to a member's trace request.
     AnswerTrace(HostId, u64, TraceAnswer),
-    /// Build what the packet path works with anew, from limits and from what the plumbing has told.
+    /// Rebuild the packet path's snapshot from the limits and from what the plumbing has reported.
     Rebuild(oneshot::Sender<()>),
     /// Something about membership.
     Membership(MembershipChange),
@@ -37,7 +37,7 @@ pub enum Change {
     Policy(PolicyChange),
     /// Announce the networks that the plumbing has now.
     Networks(oneshot::Sender<Result<(), ApiError>>),
-    /// Publish the services registered here; told when this host goes by them.
+    /// Publish the services registered here, and reply once this host uses them.
     Services(oneshot::Sender<()>),
     /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
     Labels(oneshot::Sender<Option<u64>>),
@@ -75,7 +75,7 @@ pub enum MembershipChange {
         request: Regrant,
         /// How often it was asked for before.
         attempt: usize,
-        /// Told whether there was an issuer to ask.
+        /// Receives whether there was an issuer to ask.
         sent: oneshot::Sender<bool>,
     },
 }
@@ -85,7 +85,7 @@ pub enum MembershipChange {
 pub struct DirectorHandle {
     /// To the director.
     pub(crate) changes: mpsc::Sender<Change>,
-    /// Told when the underlay is to be looked at again.
+    /// Notified when the underlay should be scanned again.
     pub(crate) underlay_changed: Arc<Notify>,
 }
 

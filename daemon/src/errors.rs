@@ -1,4 +1,4 @@
-//! What stands in the way of a start, as it is shown.
+//! The errors that prevent a start, as the user sees them.
 
 use std::path::Path;
 

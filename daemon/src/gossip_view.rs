@@ -1,4 +1,4 @@
-//! What the director publishes of gossip for everybody else.
+//! The gossip state that the director publishes for the other tasks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What is settled about this host when it starts as a member.
+//! Facts about this host that are fixed when it starts as a member.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
-//! Which host an HTTP request is meant for.
+//! Checks which host an HTTP request is addressed to.
 //!
-//! A web page in a browser on this host can make requests to loopback, and by a name that it lets point here (DNS
-//! rebinding) it could read the answers too. Such a request names that name as its host: only addresses and `localhost` are
-//! this host.
+//! A web page in a browser on this host can send requests to loopback. If its own name resolves to this host (DNS
+//! rebinding), it can read the responses too. Such a request carries that name in its `Host` header, so only addresses
+//! and `localhost` are accepted.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The limits on rates that the command line and plugins set: kept on disk, gone with the container they are about.
+//! Rate limits set by the command line and by plugins. They are saved on disk and removed with their container.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! The control side's hold on the packet path.
+//! The control plane's handles to the packet path.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

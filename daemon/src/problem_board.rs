@@ -1,4 +1,4 @@
-//! Where tasks leave what is wrong with them, for `status` to show.
+//! The board on which tasks record their current problems for `status` and `doctor`.
 
 use std::collections::BTreeMap;
 

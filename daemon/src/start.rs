@@ -1,5 +1,6 @@
-//! Starting the daemon, and what it is in turn: in standby until this host is a member of a cluster, a member until it
-//! leaves or the daemon is told to stop. Locks, state, control socket and signals last over all of it.
+//! Starts the daemon and switches it between two states. It is in standby until this host joins a cluster, then runs as
+//! a member until the host leaves or the daemon is stopped. The locks, state, control socket and signals last through
+//! both.
 
 mod locks;
 mod member;

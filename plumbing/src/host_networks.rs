@@ -1,7 +1,8 @@
-//! The host's own networks, which ranges of the overlay must leave alone.
+//! The host's own networks, which the overlay's ranges must not overlap.
 //!
-//! What the host sends into a range goes into the overlay, and what arrives from outside for an address in it is dropped. So a range
-//! with a network of the host in it cuts the host off there, and with it whoever administers it from there.
+//! Traffic from the host to such a range goes into the overlay, and traffic from outside to an address in it is
+//! dropped. A range that contains one of the host's networks would therefore cut the host off from that network, and
+//! from any administrator in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,15 +1,15 @@
-//! The nft table `netdev NAME-shortcut`: packets between containers and the TUN that need nothing of the host's IP stack.
+//! The nft table `netdev NAME-shortcut`, which lets packets between containers and the TUN bypass the host's IP stack.
 //!
-//! On its way from a veth into the TUN, or back, a packet would pass all hooks, routing rules and routes of the host, which
-//! costs more than our own work on a small one, and whose outcome is known: what a container may send and what is for the
-//! overlay goes into the TUN, and what comes out of the TUN for a container goes to its link. So the first hook behind the
-//! device forwards it there at once (`fwd`, nft(8)). Everything else goes on into the stack, where the other tables
-//! say what becomes of it: other sources, other destinations, fragments, options, and what has to be answered with an error.
+//! Between a veth and the TUN, a packet would pass all of the host's hooks, routing rules and routes. For a small
+//! packet that costs more than our own work, and the outcome is known: permitted overlay traffic from a container goes
+//! into the TUN, and traffic from the TUN for a container goes to its link. So the device's first hook forwards it
+//! there directly (`fwd`, nft(8)). Everything else continues into the stack, where the other tables decide: other
+//! sources, other destinations, fragments, options, and packets that must be answered with an error.
 //!
-//! The rules stand in the order in which they are cheapest.
+//! The rules are ordered for the lowest cost.
 //!
-//! A saved ruleset must load while our devices are absent. `nft` lists an interface index as a name and refuses a name that it cannot
-//! find, so the maps hold indexes as plain numbers, for which `meta length` lends its type.
+//! A saved ruleset must load while our devices are absent. `nft` lists an interface index as a name and refuses a name
+//! that it cannot find, so the maps hold indexes as plain numbers, borrowing the type of `meta length`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,8 +1,9 @@
-//! Kernel settings the overlay depends on: checked, set where permitted, and put back when the host is cleared.
+//! The kernel settings that the overlay depends on. They are checked, set where permitted, and restored when the
+//! plumbing is removed.
 //!
-//! A confined service sees `/proc/sys` read-only; then the sysctl.d file of the package has set them, or a [`Problem`]
-//! names the exact command. Old values are on disk before a setting is changed, unless the disk takes nothing, so that a removal
-//! after a crash still knows them.
+//! A confined service sees `/proc/sys` read-only. In that case either the package's sysctl.d file has set them, or a
+//! [`Problem`] names the exact command. Old values are saved before a setting changes, unless the disk cannot be
+//! written, so that a removal after a crash can still restore them.
 
 use std::collections::BTreeMap;
 use std::fs;

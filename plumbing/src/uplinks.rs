@@ -1,11 +1,11 @@
-//! The addresses at which others may reach this host, as the kernel has them, and word of it when they change.
+//! The addresses at which others can reach this host, read from the kernel, and notifications when they change.
 //!
-//! An interface counts when it carries an address that the kernel uses towards a member, has a route through a gateway, or
-//! is a network card. So the bridges and cables of containers, tunnels and the loopback do not count unless packets to
-//! members leave there. A VLAN, a bond or the bridge of a network card counts with an address in the trusted underlay too:
-//! members are to meet there, also before the first one does. Addresses that are no use to others do not count either:
-//! loopback, link-local, of the overlay itself, being detected as duplicate, deprecated, and the changing ones of IPv6
-//! (RFC 8981).
+//! An interface qualifies if it has an address that the kernel uses towards a member, has a route through a gateway, or
+//! is a network card. So container bridges and veths, tunnels and loopback qualify only if packets to members leave
+//! through them. A VLAN, a bond or a network card's bridge also qualifies if it has an address in the trusted underlay,
+//! because members are meant to meet there even before the first one does. Addresses that are useless to others are
+//! excluded: loopback, link-local, the overlay's own, those in duplicate address detection, deprecated ones, and
+//! temporary IPv6 addresses (RFC 8981).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! How many connections there are at a time, and whose. Those who may only look leave places to those who may change: without one, no
-//! container is attached and nothing is put right.
+//! Limits concurrent connections, in total and per user. Read-only users must leave slots for those who may make
+//! changes, since without a slot no container can be attached and nothing can be repaired.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Where members reach this host, and where it reaches them: own addresses found and published, followed when the kernel
-//! says that something changed, and paths left on which packets die.
+//! The endpoints of this host and of members. This host's addresses are discovered, published, and updated when the
+//! kernel reports a change. Paths that lose packets are abandoned.
 
 mod lookup;
 

@@ -1,4 +1,4 @@
-//! What gossip reports, as lines in the journal. Each member has a share of each kind of line, so that none can fill it.
+//! Logs gossip events to the journal. Each member has a quota for each kind of line, so that none can flood it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! What the director does for members by certificate: tells gossip what was kept, keeps what it learns, and cuts off whom
-//! an authority revoked.
+//! The director's part in certificate-based membership: it gives gossip the saved state, saves what gossip learns, and
+//! cuts off hosts that an authority has revoked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ fn records_to_save(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
     held.into_iter().chain(missed).map(encode).collect()
 }
 
-/// What gossip is told of a membership that was kept.
+/// Converts a saved membership into the form that gossip takes.
 fn membership(saved: &SavedMembership, is_issuer: bool) -> Membership {
     let introductions = saved.peers.iter().filter_map(|peer| {
         let certificate = SignedCertificate::decode(&peer.certificate.0).ok()?;
@@ -64,7 +64,7 @@ fn membership(saved: &SavedMembership, is_issuer: bool) -> Membership {
     }
 }
 
-/// Makes gossip a member by the certificate that was kept.
+/// Makes gossip a member, using the saved certificate.
 ///
 /// # Errors
 /// When the certificate is not this host's, or this host is revoked.
@@ -85,7 +85,7 @@ pub(crate) fn enter(
 }
 
 impl Director {
-    /// Tells gossip the wall clock.
+    /// Gives gossip the current wall-clock time.
     pub(super) fn update_wall_clock(&mut self) {
         self.gossip.set_unix_time(unix_now(), Instant::now());
     }
@@ -194,7 +194,7 @@ impl Director {
         }
     }
 
-    /// What is to be kept now; nothing on a host without a certificate.
+    /// The membership to save now; `None` on a host without a certificate.
     fn membership_to_save(&self) -> Option<SavedMembership> {
         let mut saved = self.keeper.borrow().clone()?;
         saved.authorities =
@@ -220,7 +220,7 @@ impl Director {
     }
 }
 
-/// Shows the others the own certificate and what is trusted.
+/// Publishes this host's certificate and the trusted authorities to the other tasks.
 pub(crate) fn publish(member_state: &MembershipState, gossip: &Gossip) {
     member_state.own_certificate.store(gossip.certificate().cloned().map(Arc::new));
     member_state.trusted.store(Arc::new(gossip.trusted().to_vec()));

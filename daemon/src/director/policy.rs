@@ -1,5 +1,5 @@
-//! What the director does for the policy of the whole cluster: tries what is newest in the kernel, swaps it in, tells the
-//! others, goes back when nobody confirms, and publishes changes that this host is asked for.
+//! The director's part in the cluster-wide policy: it tries the newest revision in the kernel, swaps it in, informs the
+//! other members, rolls back if nobody confirms, and publishes changes requested on this host.
 
 use std::sync::Arc;
 use std::time::Instant;

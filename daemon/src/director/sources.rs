@@ -1,4 +1,5 @@
-//! Sends gossip datagrams from the own address that gossip names: on a host with several a member knows it by one of them.
+//! Sends gossip datagrams from the source address that gossip chooses, because a member knows a multihomed host by one
+//! of its addresses.
 
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;

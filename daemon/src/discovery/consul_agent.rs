@@ -1,8 +1,8 @@
-//! A Consul agent on this host, to which its usual ports are left.
+//! Detects a Consul agent on this host, so that its usual ports are left free.
 //!
-//! At boot the agent may come after the daemon, and would find its ports taken. Units in order are no way out: an agent is ready once it
-//! has joined a cluster, which may take for ever or need the overlay, and it may run in Docker, which waits for the daemon. So
-//! what counts is whether the service manager is to start one.
+//! At boot the agent may start after the daemon and would find its ports taken. Ordering the units does not help: an
+//! agent is ready only once it has joined a cluster, which may never happen or may need the overlay, and it may run in
+//! Docker, which waits for the daemon. So we check whether the service manager is going to start one.
 
 use std::io;
 use std::path::Path;

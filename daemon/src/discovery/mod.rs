@@ -1,4 +1,4 @@
-//! How containers and clients find each other: the server of names and the registry of services.
+//! Service discovery: the DNS server and the service registry.
 
 pub(crate) mod consul_agent;
 pub mod names;

@@ -1,4 +1,4 @@
-//! How the daemon tells of its own condition: events, metrics and the doctor.
+//! How the daemon reports its own condition: events, metrics and the doctor.
 
 pub mod doctor;
 pub mod events;

@@ -1,4 +1,4 @@
-//! What the part of an address behind the question mark asks for, as Consul's clients write it.
+//! Parses the query string of a Consul client's request.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! Who is at the other end of a connection, and whether they may look and change.
+//! Identifies the client of a connection, and decides whether it may read and make changes.
 //!
-//! Over loopback the kernel is asked whose the socket at the other end is, and at the socket file it names the user itself. A change
-//! over HTTP needs the right that it needs on the control socket. A container with the host's network and user is not told from a user
-//! of the host over loopback, so no more than services may be registered there. Containers with a network of their own are known
-//! by their address, which the kernel lets nobody else have.
+//! On loopback we ask the kernel who owns the other socket; on the socket file the kernel reports the user directly. A
+//! change needs the same right as on the control socket. On loopback, a container that shares the host's network and
+//! user cannot be distinguished from a user of the host, so only services may be registered there. Containers with
+//! their own network are identified by their address, which the kernel prevents anyone else from using.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};

@@ -1,5 +1,6 @@
-//! What a container may do here: find services, and where `services.containers` says so, register instances at its own
-//! address. What it does to others, or lets this host do for it, is refused: the host's checks reach what the container may not.
+//! What a container may do over HTTP: find services and, if `services.containers` allows it, register instances at its
+//! own address. It may not act on others or make this host act for it, because the host's checks can reach what the
+//! container may not.
 
 use std::net::IpAddr;
 use std::sync::Arc;

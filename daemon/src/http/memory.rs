@@ -1,5 +1,5 @@
-//! What clients make the server keep in memory: the body of a request until it is answered, and an answer until its client has taken
-//! it. Both come out of one stock, so that nobody fills the memory by writing or reading slowly.
+//! Limits the memory that clients tie up: a request body until it is answered, and a response until the client has read
+//! it. Both come out of one budget, so nobody can exhaust memory by writing or reading slowly.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,9 +1,10 @@
-//! Services by HTTP: for Consul's clients, for Eureka's, for Prometheus, and in our own words.
+//! The HTTP API for services: for Consul clients, Eureka clients and Prometheus, and our native API.
 //!
-//! The server has a thread of its own, so that thousands who wait for a change, and the answers they get at once when it comes,
-//! cost no more than one processor and hold up neither gossip nor the packet path. It listens on loopback and at a file: whoever may
-//! open a connection there may read. Who may write is decided as on the control socket (`caller.rs`), and what is written goes
-//! the same way as from the command line. Containers of this host are let in too (`guest.rs`), as far as the configuration says.
+//! The server has its own thread. Thousands of blocking queries, and the burst of responses when a change arrives,
+//! therefore cost at most one processor and delay neither gossip nor the packet path. It listens on loopback and on a
+//! socket file, and anyone who can connect may read. Write access is decided as on the control socket (`caller.rs`),
+//! and writes take the same path as those from the command line. This host's containers are admitted too (`guest.rs`),
+//! as far as the configuration allows.
 
 mod asked;
 mod caller;
@@ -66,7 +67,7 @@ const SOCKET: &str = "http.sock";
 /// Requests that may wait for a change at once.
 const MAX_WAITING: usize = 16_384;
 
-/// How often there is a look whether this host has heard of everything.
+/// How often to check whether this host has heard of everything.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts that the HTTP server answers from.

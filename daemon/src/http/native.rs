@@ -1,4 +1,4 @@
-//! Services, hosts, flows and events in our own words: `/v1/overlay`. The bodies are those of `overlayctl --json`.
+//! The native API for services, hosts, flows and events: `/v1/overlay`. The bodies are those of `overlayctl --json`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The status page: three files inside the program, for a browser on this host. It reads what [`super::native`] answers.
+//! The status page: three embedded files for a browser on this host. It reads its data from [`super::native`].
 //!
-//! Names, tags and notes on it come from other hosts. The page writes them as text alone, and the policy sent with it lets a
-//! browser run nothing but its own script, ask nobody but this server, and show it in no frame.
+//! Names, tags and notes on the page come from other hosts. The page inserts them only as text, and its content
+//! security policy allows only its own script, only requests to this server, and no framing.
 
 use std::sync::Arc;
 

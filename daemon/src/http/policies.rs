@@ -1,4 +1,4 @@
-//! The policy by HTTP: what is in force, a new revision for the cluster, and what it makes of a packet.
+//! The policy over HTTP: reading the one in force, publishing a revision for the cluster, and testing a packet.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Refusals: as plain text for Consul's clients, as JSON with code, message and field in our own words.
+//! Error responses: plain text for Consul clients, and JSON with code, message and field for the native API.
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};

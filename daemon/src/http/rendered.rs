@@ -1,4 +1,4 @@
-//! Answers as bytes: a change is told to everybody who watches a part at once, and they all get the same one.
+//! A cache of rendered responses. A change wakes all watchers of a part at once, and they all get the same bytes.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! For those who watch over this host: targets and figures for Prometheus, and whether the daemon lives and is ready.
+//! Monitoring endpoints: targets and metrics for Prometheus, liveness and readiness.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

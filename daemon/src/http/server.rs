@@ -1,7 +1,8 @@
-//! The server below the routes: connections bounded in number, heads and bodies in size and time.
+//! The server underneath the routes. It limits the number of connections, and the size and duration of request heads
+//! and bodies.
 //!
-//! `hyper` drives each connection itself, because the server that comes with `axum` lets nobody bound a request's head or its
-//! time. A client that goes away while its request waits ends the request.
+//! `hyper` drives each connection directly, because the server in `axum` cannot limit the size or duration of a request
+//! head. A pending request is cancelled when its client disconnects.
 
 use std::net::IpAddr;
 use std::sync::Arc;

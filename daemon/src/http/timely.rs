@@ -1,5 +1,5 @@
-//! A connection whose client takes its answers in time. The kernel ends one that takes nothing for a while; one that takes a little now and
-//! then would keep a whole answer in memory for as long as it likes.
+//! A connection whose client must read its responses in time. The kernel closes a connection that reads nothing for a
+//! while, but a client that reads a little now and then could hold a whole response in memory indefinitely.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

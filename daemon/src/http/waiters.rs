@@ -1,4 +1,4 @@
-//! Who waits for which part of the catalogue: a change wakes only those who watch what it changed.
+//! Blocking queries on parts of the catalogue. A change wakes only the clients that watch the changed part.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

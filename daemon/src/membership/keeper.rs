@@ -1,5 +1,5 @@
-//! The keeper: writes what a member keeps whenever it changed, and again until it is on disk; likewise the boot epoch of a start
-//! whose disk took nothing. Nothing waits for it.
+//! Saves the membership whenever it changes, and retries until it is on disk. It does the same for a boot epoch that
+//! could not be written at the start. Nothing waits for it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Giving a membership up.
+//! Leaving a cluster.
 
 use overlay_config::{Config, Layer};
 use overlay_control::{ApiError, Code};

@@ -1,5 +1,5 @@
-//! Membership by certificate in the daemon: what is kept on disk, founding and joining a cluster, and the issuer, which
-//! makes every change durable before anyone hears of it.
+//! Certificate-based membership: the saved state, founding and joining a cluster, and the issuer, which makes every
+//! change durable before announcing it.
 
 mod found;
 mod issuer;

@@ -1,5 +1,5 @@
-//! What a member keeps of its membership, as JSON inside a state file: the cluster, its authorities, the own certificate,
-//! the authority's records (revocations above all), and where members were seen last.
+//! The saved membership, as JSON inside a state file: the cluster, its authorities, this host's certificate, the
+//! authority's records (above all revocations), and where members were last seen.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! The state files of a membership: `membership`, what a member keeps, and `issuer`, the ledger of an issuer with the
-//! authority's secret key.
+//! The two state files of a membership: `membership`, which every member has, and `issuer`, which holds an issuer's
+//! ledger and the authority's secret key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,7 +67,7 @@ impl Store {
         Ok(decode(directory, &loaded)?.layer(directory.path().join(MEMBERSHIP).display().to_string()))
     }
 
-    /// What is kept of the membership.
+    /// The saved membership.
     pub(crate) fn saved_membership(&self) -> Option<SavedMembership> {
         self.0.membership.lock().1.clone()
     }
@@ -84,7 +84,7 @@ impl Store {
         self.layer_of(self.0.membership.lock().1.as_ref()?)
     }
 
-    /// The configuration layer that this would be.
+    /// The configuration layer that a membership would produce.
     pub(crate) fn layer_of(&self, saved: &SavedMembership) -> Option<MembershipLayer> {
         saved.layer(self.0.directory.path().join(MEMBERSHIP).display().to_string())
     }
@@ -124,10 +124,10 @@ impl Store {
         issuer.store(state)
     }
 
-    /// Makes what is kept durable, if it differs.
+    /// Saves the membership durably, if it has changed.
     ///
     /// # Errors
-    /// When it cannot be written; what was kept before stays.
+    /// When it cannot be written; the previous version stays.
     pub(crate) fn save(&self, saved: SavedMembership) -> Result<(), StateError> {
         let mut membership = self.0.membership.lock();
         if self.is_closed() || membership.1.as_ref() == Some(&saved) {

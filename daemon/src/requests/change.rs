@@ -1,5 +1,5 @@
-//! Changes made by the command line: the CLI layer is stored first, then put in force whole, and taken back when that is
-//! refused.
+//! Changes made by the command line. The CLI layer is saved first and then applied as a whole; if that is refused, it
+//! is rolled back.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Flows, and a look at the host.
+//! `overlayctl doctor`: gathers what the daemon knows and runs the checks.
 
 use std::net::IpAddr;
 use std::sync::Arc;

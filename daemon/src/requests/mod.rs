@@ -1,4 +1,4 @@
-//! What requests on the control socket mean.
+//! Dispatches requests from the control socket to their handlers.
 
 mod addresses;
 mod ask;

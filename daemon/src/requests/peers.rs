@@ -1,4 +1,4 @@
-//! What is shown of peers.
+//! The status of peers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,4 +1,5 @@
-//! Status: this host, its peers with control and data apart, and every problem with why and next.
+//! `overlayctl status`: this host, the control and data state of each peer, and every problem with its cause and next
+//! step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `overlayctl trace`: what becomes of a packet on this host, by the packet path itself, and on the other one, by asking it.
+//! `overlayctl trace`: what happens to a packet. The packet path itself answers for this host, and the other host is
+//! asked.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The time as a member: everything is started in the order in which each part needs the one before, and stopped in
-//! reverse.
+//! Runs the daemon as a member. Parts start in dependency order and stop in reverse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -343,7 +342,7 @@ fn open_device(
     Ok((device, queues, found))
 }
 
-/// The policy between containers and this host by what the last run left on disk.
+/// The policy between containers and this host, built from what the last run saved.
 fn remembered_host_policy(
     process: &Process,
     config: &Config,
@@ -364,7 +363,7 @@ fn remembered_host_policy(
     Ok(first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered))
 }
 
-/// Where what the workers hand on arrives.
+/// The receiving ends of the workers' channels.
 struct Inboxes {
     handshake_messages: crossbeam_channel::Receiver<HandshakeMessage>,
     datagrams: mpsc::Receiver<overlay_forwarder::shared::Datagram>,
@@ -411,7 +410,7 @@ enum Found {
     Plumbed,
 }
 
-/// Takes back what a start that failed has put on the host.
+/// Removes what a failed start has put on the host.
 async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: Found) {
     remove_device(queue, found);
     if found == Found::Bare {
@@ -419,7 +418,7 @@ async fn undo(queue: &Queue, plumbing: &PlumbingHandle, found: Found) {
     }
 }
 
-/// The device of a start that failed goes with its last queue.
+/// After a failed start, lets a new device disappear when its last queue is closed.
 fn remove_device(queue: &Queue, found: Found) {
     if found == Found::Bare
         && let Err(error) = overlay_forwarder::device::clear_persistence(queue)
@@ -447,7 +446,7 @@ fn saved_services(
     (catalogue, served)
 }
 
-/// Takes up the flows of the last run; where they are kept.
+/// Restores the flows of the last run, and returns their store.
 fn restored_flows(parts: &Parts) -> FlowStore {
     let store = FlowStore::new(
         &parts.settings.config.load().paths.state_dir,
@@ -485,7 +484,7 @@ fn refuse_kernel_tunnels(config: &Config, tunnels: &BTreeMap<String, String>) ->
     Ok(())
 }
 
-/// The issuer's task, also where this host is no issuer yet.
+/// Creates the issuer's task, even if this host is not an issuer yet.
 fn issuer(
     parts: &Parts,
     identity: &IdentityKey,

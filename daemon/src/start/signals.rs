@@ -1,4 +1,4 @@
-//! Signals from the system and words to the service manager.
+//! Signals from the system, and notifications to the service manager.
 
 use overlay_control::ApiError;
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -1,6 +1,7 @@
-//! Asking the kernel for a whole list, and noticing when the list changed meanwhile (netlink(7), `NLM_F_DUMP_INTR`).
+//! Dumps a whole list from the kernel, and detects when it changed during the dump (netlink(7), `NLM_F_DUMP_INTR`).
 //!
-//! A long list takes several reads. If an entry goes between two of them, older kernels skip another that is still there.
+//! A long list takes several reads. If an entry is removed between two of them, older kernels skip another entry that
+//! still exists.
 
 use futures_util::{Stream, StreamExt as _};
 use rtnetlink::packet_core::{

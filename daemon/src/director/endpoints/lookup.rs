@@ -1,7 +1,7 @@
-//! Endpoints that are written as names: looked up at the start, and again while nobody answers at the address they had.
+//! Resolves endpoints that are given as names: at the start, and again while nothing answers at the last address.
 //!
-//! The system's resolver may take half a minute and cannot be told to stop, so each question has a thread of its own, a few
-//! at a time. What comes back is taken with the next look at the underlay, which it brings about.
+//! The system resolver can take half a minute and cannot be cancelled, so each lookup has its own thread, a few at a
+//! time. A result triggers a scan of the underlay, which picks it up.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};

@@ -1,6 +1,6 @@
-//! Questions under way to other servers: one at a time for each name and type. Whoever asks the same meanwhile gets the same
-//! answer; whoever asks with other flags or options waits for his turn. So a forger has one question to hit, however often
-//! it is provoked (the birthday attack of RFC 5452, section 5).
+//! Forwarded queries in flight: at most one per name and type. Identical queries that arrive meanwhile share its
+//! response, and those with other flags or options wait their turn. A forger therefore has only one query to hit,
+//! however often it is triggered (the birthday attack of RFC 5452, section 5).
 
 use std::cell::RefCell;
 use std::collections::HashMap;

@@ -1,6 +1,6 @@
-//! Questions about other names, passed on: from a port, with an id and with letters in a case that nobody can guess, to one
-//! server after another, and only an answer of the server that was asked to the question that was asked counts. Of one question
-//! one is under way at a time.
+//! Forwards queries for other names, trying one server after another. The source port, the id and the letter case are
+//! random, and a response is accepted only if it comes from the queried server and matches the query. Identical queries
+//! are not sent concurrently.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

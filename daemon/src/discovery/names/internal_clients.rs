@@ -1,5 +1,5 @@
-//! Containers without a way to the outside: a question that is passed on would be one, so they get names of ours alone
-//! (CVE-2024-29018 is the case of an engine that passed them on).
+//! Containers without external access. Forwarding a query would give them a way out, so they can resolve only the
+//! overlay's names (CVE-2024-29018 describes an engine that forwarded such queries).
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! The server of names: its own thread, so that a flood of questions costs no more than one processor.
+//! The DNS server. It has its own thread, so a flood of queries costs at most one processor.
 //!
-//! It listens on high ports of the host's overlay addresses; the plumbing leads questions of containers and of the host
-//! there. What is ours is answered from [`Zone`], which the director swaps whole; everything else is passed on.
+//! It listens on high ports of the host's overlay addresses, and the plumbing redirects queries from containers and
+//! from the host there. The overlay's names are answered from [`Zone`], which the director replaces atomically; all
+//! other queries are forwarded.
 
 mod flight;
 mod forward;

@@ -1,4 +1,4 @@
-//! What the server of names does with datagrams, and with connections and their limits.
+//! How the DNS server handles datagrams and connections, and the limits on connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

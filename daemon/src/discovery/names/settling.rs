@@ -1,6 +1,7 @@
-//! Denials just after the start. Until this host has heard of the others it knows no names but its own, and what it would deny
-//! may be there. Resolvers believe a denial at once, most of them take a failure for one, and all wait some seconds for an answer. So such
-//! a question is kept until its name is known, or until denials count.
+//! Delays negative answers just after a start. Until this host has heard from the others it knows only its own names,
+//! so a name that it would deny may exist. Resolvers trust a negative answer at once and most treat a failure as one,
+//! but all wait a few seconds for a response. So such a query stays pending until its name is known or negative answers
+//! become reliable.
 
 use std::time::Duration;
 

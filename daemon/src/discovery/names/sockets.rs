@@ -1,8 +1,8 @@
-//! Where the server of names listens, and how clients are kept apart there.
+//! The DNS server's sockets, and how they isolate clients from each other.
 //!
-//! One client can send more garbage than is answered. With one socket for all it would fill the queue, and the questions
-//! of the others would be lost; so each address is listened on by several sockets, and the kernel leads a client to one of
-//! them by the client's address (`SO_ATTACH_REUSEPORT_CBPF`, socket(7)). The server takes its turns from all.
+//! One client can send garbage faster than the server handles it. With a single socket it would fill the queue, and
+//! other clients' queries would be lost. So each address has several sockets, and the kernel picks one by the client's
+//! address (`SO_ATTACH_REUSEPORT_CBPF`, socket(7)). The server reads from them in turn.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};

@@ -1,4 +1,4 @@
-//! What tasks share of names.
+//! The DNS state that tasks share.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};

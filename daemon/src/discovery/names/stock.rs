@@ -1,5 +1,5 @@
-//! What clients share: places and memory. None gets more of it than it leaves to all others, so that one alone may have much, and a
-//! few never have everything.
+//! Slots and memory shared between clients. No client gets more than it leaves for all the others, so a lone client can
+//! use a lot, but a few clients can never use everything.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

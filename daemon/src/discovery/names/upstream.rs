@@ -1,4 +1,4 @@
-//! Who is asked about names that are not ours: configured servers, or those of the host's `/etc/resolv.conf`.
+//! The upstream DNS servers: those in the configuration, or those in the host's `/etc/resolv.conf`.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};

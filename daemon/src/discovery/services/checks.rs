@@ -1,5 +1,5 @@
-//! Runs the health checks of this host's instances, each in its time, a bounded number at once, and keeps on disk what a
-//! restart is to find.
+//! Runs the health checks of this host's instances on schedule, a bounded number at a time, and saves the state that a
+//! restart needs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,6 +1,7 @@
-//! Flows through virtual addresses, kept in the state directory over a restart of the daemon.
+//! Saves flows through virtual addresses in the state directory, so that they survive a restart of the daemon.
 //!
-//! Their packets would find their way again by the tracked flows alone, but not the instance they were given to.
+//! The flow table alone would let their packets pass again, but it does not record which instance each flow was
+//! assigned to.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

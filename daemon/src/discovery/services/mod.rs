@@ -1,7 +1,8 @@
-//! Services on this host: what is registered here with its checks, and the way from the catalogue to the packet path.
+//! Services on this host: local registrations with their checks, and turning the catalogue into tables for the packet
+//! path.
 //!
-//! The [`Registry`] holds what this host says; the director publishes it, puts it together with what others say and gives
-//! the outcome to everybody through [`View`]. Checks run beside it (`checks.rs`).
+//! The [`Registry`] holds this host's entries. The director publishes them, merges them with those of other hosts, and
+//! shares the result through [`View`]. Checks run separately (`checks.rs`).
 
 pub(crate) mod checks;
 mod entry;

@@ -1,4 +1,4 @@
-//! How many checks run at once: a limit for the host, and a share of it for each container. A run without a place waits for one.
+//! Limits how many checks run at once, for the host and for each container. A run waits until a slot is free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What is registered on this host: instances, their checks, and what this host says services are. Kept on disk, so that a
-//! restart loses no registration and no time of a check that waits to be told.
+//! This host's registry: instances, their checks, and this host's service definitions. It is saved on disk, so a
+//! restart loses neither a registration nor the remaining time of a TTL check.
 
 mod attached;
 mod guests;

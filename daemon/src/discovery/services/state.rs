@@ -1,4 +1,4 @@
-//! What tasks share of services.
+//! The service state that tasks share.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

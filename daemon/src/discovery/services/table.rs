@@ -1,4 +1,5 @@
-//! From the catalogue to what the packet path balances with. What did not change is kept, with its counts and its tables.
+//! Builds the packet path's load-balancing tables from the catalogue. Unchanged entries are reused, with their counters
+//! and tables.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,4 @@
-//! What one peer answered when it was asked on demand, and what that says: facts, and checks that are pure functions of
-//! them.
+//! The answers of one peer to on-demand questions, and the checks that are pure functions of them.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! The page of figures for a collector: what is measured, the page as text, and the server that hands it out.
+//! Metrics for a collector: their definitions, the text page, and the server that serves it.
 //!
-//! Nothing here is on the packet path: the counters that exist anyway are read when the page is asked for.
+//! Nothing here runs on the packet path: existing counters are read when the page is requested.
 
 pub mod definitions;
 mod http_figures;

@@ -1,4 +1,4 @@
-//! This host alone: `/v1/agent`. What is registered here, and how it is.
+//! `/v1/agent`: what is registered on this host, and its health.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

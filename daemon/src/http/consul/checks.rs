@@ -1,4 +1,4 @@
-//! Checks that wait to be told, and those that are registered by themselves: `/v1/agent/check`.
+//! TTL checks, and checks that are registered separately: `/v1/agent/check`.
 
 use std::sync::Arc;
 

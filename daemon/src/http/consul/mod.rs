@@ -1,5 +1,5 @@
-//! What Consul's clients ask for and write. Every answer to a read carries the number of the part it tells of; who asks again
-//! with that number is answered when there is another.
+//! Reads and writes of Consul clients. Every response to a read carries the index of the part that it describes. A
+//! client that repeats the read with that index is answered when the index changes.
 
 mod agent;
 mod catalog;

@@ -1,4 +1,4 @@
-//! What the issuer says when it refuses, or has a warning.
+//! The issuer's error messages and warnings.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,7 @@
-//! What a container may change in the registry, and how it gives way to the host.
+//! What a container may change in the registry, and how the host takes precedence.
 //!
-//! Ownership is decided inside the change, under the registry's lock: an id may get another holder while a request waits for the disk.
+//! Ownership is checked as part of the change, under the registry's lock, because an id may change owner while a
+//! request waits for the disk.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,6 @@
-//! Which container an instance is in that somebody else registered for it. Such an instance outlives its container, which may be back at
-//! its address; meanwhile it is told to nobody, because the next container that is given the address is another one.
+//! Tracks the container of an instance that someone else registered for it. Such an instance outlives its container,
+//! which may come back at the same address. Until then the instance is not published, because the address may go to a
+//! different container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

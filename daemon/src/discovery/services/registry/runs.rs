@@ -1,4 +1,4 @@
-//! When checks run, and what their results and the time do to instances.
+//! Schedules checks, and updates instances as results arrive and time passes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
