@@ -20,9 +20,9 @@ use overlay_control::codes::Code;
 use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-pub(crate) use sharing::Company;
-pub use sharing::{Looking, Sharing};
-pub use turn::Turn;
+pub(crate) use sharing::OtherDefaultRoutes;
+pub use sharing::{RouteQuery, Sharing};
+pub use turn::NamespaceLock;
 
 /// The priority of routing rules inside containers. Any value ahead of the main table's rule would do.
 const RULE_PRIORITY: u32 = 4242;
@@ -31,7 +31,7 @@ const RULE_PRIORITY: u32 = 4242;
 pub(crate) const RUN_DIRECTORY: &str = "/run/overlay-cni";
 
 /// Where `ip netns` keeps named namespaces.
-const NAMED: &str = "/run/netns";
+const NETNS_DIRECTORY: &str = "/run/netns";
 
 /// A network namespace, identified by its file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl Namespace {
     /// A name below `/run/netns`, or a path when it holds a slash.
     #[must_use]
     pub fn named(text: &str) -> Self {
-        if text.contains('/') { Self(text.into()) } else { Self(Path::new(NAMED).join(text)) }
+        if text.contains('/') { Self(text.into()) } else { Self(Path::new(NETNS_DIRECTORY).join(text)) }
     }
 
     /// The namespace of a process.
@@ -227,11 +227,13 @@ pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
     let namespace = Namespace::named(&endpoint.netns);
     let table = own_table(&endpoint.host_interface);
     let mut script = ["-4", "-6"].map(|family| without_rules(family, table)).to_vec();
-    let may_be_alone = |one: &&EndpointInfo| Company::of(one.owner.as_deref()) == Company::AsFound;
+    let may_be_alone =
+        |one: &&EndpointInfo| OtherDefaultRoutes::of(one.owner.as_deref()) == OtherDefaultRoutes::AsFound;
     let left =
         namespace.links(known.iter().filter(|one| one.name != endpoint.name).filter(may_be_alone).cloned().collect());
     if !left.is_empty() {
-        for (family, interface) in ["-4", "-6"].into_iter().zip(Looking::into(&namespace).only_ways_out()) {
+        for (family, interface) in ["-4", "-6"].into_iter().zip(RouteQuery::start(&namespace).sole_default_interfaces())
+        {
             for link in left.iter().filter(|link| Some(&link.interface) == interface.as_ref()) {
                 let table = own_table(&link.host_interface);
                 script.extend([without_rules(family, table), format!("ip {family} route flush table {table}")]);
@@ -251,9 +253,9 @@ fn failure(command: &str, why: String) -> ApiError {
 }
 
 /// A program's output, as one line.
-fn said(output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    if said.is_empty() { output.status.to_string() } else { said }
+fn output_line(output: &Output) -> String {
+    let output_line = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    if output_line.is_empty() { output.status.to_string() } else { output_line }
 }
 
 fn run(command: &[&str]) -> Result<(), ApiError> {
@@ -264,7 +266,7 @@ fn run(command: &[&str]) -> Result<(), ApiError> {
         .stdin(Stdio::null())
         .output()
         .map_err(|error| failure(&text, format!("{program}: {error}")))?;
-    if output.status.success() { Ok(()) } else { Err(failure(&text, said(&output))) }
+    if output.status.success() { Ok(()) } else { Err(failure(&text, output_line(&output))) }
 }
 
 /// Runs a program such as `ip -batch -` and feeds it the lines.
@@ -285,9 +287,11 @@ fn batch(program: &[&str], lines: &[String]) -> Result<(), ApiError> {
     if output.status.success() {
         return Ok(());
     }
-    let said = said(&output);
+    let output_line = output_line(&output);
     // `ip` names the line that failed.
-    let Some((why, line)) = said.split_once("Command failed -:") else { return Err(failure(&program.join(" "), said)) };
+    let Some((why, line)) = output_line.split_once("Command failed -:") else {
+        return Err(failure(&program.join(" "), output_line));
+    };
     let digits: String = line.chars().take_while(char::is_ascii_digit).collect();
     let line = digits.parse::<usize>().ok().and_then(|number| lines.get(number.checked_sub(1)?));
     let command = format!("ip {}", line.map_or("-batch -", String::as_str));

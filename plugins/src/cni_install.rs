@@ -138,7 +138,7 @@ impl CniInstall {
         // Any of our lists puts pods in the overlay.
         let is_other = |file: &PathBuf| !read_if_there(file).ok().flatten().is_some_and(|text| is_ours(&text));
         let ours = self.file();
-        let told = files.into_iter().take_while(is_other).map(|file| {
+        let warnings = files.into_iter().take_while(is_other).map(|file| {
             let [name, ours] = [&file, &ours].map(|path| path.file_name().unwrap_or_default().display());
             let later = self.conf_dir.join(format!("90-{name}"));
             format!(
@@ -148,7 +148,7 @@ impl CniInstall {
                 later.display()
             )
         });
-        told.collect()
+        warnings.collect()
     }
 
     /// Removes what [`Self::install`] created and nothing else. Safe to repeat. Returns one line per change.
@@ -331,11 +331,11 @@ mod tests {
         fs::create_dir(plan.conf_dir.join("00-old.conf")).unwrap();
         assert_eq!(plan.networks_before(), Vec::<String>::new(), "later, or not read by engines");
         ["10-containerd-net.conflist", "05-other.json"].into_iter().for_each(add);
-        let told = plan.networks_before();
-        assert_eq!(told.len(), 2, "{told:?}");
-        assert!(told[0].contains("05-other.json comes before 10-overlay.conflist"), "{told:?}");
+        let warnings = plan.networks_before();
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].contains("05-other.json comes before 10-overlay.conflist"), "{warnings:?}");
         // Following the advice fixes it.
-        for line in &told {
+        for line in &warnings {
             let (_, command) = line.split_once("mv ").unwrap();
             let (from, to) = command.split_once(' ').unwrap();
             fs::rename(from, to).unwrap();

@@ -13,7 +13,7 @@ use overlay_control::api::{
 use overlay_control::{Client, Code, ControlError};
 use overlay_wire::gossip::Labels;
 
-use crate::attach::{Looking, Namespace, Sharing};
+use crate::attach::{Namespace, RouteQuery, Sharing};
 
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
@@ -65,11 +65,11 @@ impl Daemon {
     /// Plans how a new link shares routes with the container's existing links.
     pub(crate) fn sharing(
         &mut self,
-        looking: Looking,
+        route_query: RouteQuery,
         namespace: &Namespace,
         lease: &EndpointLease,
     ) -> Result<Sharing, ControlError> {
-        Sharing::find(looking, namespace, lease, |request| self.call(request))
+        Sharing::find(route_query, namespace, lease, |request| self.call(request))
     }
 
     /// Publishes all of the ports or none, and returns them in order. They are removed with the endpoint.

@@ -19,9 +19,9 @@ pub const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// The largest file accepted, in bytes.
 const MAX_BYTES: u64 = 1 << 20;
 /// The usual mode of dockerd's configuration.
-const OPEN: u32 = 0o666;
+const CONFIG_MODE: u32 = 0o666;
 /// The mode of the backup, whatever the mode of the file itself.
-const SECRET: u32 = 0o600;
+const BACKUP_MODE: u32 = 0o600;
 
 /// The DNS settings for dockerd.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ impl Names {
 
 /// The backup kept next to the file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct Backup {
     /// The original content; absent if the file did not exist.
     before: Option<String>,
     /// What was put in.
@@ -71,7 +71,7 @@ pub struct DockerDns {
 }
 
 impl DockerDns {
-    fn kept(&self) -> PathBuf {
+    fn backup(&self) -> PathBuf {
         let mut name = self.file.file_name().unwrap_or_default().to_owned();
         name.push(".before-overlayd");
         self.file.with_file_name(name)
@@ -84,10 +84,10 @@ impl DockerDns {
     pub fn install(&self, names: &Names) -> Result<Vec<String>, ApiError> {
         let current = self.read()?;
         let mut object = self.parse(current.as_deref().unwrap_or_default())?;
-        let kept = self.read_kept()?;
+        let backup = self.read_backup()?;
         let mut put = Map::new();
         for (key, value) in [("dns", json!(names.servers)), ("dns-search", json!(names.search))] {
-            let ours = kept.as_ref().and_then(|kept| kept.put.get(key));
+            let ours = backup.as_ref().and_then(|backup| backup.put.get(key));
             match object.get(key) {
                 Some(other) if *other != value && Some(other) != ours => {
                     let why = format!("it has \"{key}\": {other}");
@@ -107,16 +107,16 @@ impl DockerDns {
             return Ok(Vec::new());
         }
         let shown = difference(current.as_deref().unwrap_or_default(), &text(&object));
-        let kept = match kept {
-            Some(kept) => Kept { put, ..kept },
-            None => Kept { before: current, put, made: self.file.parent().is_some_and(|parent| !parent.exists()) },
+        let backup = match backup {
+            Some(backup) => Backup { put, ..backup },
+            None => Backup { before: current, put, made: self.file.parent().is_some_and(|parent| !parent.exists()) },
         };
         if let Some(directory) = self.file.parent() {
             fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
         }
-        let kept = serde_json::to_string_pretty(&kept).unwrap_or_default();
-        replace(&self.kept(), &kept, SECRET)?;
-        replace(&self.file, &text(&object), OPEN)?;
+        let backup = serde_json::to_string_pretty(&backup).unwrap_or_default();
+        replace(&self.backup(), &backup, BACKUP_MODE)?;
+        replace(&self.file, &text(&object), CONFIG_MODE)?;
         Ok(shown)
     }
 
@@ -125,36 +125,36 @@ impl DockerDns {
     /// # Errors
     /// When a file cannot be read or written.
     pub fn remove(&self) -> Result<Vec<String>, ApiError> {
-        let Some(kept) = self.read_kept()? else { return Ok(Vec::new()) };
+        let Some(backup) = self.read_backup()? else { return Ok(Vec::new()) };
         let current = self.read()?;
         let mut object = self.parse(current.as_deref().unwrap_or_default())?;
-        let mut as_we_left_it = self.parse(kept.before.as_deref().unwrap_or_default())?;
-        as_we_left_it.extend(kept.put.clone());
+        let mut as_we_left_it = self.parse(backup.before.as_deref().unwrap_or_default())?;
+        as_we_left_it.extend(backup.put.clone());
         let after = if as_we_left_it == object {
-            kept.before.clone()
+            backup.before.clone()
         } else {
-            object.retain(|key, value| kept.put.get(key) != Some(value));
+            object.retain(|key, value| backup.put.get(key) != Some(value));
             Some(text(&object))
         };
         let shown = difference(current.as_deref().unwrap_or_default(), after.as_deref().unwrap_or_default());
         match after {
             None => remove(&self.file)?,
-            Some(after) if current.as_deref() != Some(&after) => replace(&self.file, &after, OPEN)?,
+            Some(after) if current.as_deref() != Some(&after) => replace(&self.file, &after, CONFIG_MODE)?,
             Some(_) => {}
         }
-        remove(&self.kept())?;
-        if let Some(directory) = self.file.parent().filter(|_| kept.made) {
+        remove(&self.backup())?;
+        if let Some(directory) = self.file.parent().filter(|_| backup.made) {
             // The directory stays if someone has put something in it.
             let _ = fs::remove_dir(directory);
         }
         Ok(shown)
     }
 
-    fn read_kept(&self) -> Result<Option<Kept>, ApiError> {
-        let path = self.kept();
+    fn read_backup(&self) -> Result<Option<Backup>, ApiError> {
+        let path = self.backup();
         let Some(text) = read(&path)? else { return Ok(None) };
         // Earlier releases left it readable by all.
-        let _ = fs::set_permissions(&path, fs::Permissions::from_mode(SECRET));
+        let _ = fs::set_permissions(&path, fs::Permissions::from_mode(BACKUP_MODE));
         let damaged = |error: serde_json::Error| {
             let next = format!("take \"dns\" and \"dns-search\" out of {} and remove this file", self.file.display());
             ApiError::new(Code::Invalid, format!("{} is damaged", path.display()), error.to_string(), next)
@@ -312,12 +312,12 @@ mod tests {
         fs::set_permissions(&real, fs::Permissions::from_mode(0o600)).unwrap();
         fs::create_dir_all(plan.file.parent().unwrap()).unwrap();
         std::os::unix::fs::symlink(&real, &plan.file).unwrap();
-        let modes = || [&real, &plan.kept()].map(|file| fs::metadata(file).unwrap().mode() & 0o777);
+        let modes = || [&real, &plan.backup()].map(|file| fs::metadata(file).unwrap().mode() & 0o777);
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!(modes(), [0o600, 0o600]);
         assert!(plan.file.is_symlink() && now(&plan)["dns"] == json!(["10.42.1.1"]));
         // What an earlier release left open is closed.
-        fs::set_permissions(plan.kept(), fs::Permissions::from_mode(0o644)).unwrap();
+        fs::set_permissions(plan.backup(), fs::Permissions::from_mode(0o644)).unwrap();
         plan.install(&names("10.42.1.1")).unwrap();
         assert_eq!(modes(), [0o600, 0o600]);
         plan.remove().unwrap();
@@ -347,7 +347,7 @@ mod tests {
             write(&plan, bad);
             assert!(plan.install(&names("10.42.1.1")).is_err(), "{bad}");
             assert_eq!(fs::read_to_string(&plan.file).unwrap(), bad);
-            assert!(!plan.kept().exists() && plan.remove().unwrap().is_empty());
+            assert!(!plan.backup().exists() && plan.remove().unwrap().is_empty());
         }
         // The same servers, by somebody else: nothing to do, and nothing to take back.
         write(&plan, r#"{"dns":["10.42.1.1"],"dns-search":["ctr.overlay.internal"]}"#);

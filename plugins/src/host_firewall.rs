@@ -14,7 +14,7 @@ use overlay_wire::Prefix;
 use overlay_wire::ruleset::{Destination, Link, Packet, Tracking, network, tables};
 
 /// The kernel's default range of ephemeral ports.
-const FREE_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 /// Where Docker puts its first networks unless told otherwise.
 const DOCKER_POOLS: [&str; 2] = ["172.16.0.0/12", "fd00::/8"];
 /// The prefixes of the names of Docker's bridges.
@@ -22,7 +22,7 @@ const DOCKER_BRIDGES: [&str; 2] = ["docker", "br-"];
 
 /// A DNS query as the input chains see it.
 #[derive(Debug)]
-struct Question {
+struct DnsQuery {
     server: IpAddr,
     /// The possible destination ports. The daemon uses a different one after each start.
     ports: RangeInclusive<u16>,
@@ -46,19 +46,19 @@ enum Closed {
 /// Names the chain and the rule that it lacks.
 pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
     let free = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let question = Question {
+    let query = DnsQuery {
         server,
-        ports: port_range(&free).unwrap_or(FREE_PORTS),
+        ports: port_range(&free).unwrap_or(EPHEMERAL_PORTS),
         clients: clients(&printed("ip", &["-brief", "address", "show", "scope", "global"])),
     };
     let ruleset = printed("nft", &["-s", "list", "ruleset"]);
-    let Some((closed, chain)) = closed_chain(&ruleset, &question) else { return Ok(None) };
+    let Some((closed, chain)) = closed_chain(&ruleset, &query) else { return Ok(None) };
     let remedy = format!("`ufw allow to {server}`, or such a rule by whatever keeps the chain");
     if closed == Closed::ToSome {
-        let told = format!(
+        let warning = format!(
             "next: where a container gets no names, chain {chain} of the host's firewall drops its questions: {remedy}"
         );
-        return Ok(Some(told));
+        return Ok(Some(warning));
     }
     let why = format!("the host's firewall drops them: chain {chain} has no rule that accepts packets to {server}");
     let next = format!("{remedy}; or leave names out: --no-dns");
@@ -85,13 +85,13 @@ fn port_range(setting: &str) -> Option<RangeInclusive<u16>> {
 }
 
 /// The input chain that drops the most queries. firewalld is skipped, because it has a zone for Docker's interfaces.
-fn closed_chain(ruleset: &str, question: &Question) -> Option<(Closed, String)> {
+fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(Closed, String)> {
     let packet = Packet {
         input: Link::StartingWith(&DOCKER_BRIDGES),
         output: Link::Other,
-        sources: &question.clients,
-        destination: Destination::Local(question.server),
-        ports: question.ports.clone(),
+        sources: &query.clients,
+        destination: Destination::Local(query.server),
+        ports: query.ports.clone(),
         tracking: Tracking::Translated,
     };
     let mut found: Option<(Closed, String)> = None;
@@ -161,13 +161,13 @@ mod tests {
 }
 "#;
 
-    fn question(server: &str) -> Question {
+    fn query(server: &str) -> DnsQuery {
         let interfaces = "eth0 UP 192.0.2.2/24 \nbr-9f2c DOWN 10.99.0.1/24 \n";
-        Question { server: server.parse().unwrap(), ports: FREE_PORTS, clients: clients(interfaces) }
+        DnsQuery { server: server.parse().unwrap(), ports: EPHEMERAL_PORTS, clients: clients(interfaces) }
     }
 
     fn closed(ruleset: &str) -> Option<Closed> {
-        closed_chain(ruleset, &question("10.42.1.1")).map(|(closed, _)| closed)
+        closed_chain(ruleset, &query("10.42.1.1")).map(|(closed, _)| closed)
     }
 
     #[test]
@@ -203,11 +203,8 @@ mod tests {
 
     #[test]
     fn chain_that_rejects_the_rest_is_named() {
-        assert_eq!(
-            closed_chain(REJECTING, &question("10.42.1.1")),
-            Some((Closed::ToAll, "ip filter INPUT".to_owned()))
-        );
-        assert_eq!(closed_chain(REJECTING, &question("fd42:0:0:1::1")), None, "it is asked about IPv4 alone");
+        assert_eq!(closed_chain(REJECTING, &query("10.42.1.1")), Some((Closed::ToAll, "ip filter INPUT".to_owned())));
+        assert_eq!(closed_chain(REJECTING, &query("fd42:0:0:1::1")), None, "it is asked about IPv4 alone");
         for header in ["inet firewalld {", "inet firewalld { # progname firewalld"] {
             let other = "table ip other {\n}\n".to_owned();
             assert_eq!(closed(&(other + &REJECTING.replace("ip filter {", header))), None, "{header}");

@@ -11,7 +11,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 /// What the rule knows about a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct LinkRank {
     /// The priority that the user gave it; 0 unless the engine has such a setting.
     pub(crate) priority: i64,
     /// Whether its network has no way to the outside.
@@ -24,7 +24,7 @@ pub(crate) struct Standing {
     pub(crate) network: String,
 }
 
-impl Standing {
+impl LinkRank {
     /// The standing of an endpoint of the daemon.
     pub(crate) fn of(endpoint: &EndpointInfo, networks: &[NetworkInfo]) -> Self {
         let network = endpoint.network.as_deref().unwrap_or(DEFAULT_NETWORK);
@@ -45,7 +45,7 @@ impl Standing {
 
 /// Sorts the links of one container so that the leading one comes first. Links into the same network go by interface name.
 pub(crate) fn sort(links: &mut [EndpointInfo], networks: &[NetworkInfo]) {
-    links.sort_by_cached_key(|link| (Standing::of(link, networks).place(), link.interface.clone()));
+    links.sort_by_cached_key(|link| (LinkRank::of(link, networks).place(), link.interface.clone()));
 }
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn each_step_of_the_rule_outweighs_all_later_ones() {
-        let link = |priority, internal, default, families, network: &str| Standing {
+        let link = |priority, internal, default, families, network: &str| LinkRank {
             priority,
             internal,
             default,

@@ -21,14 +21,14 @@ use overlay_control::{Code, ControlError};
 
 pub(crate) use error::{Cause, LinkError};
 
-use crate::attach::{self, Company, Looking, Namespace, Sharing, Turn};
+use crate::attach::{self, Namespace, NamespaceLock, OtherDefaultRoutes, RouteQuery, Sharing};
 use crate::daemon::{BUDGET, Daemon};
 use claims::{ClaimFiles, Claims};
 use handover::ArrivalError;
 use inspect::Interface;
 
 /// How long a removal waits for other calls about the same container before it goes ahead.
-const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
+const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A link as the engine requested it.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct Wanted {
 
 /// A link that carries packets.
 #[derive(Debug)]
-pub(crate) struct Made {
+pub(crate) struct AttachedLink {
     pub(crate) lease: EndpointLease,
     /// The host's end.
     pub(crate) host: Interface,
@@ -79,15 +79,15 @@ impl<'a> Control<'a> {
 }
 
 /// Creates a link with its ports, services and names. On failure, nothing is left behind.
-pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkError> {
+pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink, LinkError> {
     let Wanted { request, claims, mac, names, limits } = wanted;
     let namespace = Namespace::named(&request.netns);
-    let _turn = Turn::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let _turn = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
     // This query runs while the daemon creates the link.
-    let looking = Looking::into(&namespace).beside(Company::of(request.owner.as_deref()));
+    let route_query = RouteQuery::start(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
     let lease = prepare(&mut daemon, request, &known)?;
     let link =
         EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
@@ -96,13 +96,13 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkEr
         if let Some((from, to)) = limits {
             daemon.limit(lease.name.clone(), *from, *to)?;
         }
-        let sharing = daemon.sharing(looking, &namespace, &lease)?;
+        let sharing = daemon.sharing(route_query, &namespace, &lease)?;
         let (host, inside) = configure(&namespace, &lease, mac.as_deref(), &sharing)?;
         claim(&mut daemon, link.clone(), claims, &known)?;
         daemon.name(&lease.name, names.clone())?;
         let dns = daemon.dns()?;
         daemon.commit(lease.lease)?;
-        Ok(Made { lease: lease.clone(), host, inside, dns })
+        Ok(AttachedLink { lease: lease.clone(), host, inside, dns })
     };
     complete().inspect_err(|_| {
         // The daemon removes its end and with it the other; if it cannot be asked, we do, and it notices.
@@ -120,7 +120,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<Made, LinkEr
 pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkError> {
     let Wanted { request, claims, .. } = wanted;
     let namespace = Namespace::named(&request.netns);
-    let _turn = Turn::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let _turn = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     let Some(link) = known.iter().find(|one| one.name == request.name && one.netns == request.netns) else {
@@ -150,7 +150,7 @@ pub(crate) fn remove(
     interface: &str,
     namespace: Option<&Namespace>,
 ) -> Result<(), LinkError> {
-    let _turn = namespace.map(|namespace| Turn::take_within(namespace, REMOVAL_PATIENCE));
+    let _turn = namespace.map(|namespace| NamespaceLock::take_within(namespace, REMOVAL_LOCK_TIMEOUT));
     let removed = control.connect().and_then(|mut daemon| {
         let known = daemon.endpoints()?;
         let Some(link) = known.iter().find(|one| one.name == endpoint) else {

@@ -13,16 +13,16 @@ use overlay_wire::service::{CheckSpec, Probe, Registration, Span};
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
 /// The recognised keys.
-const KNOWN: &str = "name, port, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
+const KNOWN_KEYS: &str = "name, port, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
 /// The maximum number of services per container. Any beyond that are rejected together.
-const MOST: usize = 16;
+const MAX_SERVICES: usize = 16;
 /// How often a container is checked, and how long that may take.
 const INTERVAL: Span = Span::from_secs(2);
 const TIMEOUT: Span = Span::from_secs(1);
 
 /// What a container asks for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct DeclaredServices {
     /// Its instances.
     pub(crate) instances: Vec<Registration>,
     /// The rejected declarations, each naming its key.
@@ -34,7 +34,7 @@ pub(crate) fn read<'w>(
     labels: impl IntoIterator<Item = (&'w String, &'w String)>,
     address: IpAddr,
     container: &str,
-) -> Asked {
+) -> DeclaredServices {
     let mut services: BTreeMap<Option<u16>, BTreeMap<&str, &str>> = BTreeMap::new();
     for (key, value) in labels {
         let Some(word) = key.strip_prefix(PREFIX) else { continue };
@@ -42,11 +42,11 @@ pub(crate) fn read<'w>(
         let (number, word) = numbered.map_or((None, word), |(number, rest)| (Some(number), rest));
         services.entry(number).or_default().insert(word, value);
     }
-    let mut asked = Asked::default();
-    if services.len() > MOST {
-        asked.refused.push(format!("{} services; a container has at most {MOST}", services.len()));
+    let mut asked = DeclaredServices::default();
+    if services.len() > MAX_SERVICES {
+        asked.refused.push(format!("{} services; a container has at most {MAX_SERVICES}", services.len()));
     }
-    for (number, words) in services.into_iter().take(MOST) {
+    for (number, words) in services.into_iter().take(MAX_SERVICES) {
         match service(&words, address) {
             Ok(mut instance) => {
                 let tail = number.map_or_else(String::new, |number| format!("-{number}"));
@@ -70,7 +70,7 @@ fn refusal(number: Option<u16>, why: &str) -> String {
 fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
     let known = ["name", "port", "tags", "weight", "check", "check.http", "check.tcp", "check.ttl", "check.interval"];
     if let Some(word) = words.keys().find(|word| !known.contains(*word)) {
-        return Err(format!("{}: there is no such word; there are {KNOWN}", shown(word)));
+        return Err(format!("{}: there is no such word; there are {KNOWN_KEYS}", shown(word)));
     }
     let name = words.get("name").ok_or("name is missing: it says which service this is")?;
     let (port, is_tcp) = match words.get("port").map(|text| text.split_once('/').unwrap_or((text, "tcp"))) {
@@ -137,7 +137,7 @@ fn shown(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn asked(words: &[(&str, &str)]) -> Asked {
+    fn asked(words: &[(&str, &str)]) -> DeclaredServices {
         let labels: BTreeMap<String, String> =
             words.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         read(&labels, "10.42.1.4".parse().unwrap(), "c0ffee")
@@ -149,7 +149,7 @@ mod tests {
         let [web] = &found.instances[..] else { panic!("{found:?}") };
         assert_eq!((web.service.as_str(), web.id.as_str(), web.port, web.weight), ("web", "web-c0ffee", 8080, 1));
         assert_eq!(web.checks[0].probe, Probe::Tcp("10.42.1.4:8080".parse().unwrap()));
-        assert_eq!(asked(&[("role", "web")]), Asked::default());
+        assert_eq!(asked(&[("role", "web")]), DeclaredServices::default());
     }
 
     #[test]

@@ -202,27 +202,27 @@ pub(crate) enum Check {
     #[command(visible_alias = "ls")]
     List,
     /// Tell a check with a TTL that all is well.
-    Pass(Told),
+    Pass(CheckReport),
     /// Tell a check with a TTL that something is wrong, and it works.
-    Warn(Told),
+    Warn(CheckReport),
     /// Tell a check with a TTL that it does not work.
-    Fail(Told),
+    Fail(CheckReport),
 }
 
 impl Check {
     /// What is told.
-    pub(crate) fn told(self) -> Option<(Health, Told)> {
+    pub(crate) fn report(self) -> Option<(Health, CheckReport)> {
         match self {
             Self::List => None,
-            Self::Pass(told) => Some((Health::Passing, told)),
-            Self::Warn(told) => Some((Health::Warning, told)),
-            Self::Fail(told) => Some((Health::Critical, told)),
+            Self::Pass(report) => Some((Health::Passing, report)),
+            Self::Warn(report) => Some((Health::Warning, report)),
+            Self::Fail(report) => Some((Health::Critical, report)),
         }
     }
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Told {
+pub(crate) struct CheckReport {
     /// The check's id.
     pub(crate) id: String,
     /// Anything for people.

@@ -25,7 +25,7 @@ const MAX_EXPORT_BYTES: u64 = 1 << 20;
 /// The disk space reserved for an export, in bytes. An export lists every revoked host, up to 10,000.
 const EXPORT_ROOM: u64 = 256 << 10;
 /// Advise against further exports once an issuer can admit no more than this many hosts.
-const FEW: u64 = 32;
+const LOW_CAPACITY: u64 = 32;
 /// How many digits of an authority's id the table shows; `cert show` prints all of them.
 const AUTHORITY_SHOWN: usize = 8;
 
@@ -102,7 +102,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
                 context.output.note(&left)?;
                 context.output.note("next: keep it away from this host, and its passphrase elsewhere")?;
             }
-            if room <= FEW {
+            if room <= LOW_CAPACITY {
                 context.output.remark(&format!(
                     "this host can admit {room} more hosts: make no more exports here, those of before stay good; each holds room \
                      that `overlayctl ca import` on another member brings back"

@@ -17,7 +17,7 @@ use crate::output::{Failure, Outcome, unexpected};
 use crate::pcapng::{Packet, Writer};
 
 /// How often to check whether the time is up.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
     let request = CaptureRequest {
@@ -51,7 +51,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
     };
     let mut closed = None;
     while !done(written) {
-        let wait = if end.is_some() { Some(LOOK) } else { None };
+        let wait = if end.is_some() { Some(POLL_INTERVAL) } else { None };
         let captured = match client.next_captured(wait) {
             Ok(Some(captured)) => captured,
             Ok(None) => continue,
@@ -102,13 +102,13 @@ fn write(writer: &mut Writer<impl Write>, packet: &CapturedPacket) -> Result<(),
         let what = "the daemon sent a packet that cannot be read";
         ApiError::new(Code::BadFrame, what, error.to_string(), "use the overlayctl that came with the daemon")
     })?;
-    let comment = words(packet);
+    let comment = describe(packet);
     let CapturedPacket { at_us, outbound, length, .. } = *packet;
     Ok(writer.packet(&Packet { at_us, outbound, length, bytes: &bytes, comment: &comment })?)
 }
 
 /// Describes a packet in one line.
-pub(super) fn words(packet: &CapturedPacket) -> String {
+pub(super) fn describe(packet: &CapturedPacket) -> String {
     let mut words = packet.verdict.clone();
     if let Some(rule) = &packet.rule {
         words.push_str(&format!("; {rule}"));

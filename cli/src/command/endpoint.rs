@@ -4,7 +4,7 @@ use overlay_control::api::{
     ApiError, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LabelChange, Request, Response,
 };
 use overlay_control::codes::{Code, exit};
-use overlay_plugins::attach::{self as netns_attach, Looking, Namespace, Sharing, Turn};
+use overlay_plugins::attach::{self as netns_attach, Namespace, NamespaceLock, RouteQuery, Sharing};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
@@ -25,7 +25,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
                 _ => Vec::new(),
             };
             let link = known.iter().find(|one| one.name == name);
-            let _turn = link.map(|link| Turn::take(&Namespace::named(&link.netns)));
+            let _turn = link.map(|link| NamespaceLock::take(&Namespace::named(&link.netns)));
             let outcome = context.change(Request::EndpointRemove { name }, &done)?;
             if let Some(link) = link {
                 netns_attach::clean(link, &known);
@@ -97,13 +97,13 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         labels: labels(add.labels)?,
         labels_awaited: false,
     };
-    let _turn = Turn::take(&namespace)?;
-    let looking = Looking::into(&namespace);
+    let _turn = NamespaceLock::take(&namespace)?;
+    let route_query = RouteQuery::start(&namespace);
     let lease = match context.call(Request::EndpointPrepare(request))? {
         Response::Lease(lease) => lease,
         other => return Err(unexpected(&other)),
     };
-    let shared = Sharing::find(looking, &namespace, &lease, |request| context.call(request));
+    let shared = Sharing::find(route_query, &namespace, &lease, |request| context.call(request));
     let configured =
         shared.and_then(|sharing| netns_attach::configure(&namespace, &lease, None, &sharing).map_err(Into::into));
     if let Err(error) = configured {

@@ -24,7 +24,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// How long a founding host may take to start.
 const INIT_LIMIT: Duration = Duration::from_secs(10);
 /// The timeout for requests that involve other hosts. The daemon's own limit is 25 s.
-const SLOW: Duration = Duration::from_secs(30);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest token file read, in bytes.
 const MAX_TOKEN_BYTES: u64 = 4096;
 
@@ -32,13 +32,13 @@ impl Context<'_> {
     /// Sends a membership request.
     pub(super) fn membership(&mut self, request: MembershipRequest) -> Result<Response, Failure> {
         let client = self.client()?;
-        client.set_timeout(SLOW)?;
+        client.set_timeout(REMOTE_TIMEOUT)?;
         Ok(client.call(Request::Membership(request))?)
     }
 
     /// Asks for a change of membership and prints what was done.
     pub(super) fn change_membership(&mut self, request: MembershipRequest, done: &str) -> Outcome {
-        self.client()?.set_timeout(SLOW)?;
+        self.client()?.set_timeout(REMOTE_TIMEOUT)?;
         self.change(Request::Membership(request), done)
     }
 }

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 use crate::output::Failure;
 
 /// The shortest passphrase accepted for a new export. Anyone who can read an export can admit any host.
-const SHORTEST: usize = 8;
+const MIN_LENGTH: usize = 8;
 
 /// Whether the passphrase is new, and so typed twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) fn read(file: Option<&Path>, purpose: Use) -> Result<SecretText, Fail
         Some(path) => from_file(path)?,
         None => ask(purpose)?,
     };
-    if purpose == Use::New && passphrase.chars().count() < SHORTEST {
+    if purpose == Use::New && passphrase.chars().count() < MIN_LENGTH {
         return Err(usage(
             "the passphrase is too short",
             "it protects the key that admits hosts",

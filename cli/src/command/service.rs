@@ -278,9 +278,9 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
 }
 
 pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
-    if let Some((health, told)) = verb.told() {
-        let done = format!("check {} is {}", told.id, health.name());
-        let request = ServiceRequest::TellCheck { id: told.id, health, note: told.note };
+    if let Some((health, report)) = verb.report() {
+        let done = format!("check {} is {}", report.id, health.name());
+        let request = ServiceRequest::TellCheck { id: report.id, health, note: report.note };
         return context.change(Request::Service(request), &done);
     }
     let checks: Vec<CheckInfo> = match context.call(Request::Service(ServiceRequest::Checks))? {

@@ -163,7 +163,7 @@ fn watch(output: &mut Output, client: &mut Client, words: &Words) -> Result<(), 
                 output.stream("trace-packet", packet)?;
             } else {
                 let way = if packet.outbound { "out" } else { "in" };
-                output.line(&format!("  live  {way:<3} {:>5} bytes  {}", packet.length, capture::words(packet)))?;
+                output.line(&format!("  live  {way:<3} {:>5} bytes  {}", packet.length, capture::describe(packet)))?;
             }
         }
         output.flush()?;

@@ -8,7 +8,7 @@ use overlay_wire::service::{Registration, SpecError};
 
 const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 1, 1));
 /// The longest reason of a refusal, in bytes: what was sent is never quoted whole.
-const LONGEST_REFUSAL: usize = 1024;
+const MAX_REFUSAL_BYTES: usize = 1024;
 
 /// A host that knows the names of three letters, and times out on those of four.
 struct Host(Vec<String>);
@@ -45,7 +45,7 @@ fn check(read: Result<Registration, SpecError>) {
             assert_eq!(registration.clone().complete().as_ref(), Ok(&registration));
             assert!(registration.checks.iter().all(|check| check.check().is_ok()));
         }
-        Err(refusal) => assert!(refusal.why.len() <= LONGEST_REFUSAL, "{} bytes of refusal", refusal.why.len()),
+        Err(refusal) => assert!(refusal.why.len() <= MAX_REFUSAL_BYTES, "{} bytes of refusal", refusal.why.len()),
     }
 }
 

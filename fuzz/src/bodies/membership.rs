@@ -111,7 +111,8 @@ pub fn issuer(bytes: &[u8]) {
                 let token = &tokens[usize::from(input.u8()) % tokens.len()].0;
                 let host = input.u8();
                 let key = IdentityKey::from_bytes(&[host; 32]);
-                let begun = Joiner::new(token.clone(), &key, &format!("h{host}"), [host; 32], Instant::now(), PATIENCE);
+                let begun =
+                    Joiner::new(token.clone(), &key, &format!("h{host}"), [host; 32], Instant::now(), JOIN_TIMEOUT);
                 let mut joiner = begun.expect("the name is valid");
                 let mut datagram = joiner.poll_transmit().expect("a JOIN is sent at once").bytes;
                 let damaged = operation & 0x80 != 0;
@@ -146,8 +147,8 @@ pub fn issuer(bytes: &[u8]) {
                 assert!(!damaged, "a damaged JOIN is answered");
                 assert!(answer.len() <= MAX_SENT_BYTES);
                 joiner.handle_datagram(endpoints[0], &answer);
-                let told = joiner.poll_event();
-                assert!(matches!(told, Some(JoinEvent::Admitted(_) | JoinEvent::Refused(_))), "{told:?}");
+                let event = joiner.poll_event();
+                assert!(matches!(event, Some(JoinEvent::Admitted(_) | JoinEvent::Refused(_))), "{event:?}");
             }
             9 => issuer = Issuer::restore(&stored).expect("what was stored is whole"),
             10 => {
@@ -202,7 +203,7 @@ pub fn issuer(bytes: &[u8]) {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn store<T>(issuer: &mut Issuer, stored: &mut impl From<Vec<u8>>, pending: Pending<T>) -> T {
     *stored = pending.state_bytes().to_vec().into();

@@ -22,7 +22,7 @@ use super::{Namespace, endpoint_of, own_table};
 use crate::lead;
 
 /// The metric that the kernel gives IPv6 routes without one; IPv4 routes then have 0.
-const USUAL_METRIC: u32 = 1024;
+const DEFAULT_METRIC: u32 = 1024;
 
 /// A route of the main table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Route {
 
 /// The metric for the link at a given position in the order. The first link gets the kernel's default metric.
 fn metric_at(place: u32, family: IpAddr) -> u32 {
-    if place == 0 && family.is_ipv4() { 0 } else { USUAL_METRIC.saturating_add(place) }
+    if place == 0 && family.is_ipv4() { 0 } else { DEFAULT_METRIC.saturating_add(place) }
 }
 
 /// All addresses of a family.
@@ -71,7 +71,7 @@ fn is_link_local(address: IpAddr) -> bool {
 
 /// Which default routes from other sources a link leaves room for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Company {
+pub(crate) enum OtherDefaultRoutes {
     /// Only those that already exist.
     #[default]
     AsFound,
@@ -80,7 +80,7 @@ pub(crate) enum Company {
     Expected,
 }
 
-impl Company {
+impl OtherDefaultRoutes {
     /// For the endpoints of an owner.
     pub(crate) fn of(owner: Option<&str>) -> Self {
         if owner.is_some_and(|owner| owner.starts_with(PODMAN_OWNER)) { Self::Expected } else { Self::AsFound }
@@ -89,14 +89,14 @@ impl Company {
 
 /// A running query for the routes of a namespace.
 #[derive(Debug)]
-pub struct Looking(Option<Child>, Company);
+pub struct RouteQuery(Option<Child>, OtherDefaultRoutes);
 
-impl Looking {
+impl RouteQuery {
     /// Starts the query. If that fails, configuring the namespace will fail too and report the reason.
     #[must_use]
-    pub fn into(namespace: &Namespace) -> Self {
+    pub fn start(namespace: &Namespace) -> Self {
         if namespace.is_bare() {
-            return Self(None, Company::AsFound);
+            return Self(None, OtherDefaultRoutes::AsFound);
         }
         let child = namespace.enter(|| {
             Command::new("sh")
@@ -106,16 +106,16 @@ impl Looking {
                 .stderr(Stdio::null())
                 .spawn()
         });
-        Self(child.flatten().ok(), Company::AsFound)
+        Self(child.flatten().ok(), OtherDefaultRoutes::AsFound)
     }
 
     /// Sets which other default routes the link leaves room for.
-    pub(crate) fn beside(self, company: Company) -> Self {
-        Self(self.0, company)
+    pub(crate) fn beside(self, other_defaults: OtherDefaultRoutes) -> Self {
+        Self(self.0, other_defaults)
     }
 
     /// For IPv4 and for IPv6, the interface of the default route if there is exactly one.
-    pub(super) fn only_ways_out(self) -> [Option<String>; 2] {
+    pub(super) fn sole_default_interfaces(self) -> [Option<String>; 2] {
         let routes = self.routes();
         [true, false].map(|is_ipv4| {
             let mut defaults = routes.iter().filter(|route| route.to == everything(is_ipv4));
@@ -133,7 +133,7 @@ impl Looking {
 fn read_routes(text: &str) -> Vec<Route> {
     /// A route as `ip -json route show` prints it.
     #[derive(Deserialize)]
-    struct Shown {
+    struct JsonRoute {
         dst: String,
         gateway: Option<IpAddr>,
         #[serde(default)]
@@ -142,8 +142,8 @@ fn read_routes(text: &str) -> Vec<Route> {
         metric: u32,
     }
     let of_family = |(text, is_ipv4): (&str, bool)| {
-        let shown: Vec<Shown> = serde_json::from_str(text.trim()).unwrap_or_default();
-        shown.into_iter().filter_map(move |Shown { dst, gateway, dev, metric }| {
+        let shown: Vec<JsonRoute> = serde_json::from_str(text.trim()).unwrap_or_default();
+        shown.into_iter().filter_map(move |JsonRoute { dst, gateway, dev, metric }| {
             let to = match dst.as_str() {
                 "default" => everything(is_ipv4),
                 other => other.parse().map(Prefix::host).or_else(|_| other.parse()).ok()?,
@@ -156,8 +156,8 @@ fn read_routes(text: &str) -> Vec<Route> {
 
 /// The existing state of the container and the cluster that a new link must fit into.
 #[derive(Debug, Default)]
-struct Found {
-    company: Company,
+struct ExistingState {
+    other_defaults: OtherDefaultRoutes,
     routes: Vec<Route>,
     /// Our other links in the container.
     others: Vec<EndpointInfo>,
@@ -168,14 +168,14 @@ struct Found {
 
 /// One of our links, in one address family.
 #[derive(Debug)]
-struct Way<'a> {
+struct LinkPath<'a> {
     link: &'a EndpointInfo,
     gateway: IpAddr,
     /// Its neighbours on a bridge.
     on_link: Vec<Prefix>,
 }
 
-impl Way<'_> {
+impl LinkPath<'_> {
     fn direct(&self, to: Prefix, metric: u32) -> Route {
         Route { to, gateway: None, interface: self.link.interface.clone(), metric }
     }
@@ -200,13 +200,14 @@ impl Sharing {
     /// # Errors
     /// Any error from `ask`.
     pub fn find<E>(
-        looking: Looking,
+        route_query: RouteQuery,
         namespace: &Namespace,
         lease: &EndpointLease,
         mut ask: impl FnMut(Request) -> Result<Response, E>,
     ) -> Result<Self, E> {
-        let mut found = Found { company: looking.1, routes: looking.routes(), ..Found::default() };
-        if found.company == Company::Expected || found.routes.iter().any(Route::is_default) {
+        let mut found =
+            ExistingState { other_defaults: route_query.1, routes: route_query.routes(), ..ExistingState::default() };
+        if found.other_defaults == OtherDefaultRoutes::Expected || found.routes.iter().any(Route::is_default) {
             if let Response::Endpoints(all) = ask(Request::EndpointList)? {
                 found.others = namespace.links(all);
                 found.others.retain(|one| one.name != lease.name);
@@ -224,16 +225,16 @@ impl Sharing {
     /// For the only link of a container.
     #[cfg(test)]
     pub(super) fn alone(lease: &EndpointLease) -> Self {
-        Self::among(lease, &Found::default())
+        Self::among(lease, &ExistingState::default())
     }
 
-    fn among(lease: &EndpointLease, found: &Found) -> Self {
+    fn among(lease: &EndpointLease, found: &ExistingState) -> Self {
         let mut links = found.others.clone();
         links.push(endpoint_of(lease));
         lead::sort(&mut links, &found.networks);
         let mut sharing = Self::default();
         for family in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
-            let ways: Vec<Way<'_>> = links.iter().filter_map(|link| found.way(link, lease, family)).collect();
+            let ways: Vec<LinkPath<'_>> = links.iter().filter_map(|link| found.way(link, lease, family)).collect();
             let foreign = found.foreign_default(family);
             let mut wanted = found.ranked_routes(&ways, foreign);
             let stale = found.stale(&wanted);
@@ -250,8 +251,8 @@ impl Sharing {
     }
 
     /// Makes packets from a link's address leave through that link.
-    fn answer_by(&mut self, way: &Way<'_>) {
-        let Way { link, gateway, on_link } = way;
+    fn answer_by(&mut self, way: &LinkPath<'_>) {
+        let LinkPath { link, gateway, on_link } = way;
         let (name, table, all) = (&link.interface, own_table(&link.host_interface), everything(gateway.is_ipv4()));
         self.commands.push(format!("route replace {all} via {gateway} dev {name} onlink table {table}"));
         self.commands.extend(on_link.iter().map(|near| format!("route replace {near} dev {name} table {table}")));
@@ -260,41 +261,41 @@ impl Sharing {
     }
 }
 
-impl Found {
+impl ExistingState {
     fn is_ours(&self, route: &Route) -> bool {
         self.others.iter().any(|link| link.interface == route.interface)
     }
 
     /// Describes a link in one family, unless it has no default route there.
-    fn way<'a>(&self, link: &'a EndpointInfo, new: &EndpointLease, family: IpAddr) -> Option<Way<'a>> {
+    fn way<'a>(&self, link: &'a EndpointInfo, new: &EndpointLease, family: IpAddr) -> Option<LinkPath<'a>> {
         let is_family = |address: IpAddr| address.is_ipv4() == family.is_ipv4();
         if link.name == new.name {
             let gateway = new.gateways.iter().copied().find(|gateway| is_family(*gateway))?;
             let on_link = new.on_link.iter().copied().filter(|near| is_family(near.addr())).collect();
-            return Some(Way { link, gateway, on_link });
+            return Some(LinkPath { link, gateway, on_link });
         }
         let its = || self.routes.iter().filter(|route| route.interface == link.interface && route.is_of_family(family));
         let gateway = its().filter(|route| route.is_default()).find_map(|route| route.gateway)?;
         let direct = its().filter(|route| route.gateway.is_none()).map(|route| route.to);
         let is_host = |to: &Prefix| link.addresses.iter().chain([&gateway]).any(|ip| Prefix::host(*ip) == *to);
         let on_link = direct.filter(|to| !is_host(to) && !is_link_local(to.addr())).collect();
-        Some(Way { link, gateway, on_link })
+        Some(LinkPath { link, gateway, on_link })
     }
 
     /// If the active default route is someone else's, or may become so, returns the starting metric that keeps our
     /// routes behind all of theirs.
     fn foreign_default(&self, family: IpAddr) -> Option<u32> {
         let defaults = || self.routes.iter().filter(|route| route.is_default() && route.is_of_family(family));
-        if self.company == Company::AsFound {
+        if self.other_defaults == OtherDefaultRoutes::AsFound {
             defaults().min_by_key(|route| route.metric).filter(|first| !self.is_ours(first))?;
         }
         let theirs = defaults().filter(|route| !self.is_ours(route)).map(|route| route.metric);
-        Some(theirs.fold(USUAL_METRIC, u32::max).saturating_add(1))
+        Some(theirs.fold(DEFAULT_METRIC, u32::max).saturating_add(1))
     }
 
     /// The routes that every link has, at the metric of its position: one to the gateway and a default route through
     /// it.
-    fn ranked_routes(&self, ways: &[Way<'_>], foreign: Option<u32>) -> Vec<Route> {
+    fn ranked_routes(&self, ways: &[LinkPath<'_>], foreign: Option<u32>) -> Vec<Route> {
         let (mut direct, mut onward) = (Vec::new(), Vec::new());
         for (way, place) in ways.iter().zip(0u32..) {
             let (metric, is_ipv4) = (metric_at(place, way.gateway), way.gateway.is_ipv4());
@@ -321,11 +322,11 @@ impl Found {
     }
 
     /// The routes to the blocks of each link's network. Neighbours on a bridge keep their better metric.
-    fn block_routes(&self, ways: &[Way<'_>]) -> Vec<Route> {
+    fn block_routes(&self, ways: &[LinkPath<'_>]) -> Vec<Route> {
         let mut routes = Vec::new();
         for (at, way) in ways.iter().enumerate() {
             let before = ways[..at].iter().filter(|other| other.link.network == way.link.network);
-            let metric = before.fold(USUAL_METRIC + 1, |metric, _| metric + 1);
+            let metric = before.fold(DEFAULT_METRIC + 1, |metric, _| metric + 1);
             let network = self.networks.iter().find(|network| Some(&network.name) == way.link.network.as_ref());
             let blocks = network.into_iter().flat_map(|network| &network.hosts).flat_map(|host| &host.blocks);
             let blocks = blocks.filter(|block| block.is_ipv4() == way.gateway.is_ipv4());

@@ -16,24 +16,24 @@ use overlay_control::codes::Code;
 use super::{Namespace, RUN_DIRECTORY};
 
 /// How long to wait for the lock: enough for several calls in a row, each of which ends within 3 s.
-const PATIENCE: Duration = Duration::from_secs(15);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between attempts to take the lock.
-const AGAIN: Duration = Duration::from_millis(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The lock on a namespace's links, released on drop.
 #[derive(Debug)]
-pub struct Turn {
+pub struct NamespaceLock {
     lock: Option<(PathBuf, File)>,
 }
 
-impl Turn {
+impl NamespaceLock {
     /// Waits until no one else is changing the namespace. A namespace that is gone needs no lock, and a caller that
     /// cannot write to `/run` goes ahead without one.
     ///
     /// # Errors
     /// When someone else holds the lock for too long.
     pub fn take(namespace: &Namespace) -> Result<Self, ApiError> {
-        Self::take_within(namespace, PATIENCE)
+        Self::take_within(namespace, LOCK_TIMEOUT)
     }
 
     /// Like `take`, with a given timeout.
@@ -62,12 +62,12 @@ impl Turn {
                     "try again; `lslocks` shows who holds the lock",
                 ));
             }
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for NamespaceLock {
     fn drop(&mut self) {
         if let Some((path, _still_locked)) = &self.lock {
             let _ = fs::remove_file(path);
@@ -97,7 +97,7 @@ mod tests {
         let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
         let (namespace, locks) = (Namespace(file.path().to_owned()), directory.path().join("locks"));
         file.as_file().lock().unwrap();
-        let take = |namespace: &Namespace| Turn::take_in(&locks, namespace, AGAIN);
+        let take = |namespace: &Namespace| NamespaceLock::take_in(&locks, namespace, RETRY_INTERVAL);
         let first = take(&namespace).unwrap();
         assert_eq!(take(&namespace).unwrap_err().code.as_str(), Code::Busy.name());
         assert_eq!(fs::metadata(&locks).unwrap().mode() & 0o077, 0);

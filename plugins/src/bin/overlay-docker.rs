@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use overlay_plugins::docker::{self, Places};
+use overlay_plugins::docker::{self, Paths};
 
 const HELP: &str = "\
 overlay-docker: network and IPAM driver `overlayd` for Docker
@@ -19,7 +19,7 @@ Started by systemd (overlay-docker.socket) at dockerd's first call; see `overlay
 ";
 
 fn main() -> ExitCode {
-    let mut places = Places {
+    let mut paths = Paths {
         listen: docker::PLUGIN_SOCKET.into(),
         control: "/run/overlay/overlayd.sock".into(),
         docker: docker::DOCKER_SOCKET.into(),
@@ -36,10 +36,10 @@ fn main() -> ExitCode {
                 print!("{HELP}");
                 return ExitCode::SUCCESS;
             }
-            "--listen" => &mut places.listen,
-            "--socket" => &mut places.control,
-            "--docker" => &mut places.docker,
-            "--state" => &mut places.state,
+            "--listen" => &mut paths.listen,
+            "--socket" => &mut paths.control,
+            "--docker" => &mut paths.docker,
+            "--state" => &mut paths.state,
             _ => {
                 eprintln!("error[USAGE]: {word:?} is not an option\nnext:  overlay-docker --help");
                 return ExitCode::from(2);
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         };
         *place = PathBuf::from(value);
     }
-    let Err(error) = docker::serve(&places);
+    let Err(error) = docker::serve(&paths);
     eprintln!(
         "error[IO]: the Docker plugin cannot go on\nwhy:   {error}\nnext:  check the paths in `overlay-docker --help`"
     );

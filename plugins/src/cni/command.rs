@@ -11,12 +11,12 @@ use super::config::NetworkConfig;
 use super::environment::Environment;
 use super::error::{self, CniError};
 use super::{labels, names, result, services};
-use crate::attach::{Namespace, Turn};
+use crate::attach::{Namespace, NamespaceLock};
 use crate::daemon::Daemon;
 use crate::link::claims::{Claims, Mapping};
 use crate::link::handover::others;
 use crate::link::inspect::{self, Interface};
-use crate::link::{self, Control, Made, Wanted, naming};
+use crate::link::{self, AttachedLink, Control, Wanted, naming};
 
 /// Versions of the specification, oldest first.
 pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -80,7 +80,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         recovered: Vec::new(),
     };
     let wanted = Wanted { request, claims, mac, names: names::of(config, environment), limits };
-    let Made { lease, host, inside, dns } = link::make(Control::at(&config.socket()), &wanted)?;
+    let AttachedLink { lease, host, inside, dns } = link::make(Control::at(&config.socket()), &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 
@@ -183,7 +183,7 @@ fn collect(config: &NetworkConfig) -> Result<(), CniError> {
     let endpoints = daemon.endpoints().map_err(down)?;
     let mut failed = Vec::new();
     for stale in endpoints.iter().filter(|one| one.owner.as_ref() == Some(&owner) && !keep.contains(&one.name)) {
-        let _turn = Turn::take_within(&Namespace::named(&stale.netns), Duration::ZERO);
+        let _turn = NamespaceLock::take_within(&Namespace::named(&stale.netns), Duration::ZERO);
         if let Err(error) = link::detach(&mut daemon, stale, &endpoints) {
             failed.push(format!("{}: {error}", stale.name));
         }

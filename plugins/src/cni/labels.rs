@@ -17,7 +17,8 @@ use super::error::{self, CniError};
 use crate::service_words::PREFIX;
 
 /// Arguments that do not describe the container: instructions to plugins, and ids that no one would put in a rule.
-const OTHERS: [&str; 6] = ["IgnoreUnknown", "IP", "MAC", "K8S_POD_INFRA_CONTAINER_ID", "K8S_POD_UID", "NOMAD_ALLOC_ID"];
+const IGNORED_ARGUMENTS: [&str; 6] =
+    ["IgnoreUnknown", "IP", "MAC", "K8S_POD_INFRA_CONTAINER_ID", "K8S_POD_UID", "NOMAD_ALLOC_ID"];
 /// The capability by which a CRI engine hands over annotations.
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 /// The prefix of the keys that CRI engines use for information about a pod.
@@ -31,7 +32,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<La
     for (key, value) in config.labels.iter().flatten() {
         labels.insert(key.clone(), word("labels", key, value)?);
     }
-    let arguments = environment.arguments.iter().filter(|(key, _)| !OTHERS.contains(&key.as_str()));
+    let arguments = environment.arguments.iter().filter(|(key, _)| !IGNORED_ARGUMENTS.contains(&key.as_str()));
     for (key, value) in arguments {
         offer(&mut labels, key, value);
     }

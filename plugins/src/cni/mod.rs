@@ -24,12 +24,12 @@ use config::NetworkConfig;
 use environment::Environment;
 
 /// The longest network configuration read, in bytes.
-const LONGEST_INPUT: u64 = 1 << 20;
+const MAX_INPUT_BYTES: u64 = 1 << 20;
 
 /// Carries out one call. `variable` looks up the environment.
 pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -> Answer {
     let mut bytes = Vec::new();
-    let read = input.take(LONGEST_INPUT + 1).read_to_end(&mut bytes);
+    let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
     let version = config::version_of(&bytes);
     let result = (|| {
         let verb = variable("CNI_COMMAND").unwrap_or_default();
@@ -38,8 +38,8 @@ pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -
             return Ok(command::version(&version));
         }
         read.map_err(|error| CniError::new(error::IO, "standard input could not be read", error.to_string()))?;
-        if bytes.len() as u64 > LONGEST_INPUT {
-            let why = format!("it has more than {LONGEST_INPUT} bytes");
+        if bytes.len() as u64 > MAX_INPUT_BYTES {
+            let why = format!("it has more than {MAX_INPUT_BYTES} bytes");
             return Err(CniError::new(error::DECODE, "the network configuration is too long", why));
         }
         let config = NetworkConfig::parse(&bytes)?;

@@ -44,8 +44,8 @@ pub(super) fn dns(config: &NetworkConfig, status: &DnsStatus) -> Map<String, Val
     if !status.enabled || status.servers.is_empty() {
         return Map::new();
     }
-    let told = json!({ "nameservers": status.servers, "search": [format!("ctr.{}", status.domain)] });
-    told.as_object().cloned().unwrap_or_default()
+    let settings = json!({ "nameservers": status.servers, "search": [format!("ctr.{}", status.domain)] });
+    settings.as_object().cloned().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -105,9 +105,12 @@ mod tests {
             forwarded: 0,
             refused: 0,
         };
-        let told = dns(&config(""), &status);
-        assert_eq!((&told["nameservers"], &told["search"]), (&json!(["10.42.1.1"]), &json!(["ctr.overlay.internal"])));
-        assert_eq!(dns(&config(r#","dns":{}"#), &status), told);
+        let settings = dns(&config(""), &status);
+        assert_eq!(
+            (&settings["nameservers"], &settings["search"]),
+            (&json!(["10.42.1.1"]), &json!(["ctr.overlay.internal"]))
+        );
+        assert_eq!(dns(&config(r#","dns":{}"#), &status), settings);
         let own = dns(&config(r#","dns":{"nameservers":["192.0.2.53"]}"#), &status);
         assert_eq!(own["nameservers"], json!(["192.0.2.53"]));
         status.enabled = false;

@@ -9,7 +9,7 @@ use super::config::NetworkConfig;
 use crate::link::inspect::Interface;
 
 /// The index of the container's interface in `interfaces`.
-const INSIDE: usize = 1;
+const CONTAINER_INTERFACE: usize = 1;
 
 pub(super) fn added(
     config: &NetworkConfig,
@@ -33,7 +33,7 @@ pub(super) fn added(
         if !config.is_at_least("1.0.0") {
             shown.insert("version".to_owned(), json!(if address.is_ipv4() { "4" } else { "6" }));
         }
-        shown.insert("interface".to_owned(), json!(INSIDE));
+        shown.insert("interface".to_owned(), json!(CONTAINER_INTERFACE));
         shown.insert("address".to_owned(), json!(format!("{address}/{}", host_length(*address))));
         if let Some(gateway) = gateway(lease, *address) {
             shown.insert("gateway".to_owned(), json!(gateway));

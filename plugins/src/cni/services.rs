@@ -14,13 +14,13 @@ use crate::service_words::PREFIX;
 /// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
 /// The maximum nesting depth of the configuration's keys.
-const DEPTH: usize = 5;
+const MAX_DEPTH: usize = 5;
 
 /// The keys and values that declare services.
 pub(super) fn words(config: &NetworkConfig) -> Result<BTreeMap<String, String>, CniError> {
     let mut words = BTreeMap::new();
     for (key, value) in config.overlay.iter().flatten() {
-        flatten(&format!("overlay.{key}"), value, DEPTH, &mut words)?;
+        flatten(&format!("overlay.{key}"), value, MAX_DEPTH, &mut words)?;
     }
     if let Some(word) = words.keys().find(|word| !word.starts_with(PREFIX)) {
         return Err(refused(word, "only `service` is known in `overlay`"));

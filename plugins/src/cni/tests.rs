@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::{Answer, LONGEST_INPUT, SUPPORTED, answer};
+use super::{Answer, MAX_INPUT_BYTES, SUPPORTED, answer};
 
 fn call(verb: &str, extra: &[(&str, &str)], body: &str) -> Answer {
     let mut variables = BTreeMap::from([
@@ -111,7 +111,7 @@ fn hostile_input_ends_in_an_error_of_the_specification() {
     assert_eq!(code(&call("ADD", &[("CNI_ARGS", "IP=nonsense")], &body)), 7);
     assert_eq!(code(&call("ADD", &[], &body.replace('{', r#"{"prevResult":{},"#))), 7);
     assert_eq!(code(&call("ADD", &[], r#"{"cniVersion":"1.0.0","name":["overlay"]}"#)), 6);
-    let long = body.replace('{', &format!(r#"{{"padding":"{}","#, "x".repeat(LONGEST_INPUT as usize)));
+    let long = body.replace('{', &format!(r#"{{"padding":"{}","#, "x".repeat(MAX_INPUT_BYTES as usize)));
     assert_eq!(code(&call("ADD", &[], &long)), 6);
 }
 

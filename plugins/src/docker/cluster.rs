@@ -20,7 +20,7 @@ use crate::daemon::Daemon;
 /// The option that names the network of the cluster, for the address driver and the network driver alike.
 pub(super) const NETWORK_OPTION: &str = "network";
 /// How long dockerd may take to report a name.
-const NAME_WITHIN: Duration = Duration::from_millis(800);
+const NAME_TIMEOUT: Duration = Duration::from_millis(800);
 
 impl Cluster {
     /// Interprets the option. Without one, the Docker network's name is used.
@@ -70,16 +70,16 @@ impl Driver {
     pub(super) fn bind(&self, network: &str, deadline: Deadline) -> Result<Option<String>, Refusal> {
         let unknown =
             || Refusal::new("overlayd: this network is not known; remove the Docker network and make it again");
-        let look = || self.state.lock().network(network).cloned().ok_or_else(unknown);
-        match look()?.cluster {
+        let current = || self.state.lock().network(network).cloned().ok_or_else(unknown);
+        match current()?.cluster {
             Cluster::Default => return Ok(None),
             Cluster::Named(name) => return Ok(Some(name)),
             Cluster::OfItsName => {}
         }
         let name = checked(&self.docker_name(network)?)?;
         // Not while the network is removed.
-        let _alone = self.settle_alone(deadline);
-        let known = look()?;
+        let _alone = self.lock_pending(deadline);
+        let known = current()?;
         let joined = join(&mut self.daemon(deadline)?, &name, known.internal)?;
         self.state.lock().networks.change(network, |network| {
             network.cluster = Cluster::Named(name.clone());
@@ -95,9 +95,9 @@ impl Driver {
                  make the network with `--ipam-opt {NETWORK_OPTION}=NAME`"
             ))
         };
-        match self.dockerd.network(network, NAME_WITHIN) {
+        match self.dockerd.network(network, NAME_TIMEOUT) {
             Ok(Some(known)) => {
-                self.state.lock().take_name(network, &known.name)?;
+                self.state.lock().set_name(network, &known.name)?;
                 Ok(known.name)
             }
             Ok(None) => Err(failed("it does not have it yet".to_owned())),
@@ -114,7 +114,7 @@ impl Driver {
     }
 
     /// Reserves an address for a container in a Docker network.
-    pub(super) fn hold_for_container(
+    pub(super) fn reserve_for_container(
         &self,
         network: &str,
         mut hold: AddressHold,
@@ -145,7 +145,7 @@ impl Driver {
         };
         // A refusal is reported to whoever starts the first container.
         let failed = unknown.iter().filter(|(network, cluster)| match cluster {
-            Cluster::OfItsName => self.bind(network, Deadline::of_an_attempt()).is_err(),
+            Cluster::OfItsName => self.bind(network, Deadline::for_attempt()).is_err(),
             Cluster::Default | Cluster::Named(_) => self.docker_name(network).is_err(),
         });
         failed.count() == 0

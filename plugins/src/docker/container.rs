@@ -15,7 +15,7 @@ use crate::container_labels::{for_rules, leave_out_image};
 use crate::service_words;
 
 /// The maximum number of labels read from a container.
-const MAX_READ: usize = 1024;
+const MAX_LABELS_READ: usize = 1024;
 /// The shortest prefix of a network's id that is accepted in its place.
 const SHORT_ID: usize = 12;
 
@@ -87,7 +87,7 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     let Some(one) = list.iter().find(is_it) else { return Ok(None) };
     let id = one["Id"].as_str().filter(|id| is_id(id)).ok_or_else(|| bad("a container without an id"))?;
     let image = one["ImageID"].as_str().unwrap_or_default().to_owned();
-    let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_READ);
+    let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_LABELS_READ);
     let networks =
         networks.map(|(key, place)| (key.clone(), place["GwPriority"].as_i64().unwrap_or_default())).collect();
     Ok(Some((DockerContainer { id: id.to_owned(), labels: pairs(&one["Labels"]), networks }, image)))
@@ -100,11 +100,11 @@ fn read_image(answer: &[u8]) -> io::Result<Option<BTreeMap<String, String>>> {
 
 fn pairs(labels: &Value) -> BTreeMap<String, String> {
     let pair = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
-    labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_READ).collect()
+    labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_LABELS_READ).collect()
 }
 
 /// Parses an answer both as a container list and as an image, and processes the labels as it would a container's.
-pub(super) fn look(answer: &[u8]) {
+pub(super) fn check_parsing(answer: &[u8]) {
     let listed = read_list(answer, "web").ok().flatten().map(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {
         let _ = for_rules(&Labels::new(), &labels);

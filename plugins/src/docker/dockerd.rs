@@ -15,15 +15,15 @@ use super::DOCKER_SOCKET;
 use super::events::number;
 
 /// The timeout for dockerd when no caller is waiting on the result.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest answer read, in bytes.
-const LONGEST: u64 = 16 << 20;
+const MAX_ANSWER_BYTES: u64 = 16 << 20;
 /// The maximum number of aliases read from a container.
 const MAX_ALIASES: usize = 64;
 /// Exists when the host runs systemd.
 const SYSTEMD: &str = "/run/systemd/system";
 /// How long dockerd's state from systemd is cached, since queries come in bursts.
-const WORD: Duration = Duration::from_millis(100);
+const STATE_CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// A client for dockerd's API.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Dockerd {
             return Err(io::Error::new(ErrorKind::NotConnected, "dockerd does not run"));
         }
         let mut stream = UnixStream::connect(&self.socket)?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_write_timeout(Some(BACKGROUND_TIMEOUT))?;
         // HTTP/1.0: the answer ends with the connection, in one piece.
         write!(stream, "GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n")?;
         Ok(stream)
@@ -100,7 +100,7 @@ impl Dockerd {
         }
         let mut known = self.asleep.lock();
         if let Some((asleep, since)) = *known
-            && since.elapsed() < WORD
+            && since.elapsed() < STATE_CACHE_TTL
         {
             return asleep;
         }
@@ -115,7 +115,7 @@ impl Dockerd {
         let (mut answer, mut piece) = (Vec::new(), [0; 8192]);
         loop {
             let left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() || answer.len() as u64 > LONGEST {
+            if left.is_zero() || answer.len() as u64 > MAX_ANSWER_BYTES {
                 return Err(io::Error::new(ErrorKind::TimedOut, "dockerd does not answer in time"));
             }
             stream.set_read_timeout(Some(left))?;

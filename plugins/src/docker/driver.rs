@@ -21,27 +21,27 @@ pub(super) const SPACE: &str = "overlayd";
 /// The total time for one call, so that dockerd learns of a hung daemon within 3 s.
 const BUDGET: Duration = Duration::from_millis(2500);
 /// How long to wait for a daemon that is still starting.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between connection attempts during that wait.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// When a call must be answered.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Deadline {
-    patience: Instant,
+    startup_end: Instant,
     end: Instant,
 }
 
 impl Deadline {
-    pub(super) fn of_a_call() -> Self {
+    pub(super) fn for_call() -> Self {
         let now = Instant::now();
-        Self { patience: now + PATIENCE, end: now + BUDGET }
+        Self { startup_end: now + STARTUP_TIMEOUT, end: now + BUDGET }
     }
 
     /// A deadline for work that can be done later: half the usual time, and no waiting for an absent daemon.
-    pub(super) fn of_an_attempt() -> Self {
+    pub(super) fn for_attempt() -> Self {
         let now = Instant::now();
-        Self { patience: now, end: now + BUDGET / 2 }
+        Self { startup_end: now, end: now + BUDGET / 2 }
     }
 
     /// A deadline for the first part of a call, which leaves the same amount of time for the rest.
@@ -87,8 +87,8 @@ impl Driver {
     pub(super) fn daemon(&self, deadline: Deadline) -> Result<Daemon, ControlError> {
         loop {
             match Daemon::connect_until(&self.socket, deadline.end) {
-                Err(ControlError::NotRunning { .. }) if Instant::now() < deadline.patience => {
-                    std::thread::sleep(RETRY);
+                Err(ControlError::NotRunning { .. }) if Instant::now() < deadline.startup_end => {
+                    std::thread::sleep(RETRY_INTERVAL);
                 }
                 other => return other,
             }
@@ -96,13 +96,13 @@ impl Driver {
     }
 
     /// The lock on settling, unless it cannot be had in time.
-    pub(super) fn settle_alone(&self, deadline: Deadline) -> Option<MutexGuard<'_, ()>> {
+    pub(super) fn lock_pending(&self, deadline: Deadline) -> Option<MutexGuard<'_, ()>> {
         self.settling.try_lock_until(deadline.end)
     }
 
     /// Answers one call.
     pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, Refusal> {
-        let deadline = Deadline::of_a_call();
+        let deadline = Deadline::for_call();
         match Call::read(path, body)? {
             Call::Activate => Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })),
             // Swarm does not take plugins of this kind, so the scope is the host's; containers reach other hosts all the same.

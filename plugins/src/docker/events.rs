@@ -11,32 +11,33 @@ use super::dockerd::{Dockerd, bad};
 use super::driver::{Deadline, Driver, endpoint_name};
 
 /// `SIGTERM`, the stop signal of a container that has no custom one.
-pub(super) const USUAL: &str = "15";
+pub(super) const DEFAULT_STOP_SIGNAL: &str = "15";
 /// The signals that `docker kill` and `docker stop` send. An image may name another signal for a graceful stop (Apache
 /// uses `SIGWINCH`, nginx `SIGQUIT`), but the same signal makes other programs reload their files or dump their threads
 /// (Java).
-const ENDING: [&str; 2] = ["9", USUAL];
+const TERMINATING_SIGNALS: [&str; 2] = ["9", DEFAULT_STOP_SIGNAL];
 /// Signals that images name, with their numbers.
-const NAMED: [(&str, u8); 8] =
+const SIGNAL_NAMES: [(&str, u8); 8] =
     [("HUP", 1), ("INT", 2), ("QUIT", 3), ("KILL", 9), ("USR1", 10), ("USR2", 12), ("TERM", 15), ("WINCH", 28)];
 /// The number of `SIGRTMIN` as dockerd counts.
 const FIRST_REALTIME: u8 = 34;
 /// How long to wait before reconnecting to dockerd.
-const AGAIN: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The longest event read, in bytes.
-const LONGEST: u64 = 1 << 20;
+const MAX_EVENT_BYTES: u64 = 1 << 20;
 /// {"type":["container"],"event":["kill"]}
-const KILLS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22kill%22%5D%7D";
+const KILL_EVENTS_PATH: &str =
+    "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22kill%22%5D%7D";
 
 impl Dockerd {
     /// Calls `told` with each signalled container and the signal's number, until dockerd goes away.
-    fn follow_signals(&self, mut told: impl FnMut(&str, &str)) -> io::Result<()> {
-        let mut reader = BufReader::new(self.ask(KILLS)?);
+    fn follow_signals(&self, mut on_signal: impl FnMut(&str, &str)) -> io::Result<()> {
+        let mut reader = BufReader::new(self.ask(KILL_EVENTS_PATH)?);
         let mut line = Vec::new();
         let mut is_head = true;
         loop {
             line.clear();
-            if (&mut reader).take(LONGEST).read_until(b'\n', &mut line)? == 0 {
+            if (&mut reader).take(MAX_EVENT_BYTES).read_until(b'\n', &mut line)? == 0 {
                 return Ok(());
             }
             if line.last() != Some(&b'\n') {
@@ -45,7 +46,7 @@ impl Dockerd {
             if is_head {
                 is_head = line != b"\r\n";
             } else if let Some((container, signal)) = signalled(&line) {
-                told(&container, &signal);
+                on_signal(&container, &signal);
             }
         }
     }
@@ -63,23 +64,23 @@ pub(super) fn signalled(event: &[u8]) -> Option<(String, String)> {
 pub(super) fn number(signal: &str) -> Option<String> {
     let name = signal.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
-    let named = || NAMED.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
+    let named = || SIGNAL_NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
     let realtime = || name.strip_prefix("RTMIN+")?.parse().ok().and_then(|more| FIRST_REALTIME.checked_add(more));
     name.parse().ok().or_else(named).or_else(realtime).map(|number: u8| number.to_string())
 }
 
 /// Whether a signal stops a container, given its custom stop signal.
 fn ends(signal: &str, own: Option<&str>) -> bool {
-    ENDING.contains(&signal) || own == Some(signal)
+    TERMINATING_SIGNALS.contains(&signal) || own == Some(signal)
 }
 
 impl Driver {
     /// Drains the services of containers that are told to stop. Runs forever.
-    pub(super) fn keep_draining(&self) {
+    pub(super) fn drain_on_signals(&self) {
         loop {
             // If dockerd is absent or has exited, it will be back.
             let _ = self.dockerd.follow_signals(|container, signal| self.drain(container, signal));
-            std::thread::sleep(AGAIN);
+            std::thread::sleep(RECONNECT_DELAY);
         }
     }
 
@@ -92,7 +93,7 @@ impl Driver {
         };
         for endpoint in serving {
             let drained =
-                self.daemon(Deadline::of_an_attempt()).and_then(|mut daemon| daemon.drain(&endpoint_name(&endpoint)));
+                self.daemon(Deadline::for_attempt()).and_then(|mut daemon| daemon.drain(&endpoint_name(&endpoint)));
             if let Err(error) = drained {
                 eprintln!("the services of endpoint {endpoint} end without notice: {error}");
             }

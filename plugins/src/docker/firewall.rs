@@ -12,26 +12,26 @@ use parking_lot::Mutex;
 /// The chain that Docker never changes.
 const CHAIN: &str = "DOCKER-USER";
 /// The suffix that marks our rules.
-const OURS: [&str; 6] = ["-m", "comment", "--comment", "overlayd", "-j", "ACCEPT"];
+const RULE_SUFFIX: [&str; 6] = ["-m", "comment", "--comment", "overlayd", "-j", "ACCEPT"];
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
 /// How often the rules are checked.
-const EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Serialises updates, so that no rule is added twice.
-static ALONE: Mutex<()> = Mutex::new(());
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 /// The overlay's device, once the daemon has reported it.
 static DEVICE: Mutex<String> = Mutex::new(String::new());
 
 /// Remembers what the overlay's device is called.
-pub(super) fn name_device(name: &str) {
+pub(super) fn set_device(name: &str) {
     *DEVICE.lock() = name.to_owned();
 }
 
 /// Starts checking the rules periodically.
-pub(super) fn keep_admitting() {
+pub(super) fn start_rule_checks() {
     loop {
         admit();
-        std::thread::sleep(EVERY);
+        std::thread::sleep(CHECK_INTERVAL);
     }
 }
 
@@ -41,7 +41,7 @@ pub(super) fn admit_soon() {
 }
 
 fn admit() {
-    let _alone = ALONE.lock();
+    let _alone = UPDATE_LOCK.lock();
     let device = DEVICE.lock().clone();
     if device.is_empty() {
         return;
@@ -52,7 +52,7 @@ fn admit() {
             continue;
         }
         for passing in passing(&device) {
-            let rule = [&passing[..], &OURS].concat();
+            let rule = [&passing[..], &RULE_SUFFIX].concat();
             if !run(program, &[&["-C", CHAIN], &rule[..]].concat())
                 && run(program, &[&["-I", CHAIN], &rule[..]].concat())
             {
@@ -82,7 +82,7 @@ pub(crate) fn withdraw() -> usize {
 /// Our rules in a listing, each from the chain's name on.
 fn ours(listing: &str) -> Vec<Vec<&str>> {
     let rules = listing.lines().filter_map(|line| line.strip_prefix("-A "));
-    rules.map(|rule| rule.split_whitespace().collect::<Vec<_>>()).filter(|rule| rule.ends_with(&OURS)).collect()
+    rules.map(|rule| rule.split_whitespace().collect::<Vec<_>>()).filter(|rule| rule.ends_with(&RULE_SUFFIX)).collect()
 }
 
 fn run(program: &str, words: &[&str]) -> bool {
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn rules_are_about_the_device_by_its_name_and_found_again_by_any() {
-        let made = passing("ov0").map(|passing| [&passing[..], &OURS].concat());
+        let made = passing("ov0").map(|passing| [&passing[..], &RULE_SUFFIX].concat());
         assert_eq!(made[0].join(" "), "-i ov0 -m comment --comment overlayd -j ACCEPT");
         let listed: String = made.iter().map(|rule| format!("-A DOCKER-USER {}\n", rule.join(" "))).collect();
         let listed = format!("-N DOCKER-USER\n-A DOCKER-USER -i eth0 -j DROP\n{listed}-A DOCKER-USER -j RETURN\n");

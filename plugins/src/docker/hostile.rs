@@ -12,11 +12,11 @@ use super::{cluster, container, events, ipam};
 ///
 /// # Errors
 /// The error that dockerd would receive.
-pub fn look_at_call(path: &str, body: &[u8]) -> Result<(), String> {
-    look(path, body).map_err(|refusal| refusal.to_string())
+pub fn check_call(path: &str, body: &[u8]) -> Result<(), String> {
+    validate_call(path, body).map_err(|refusal| refusal.to_string())
 }
 
-fn look(path: &str, body: &[u8]) -> Result<(), Refusal> {
+fn validate_call(path: &str, body: &[u8]) -> Result<(), Refusal> {
     match Call::read(path, body)? {
         Call::RequestPool(request) => {
             cluster::of_options(&request.options)?;
@@ -35,12 +35,12 @@ fn look(path: &str, body: &[u8]) -> Result<(), Refusal> {
         | Call::Join(call)
         | Call::Leave(call)
         | Call::Publish(call)
-        | Call::Unpublish(call) => look_at_endpoint(&call),
+        | Call::Unpublish(call) => check_endpoint(&call),
         _ => Ok(()),
     }
 }
 
-fn look_at_endpoint(call: &EndpointCall) -> Result<(), Refusal> {
+fn check_endpoint(call: &EndpointCall) -> Result<(), Refusal> {
     check_ids(&[&call.network, &call.endpoint])?;
     address(&call.interface.address)?;
     address(&call.interface.address_v6)?;
@@ -50,8 +50,8 @@ fn look_at_endpoint(call: &EndpointCall) -> Result<(), Refusal> {
 /// Parses an answer from dockerd as a network and as a container, and each line as an event. Returns how many endpoints
 /// and aliases it named.
 #[must_use]
-pub fn look_at_answer(bytes: &[u8]) -> (usize, usize) {
-    container::look(bytes);
+pub fn check_answer(bytes: &[u8]) -> (usize, usize) {
+    container::check_parsing(bytes);
     bytes.split(|byte| *byte == b'\n').for_each(|line| drop(events::signalled(line)));
     let network = dockerd::read_network(bytes).ok().flatten();
     let first = network.as_ref().and_then(|network| network.endpoints.keys().next().cloned()).unwrap_or_default();

@@ -20,7 +20,7 @@ use super::refusal::Refusal;
 use super::state::{Given, Pool, State, now_unix};
 
 /// The limit on pools that are requested but not yet used. dockerd keeps asking when it rejects a pool.
-const UNUSED_POOLS: usize = 8;
+const MAX_UNUSED_POOLS: usize = 8;
 
 /// Where dockerd finds the host's name servers: the second file where the first names only systemd-resolved.
 const RESOLV_CONFS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
@@ -33,7 +33,7 @@ pub(super) fn owner(pool: &str) -> String {
 }
 
 /// Formats an address for dockerd as a single host, because the rest of the pool is not on the link.
-fn alone(address: IpAddr) -> String {
+fn as_host_prefix(address: IpAddr) -> String {
     Prefix::host(address).to_string()
 }
 
@@ -68,7 +68,7 @@ impl Driver {
         let mut state = self.state.lock();
         refuse_overlap(&state, named)?;
         let idle = |pool: &&Pool| !pool.named && !pool.released && pool.addresses.is_empty() && pool.network.is_none();
-        if named.is_none() && state.pools.iter().filter(|(_, pool)| idle(pool)).count() >= UNUSED_POOLS {
+        if named.is_none() && state.pools.iter().filter(|(_, pool)| idle(pool)).count() >= MAX_UNUSED_POOLS {
             return Err(Refusal::new(format!(
                 "overlayd: dockerd does not use {prefix}: a route in the host's main table or one of its name servers \
                  lies in it; remove it, or name the pool with --subnet {prefix}"
@@ -116,7 +116,7 @@ impl Driver {
                         pool.addresses.insert(wanted, Given { since: now_unix(), fixed: false });
                     };
                     state.pools.change(&request.pool, again)?;
-                    return Ok(json!({ "Address": alone(wanted), "Data": {} }));
+                    return Ok(json!({ "Address": as_host_prefix(wanted), "Data": {} }));
                 }
             }
             let part = pool.named.then_some(pool.prefix);
@@ -125,12 +125,12 @@ impl Driver {
         };
         if waits {
             // dockerd released it while the daemon was down, and now wants it again.
-            self.settle_pool(&request.pool, deadline)?;
+            self.flush_pool(&request.pool, deadline)?;
         }
         // An address requested before the network exists belongs to the network itself, and to this host.
         let held = match network {
             None => self.daemon(deadline)?.hold(hold)?.address,
-            Some(network) => self.hold_for_container(&network, hold, deadline)?,
+            Some(network) => self.reserve_for_container(&network, hold, deadline)?,
         };
         let given = Given { since: now_unix(), fixed: false };
         let written = self.state.lock().pools.change(&request.pool, |pool| {
@@ -142,7 +142,7 @@ impl Driver {
             let _ = self.daemon(deadline).and_then(|mut daemon| daemon.release(&owner(&request.pool), held));
             return Err(error.into());
         }
-        Ok(json!({ "Address": alone(held), "Data": {} }))
+        Ok(json!({ "Address": as_host_prefix(held), "Data": {} }))
     }
 
     pub(super) fn release_address(&self, request: &AddressRequest) -> Result<Value, Refusal> {
@@ -154,19 +154,19 @@ impl Driver {
                 }
             })?;
         }
-        self.settle_soon(&request.pool);
+        self.flush_soon(&request.pool);
         Ok(json!({}))
     }
 
     pub(super) fn release_pool(&self, request: &AddressRequest) -> Result<Value, Refusal> {
         self.state.lock().pools.change(&request.pool, Pool::release_all)?;
-        self.settle_soon(&request.pool);
+        self.flush_soon(&request.pool);
         Ok(json!({}))
     }
 
     /// Makes one attempt; anything that fails is retried later.
-    fn settle_soon(&self, pool: &str) {
-        if let Err(error) = self.settle_pool(pool, Deadline::of_an_attempt()) {
+    fn flush_soon(&self, pool: &str) {
+        if let Err(error) = self.flush_pool(pool, Deadline::for_attempt()) {
             eprintln!("addresses of pool {pool} are given back later: {error}");
         }
     }

@@ -9,15 +9,15 @@ use overlay_wire::Prefix;
 
 use super::container::DockerContainer;
 use super::state::{Cluster, Endpoint, Network, State};
-use crate::lead::Standing;
+use crate::lead::LinkRank;
 
 /// The maximum number of times routes are halved. A block is an eighth of a host's prefix, and routes to blocks must
 /// remain the longest.
 const MAX_SPLITS: u8 = 2;
 
 impl Network {
-    fn standing(&self, priority: i64) -> Standing {
-        Standing {
+    fn rank(&self, priority: i64) -> LinkRank {
+        LinkRank {
             priority,
             internal: self.internal,
             default: self.cluster == Cluster::Default,
@@ -31,7 +31,7 @@ impl Network {
 
     /// Its rank in dockerd's choice of gateway, which does not treat the `default` network specially.
     fn place(&self, priority: i64) -> impl Ord + use<> {
-        Standing { default: false, ..self.standing(priority) }.place()
+        LinkRank { default: false, ..self.rank(priority) }.place()
     }
 
     /// Its rank for the routes to other hosts. Without those routes, a link into `default` could not reach other hosts.
@@ -152,7 +152,7 @@ mod tests {
     }
 
     /// Joins these networks in this order, for a container of which dockerd tells so much. The splits by name, and who leads.
-    fn joined(order: &[&str], told: Option<&DockerContainer>) -> (Vec<Option<u8>>, String) {
+    fn joined(order: &[&str], reported: Option<&DockerContainer>) -> (Vec<Option<u8>>, String) {
         let directory = tempfile::tempdir().unwrap();
         let mut state = State::open(directory.path()).unwrap();
         for name in order {
@@ -163,12 +163,12 @@ mod tests {
         for name in order {
             let endpoint = json!({ "network": format!("id{name}"), "addresses": [], "since": 0, "sandbox": "box", "ranked": true });
             state.endpoints.put(name, serde_json::from_value(endpoint).unwrap()).unwrap();
-            let splits = state.splits_for(name, "box", told);
+            let splits = state.splits_for(name, "box", reported);
             state
                 .endpoints
                 .change(name, |one| (one.leads, one.splits) = (splits.is_some(), splits.unwrap_or(0)))
                 .unwrap();
-            told.iter().for_each(|told| state.take_container(name, (*told).clone()).unwrap());
+            reported.iter().for_each(|reported| state.set_container(name, (*reported).clone()).unwrap());
         }
         let leading = order.iter().copied().filter(|name| state.is_leading(name)).collect();
         (state.endpoints.iter().map(|(_, one)| one.leads.then_some(one.splits)).collect(), leading)
@@ -181,13 +181,13 @@ mod tests {
 
     #[test]
     fn every_order_of_joins_ends_the_same() {
-        let told = container(&[("a", 0), ("b", 0), ("c", 0), ("d", 0), ("bridge", 0)]);
+        let reported = container(&[("a", 0), ("b", 0), ("c", 0), ("d", 0), ("bridge", 0)]);
         let names = ["a", "b", "c", "d"];
         for number in 0..256 {
             let order = [0, 2, 4, 6].map(|shift| names[(number >> shift) & 3]);
             if names.iter().all(|name| order.contains(name)) {
                 let wanted = (vec![Some(2), Some(1), Some(0), None], "a".to_owned());
-                assert_eq!(joined(&order, Some(&told)), wanted, "{order:?}");
+                assert_eq!(joined(&order, Some(&reported)), wanted, "{order:?}");
             }
         }
     }
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn gateway_priority_counts_first_and_default_keeps_the_routes_to_other_hosts() {
-        let told = container(&[("a", 0), ("b", 5), ("plain", 0)]);
-        assert_eq!(joined(&["a", "b", "plain"], Some(&told)), (vec![Some(0), Some(1), Some(2)], "b".to_owned()));
+        let reported = container(&[("a", 0), ("b", 5), ("plain", 0)]);
+        assert_eq!(joined(&["a", "b", "plain"], Some(&reported)), (vec![Some(0), Some(1), Some(2)], "b".to_owned()));
     }
 }

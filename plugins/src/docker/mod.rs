@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 pub use dockerd::Dockerd;
 pub use driver::Driver;
-pub use hostile::{look_at_answer, look_at_call};
+pub use hostile::{check_answer, check_call};
 
 /// Where dockerd looks for the plugin.
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
@@ -42,7 +42,7 @@ pub const STATE_DIR: &str = "/var/lib/overlay-docker";
 
 /// The paths that the plugin uses.
 #[derive(Debug, Clone)]
-pub struct Places {
+pub struct Paths {
     /// The socket to create if systemd passed none.
     pub listen: PathBuf,
     /// The control socket of the daemon.
@@ -57,15 +57,15 @@ pub struct Places {
 ///
 /// # Errors
 /// When the state cannot be loaded or the socket cannot be obtained.
-pub fn serve(places: &Places) -> io::Result<std::convert::Infallible> {
-    let listener = listener(&places.listen).map_err(|error| at(&places.listen, &error))?;
-    let driver = Driver::open(&places.state, &places.control, Dockerd::at(&places.docker));
-    let driver = Arc::new(driver.map_err(|error| at(&places.state, &error))?);
+pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
+    let listener = listener(&paths.listen).map_err(|error| at(&paths.listen, &error))?;
+    let driver = Driver::open(&paths.state, &paths.control, Dockerd::at(&paths.docker));
+    let driver = Arc::new(driver.map_err(|error| at(&paths.state, &error))?);
     let (keeper, namer, drainer) = (Arc::clone(&driver), Arc::clone(&driver), Arc::clone(&driver));
-    std::thread::Builder::new().name("settle".into()).spawn(move || keeper.keep_settled())?;
-    std::thread::Builder::new().name("names".into()).spawn(move || namer.keep_named())?;
-    std::thread::Builder::new().name("drain".into()).spawn(move || drainer.keep_draining())?;
-    std::thread::Builder::new().name("firewall".into()).spawn(firewall::keep_admitting)?;
+    std::thread::Builder::new().name("settle".into()).spawn(move || keeper.run_reconciler())?;
+    std::thread::Builder::new().name("names".into()).spawn(move || namer.run_name_lookups())?;
+    std::thread::Builder::new().name("drain".into()).spawn(move || drainer.drain_on_signals())?;
+    std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(server::run(listener, driver))
 }

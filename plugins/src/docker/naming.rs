@@ -13,7 +13,7 @@ use overlay_wire::gossip::names::is_label;
 use super::container::DockerContainer;
 use super::dockerd::DockerNetwork;
 use super::driver::{Deadline, Driver, endpoint_name};
-use super::events::USUAL;
+use super::events::DEFAULT_STOP_SIGNAL;
 use super::refusal::Refusal;
 use super::state::{Endpoint, State};
 use crate::container_labels::for_rules;
@@ -24,36 +24,36 @@ const MAX_NAMES: usize = 16;
 /// The length of the short container id that serves as a name.
 const SHORT_ID: usize = 12;
 /// How long dockerd may take to answer. It does not answer while it is starting a container.
-const WITHIN: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout during a join, when the container is waiting on the result.
-const AT_JOIN: Duration = Duration::from_millis(500);
+const JOIN_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long joins skip querying dockerd after it failed to answer during one.
-const SILENCE: Duration = Duration::from_secs(5);
+const JOIN_QUERY_BACKOFF: Duration = Duration::from_secs(5);
 /// The interval between queries for information that is still missing.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval after many failed attempts.
-const AGAIN_SLOWLY: Duration = Duration::from_secs(2);
+const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of failed attempts before slowing down.
-const MANY: u32 = 50;
+const MAX_FAST_RETRIES: u32 = 50;
 
 impl Driver {
     /// Keeps asking for the names of networks and containers that are still unknown. Runs forever.
-    pub(super) fn keep_named(&self) {
-        let mut vain = 0;
+    pub(super) fn run_name_lookups(&self) {
+        let mut failures = 0;
         loop {
             let networks = self.bind_all();
             let containers = self.name_all();
-            if let (Err(error), MANY) = (&containers, vain) {
+            if let (Err(error), MAX_FAST_RETRIES) = (&containers, failures) {
                 eprintln!("{error}");
             }
             let containers = containers.unwrap_or(false);
             let mut waiting = self.unnamed.lock();
             if networks && containers && !*waiting {
                 self.name_soon.wait(&mut waiting);
-                vain = 0;
+                failures = 0;
             } else if !*waiting {
-                let pause = if vain < MANY { AGAIN } else { AGAIN_SLOWLY };
-                vain += 1;
+                let pause = if failures < MAX_FAST_RETRIES { RETRY_INTERVAL } else { SLOW_RETRY_INTERVAL };
+                failures += 1;
                 self.name_soon.wait_for(&mut waiting, pause);
             }
             *waiting = false;
@@ -61,7 +61,7 @@ impl Driver {
     }
 
     /// Triggers a lookup of names now.
-    pub(super) fn look_for_names(&self) {
+    pub(super) fn request_name_lookup(&self) {
         *self.unnamed.lock() = true;
         self.name_soon.notify_one();
     }
@@ -74,7 +74,9 @@ impl Driver {
             state
                 .endpoints
                 .iter()
-                .filter(|(id, one)| !one.deleted && one.sandbox.is_some() && (!one.is_whole() || takes_over(id, one)))
+                .filter(|(id, one)| {
+                    !one.deleted && one.sandbox.is_some() && (!one.is_complete() || takes_over(id, one))
+                })
                 .map(|(id, one)| (id.clone(), one.clone()))
                 .collect()
         };
@@ -90,22 +92,24 @@ impl Driver {
     /// Gives an endpoint the names that dockerd has reported so far. Returns whether they are complete.
     fn name(&self, id: &str, endpoint: &Endpoint) -> Result<bool, Refusal> {
         let unanswered = |error: io::Error| Refusal::new(format!("dockerd does not tell: {error}"));
-        let network = self.dockerd.network(&endpoint.network, WITHIN).map_err(unanswered)?;
+        let network = self.dockerd.network(&endpoint.network, QUERY_TIMEOUT).map_err(unanswered)?;
         let Some(known) = network.and_then(|mut network| network.endpoints.remove(id)) else { return Ok(false) };
         let Some(endpoint) = self.label(id, endpoint, &known.name)? else { return Ok(false) };
         let mut wanted = vec![known.name];
         wanted.extend(known.container.iter().map(|container| container.chars().take(SHORT_ID).collect()));
         let names = labels(&wanted);
         if names.iter().any(|name| !endpoint.names.contains(name)) {
-            self.tell(id, names)?;
+            self.send_names(id, names)?;
         }
         // dockerd answers for an endpoint with no container yet, but after that not until the container is running.
         let Some(container) = known.container else { return Ok(false) };
-        let Some(running) = self.dockerd.running(&container, id, WITHIN).map_err(unanswered)? else { return Ok(false) };
+        let Some(running) = self.dockerd.running(&container, id, QUERY_TIMEOUT).map_err(unanswered)? else {
+            return Ok(false);
+        };
         wanted.extend(running.aliases);
-        self.tell(id, labels(&wanted))?;
+        self.send_names(id, labels(&wanted))?;
         self.serve(id, &endpoint)?;
-        let stop_signal = running.stop_signal.unwrap_or_else(|| USUAL.to_owned());
+        let stop_signal = running.stop_signal.unwrap_or_else(|| DEFAULT_STOP_SIGNAL.to_owned());
         self.state.lock().endpoints.change(id, |endpoint| {
             (endpoint.named, endpoint.stop_signal) = (true, Some(stop_signal));
         })?;
@@ -120,17 +124,17 @@ impl Driver {
         }
         *silent = None;
         drop(silent);
-        let end = Instant::now() + AT_JOIN;
-        let known = self.dockerd.network(network, AT_JOIN).and_then(|known| {
+        let end = Instant::now() + JOIN_QUERY_TIMEOUT;
+        let known = self.dockerd.network(network, JOIN_QUERY_TIMEOUT).and_then(|known| {
             let Some(mut known) = known else { return Ok(None) };
-            self.state.lock().take_name(network, &known.name)?;
+            self.state.lock().set_name(network, &known.name)?;
             let Some(one) = known.endpoints.remove(endpoint) else { return Ok(None) };
             self.dockerd.container(&one.name, end.saturating_duration_since(Instant::now()))
         });
         known.unwrap_or_else(|error| {
             eprintln!("the labels of endpoint {endpoint} are told later: {error}");
             // While dockerd is starting it answers nothing until its containers run, so each of them would wait.
-            *self.silent_until.lock() = Some(Instant::now() + SILENCE);
+            *self.silent_until.lock() = Some(Instant::now() + JOIN_QUERY_BACKOFF);
             None
         })
     }
@@ -142,11 +146,11 @@ impl Driver {
             return Ok(Some(endpoint.clone()));
         }
         let unanswered = |error: io::Error| Refusal::new(format!("dockerd does not tell: {error}"));
-        let Some(container) = self.dockerd.container(name, WITHIN).map_err(unanswered)? else { return Ok(None) };
+        let Some(container) = self.dockerd.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
         let labels = labels_of(endpoint, &container);
-        self.daemon(Deadline::of_an_attempt())?.label(&endpoint_name(id), labels)?;
+        self.daemon(Deadline::for_attempt())?.label(&endpoint_name(id), labels)?;
         let mut state = self.state.lock();
-        state.take_container(id, container)?;
+        state.set_container(id, container)?;
         Ok(state.endpoints.get(id).cloned())
     }
 
@@ -175,12 +179,12 @@ impl Driver {
             instances: asked.instances,
             refused: asked.refused,
         };
-        self.daemon(Deadline::of_an_attempt())?.serve(services)?;
+        self.daemon(Deadline::for_attempt())?.serve(services)?;
         Ok(self.state.lock().endpoints.change(id, |endpoint| endpoint.serves = true)?)
     }
 
-    fn tell(&self, id: &str, names: Vec<String>) -> Result<(), Refusal> {
-        self.daemon(Deadline::of_an_attempt())?.name(&endpoint_name(id), names.clone())?;
+    fn send_names(&self, id: &str, names: Vec<String>) -> Result<(), Refusal> {
+        self.daemon(Deadline::for_attempt())?.name(&endpoint_name(id), names.clone())?;
         self.state.lock().endpoints.change(id, |endpoint| endpoint.names = names)?;
         Ok(())
     }

@@ -146,14 +146,14 @@ impl Driver {
             })?;
         }
         drop(state);
-        self.look_for_names();
+        self.request_name_lookup();
         Ok(json!({}))
     }
 
     pub(super) fn delete_network(&self, request: &NetworkRequest) -> Result<Value, Refusal> {
         check_ids(&[&request.network])?;
         self.forget_network(&request.network)?;
-        self.settle_quietly();
+        self.try_flush_pending();
         Ok(json!({}))
     }
 
@@ -230,10 +230,10 @@ impl Driver {
     pub(super) fn join(&self, call: &EndpointCall, deadline: Deadline) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let (endpoint, network) = self.known(call)?;
-        self.settle_first(deadline);
+        self.flush_pending_first(deadline);
         let cluster = self.bind(&call.network, deadline)?;
         // Set the labels before the first packet if dockerd answers. Otherwise they are unknown until they arrive.
-        let told = self.container_of(&call.network, &call.endpoint);
+        let reported = self.container_of(&call.network, &call.endpoint);
         let splits = {
             let mut state = self.state.lock();
             if let Some(name) = &cluster {
@@ -241,7 +241,7 @@ impl Driver {
                     state.siblings(&call.endpoint, &call.sandbox_key).map(|(_, one)| one).collect();
                 refuse_twice(&state, &siblings, name)?;
             }
-            let splits = state.splits_for(&call.endpoint, &call.sandbox_key, told.as_ref());
+            let splits = state.splits_for(&call.endpoint, &call.sandbox_key, reported.as_ref());
             // Save this before creating anything, so that it can be found again.
             state.endpoints.change(&call.endpoint, |endpoint| {
                 endpoint.sandbox = Some(call.sandbox_key.clone());
@@ -250,7 +250,7 @@ impl Driver {
             })?;
             splits
         };
-        let labels = match &told {
+        let labels = match &reported {
             Some(container) => super::naming::labels_of(&endpoint, container),
             None => endpoint.labels,
         };
@@ -264,12 +264,12 @@ impl Driver {
             owner: Some(format!("{OWNER}{}", call.network)),
             network: cluster.clone(),
             labels,
-            labels_awaited: told.is_none(),
+            labels_awaited: reported.is_none(),
             engine: Some(EngineNetwork { gateways: gateways.clone(), mtu: network.mtu, internal: network.internal }),
         };
         let mut daemon = self.daemon(deadline)?;
         let book = daemon.addresses()?;
-        firewall::name_device(&book.interface);
+        firewall::set_device(&book.interface);
         let lease = prepare(&mut daemon, &request)?;
         let answer = routes_of(&mut daemon, cluster.as_deref(), &book, splits)
             .map(|overlay| join_answer(&lease, &gateways, &overlay))
@@ -278,10 +278,10 @@ impl Driver {
             // What cannot be undone now expires by itself.
             let _ = daemon.abort(lease.lease);
         })?;
-        if let Some(container) = told {
-            self.state.lock().take_container(&call.endpoint, container)?;
+        if let Some(container) = reported {
+            self.state.lock().set_container(&call.endpoint, container)?;
         }
-        self.look_for_names();
+        self.request_name_lookup();
         serde_json::to_value(answer).map_err(Refusal::unreadable)
     }
 
@@ -293,14 +293,14 @@ impl Driver {
             (endpoint.leads, endpoint.serves) = (false, false);
         })?;
         // Another endpoint of the container may lead now.
-        self.look_for_names();
+        self.request_name_lookup();
         Ok(json!({}))
     }
 
     pub(super) fn delete_endpoint(&self, call: &EndpointCall) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         self.state.lock().endpoints.change(&call.endpoint, |endpoint| endpoint.deleted = true)?;
-        self.settle_quietly();
+        self.try_flush_pending();
         Ok(json!({}))
     }
 

@@ -30,8 +30,8 @@ impl Driver {
         if endpoint.ports.is_empty() || network.internal {
             return Ok(json!({}));
         }
-        self.settle_first(deadline);
-        let _alone = self.settle_alone(deadline);
+        self.flush_pending_first(deadline);
+        let _alone = self.lock_pending(deadline);
         let mut daemon = self.daemon(deadline)?;
         let owner = owner(&call.endpoint);
         if let Err(error) = publish(&mut daemon, &owner, &endpoint) {
@@ -49,14 +49,14 @@ impl Driver {
             .lock()
             .endpoints
             .change(&call.endpoint, |endpoint| endpoint.unpublishing = !endpoint.ports.is_empty())?;
-        self.settle_quietly();
+        self.try_flush_pending();
         Ok(json!({}))
     }
 }
 
 /// A port of a container that is to be published.
 #[derive(Debug)]
-struct Wanted {
+struct PortRequest {
     host_ip: Option<IpAddr>,
     protocol: PortProtocol,
     /// The range of host ports to choose from. Once a port is chosen, it is the only one, for both families.
@@ -66,7 +66,7 @@ struct Wanted {
     port: u16,
 }
 
-impl Wanted {
+impl PortRequest {
     fn read(binding: &PortBinding) -> Result<Self, Refusal> {
         Ok(Self {
             host_ip: host_ip(&binding.host_ip)?,
@@ -102,7 +102,7 @@ impl Wanted {
 fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), Refusal> {
     let mut wanted = Vec::with_capacity(endpoint.ports.len());
     for binding in &endpoint.ports {
-        let one = Wanted::read(binding)?;
+        let one = PortRequest::read(binding)?;
         if !endpoint.addresses.iter().any(|address| one.fits(*address)) {
             let text = format!(
                 "overlayd: port {} cannot be published on {}: the container has no address of that family",
@@ -118,7 +118,8 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
     }
     for address in &endpoint.addresses {
         let fitting = wanted.iter_mut().filter(|one| one.fits(*address));
-        let (choosing, chosen): (Vec<&mut Wanted>, Vec<&mut Wanted>) = fitting.partition(|one| one.first < one.last);
+        let (choosing, chosen): (Vec<&mut PortRequest>, Vec<&mut PortRequest>) =
+            fitting.partition(|one| one.first < one.last);
         let requests = chosen.iter().map(|one| one.request(owner, *address, one.first)).collect();
         // Port 0 is one that the daemon chooses.
         for (one, published) in chosen.into_iter().zip(daemon.publish(requests)?) {
@@ -133,7 +134,7 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
 }
 
 /// Publishes on the first free port of a range, and returns that port.
-fn first_free(daemon: &mut Daemon, wanted: &Wanted, owner: &str, address: IpAddr) -> Result<u16, Refusal> {
+fn first_free(daemon: &mut Daemon, wanted: &PortRequest, owner: &str, address: IpAddr) -> Result<u16, Refusal> {
     let mut number = wanted.first;
     loop {
         match daemon.publish(vec![wanted.request(owner, address, number)]) {

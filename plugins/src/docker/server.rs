@@ -27,13 +27,13 @@ use super::refusal::Refusal;
 /// The media type of dockerd's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// The longest call read, in bytes.
-const LONGEST_CALL: usize = 1 << 20;
+const MAX_CALL_BYTES: usize = 1 << 20;
 /// The limit on concurrent connections. dockerd opens one per call in progress.
 const MAX_CONNECTIONS: usize = 256;
 /// The time limit for answering a call.
-const ANSWER: Duration = Duration::from_millis(2900);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(2900);
 /// How long a call may take to arrive.
-const ARRIVAL: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait after a failed accept, so that the loop never spins.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -68,7 +68,7 @@ pub(super) async fn run(listener: StdListener, driver: Arc<Driver>) -> io::Resul
 }
 
 async fn answer(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Response<Full<Bytes>>, Infallible> {
-    let answered = tokio::time::timeout(ANSWER, take(request, driver)).await;
+    let answered = tokio::time::timeout(ANSWER_TIMEOUT, take(request, driver)).await;
     let result = answered.unwrap_or_else(|_| {
         Err(Refusal::new("overlayd: no answer in time; the daemon or the disk hangs: see `systemctl status overlayd`"))
     });
@@ -91,8 +91,8 @@ async fn take(request: Request<Incoming>, driver: Arc<Driver>) -> Result<Value, 
         return Err(Refusal::unreadable("calls are POST requests"));
     }
     let path = request.uri().path().to_owned();
-    let arriving = Limited::new(request.into_body(), LONGEST_CALL).collect();
-    let body = tokio::time::timeout(ARRIVAL, arriving).await.map_err(Refusal::unreadable)?;
+    let arriving = Limited::new(request.into_body(), MAX_CALL_BYTES).collect();
+    let body = tokio::time::timeout(READ_TIMEOUT, arriving).await.map_err(Refusal::unreadable)?;
     let body = body.map_err(Refusal::unreadable)?.to_bytes();
     let work = tokio::task::spawn_blocking(move || {
         let result = driver.answer(&path, &body);

@@ -12,7 +12,7 @@ use overlay_control::ControlError;
 use overlay_control::api::{AddressBook, AddressHold};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use super::dockerd::PATIENCE;
+use super::dockerd::BACKGROUND_TIMEOUT;
 use super::driver::{Deadline, Driver, OWNER, endpoint_name};
 use super::firewall;
 use super::ipam::owner;
@@ -22,49 +22,49 @@ use super::state::{Given, Pool, now_unix};
 use crate::daemon::Daemon;
 
 /// The interval between retries of pending work.
-const PENDING: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of these intervals between full comparisons.
-const FULL_LOOK: u32 = 30;
+const FULL_COMPARISON_TICKS: u32 = 30;
 /// The number of intervals between attempts to query dockerd.
-const DOCKERD_LOOK: u32 = 3;
+const DOCKERD_QUERY_TICKS: u32 = 3;
 /// Anything younger than this, in seconds, may belong to a call in progress.
-const YOUNG_S: u64 = 30;
+const GRACE_PERIOD_S: u64 = 30;
 /// dockerd creates a pool's network immediately, so a pool still unused after this many seconds has been forgotten.
-const FORGOTTEN_S: u64 = 120;
+const UNUSED_POOL_TIMEOUT_S: u64 = 120;
 
 impl Driver {
     /// Keeps sending pending updates to the daemon and comparing state. Runs forever.
-    pub(super) fn keep_settled(&self) {
-        let (mut turn, mut asked) = (0, false);
+    pub(super) fn run_reconciler(&self) {
+        let (mut tick, mut asked) = (0, false);
         loop {
             if self.state.lock().is_pending() {
-                self.settle_quietly();
+                self.try_flush_pending();
             }
-            if turn % FULL_LOOK == 0 {
+            if tick % FULL_COMPARISON_TICKS == 0 {
                 if let Err(error) = self.compare_with_daemon() {
                     eprintln!("not compared with the daemon: {error}");
                 }
                 asked = false;
             }
             // After its start dockerd takes a while to answer.
-            if !asked && turn % DOCKERD_LOOK == 0 {
+            if !asked && tick % DOCKERD_QUERY_TICKS == 0 {
                 asked = self.compare_with_dockerd();
             }
-            turn = turn.wrapping_add(1);
-            std::thread::sleep(PENDING);
+            tick = tick.wrapping_add(1);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 
     /// One attempt at everything pending.
-    pub(super) fn settle_quietly(&self) {
-        if let Err(error) = self.settle(Deadline::of_an_attempt()) {
+    pub(super) fn try_flush_pending(&self) {
+        if let Err(error) = self.settle(Deadline::for_attempt()) {
             eprintln!("the daemon is told later: {error}");
         }
     }
 
     /// Sends pending updates to the daemon before any new request, because a restarted container needs its previous
     /// address and ports.
-    pub(super) fn settle_first(&self, deadline: Deadline) {
+    pub(super) fn flush_pending_first(&self, deadline: Deadline) {
         let is_pending = self.state.lock().is_pending();
         if is_pending && let Err(error) = self.settle(deadline.half()) {
             eprintln!("the daemon is told later: {error}");
@@ -72,7 +72,7 @@ impl Driver {
     }
 
     fn settle(&self, deadline: Deadline) -> Result<(), Refusal> {
-        let Some(_alone) = self.settle_alone(deadline) else { return Ok(()) };
+        let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let (unpublishing, deleted, pools, networks): (Vec<String>, Vec<String>, Vec<String>, Vec<String>) = {
             let state = self.state.lock();
             let unpublishing = state.endpoints.iter().filter(|(_, endpoint)| endpoint.unpublishing);
@@ -104,8 +104,8 @@ impl Driver {
     }
 
     /// Releases the addresses in one pool that dockerd has released.
-    pub(super) fn settle_pool(&self, pool: &str, deadline: Deadline) -> Result<(), Refusal> {
-        let Some(_alone) = self.settle_alone(deadline) else { return Ok(()) };
+    pub(super) fn flush_pool(&self, pool: &str, deadline: Deadline) -> Result<(), Refusal> {
+        let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let mut daemon = self.daemon(deadline)?;
         self.release_of_pool(&mut daemon, pool)
     }
@@ -131,7 +131,7 @@ impl Driver {
             // Half of what a comparison would find is still in progress.
             return Ok(());
         }
-        let mut daemon = match self.daemon(Deadline::of_a_call()) {
+        let mut daemon = match self.daemon(Deadline::for_call()) {
             Err(ControlError::NotRunning { .. }) => return Ok(()),
             other => other?,
         };
@@ -145,8 +145,8 @@ impl Driver {
             }
         }
         let AddressBook { held, interface, .. } = daemon.addresses()?;
-        firewall::name_device(&interface);
-        for one in held.iter().filter(|one| one.owner.starts_with(OWNER) && one.age_s >= YOUNG_S) {
+        firewall::set_device(&interface);
+        for one in held.iter().filter(|one| one.owner.starts_with(OWNER) && one.age_s >= GRACE_PERIOD_S) {
             let pool = one.owner.strip_prefix(OWNER).unwrap_or_default();
             let state = self.state.lock();
             let is_known = state
@@ -159,14 +159,14 @@ impl Driver {
                 daemon.release(&one.owner, one.address)?;
             }
         }
-        self.hold_again(&mut daemon, |pool, address| {
+        self.restore_reservations(&mut daemon, |pool, address| {
             held.iter().any(|one| one.address == address && one.owner == owner(pool))
         })?;
-        self.give_back_unused()
+        self.release_unused()
     }
 
     /// Reserves again the addresses that dockerd uses but the daemon has lost, so that no one else gets them.
-    fn hold_again(&self, daemon: &mut Daemon, is_held: impl Fn(&str, IpAddr) -> bool) -> Result<(), Refusal> {
+    fn restore_reservations(&self, daemon: &mut Daemon, is_held: impl Fn(&str, IpAddr) -> bool) -> Result<(), Refusal> {
         let missing: Vec<(String, AddressHold)> = {
             let state = self.state.lock();
             let all = state.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
@@ -190,10 +190,10 @@ impl Driver {
 
     /// Releases pools that never got a network and addresses that never got a container, because the next call was
     /// lost.
-    fn give_back_unused(&self) -> Result<(), Refusal> {
+    fn release_unused(&self) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         let is_forgotten = |pool: &Pool| {
-            pool.network.is_none() && !pool.released && now_unix().saturating_sub(pool.since) >= FORGOTTEN_S
+            pool.network.is_none() && !pool.released && now_unix().saturating_sub(pool.since) >= UNUSED_POOL_TIMEOUT_S
         };
         let forgotten: Vec<String> =
             state.pools.iter().filter(|(_, pool)| is_forgotten(pool)).map(|(id, _)| id.clone()).collect();
@@ -230,11 +230,11 @@ impl Driver {
             let endpoints: Vec<String> = {
                 let state = self.state.lock();
                 let old = state.endpoints.iter().filter(|(_, one)| {
-                    one.network == network && !one.deleted && now_unix().saturating_sub(one.since) >= YOUNG_S
+                    one.network == network && !one.deleted && now_unix().saturating_sub(one.since) >= GRACE_PERIOD_S
                 });
                 old.map(|(id, _)| id.clone()).collect()
             };
-            let result = match self.dockerd.network(&network, PATIENCE) {
+            let result = match self.dockerd.network(&network, BACKGROUND_TIMEOUT) {
                 // dockerd is down, or is starting and has not reported anything yet.
                 Err(_) => return false,
                 Ok(None) => {
@@ -256,13 +256,13 @@ impl Driver {
                 eprintln!("{error}");
             }
         }
-        self.look_for_names();
+        self.request_name_lookup();
         true
     }
 }
 
 fn is_old(given: &Given) -> bool {
-    now_unix().saturating_sub(given.since) >= YOUNG_S
+    now_unix().saturating_sub(given.since) >= GRACE_PERIOD_S
 }
 
 #[cfg(test)]
@@ -295,7 +295,7 @@ mod tests {
         };
         let asked = double::daemon(&socket, removed);
         let call = EndpointCall { network: "net".into(), endpoint: "next".into(), ..EndpointCall::default() };
-        assert!(driver.join(&call, Deadline::of_a_call()).is_err(), "the daemon refuses all else");
+        assert!(driver.join(&call, Deadline::for_call()).is_err(), "the daemon refuses all else");
         assert_eq!(asked.try_iter().next(), Some(Request::EndpointRemove { name: endpoint_name("former") }));
         assert!(driver.state.lock().endpoints.get("former").is_none());
     }

@@ -174,7 +174,7 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Whether everything that dockerd reports about its container is known, and its services are registered.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.named && self.container.is_some() && self.stop_signal.is_some()
     }
 }
@@ -202,7 +202,7 @@ impl State {
     }
 
     /// Records an endpoint's container, whose labels the daemon already has.
-    pub(super) fn take_container(&mut self, id: &str, container: DockerContainer) -> io::Result<()> {
+    pub(super) fn set_container(&mut self, id: &str, container: DockerContainer) -> io::Result<()> {
         let network = self.endpoints.get(id).map(|endpoint| &endpoint.network);
         let priority = network.and_then(|id| container.priority_in(id, self.network(id)?));
         self.endpoints.change(id, |endpoint| {
@@ -215,7 +215,7 @@ impl State {
     }
 
     /// Remembers what Docker calls a network.
-    pub(super) fn take_name(&mut self, id: &str, name: &str) -> io::Result<()> {
+    pub(super) fn set_name(&mut self, id: &str, name: &str) -> io::Result<()> {
         if self.networks.get(id).is_some_and(|network| network.name.as_deref() == Some(name)) {
             return Ok(());
         }
@@ -251,7 +251,7 @@ mod tests {
             let text = format!(r#"{{"network":"n","addresses":[],"since":0,"container":"c","named":true{more}}}"#);
             serde_json::from_str(&text).expect("an endpoint")
         };
-        assert!(!read("").is_whole());
-        assert!(read(r#","stop_signal":"15""#).is_whole(), "the control");
+        assert!(!read("").is_complete());
+        assert!(read(r#","stop_signal":"15""#).is_complete(), "the control");
     }
 }

@@ -3,9 +3,9 @@
 //! Engines pass the same ports to each of a container's networks, and several networks may name the same service. Each
 //! port and instance goes to the best link that claims it, and moves to the next when that link is detached. A later
 //! call needs to know what an earlier one claimed, so claims are saved in `/run`, one file per endpoint. Callers hold
-//! the namespace's [`Turn`].
+//! the namespace's [`NamespaceLock`].
 //!
-//! [`Turn`]: crate::attach::Turn
+//! [`NamespaceLock`]: crate::attach::NamespaceLock
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attach::{Namespace, RUN_DIRECTORY};
 use crate::daemon::Daemon;
-use crate::service_words::{self, Asked};
+use crate::service_words::{self, DeclaredServices};
 
 /// A host port to publish for the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,7 +81,7 @@ impl Claims {
     }
 
     /// The instances of a link with these addresses.
-    pub(crate) fn instances(&self, addresses: &[IpAddr]) -> Asked {
+    pub(crate) fn instances(&self, addresses: &[IpAddr]) -> DeclaredServices {
         let address = addresses.iter().min_by_key(|address| address.is_ipv6());
         let asked = address.map(|address| service_words::read(&self.services, *address, &self.container));
         let mut asked = asked.unwrap_or_default();
@@ -151,7 +151,7 @@ pub(crate) struct Claimants(Vec<(EndpointInfo, Claims)>);
 struct Share<'a> {
     link: &'a EndpointInfo,
     ports: Vec<(Mapping, IpAddr)>,
-    services: Asked,
+    services: DeclaredServices,
 }
 
 impl Claimants {
@@ -184,7 +184,7 @@ impl Claimants {
             share.ports.retain(|(mapping, _)| freed_ports.contains(&mapping.in_family()));
             let freed = gone.instances(&share.link.addresses).instances;
             if !share.services.instances.iter().any(|own| freed.iter().any(|other| other.id == own.id)) {
-                share.services = Asked::default();
+                share.services = DeclaredServices::default();
             }
             outcome = outcome.and(share.grant(daemon));
         }

@@ -8,13 +8,13 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use super::{Cause, LinkError};
 
 /// How much of a container id a person sees in `endpoint list`.
-const SHOWN: usize = 24;
+const SHOWN_ID_CHARS: usize = 24;
 /// The longest interface name the kernel takes, in bytes.
 const IFNAME_MAX: usize = 15;
 /// The longest id taken, in bytes.
 pub(crate) const ID_MAX: usize = 1024;
 /// The most names that a container gets.
-const MOST_NAMES: usize = 16;
+const MAX_NAMES: usize = 16;
 
 /// The name of an endpoint. It is stable across calls and unique to the attachment.
 pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> String {
@@ -28,7 +28,7 @@ pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> Strin
 
 /// The prefix shared by the names of all of a container's endpoints.
 pub(crate) fn start(container: &str) -> String {
-    container.chars().take(SHOWN).chain(['-']).collect()
+    container.chars().take(SHOWN_ID_CHARS).chain(['-']).collect()
 }
 
 /// Refuses what CNI forbids in ids and names, path characters above all.
@@ -86,7 +86,7 @@ pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
 pub(crate) fn dns_names<'a>(all: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut names = BTreeSet::new();
     for name in all.into_iter().map(str::to_lowercase).filter(|name| is_label(name)) {
-        if names.len() < MOST_NAMES {
+        if names.len() < MAX_NAMES {
             names.insert(name);
         }
     }

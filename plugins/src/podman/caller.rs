@@ -10,13 +10,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The longest answer read, in bytes.
-const LONGEST_ANSWER: u64 = 16 << 20;
+const MAX_ANSWER_BYTES: u64 = 16 << 20;
 /// The maximum number of sockets reported to the daemon: two for each port that a host can publish.
 const MAX_SOCKETS: usize = 8192;
 /// podman's global options that take no value.
 const SWITCHES: [&str; 8] = ["--debug", "-D", "--noout", "--remote", "-r", "--syslog", "--trace", "--transient-store"];
 /// Those that decide which containers it sees, or that it compares with its database.
-const OF_STORAGE: [&str; 15] = [
+const STORAGE_OPTIONS: [&str; 15] = [
     "--cgroup-manager",
     "--conmon",
     "--db-backend",
@@ -41,7 +41,7 @@ pub(super) struct Caller {
     pub(super) process: Option<u32>,
     /// Its program, unless an upgrade has replaced that.
     program: Option<PathBuf>,
-    /// Its options of [`OF_STORAGE`], each as `--name=value`.
+    /// Its options of [`STORAGE_OPTIONS`], each as `--name=value`.
     options: Vec<String>,
 }
 
@@ -78,7 +78,8 @@ impl Caller {
         let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new("podman")));
         command.arg("--remote=false").args(&self.options).args(words);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let (answer, complaint) = (child.stdout.take().map(read_aside), child.stderr.take().map(read_aside));
+        let (answer, complaint) =
+            (child.stdout.take().map(read_in_background), child.stderr.take().map(read_in_background));
         let Some(answer) = answer.and_then(|answer| answer.recv_timeout(timeout).ok()) else {
             let _ = child.kill().and_then(|()| child.wait());
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {} s", timeout.as_secs())));
@@ -134,7 +135,7 @@ fn storage_options(arguments: &[String]) -> Vec<String> {
             None if SWITCHES.contains(&word.as_str()) => (word.as_str(), "true"),
             None => (word.as_str(), words.next().map_or("", String::as_str)),
         };
-        if OF_STORAGE.contains(&name) {
+        if STORAGE_OPTIONS.contains(&name) {
             options.push(format!("{name}={value}"));
         }
     }
@@ -142,12 +143,12 @@ fn storage_options(arguments: &[String]) -> Vec<String> {
 }
 
 /// Reads a pipe to its end on a thread of its own.
-fn read_aside(pipe: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
+fn read_in_background(pipe: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
     let (sender, receiver) = mpsc::channel();
     // Without the thread the sender is dropped, which reads as no answer.
     let _ = std::thread::Builder::new().spawn(move || {
         let mut bytes = Vec::new();
-        let _ = pipe.take(LONGEST_ANSWER).read_to_end(&mut bytes);
+        let _ = pipe.take(MAX_ANSWER_BYTES).read_to_end(&mut bytes);
         let _ = sender.send(bytes);
     });
     receiver

@@ -142,7 +142,7 @@ impl Container {
 }
 
 /// Reads bytes as podman's answer.
-pub(super) fn look(bytes: &[u8]) {
+pub(super) fn check_parsing(bytes: &[u8]) {
     let _ =
         serde_json::from_slice(bytes).map(|one: Container| one.was_made_with("--dns") || one.was_given_label("a=b"));
 }

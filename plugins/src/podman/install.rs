@@ -18,7 +18,7 @@ const QUADLET: &str = "/etc/containers/systemd";
 /// The kinds of Quadlet units that call the plugin.
 const KINDS: [&str; 4] = ["container", "kube", "network", "pod"];
 /// The drop-in added to each of these units.
-const ORDER: &str = "# Written by `overlayctl plugin podman install`: at boot, containers wait for the overlay.\n\
+const DROP_IN: &str = "# Written by `overlayctl plugin podman install`: at boot, containers wait for the overlay.\n\
                      [Unit]\nAfter=overlayd.service\n";
 
 /// What to install.
@@ -50,7 +50,7 @@ impl PodmanInstall {
         for file in self.drop_ins() {
             match read_if_there(&file)? {
                 None => missing.push(file),
-                Some(text) if text == ORDER => {}
+                Some(text) if text == DROP_IN => {}
                 Some(_) => return Err(foreign(&file)),
             }
         }
@@ -60,7 +60,7 @@ impl PodmanInstall {
             changes.push(format!("{} -> {}", link.display(), self.program.display()));
         }
         for file in missing {
-            make(&file, || replace(&file, ORDER))?;
+            make(&file, || replace(&file, DROP_IN))?;
             changes.push(format!("{} written", file.display()));
         }
         Ok(changes)
@@ -79,7 +79,7 @@ impl PodmanInstall {
             }
         }
         for file in self.drop_ins() {
-            ours.extend((read_if_there(&file)?.as_deref() == Some(ORDER)).then_some(file));
+            ours.extend((read_if_there(&file)?.as_deref() == Some(DROP_IN)).then_some(file));
         }
         let remove = |file: PathBuf| {
             fs::remove_file(&file).map_err(|error| failed(&file, &error))?;
@@ -95,10 +95,10 @@ impl PodmanInstall {
     pub fn networks_left() -> Vec<String> {
         let mut names: Vec<String> = Memberships::default().of_podman().into_iter().map(|one| one.name).collect();
         names.sort_unstable();
-        let told = |name| {
+        let describe = |name| {
             format!("no container can start in podman's network {name} now; to remove it: podman network rm {name}")
         };
-        names.into_iter().map(told).collect()
+        names.into_iter().map(describe).collect()
     }
 
     fn drop_ins(&self) -> [PathBuf; 4] {

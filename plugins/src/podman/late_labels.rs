@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::caller::Caller;
 use super::container::{Container, LateSource};
 use super::message::{self, Call};
-use super::{setup, staying};
+use super::{background_command, setup};
 use crate::link::LinkError;
 
 /// The verb by which the plugin calls itself.
@@ -29,7 +29,7 @@ pub(super) struct Task {
 impl Task {
     /// Starts the process.
     pub(super) fn start(&self, input: &[u8]) -> io::Result<()> {
-        let mut child = staying(VERB, self)?.stdin(Stdio::piped()).spawn()?;
+        let mut child = background_command(VERB, self)?.stdin(Stdio::piped()).spawn()?;
         child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(input))
     }
 }

@@ -32,15 +32,15 @@ use message::Call;
 /// The name of the driver, and of the plugin's file where netavark looks for it.
 const DRIVER: &str = "overlayd";
 /// The longest input read, in bytes.
-const LONGEST_INPUT: u64 = 4 << 20;
+const MAX_INPUT_BYTES: u64 = 4 << 20;
 /// The maximum length of an error, in characters, so that input is never quoted in full.
-const LONGEST_ERROR: usize = 1000;
+const MAX_ERROR_CHARS: usize = 1000;
 
 /// Carries out one call; `words` are the program's arguments.
 pub fn answer(words: &[&str], input: &mut dyn Read) -> Answer {
     match run(words, input) {
         Ok(text) => Answer { text, failed: false },
-        Err(error) => Answer { text: json!({ "error": told(&error) }).to_string(), failed: true },
+        Err(error) => Answer { text: json!({ "error": error_text(&error) }).to_string(), failed: true },
     }
 }
 
@@ -48,12 +48,12 @@ pub fn answer(words: &[&str], input: &mut dyn Read) -> Answer {
 ///
 /// # Errors
 /// The error that podman would receive if they were the input of `setup`.
-pub fn look_at_input(bytes: &[u8]) -> Result<(), String> {
+pub fn check_input(bytes: &[u8]) -> Result<(), String> {
     let _ = message::parse(bytes).and_then(|network| network::Options::of(&network));
-    container::look(bytes);
-    resolv_conf::look(bytes);
-    let wanted = message::parse(bytes).and_then(|call: Call| setup::look(&call));
-    wanted.map_err(|error| told(&error))
+    container::check_parsing(bytes);
+    resolv_conf::check_parsing(bytes);
+    let wanted = message::parse(bytes).and_then(|call: Call| setup::check_parsing(&call));
+    wanted.map_err(|error| error_text(&error))
 }
 
 fn run(words: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
@@ -78,13 +78,13 @@ fn run(words: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
 
 fn read(input: &mut dyn Read) -> Result<Vec<u8>, LinkError> {
     let mut bytes = Vec::new();
-    let read = input.take(LONGEST_INPUT + 1).read_to_end(&mut bytes);
+    let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes);
     read.map_err(|error| LinkError::new(Cause::Io, "standard input could not be read", error.to_string()))?;
-    if bytes.len() as u64 > LONGEST_INPUT {
+    if bytes.len() as u64 > MAX_INPUT_BYTES {
         return Err(LinkError::new(
             Cause::Request,
             "the input is too long",
-            format!("it has over {LONGEST_INPUT} bytes"),
+            format!("it has over {MAX_INPUT_BYTES} bytes"),
         ));
     }
     Ok(bytes)
@@ -103,15 +103,15 @@ fn check_root() -> Result<(), LinkError> {
 
 /// Runs this program again, for a task that outlasts the call. It gets no output stream, because netavark and podman
 /// wait until the plugin's output is closed.
-fn staying(verb: &str, task: &impl Serialize) -> io::Result<Command> {
+fn background_command(verb: &str, task: &impl Serialize) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     // Use a separate process group, so that a Ctrl-C meant for podman does not kill it.
     command.arg(verb).arg(serde_json::to_string(task)?).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     Ok(command)
 }
 
-fn told(error: &LinkError) -> String {
-    error.to_string().chars().take(LONGEST_ERROR).collect()
+fn error_text(error: &LinkError) -> String {
+    error.to_string().chars().take(MAX_ERROR_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -129,7 +129,7 @@ mod tests {
             for input in inputs {
                 let answer = answer(words, &mut input.as_bytes());
                 let error: Value = serde_json::from_str(&answer.text).unwrap();
-                assert!(answer.failed && answer.text.len() < 2 * LONGEST_ERROR, "{words:?}: {}", answer.text);
+                assert!(answer.failed && answer.text.len() < 2 * MAX_ERROR_CHARS, "{words:?}: {}", answer.text);
                 // podman refuses an error with any other field.
                 assert!(error["error"].is_string() && error.as_object().unwrap().len() == 1, "{error}");
             }

@@ -18,9 +18,9 @@ use crate::link::{Cause, LinkError};
 use crate::{container_labels, service_words};
 
 /// How long the daemon may take for its first answer, so that podman has reported a hung one within 3 s.
-const FIRST_ANSWER: Duration = Duration::from_secs(2);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The smallest MTU that IPv6 allows, in bytes.
-const LEAST_MTU: u16 = 1280;
+const MIN_MTU: u16 = 1280;
 
 /// What the options of a network say.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,17 +31,17 @@ pub(super) struct Options {
     pub(super) socket: PathBuf,
     pub(super) mtu: Option<u16>,
     /// What all its containers get.
-    pub(super) words: Words,
+    pub(super) words: DeclaredOptions,
 }
 
 /// Labels and services that are given as options, of a network or of one container in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Words {
+pub(super) struct DeclaredOptions {
     pub(super) labels: Labels,
     pub(super) services: BTreeMap<String, String>,
 }
 
-impl Words {
+impl DeclaredOptions {
     /// Reads options that must all be labels or services; `others` names those that the caller has taken out.
     pub(super) fn of(options: &BTreeMap<String, String>, others: &str) -> Result<Self, LinkError> {
         let mut words = Self::default();
@@ -74,19 +74,19 @@ impl Options {
         }
         let socket = socket(network);
         let mtu = [options.remove("mtu"), options.remove("com.docker.network.driver.mtu")].into_iter().flatten().next();
-        let read = |text: String| text.parse().ok().filter(|mtu| *mtu >= LEAST_MTU);
+        let read = |text: String| text.parse().ok().filter(|mtu| *mtu >= MIN_MTU);
         let too_small =
-            || refused("the option mtu is not acceptable", format!("it is a number from {LEAST_MTU} to 65535"));
+            || refused("the option mtu is not acceptable", format!("it is a number from {MIN_MTU} to 65535"));
         let mtu = mtu.map(|text| read(text).ok_or_else(too_small)).transpose()?;
         // Networks of the overlay are always isolated from each other.
         options.retain(|key, _| !matches!(key.as_str(), "network" | "socket" | "isolate"));
-        Ok(Self { cluster, socket, mtu, words: Words::of(&options, "network, mtu, socket")? })
+        Ok(Self { cluster, socket, mtu, words: DeclaredOptions::of(&options, "network, mtu, socket")? })
     }
 
     /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
     /// would apply a change later, when it is no longer wanted.
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
-        Ok(Daemon::connect_until(&self.socket, Instant::now() + FIRST_ANSWER)?.show_network(&self.cluster)?)
+        Ok(Daemon::connect_until(&self.socket, Instant::now() + FIRST_ANSWER_TIMEOUT)?.show_network(&self.cluster)?)
     }
 }
 

@@ -18,7 +18,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 
 use super::caller::{self, Caller};
-use super::{message, settings, staying};
+use super::{background_command, message, settings};
 use crate::link::{Cause, LinkError};
 
 /// The verb by which the plugin calls itself.
@@ -28,11 +28,11 @@ const NAME: &str = "resolv.conf";
 /// name in some other network of the cluster.
 const PODMAN_DOMAIN: &str = "dns.podman";
 /// How long to wait for podman's write when podman keeps running, as a service or in the foreground.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the watcher checks whether podman is still running.
-const AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The size in bytes above which the file is left alone. The container can write to it.
-const LONGEST: u64 = 1 << 16;
+const MAX_FILE_BYTES: u64 = 1 << 16;
 
 /// The file of one container.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,7 +83,7 @@ impl ResolvConf {
     pub(super) fn keep(self, wanted: Wanted, caller: &Caller) {
         let path = self.0.clone();
         let task = Task { file: self, wanted, podman: caller.process };
-        if let Err(error) = task.mend().and_then(|_| task.start_watcher()) {
+        if let Err(error) = task.repair().and_then(|_| task.start_watcher()) {
             eprintln!("warning: the container may not find names of the overlay: {}: {error}", path.display());
         }
     }
@@ -95,18 +95,18 @@ impl Task {
         let changes = inotify::init(CreateFlags::CLOEXEC)?;
         let directory = self.file.0.parent().unwrap_or(Path::new("/"));
         inotify::add_watch(&changes, directory, WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO)?;
-        staying(VERB, self)?.stdin(changes).spawn().map(drop)
+        background_command(VERB, self)?.stdin(changes).spawn().map(drop)
     }
 
     /// Repairs the file and returns whether it had content. podman creates an empty one first.
-    fn mend(&self) -> io::Result<bool> {
+    fn repair(&self) -> io::Result<bool> {
         let file = match File::open(&self.file.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             other => other?,
         };
         let before = read(&file)?;
         let is_linked = self.wanted.links.iter().any(|link| Path::new("/sys/class/net").join(link).exists());
-        let after = mended(&before, &self.wanted);
+        let after = repaired(&before, &self.wanted);
         if !before.is_empty() && is_linked && after != before {
             // In place, because the file is mounted in the container; and never empty, because programs read it meanwhile.
             let file = File::options().write(true).open(&self.file.0)?;
@@ -120,14 +120,14 @@ impl Task {
 /// Runs the watcher. Writes in the file's directory are reported on standard input.
 pub(super) fn watch(task: &str) -> Result<(), LinkError> {
     let task: Task = message::parse(task.as_bytes())?;
-    let (podman, end) = (task.podman, Instant::now() + PATIENCE);
+    let (podman, end) = (task.podman, Instant::now() + WRITE_TIMEOUT);
     let (done, is_done) = std::sync::mpsc::channel();
     let follow = move || {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut changes = inotify::Reader::new(io::stdin(), &mut buffer);
         while let Ok(change) = changes.next() {
             let is_it = change.file_name().is_some_and(|name| name.to_bytes() == NAME.as_bytes());
-            if is_it && task.mend().unwrap_or(true) {
+            if is_it && task.repair().unwrap_or(true) {
                 break;
             }
         }
@@ -137,21 +137,21 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
     started.map_err(|error| LinkError::new(Cause::Io, "no thread could be started", error.to_string()))?;
     let mut is_awaited = true;
     // Run one more round after podman exits, to catch a last-moment write.
-    while is_done.recv_timeout(AGAIN).is_err() && is_awaited {
+    while is_done.recv_timeout(POLL_INTERVAL).is_err() && is_awaited {
         is_awaited = Instant::now() < end && podman.is_none_or(|process| caller::file(process, "exe").exists());
     }
     Ok(())
 }
 
 /// Reads bytes as the file.
-pub(super) fn look(bytes: &[u8]) {
+pub(super) fn check_parsing(bytes: &[u8]) {
     let wanted = Wanted { server: [10, 42, 0, 1].into(), domain: Some("ctr.example".to_owned()), links: Vec::new() };
-    let _ = mended(&String::from_utf8_lossy(bytes), &wanted);
+    let _ = repaired(&String::from_utf8_lossy(bytes), &wanted);
 }
 
 fn read(file: &File) -> io::Result<String> {
     let mut text = String::new();
-    if file.take(LONGEST + 1).read_to_string(&mut text)? as u64 > LONGEST {
+    if file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)? as u64 > MAX_FILE_BYTES {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
     Ok(text)
@@ -164,7 +164,7 @@ fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a st
 }
 
 /// Returns the file with our server first, our domain after podman's, no duplicates, and all other lines unchanged.
-fn mended(text: &str, wanted: &Wanted) -> String {
+fn repaired(text: &str, wanted: &Wanted) -> String {
     let once = |all: Vec<&str>| -> Vec<String> {
         let mut seen = std::collections::BTreeSet::new();
         all.into_iter().filter(|word| seen.insert(*word)).map(str::to_owned).collect()
@@ -197,10 +197,10 @@ mod tests {
     fn our_server_comes_first_and_podmans_domain_before_ours() {
         let text = "search ctr.o lan dns.podman ctr.o lan\nnameserver 10.89.0.1\nnameserver 10.42.0.1\r\nnameserver 10.42.0.1\noptions ndots:2";
         let right = "search dns.podman ctr.o lan\nnameserver 10.42.0.1\nnameserver 10.89.0.1\noptions ndots:2\n";
-        assert_eq!(mended(text, &wanted(Some("ctr.o"), "")), right);
-        assert_eq!(mended(right, &wanted(Some("ctr.o"), "")), right);
-        assert_eq!(mended("search lan\n", &wanted(Some("ctr.o"), "")), "search ctr.o lan\nnameserver 10.42.0.1\n");
-        assert_eq!(mended("search b a\n", &wanted(None, "")), "search b a\nnameserver 10.42.0.1\n");
+        assert_eq!(repaired(text, &wanted(Some("ctr.o"), "")), right);
+        assert_eq!(repaired(right, &wanted(Some("ctr.o"), "")), right);
+        assert_eq!(repaired("search lan\n", &wanted(Some("ctr.o"), "")), "search ctr.o lan\nnameserver 10.42.0.1\n");
+        assert_eq!(repaired("search b a\n", &wanted(None, "")), "search b a\nnameserver 10.42.0.1\n");
     }
 
     #[test]
@@ -208,7 +208,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let after = |text: &str, link| {
             fs::write(&file, text).unwrap();
-            let _ = Task { file: ResolvConf(file.path().to_owned()), wanted: wanted(None, link), podman: None }.mend();
+            let _ =
+                Task { file: ResolvConf(file.path().to_owned()), wanted: wanted(None, link), podman: None }.repair();
             fs::read_to_string(&file).unwrap()
         };
         assert_eq!(after("nameserver 10.42.0.1\nnameserver 10.42.0.1\n", "lo"), "nameserver 10.42.0.1\n");

@@ -13,23 +13,23 @@ use super::container::Container;
 use super::late_labels;
 use super::membership::Memberships;
 use super::message::{self, Call};
-use super::network::{self, Options, Words};
+use super::network::{self, DeclaredOptions, Options};
 use super::resolv_conf::{self, ResolvConf};
 use crate::attach::Namespace;
 use crate::container_labels::for_rules;
 use crate::daemon::{self, Daemon};
 use crate::docker_dns::Names;
 use crate::link::claims::Claims;
-use crate::link::{self, Cause, Control, LinkError, Made, Wanted, inspect, naming};
+use crate::link::{self, AttachedLink, Cause, Control, LinkError, Wanted, inspect, naming};
 use crate::service_words;
 
 /// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
 /// How long to wait for the daemon when the link does not exist.
-const WITHOUT_LINK: Duration = Duration::from_millis(150);
+const NO_LINK_TIMEOUT: Duration = Duration::from_millis(150);
 /// How many times to try sending late labels to an unreachable daemon, and the pause between attempts.
-const ATTEMPTS: u32 = 300;
-const AGAIN: Duration = Duration::from_secs(1);
+const MAX_ATTEMPTS: u32 = 300;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Attaches the container and returns the status that netavark expects.
 pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
@@ -84,9 +84,9 @@ pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, cal
     let supply =
         || link::supply(Control { engine_sockets: &sockets(caller, call), ..Control::at(&options.socket) }, &wanted);
     // The daemon may be restarting just now.
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         match supply() {
-            Err(error) if error.cause == Cause::Temporary => std::thread::sleep(AGAIN),
+            Err(error) if error.cause == Cause::Temporary => std::thread::sleep(RETRY_INTERVAL),
             outcome => return outcome,
         }
     }
@@ -101,7 +101,7 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
         .partition(|link| link.ifalias == link_alias(&endpoint, &call.link.interface_name));
     // podman also tears down after a setup that failed, and must not wait for a hung daemon a second time. A daemon that is merely
     // slow notices by itself that a link is gone.
-    let budget = if own.is_empty() { WITHOUT_LINK } else { daemon::BUDGET };
+    let budget = if own.is_empty() { NO_LINK_TIMEOUT } else { daemon::BUDGET };
     let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call), budget };
     link::remove(control, &endpoint, &call.link.interface_name, Some(&Namespace::named(netns)))?;
     let is_ours_told = call.network.dns_enabled && call.network.network_dns_servers.is_empty();
@@ -117,7 +117,7 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
 }
 
 /// Validates a call as `setup` does before it makes any query.
-pub(super) fn look(call: &Call) -> Result<(), LinkError> {
+pub(super) fn check_parsing(call: &Call) -> Result<(), LinkError> {
     wanted("", call, &Options::of(&call.network)?, &Container::default()).map(drop)
 }
 
@@ -136,7 +136,7 @@ fn wanted(
     options: &Options,
     container: &Container,
 ) -> Result<(Wanted, Vec<String>), LinkError> {
-    let own = Words::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
+    let own = DeclaredOptions::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
     let mut given = options.words.labels.clone();
     given.retain(|key, _| !container.labels.contains_key(key));
     given.extend(own.labels);
@@ -172,7 +172,7 @@ fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
 
 /// The container's DNS settings. podman ignores `--dns` if a network names a server, so none is named when `--dns` was
 /// given.
-fn names(call: &Call, container: &Container, made: &Made) -> Names {
+fn names(call: &Call, container: &Container, made: &AttachedLink) -> Names {
     let only = |servers| Names { servers, search: Vec::new() };
     if !call.network.dns_enabled || container.was_made_with("--dns") {
         return only(Vec::new());
@@ -188,7 +188,7 @@ fn names(call: &Call, container: &Container, made: &Made) -> Names {
     Names::new(vec![server], format!("ctr.{}", made.dns.domain), &of_host)
 }
 
-fn status(made: &Made, names: &Names) -> Value {
+fn status(made: &AttachedLink, names: &Names) -> Value {
     let subnet = |address: &IpAddr| {
         let gateway = made.lease.gateways.iter().find(|gateway| gateway.is_ipv4() == address.is_ipv4());
         json!({ "ipnet": format!("{address}/{}", Prefix::host(*address).len()), "gateway": gateway })
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn words_that_could_be_misread_are_refused() {
-        assert_eq!(look(&call(&[])), Ok(()));
+        assert_eq!(check_parsing(&call(&[])), Ok(()));
         for (place, value) in [
             ("/container_id", json!("../../etc")),
             ("/network/name", json!("")),
@@ -232,7 +232,7 @@ mod tests {
             ("/network_options/static_mac", json!("01:00:00:00:00:01")),
             ("/network_options/options", json!({ "ipp": "10.42.0.9" })),
         ] {
-            assert_eq!(look(&call(&[(place, value)])).unwrap_err().cause, Cause::Request, "{place}");
+            assert_eq!(check_parsing(&call(&[(place, value)])).unwrap_err().cause, Cause::Request, "{place}");
         }
     }
 }

@@ -8,10 +8,10 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 
-use super::{Context, SLOW};
+use super::{Context, REMOTE_TIMEOUT};
 
 /// The `doctor` checks that say little or nothing about traffic between two hosts, however badly they fail.
-const BESIDE_THE_POINT: [&str; 9] = [
+const UNRELATED_CHECKS: [&str; 9] = [
     "clock",
     "forward-chain",
     "forwarding-ipv4",
@@ -75,7 +75,7 @@ fn doubled_subnet(status: &Status) -> Option<Cause> {
 
 fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
     let asked = context.client().and_then(|client| {
-        client.set_timeout(SLOW)?;
+        client.set_timeout(REMOTE_TIMEOUT)?;
         Ok(client.call(Request::Doctor { mode: DoctorMode::Check, peer: Some(peer.to_owned()) })?)
     });
     match asked {
@@ -87,7 +87,7 @@ fn ask_doctor(context: &mut Context<'_>, peer: &str) -> Vec<Finding> {
 /// Picks the likeliest cause. A local fault ranks above the silence that it causes, and a silent port above anything
 /// behind it.
 fn likeliest(findings: Vec<Finding>, port: u16) -> Option<Cause> {
-    let matters = |it: &Finding| it.status == FindingStatus::Bad && !BESIDE_THE_POINT.contains(&it.check.as_str());
+    let matters = |it: &Finding| it.status == FindingStatus::Bad && !UNRELATED_CHECKS.contains(&it.check.as_str());
     let finding = findings.into_iter().filter(matters).min_by_key(|finding| match finding.check.as_str() {
         "peer-udp" => 1,
         "rp-filter" | "kernel-tunnel" => 2,

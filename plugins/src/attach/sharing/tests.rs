@@ -43,8 +43,8 @@ fn default_route(interface: &str, metric: u32) -> Value {
 
 /// The plan for a new link beside others of ours, with these routes of IPv4.
 fn plan(new: &str, others: &[&str], routes: &[Value]) -> Sharing {
-    let found = Found {
-        company: Company::AsFound,
+    let found = ExistingState {
+        other_defaults: OtherDefaultRoutes::AsFound,
         routes: read_routes(&format!("{}\n,\n[]", json!(routes))),
         others: others.iter().map(|name| endpoint_of(&lease(name))).collect(),
         networks: vec![
