@@ -63,7 +63,7 @@ fn with_current_tables(mut page: String) -> String {
 }
 
 #[test]
-fn tables_of_the_page_are_current() {
+fn manual_has_the_current_tables() {
     let page = page();
     let current = with_current_tables(page.clone());
     if page != current {

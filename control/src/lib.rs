@@ -9,6 +9,9 @@ pub mod api;
 pub mod client;
 pub mod codes;
 pub mod frame;
+#[cfg(test)]
+#[path = "../../tests/support/manual.rs"]
+mod manual;
 pub mod problem_codes;
 pub mod time;
 

@@ -242,29 +242,20 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::Code;
 
-    /// The page with the rows under `header` made from the codes of `scope`.
-    fn with_table(page: &str, header: &str, scope: Scope) -> String {
-        let header = format!("{header}\n| --- | --- | --- |\n");
-        let (before, rest) = page.split_once(&header).expect("the table is there");
-        let (_, after) = rest.split_once("\n\n").expect("text follows the table");
-        let codes = ProblemCode::ALL.iter().filter(|code| code.scope() == scope);
-        let rows: Vec<String> =
-            codes.map(|code| format!("| {} | {} | {} |", code.name(), code.effect(), code.advice())).collect();
-        format!("{before}{header}{}\n\n{after}", rows.join("\n"))
-    }
-
+    /// One test for all tables of the page, so that no two rewrite it at once.
     #[test]
-    fn manual_has_the_generated_tables() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors.md");
-        let page = std::fs::read_to_string(&path).expect("the page is there");
-        let wanted = with_table(&page, "| problem | do packets flow? | what to do |", Scope::Host);
-        let wanted = with_table(&wanted, "| problem | do packets flow to it? | what to do |", Scope::Peer);
-        if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            std::fs::write(&path, wanted).expect("the page can be written");
-        } else {
-            assert_eq!(page, wanted, "docs/errors.md is out of date: run this test with UPDATE_GOLDEN=1");
-        }
+    fn manual_lists_every_error_and_problem_code() {
+        let error = |code: &Code| format!("| `{code}` | {} | {} | {} |", code.exit(), code.meaning(), code.advice());
+        let problem = |code: &ProblemCode| format!("| {} | {} | {} |", code.name(), code.effect(), code.advice());
+        let problems = |scope| ProblemCode::ALL.iter().filter(|code| code.scope() == scope).map(problem).collect();
+        let tables = [
+            ("| code | exit |", Code::ALL.iter().map(error).collect()),
+            ("| problem | do packets flow? |", problems(Scope::Host)),
+            ("| problem | do packets flow to it? |", problems(Scope::Peer)),
+        ];
+        crate::manual::check_tables("errors.md", tables.map(|(marker, rows)| (marker.to_owned(), rows)));
     }
 
     #[test]

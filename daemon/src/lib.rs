@@ -19,6 +19,9 @@ pub mod http;
 mod layer_editor;
 pub mod limits;
 mod logging;
+#[cfg(test)]
+#[path = "../../tests/support/manual.rs"]
+mod manual;
 mod membership;
 pub mod packet_path;
 pub mod peer_table;

@@ -74,34 +74,13 @@ mod tests {
 
     use super::*;
 
-    const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/drop-reasons.md");
-
-    /// Replaces the first table after `heading` and leaves the rest of the page as it is.
-    fn with_table(page: &str, heading: &str, rows: impl Iterator<Item = (&'static str, &'static str)>) -> String {
-        let section = page.find(heading).expect("the page has the heading");
-        let start = section + page[section..].find("\n|").expect("a table follows the heading") + 1;
-        let old: usize =
-            page[start..].split_inclusive('\n').take_while(|line| line.starts_with('|')).map(str::len).sum();
-        let rows: String = rows.map(|(label, description)| format!("| `{label}` | {description} |\n")).collect();
-        format!("{}| reason | meaning |\n| --- | --- |\n{rows}{}", &page[..start], &page[start + old..])
-    }
-
-    fn regenerated(page: &str) -> String {
-        let filter = DropReason::ALL.iter().map(|reason| (reason.name(), reason.description()));
-        let path = PathDrop::ALL.iter().map(|reason| (reason.name(), reason.description()));
-        with_table(&with_table(page, "## In the filter", filter), "## Before and after the filter", path)
-    }
-
     #[test]
     fn manual_lists_every_drop_reason() {
-        let mut page = std::fs::read_to_string(PAGE).expect("the page exists");
-        if std::env::var_os("UPDATE_GOLDEN").is_some() {
-            page = regenerated(&page);
-            std::fs::write(PAGE, &page).expect("the page can be written");
-        }
-        assert!(page == regenerated(&page), "docs/drop-reasons.md is stale; UPDATE_GOLDEN=1 rewrites it");
-        let stale = page.replace("| `no_session` |", "| `renamed` |");
-        assert!(stale != page && regenerated(&stale) == page, "a stale row is noticed and repaired");
+        let row = |label: &str, description: &str| format!("| `{label}` | {description} |");
+        let filter = DropReason::ALL.iter().map(|reason| row(reason.name(), reason.description())).collect();
+        let path = PathDrop::ALL.iter().map(|reason| row(reason.name(), reason.description())).collect();
+        let tables = [("## In the filter".to_owned(), filter), ("## Before and after the filter".to_owned(), path)];
+        crate::manual::check_tables("drop-reasons.md", tables);
     }
 
     #[test]

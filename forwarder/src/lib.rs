@@ -12,6 +12,9 @@ pub mod device;
 mod ebpf;
 pub mod handshake;
 pub mod kernel;
+#[cfg(test)]
+#[path = "../../tests/support/manual.rs"]
+mod manual;
 pub mod netlink;
 pub mod peers;
 pub mod ping;

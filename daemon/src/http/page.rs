@@ -6,9 +6,12 @@
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::Bytes;
 use axum::http::header;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
+use overlay_dataplane::DropReason;
+use overlay_forwarder::counters::PathDrop;
 
 use super::HttpState;
 
@@ -26,10 +29,22 @@ const FILES: [(&str, &str, &str); 3] = [
 pub(super) fn routes() -> Router<Arc<HttpState>> {
     let there = || async { Redirect::temporary("/ui/") };
     let router = Router::new().route("/", get(there)).route("/ui", get(there));
-    FILES.into_iter().fold(router, |router, (path, kind, text)| router.route(path, get(move || file(kind, text))))
+    FILES.into_iter().fold(router, |router, (path, kind, text)| {
+        let text = Bytes::from(with_reasons(text));
+        router.route(path, get(move || file(kind, text.clone())))
+    })
 }
 
-async fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
+/// A file with the descriptions of all drop reasons in the place that the script leaves for them.
+fn with_reasons(text: &str) -> String {
+    let filter = DropReason::ALL.iter().map(|reason| (reason.name(), reason.description()));
+    let path = PathDrop::ALL.iter().map(|reason| (reason.name(), reason.description()));
+    let plain = |(name, description): (&str, &str)| (name.to_owned(), description.replace('`', "").into());
+    let reasons = serde_json::Value::Object(filter.chain(path).map(plain).collect());
+    text.replace("const REASONS = {};", &format!("const REASONS = {reasons};"))
+}
+
+async fn file(kind: &'static str, text: Bytes) -> impl IntoResponse {
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -41,8 +56,6 @@ async fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use overlay_dataplane::DropReason;
-    use overlay_forwarder::counters;
 
     /// The largest the files may be together.
     const MAX_BYTES: usize = 60_000;
@@ -72,9 +85,10 @@ mod tests {
 
     #[test]
     fn every_reason_of_a_drop_is_explained() {
-        let explained = |name: &str| script().contains(&format!("\n  {name}: '"));
+        let served = with_reasons(script());
+        let explained = |name: &str| served.contains(&format!("\"{name}\":\""));
         let filter = DropReason::ALL.iter().map(|reason| reason.name());
-        for name in filter.chain(counters::PathDrop::ALL.iter().map(|reason| reason.name())) {
+        for name in filter.chain(PathDrop::ALL.iter().map(|reason| reason.name())) {
             assert!(explained(name), "page.js does not say what `{name}` means");
         }
         assert!(!explained("no_such_reason"));

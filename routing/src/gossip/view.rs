@@ -316,7 +316,7 @@ pub struct MemberView {
     pub standing: Standing,
 }
 
-/// Datagram counts by outcome. Datagrams in all but the first three counters got no reply.
+/// Datagram counts by outcome. Datagrams in all but the first two counters got no reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounters {
     /// Datagrams accepted.

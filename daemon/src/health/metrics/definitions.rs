@@ -1,4 +1,4 @@
-//! Every metric there is: name, unit, labels and meaning. docs/metrics.md is checked against this file.
+//! Every metric there is: name, unit, labels and meaning. The tables of docs/metrics.md are generated from this file.
 //!
 //! Names are `overlay_<subsystem>_<what>_<unit>`; a counter ends in `_total` on the page. Labels take few values: names of
 //! peers and services, ids of instances and checks, and words from this program; never an address, a port or a flow.
@@ -52,30 +52,37 @@ impl Definition {
 }
 
 macro_rules! metrics {
-    ($($variant:ident = $kind:ident $stem:literal $unit:literal [$($label:literal)*] $help:literal;)*) => {
+    ($($section:literal {
+        $($variant:ident = $kind:ident $stem:literal $unit:literal [$($label:literal)*] $help:literal $(manual: $manual:literal)?;)*
+    })*) => {
+        /// The sections of the manual with their metrics. A row says there what follows `manual:`, or else its help.
+        #[cfg(test)]
+        pub(super) const MANUAL: &[(&str, &[(Metric, &str)])] =
+            &[$(($section, &[$((Metric::$variant, [$($manual,)? $help][0]),)*]),)*];
+
         /// Names a metric.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[expect(missing_docs, reason = "each says what it is in its definition")]
         #[repr(usize)]
         pub enum Metric {
-            $($variant,)*
+            $($($variant,)*)*
         }
 
         impl Metric {
             /// Every metric, in the order of the page.
-            pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
+            pub const ALL: &'static [Self] = &[$($(Self::$variant,)*)*];
 
             /// What it is.
             #[must_use]
             pub fn definition(self) -> Definition {
                 match self {
-                    $(Self::$variant => Definition {
+                    $($(Self::$variant => Definition {
                         stem: $stem,
                         unit: $unit,
                         kind: Kind::$kind,
                         labels: &[$($label,)*],
                         help: $help,
-                    },)*
+                    },)*)*
                 }
             }
         }
@@ -83,118 +90,189 @@ macro_rules! metrics {
 }
 
 metrics! {
-    BuildInfo = Gauge "overlay_build_info" "" ["version"]
-        "Always 1; the label is the release that runs.";
-    DaemonStart = Gauge "overlay_daemon_start_time" "seconds" []
-        "When the daemon started, in seconds since 1970.";
-    DaemonReady = Gauge "overlay_daemon_ready" "" []
-        "1 once start-up was complete: every member was tried.";
-    DaemonProblems = Gauge "overlay_daemon_problems" "" []
-        "Problems of this host that overlayctl status shows; those of single peers are not counted.";
-    DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
-        "Faults of the kernel, a network card or a path that the daemon works around; overlayctl status names them.";
-    DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
-        "Reloads of the configuration, applied or refused.";
-    CertificateExpiry = Gauge "overlay_certificate_expiry_time" "seconds" []
-        "When this host's certificate expires, in seconds since 1970; only of a member by certificate.";
-    IssuerRoom = Gauge "overlay_issuer_room" "hosts" []
-        "Hosts that this issuer can still admit; only of an issuer.";
-    PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
-        "Always 1; the label is a hash of the policy in force, equal on hosts with the same rules.";
-    PolicyRules = Gauge "overlay_policy_rules" "" []
-        "Rules in force, without the default.";
-    PolicyWarnings = Gauge "overlay_policy_warnings" "" []
-        "Rules that do not do what they seem to.";
-    PolicyClusterRevision = Gauge "overlay_policy_cluster_revision" "" []
-        "Revision of the cluster's policy that is in force here; 0 where this host's own counts.";
-    PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]
-        "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed).";
-    PeerInfo = Gauge "overlay_peer_info" "" ["peer" "kind" "encapsulation"]
-        "Always 1; the labels say member or foreign, and how packets to it are carried now.";
-    PeerControl = Gauge "overlay_peer_control_state" "" ["peer"]
-        "Whether gossip reaches the member: 0 down, 1 never heard of, 2 suspect, 3 up. Members only.";
-    PeerData = Gauge "overlay_peer_data_state" "" ["peer"]
-        "Whether packets come back from the peer: 0 down, 1 nothing known, 2 up.";
-    PeerRoundTrip = Gauge "overlay_peer_round_trip" "seconds" ["peer"]
-        "Smoothed round trip of data-path probes through the encapsulation in use. Members only, from the first answer on.";
-    PeerLoss = Gauge "overlay_peer_probe_loss" "ratio" ["peer"]
-        "Data-path probes lost of the last 32, 0 to 1. Members only, from the first answer on.";
-    PeerHandshakeAge = Gauge "overlay_peer_handshake_age" "seconds" ["peer"]
-        "Time since the last WireGuard handshake, from the first one on.";
-    PeerMtu = Gauge "overlay_peer_mtu" "bytes" ["peer"]
-        "The largest inner packet that reaches the peer in one piece.";
-    PeerSentBytes = Counter "overlay_peer_sent" "bytes" ["peer"]
-        "Inner bytes sent to the peer.";
-    PeerReceivedBytes = Counter "overlay_peer_received" "bytes" ["peer"]
-        "Inner bytes received from the peer.";
-    PeerSentPackets = Counter "overlay_peer_sent" "packets" ["peer"]
-        "Inner packets sent to the peer.";
-    PeerReceivedPackets = Counter "overlay_peer_received" "packets" ["peer"]
-        "Inner packets received from the peer.";
-    FilterAcceptedPackets = Counter "overlay_filter_accepted" "packets" ["direction"]
-        "Packets the filter let pass, outbound (from containers) or inbound (from peers).";
-    FilterAcceptedBytes = Counter "overlay_filter_accepted" "bytes" ["direction"]
-        "Inner bytes of the packets the filter let pass.";
-    FilterDropped = Counter "overlay_filter_dropped" "packets" ["reason"]
-        "Packets dropped by source checks, filter, connection tracking and MTU.";
-    FilterAnswers = Counter "overlay_filter_answers" "packets" []
-        "ICMP errors and TCP resets sent for dropped packets.";
-    PathDropped = Counter "overlay_path_dropped" "packets" ["reason"]
-        "Datagrams and packets dropped before the filter saw them, or after it let them pass.";
-    ConntrackFlows = Gauge "overlay_conntrack_flows" "" []
-        "Flows tracked.";
-    ConntrackLimit = Gauge "overlay_conntrack_limit_flows" "" []
-        "Flows tracked at most.";
-    ConntrackSaves = Counter "overlay_conntrack_saves" "" ["outcome"]
-        "Attempts to save the flows for a restart, done or failed.";
-    ConntrackSaved = Gauge "overlay_conntrack_saved_flows" "" []
-        "Flows in the last saved file.";
-    ConntrackSaveTime = Gauge "overlay_conntrack_save_duration" "seconds" []
-        "How long the last save took.";
-    DnsQueries = Counter "overlay_dns_queries" "" ["outcome"]
-        "Questions about names: answered, forwarded, failed after forwarding, refused, or no question at all (malformed).";
-    DnsNames = Gauge "overlay_dns_names" "" ["kind"]
-        "Names known here, of hosts or containers.";
-    PortsPublished = Gauge "overlay_ports_published" "" []
-        "Ports of this host that lead to containers.";
-    ServiceConnections = Counter "overlay_service_connections" "" ["service" "result"]
-        "Connections from this host to services by their address: opened; of these tried again at another instance (retried), without an answer (failed), over a limit (limited), or refused because no instance was left (no_backend).";
-    ServiceActive = Gauge "overlay_service_connections_active" "" ["service"]
-        "Connections from this host to the service now.";
-    ServicePending = Gauge "overlay_service_pending" "" ["service"]
-        "Of these, those that no instance has answered yet.";
-    ServiceConnect = Histogram "overlay_service_connect" "seconds" ["service"]
-        "How long instances took to answer a connect.";
-    ServiceBytes = Counter "overlay_service" "bytes" ["service" "direction"]
-        "Bytes sent to the service by its address, and received.";
-    ServicePicks = Counter "overlay_service_backend_picks" "" ["service" "instance"]
-        "Connections given to each instance.";
-    ServiceBackends = Gauge "overlay_service_backends" "" ["service" "state"]
-        "Instances of the service as this host sees them: passing, warning, critical, draining.";
-    ServiceEjected = Gauge "overlay_service_ejected" "" ["service"]
-        "Instances that this host leaves out because connects to them failed.";
-    CheckStatus = Gauge "overlay_check_status" "" ["service" "instance" "check"]
-        "Health checks of this host: 0 passing, 1 warning, 2 critical.";
-    HttpRequests = Counter "overlay_http_requests" "" ["code"]
-        "Answers of the HTTP server for services, by kind of code.";
-    HttpWaiting = Gauge "overlay_http_blocking_queries" "" []
-        "HTTP requests that wait for a change now.";
-    GossipReceived = Counter "overlay_gossip_received" "datagrams" []
-        "Gossip datagrams accepted.";
-    GossipSent = Counter "overlay_gossip_sent" "datagrams" []
-        "Gossip datagrams sent.";
-    GossipDropped = Counter "overlay_gossip_dropped" "datagrams" ["reason"]
-        "Gossip datagrams not accepted or not sent.";
-    GossipRecordsRefused = Counter "overlay_gossip_refused" "records" []
-        "Records refused: unknown owner, wrong signature, over a limit.";
-    GossipLabelsRefused = Counter "overlay_gossip_labels_refused" "addresses" []
-        "Addresses whose labels were refused because the signer does not own them, or they are a host's own.";
-    WorkerTurns = Counter "overlay_worker_turns" "" []
-        "Turns of the packet path's loop.";
-    WorkerSleeps = Counter "overlay_worker_sleeps" "" []
-        "Turns that ended in waiting for work.";
-    WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
-        "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its replay window.";
-    WorkerMessages = Counter "overlay_worker_messages" "" ["source"]
-        "Messages taken in by system calls, each up to 64 packets, from the underlay or the device; by turns that did not sleep, the batch.";
+    "The daemon" {
+        BuildInfo = Gauge "overlay_build_info" "" ["version"]
+            "Always 1; the label is the release that runs.";
+        DaemonStart = Gauge "overlay_daemon_start_time" "seconds" []
+            "When the daemon started, in seconds since 1970.";
+        DaemonReady = Gauge "overlay_daemon_ready" "" []
+            "1 once start-up was complete: every member was tried.";
+        DaemonProblems = Gauge "overlay_daemon_problems" "" []
+            "Problems of this host that overlayctl status shows; those of single peers are not counted."
+            manual: "Problems of this host that `overlayctl status` shows; those of single peers are not counted.";
+        DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
+            "Faults of the kernel, a network card or a path that the daemon works around; overlayctl status names \
+             them."
+            manual: "Faults of the kernel, a network card or a path that the daemon [works around](offloads.md); \
+                     `overlayctl status` names them.";
+        DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
+            "Reloads of the configuration, applied or refused."
+            manual: "Reloads of the configuration: `applied`, `refused`.";
+        CertificateExpiry = Gauge "overlay_certificate_expiry_time" "seconds" []
+            "When this host's certificate expires, in seconds since 1970; only of a member by certificate."
+            manual: "When this host's certificate expires, in seconds since 1970. It is renewed at two thirds of its \
+                     validity; less than a third left means that no issuer answers. Only of a member by certificate.";
+        IssuerRoom = Gauge "overlay_issuer_room" "hosts" []
+            "Hosts that this issuer can still admit; only of an issuer."
+            manual: "Hosts that this issuer can still admit; other hosts have none of it. Each `ca export` takes up \
+                     to half. Only of a member by certificate.";
+        PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
+            "Always 1; the label is a hash of the policy in force, equal on hosts with the same rules."
+            manual: "Always 1; the label is a hash of the policy in force, equal on hosts with the same default and \
+                     rules.";
+        PolicyRules = Gauge "overlay_policy_rules" "" []
+            "Rules in force, without the default.";
+        PolicyWarnings = Gauge "overlay_policy_warnings" "" []
+            "Rules that do not do what they seem to."
+            manual: "Rules that do not do what they seem to; `overlayctl status` says how.";
+        PolicyClusterRevision = Gauge "overlay_policy_cluster_revision" "" []
+            "Revision of the cluster's policy that is in force here; 0 where this host's own counts.";
+        PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]
+            "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed)."
+            manual: "Revisions of the cluster's policy that were `applied` here, `refused`, or went back unconfirmed \
+                     (`lapsed`).";
+    }
+    "Peers" {
+        PeerInfo = Gauge "overlay_peer_info" "" ["peer" "kind" "encapsulation"]
+            "Always 1; the labels say member or foreign, and how packets to it are carried now."
+            manual: "Always 1; `kind` is `member` or `foreign`, `encapsulation` what is in use now: `wireguard`, \
+                     `gre`, `ipip`.";
+        PeerControl = Gauge "overlay_peer_control_state" "" ["peer"]
+            "Whether gossip reaches the member: 0 down, 1 never heard of, 2 suspect, 3 up. Members only.";
+        PeerData = Gauge "overlay_peer_data_state" "" ["peer"]
+            "Whether packets come back from the peer: 0 down, 1 nothing known, 2 up."
+            manual: "Whether packets come back from the peer: 0 down, 1 nothing known, 2 up. A foreign peer is up \
+                     while packets came from it in the last 180 s.";
+        PeerRoundTrip = Gauge "overlay_peer_round_trip" "seconds" ["peer"]
+            "Smoothed round trip of data-path probes through the encapsulation in use. Members only, from the first \
+             answer on."
+            manual: "Smoothed round trip of data-path probes, through the encapsulation in use. Members only, from \
+                     the first answer on.";
+        PeerLoss = Gauge "overlay_peer_probe_loss" "ratio" ["peer"]
+            "Data-path probes lost of the last 32, 0 to 1. Members only, from the first answer on.";
+        PeerHandshakeAge = Gauge "overlay_peer_handshake_age" "seconds" ["peer"]
+            "Time since the last WireGuard handshake, from the first one on."
+            manual: "Time since the last WireGuard handshake, from the first one on. An idle tunnel has none; one \
+                     that carries packets has one every two minutes.";
+        PeerMtu = Gauge "overlay_peer_mtu" "bytes" ["peer"]
+            "The largest inner packet that reaches the peer in one piece.";
+        PeerSentBytes = Counter "overlay_peer_sent" "bytes" ["peer"]
+            "Inner bytes sent to the peer.";
+        PeerReceivedBytes = Counter "overlay_peer_received" "bytes" ["peer"]
+            "Inner bytes received from the peer.";
+        PeerSentPackets = Counter "overlay_peer_sent" "packets" ["peer"]
+            "Inner packets sent to the peer."
+            manual: "Inner packets sent to the peer; a super-packet counts as its segments.";
+        PeerReceivedPackets = Counter "overlay_peer_received" "packets" ["peer"]
+            "Inner packets received from the peer.";
+    }
+    "Packets" {
+        FilterAcceptedPackets = Counter "overlay_filter_accepted" "packets" ["direction"]
+            "Packets the filter let pass, outbound (from containers) or inbound (from peers)."
+            manual: "Packets the filter let pass: `outbound` from containers, `inbound` from peers.";
+        FilterAcceptedBytes = Counter "overlay_filter_accepted" "bytes" ["direction"]
+            "Inner bytes of the packets the filter let pass.";
+        FilterDropped = Counter "overlay_filter_dropped" "packets" ["reason"]
+            "Packets dropped by source checks, filter, connection tracking and MTU."
+            manual: "Packets dropped by source checks, filter, connection tracking, MTU and limits on rates. The \
+                     [reasons](drop-reasons.md) are those of `overlayctl status`, as in `policy_default`, \
+                     `spoofed_source`, `conntrack_full`.";
+        FilterAnswers = Counter "overlay_filter_answers" "packets" []
+            "ICMP errors and TCP resets sent for dropped packets.";
+        PathDropped = Counter "overlay_path_dropped" "packets" ["reason"]
+            "Datagrams and packets dropped before the filter saw them, or after it let them pass."
+            manual: "Datagrams and packets dropped before the filter saw them, or after it let them pass, as in \
+                     `wireguard_authentication`, `no_session`, `underlay_full`.";
+    }
+    "Tracked flows" {
+        ConntrackFlows = Gauge "overlay_conntrack_flows" "" []
+            "Flows tracked.";
+        ConntrackLimit = Gauge "overlay_conntrack_limit_flows" "" []
+            "Flows tracked at most."
+            manual: "Flows tracked at most (`limits.conntrack_entries`).";
+        ConntrackSaves = Counter "overlay_conntrack_saves" "" ["outcome"]
+            "Attempts to save the flows for a restart, done or failed."
+            manual: "Attempts to save the flows for a restart: `done`, `failed`.";
+        ConntrackSaved = Gauge "overlay_conntrack_saved_flows" "" []
+            "Flows in the last saved file.";
+        ConntrackSaveTime = Gauge "overlay_conntrack_save_duration" "seconds" []
+            "How long the last save took.";
+    }
+    "Names and ports" {
+        DnsQueries = Counter "overlay_dns_queries" "" ["outcome"]
+            "Questions about names: answered, forwarded, failed after forwarding, refused, or no question at all \
+             (malformed)."
+            manual: "Questions about names: `answered` from what is known here, `forwarded`, of these `failed`, \
+                     `refused`, or no question at all (`malformed`).";
+        DnsNames = Gauge "overlay_dns_names" "" ["kind"]
+            "Names known here, of hosts or containers."
+            manual: "Names known here, of `host` or `container`.";
+        PortsPublished = Gauge "overlay_ports_published" "" []
+            "Ports of this host that lead to containers.";
+    }
+    "Services" {
+        ServiceConnections = Counter "overlay_service_connections" "" ["service" "result"]
+            "Connections from this host to services by their address: opened; of these tried again at another \
+             instance (retried), without an answer (failed), over a limit (limited), or refused because no instance \
+             was left (no_backend)."
+            manual: "Connections: `opened`; of these `retried` at another instance, `failed` without an answer, \
+                     `limited`, or refused with `no_backend`.";
+        ServiceActive = Gauge "overlay_service_connections_active" "" ["service"]
+            "Connections from this host to the service now."
+            manual: "Connections now; answered UDP until nothing came for 10 s.";
+        ServicePending = Gauge "overlay_service_pending" "" ["service"]
+            "Of these, those that no instance has answered yet.";
+        ServiceConnect = Histogram "overlay_service_connect" "seconds" ["service"]
+            "How long instances took to answer a connect.";
+        ServiceBytes = Counter "overlay_service" "bytes" ["service" "direction"]
+            "Bytes sent to the service by its address, and received."
+            manual: "Bytes `sent` to the service, and `received`.";
+        ServicePicks = Counter "overlay_service_backend_picks" "" ["service" "instance"]
+            "Connections given to each instance."
+            manual: "Connections given to each instance, as HOST/ID, from the first one on.";
+        ServiceBackends = Gauge "overlay_service_backends" "" ["service" "state"]
+            "Instances of the service as this host sees them: passing, warning, critical, draining."
+            manual: "Instances as this host sees them: `passing`, `warning`, `critical`, `draining`.";
+        ServiceEjected = Gauge "overlay_service_ejected" "" ["service"]
+            "Instances that this host leaves out because connects to them failed.";
+        CheckStatus = Gauge "overlay_check_status" "" ["service" "instance" "check"]
+            "Health checks of this host: 0 passing, 1 warning, 2 critical.";
+        HttpRequests = Counter "overlay_http_requests" "" ["code"]
+            "Answers of the HTTP server for services, by kind of code."
+            manual: "Answers of the HTTP server for services ([discovery.md](discovery.md)), by kind of code: `2xx`, \
+                     `4xx`, `5xx`.";
+        HttpWaiting = Gauge "overlay_http_blocking_queries" "" []
+            "HTTP requests that wait for a change now.";
+    }
+    "Gossip" {
+        GossipReceived = Counter "overlay_gossip_received" "datagrams" []
+            "Gossip datagrams accepted.";
+        GossipSent = Counter "overlay_gossip_sent" "datagrams" []
+            "Gossip datagrams sent.";
+        GossipDropped = Counter "overlay_gossip_dropped" "datagrams" ["reason"]
+            "Gossip datagrams not accepted or not sent."
+            manual: "Not accepted, or not sent: `malformed`, `unknown_sender`, `unauthenticated`, `replayed`, \
+                     `rate_limited`, `unknown_message`, `queue_full`.";
+        GossipRecordsRefused = Counter "overlay_gossip_refused" "records" []
+            "Records refused: unknown owner, wrong signature, over a limit.";
+        GossipLabelsRefused = Counter "overlay_gossip_labels_refused" "addresses" []
+            "Addresses whose labels were refused because the signer does not own them, or they are a host's own.";
+    }
+    "The worker" {
+        WorkerTurns = Counter "overlay_worker_turns" "" []
+            "Turns of the packet path's loop.";
+        WorkerSleeps = Counter "overlay_worker_sleeps" "" []
+            "Turns that ended in waiting for work."
+            manual: "Turns that ended in waiting for work. Per second, how often the worker was woken.";
+        WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
+            "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its \
+             replay window."
+            manual: "Time that threads of the packet path waited for one another: at a peer's lock, or to stay \
+                     within its replay window.";
+        WorkerMessages = Counter "overlay_worker_messages" "" ["source"]
+            "Messages taken in by system calls, each up to 64 packets, from the underlay or the device; by turns \
+             that did not sleep, the batch."
+            manual: "Messages taken in by system calls, `underlay` or `device`, each up to 64 packets. Divided by \
+                     turns that did not sleep: the batch.";
+    }
 }

@@ -26,23 +26,15 @@ fn names_are_made_by_the_rule_and_distinct() {
 }
 
 #[test]
-fn documentation_lists_every_metric_and_no_other() {
-    let document = include_str!("../../../../docs/metrics.md");
-    let row = |line: &str| -> Option<[String; 3]> {
-        let mut cells = line.strip_prefix("| `overlay_")?.split(" | ");
-        let name = format!("overlay_{}", cells.next()?.trim_matches('`'));
-        Some([name, cells.next()?.to_owned(), cells.next()?.to_owned()])
+fn manual_lists_every_metric() {
+    let row = |(metric, meaning): &(Metric, &str)| {
+        let definition = metric.definition();
+        let labels: Vec<String> = definition.labels.iter().map(|label| format!("`{label}`")).collect();
+        format!("| `{}` | {} | {} | {meaning} |", definition.name(), definition.kind.name(), labels.join(", "))
     };
-    let documented: Vec<[String; 3]> = document.lines().filter_map(row).collect();
-    let known: Vec<[String; 3]> = Metric::ALL
-        .iter()
-        .map(|metric| {
-            let Definition { kind, labels, .. } = metric.definition();
-            let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
-            [metric.definition().name(), kind.name().to_owned(), labels.join(", ")]
-        })
-        .collect();
-    assert_eq!(documented, known, "docs/metrics.md and definitions.rs differ");
+    let table =
+        |(section, rows): &(&str, &[(Metric, &str)])| (format!("### {section}"), rows.iter().map(row).collect());
+    crate::manual::check_tables("metrics.md", definitions::MANUAL.iter().map(table));
 }
 
 #[test]
