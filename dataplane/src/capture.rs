@@ -11,7 +11,7 @@ use overlay_wire::packet::{Headers, Transport, protocol};
 
 /// The longest expression, in bytes.
 pub const MAX_BYTES: usize = 2048;
-/// The most parts of an expression, so that a packet is never compared for long.
+/// The maximum number of parts in an expression, which bounds the time spent matching a packet.
 pub const MAX_PARTS: usize = 64;
 /// The deepest nesting of parentheses and `not`.
 const MAX_DEPTH: u32 = 16;
@@ -19,14 +19,14 @@ const MAX_DEPTH: u32 = 16;
 /// Why an expression was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
-    /// A word is not what is wanted in its place.
+    /// An unexpected word.
     #[error("word {position}: found `{found}`, expected {expected}")]
     Unexpected {
         /// The word's place, counted from 1.
         position: usize,
         /// The word, cut to 64 characters.
         found: String,
-        /// What may stand there.
+        /// What was expected instead.
         expected: &'static str,
     },
     /// The expression ends too early.

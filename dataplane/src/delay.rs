@@ -1,41 +1,44 @@
-//! When to tell senders that their packets wait too long here: controlled delay (CoDel, RFC 8289).
+//! Decides when to signal congestion to senders whose packets wait too long: controlled delay (CoDel, RFC 8289).
 //!
-//! A burst may fill a queue and go. What is told is that a queue *stands*: no packet of a whole interval waited less than the target.
+//! A burst may fill a queue and drain again. Only a *standing* queue is signalled: one in which no packet waited less
+//! than the target for a whole interval.
 
 use std::time::{Duration, Instant};
 
-/// A packet may wait so long. RFC 8289, section 4.3, has 5 ms for Internet links; hosts of a cluster answer each other in a tenth
-/// of a millisecond, and a peer's packets come at gigabits a second.
+/// The acceptable delay. RFC 8289, section 4.3, uses 5 ms for Internet links, but hosts of a cluster answer each other
+/// in a tenth of a millisecond, and a peer's packets arrive at gigabits a second.
 const TARGET: Duration = Duration::from_millis(1);
-/// A queue stands after so long, and senders have so long to react. As the RFC's 100 ms, twenty times the target.
+/// How long before a queue counts as standing, and how long senders have to react. Twenty times the target, like the
+/// RFC's 100 ms.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// After so long without a packet the queue was empty, however long those before and after waited: the processor had other work.
+/// A gap this long between packets means that the queue was empty, however long they waited: the processor was busy
+/// elsewhere.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Senders are told at most every 2.5 ms, the interval by the square root of this. The RFC has no bound; but what fills the queue may be
-/// datagrams of strangers, who do not slow down and whose place the packets of peers would pay for.
+/// Limits signals to one every 2.5 ms: the interval divided by the square root of this. The RFC has no limit, but the
+/// queue may be full of datagrams from strangers who never slow down, and peers' packets would pay for that.
 const MOST: u32 = 64;
 
 /// The delay of one queue.
 #[derive(Clone, Debug, Default)]
 pub struct QueueDelay {
-    /// When the queue stands, unless a packet waits less than the target before.
+    /// When the queue will count as standing, unless a packet waits less than the target before then.
     stands_at: Option<Instant>,
-    /// When a sender is told next, while the queue stands.
+    /// When the next signal is due, while there is a standing queue.
     next: Option<Instant>,
-    /// When one was told last, and how often since the queue stood.
+    /// When the last signal was sent, and how many were sent since the standing queue formed.
     last: Option<Instant>,
     count: u32,
-    /// `count` when the queue began to stand.
+    /// `count` when the standing queue formed.
     first: u32,
     /// When the last packet came out of the queue.
     seen: Option<Instant>,
 }
 
 impl QueueDelay {
-    /// Whether a packet waited too long, and the queue has stood a moment ago: more comes than is carried. One that waited long
-    /// while a processor was busy says nothing.
+    /// Whether a packet waited too long and there was a standing queue recently, which means overload. A long wait
+    /// alone may only mean that a processor was busy.
     #[inline]
     #[must_use]
     pub fn is_overloaded(&self, waited: Duration, now: Instant) -> bool {
@@ -70,7 +73,7 @@ impl QueueDelay {
                 self.next = Some(next + self.pause());
             }
             None => {
-                // A queue that stood a moment ago goes on nearly as often as it ended (section 5.4).
+                // If there was a standing queue recently, resume at nearly the previous signal rate (section 5.4).
                 let since = self.count - self.first;
                 self.count = if self.has_stood(now) && since > 1 { since } else { 1 };
                 self.first = self.count;
@@ -81,7 +84,7 @@ impl QueueDelay {
         true
     }
 
-    /// Time to the next one: shorter with the square root of how many there were, which TCP's rate follows.
+    /// The time until the next signal. It shrinks with the square root of the count, to match how TCP's rate responds.
     fn pause(&self) -> Duration {
         INTERVAL.div_f64(f64::from(self.count).sqrt())
     }
@@ -93,7 +96,7 @@ mod tests {
 
     const STEP: Duration = Duration::from_micros(100);
 
-    /// How often senders are told in so many steps with packets that waited so long.
+    /// Counts the signals over a number of steps in which packets wait for the given time.
     fn told(delay: &mut QueueDelay, now: &mut Instant, waited: Duration, steps: u32) -> u32 {
         (0..steps)
             .filter(|_| {

@@ -97,7 +97,7 @@ pub(crate) fn tunnel(number: u8) -> Result<(), DropReason> {
     Ok(())
 }
 
-/// Lets pass echo and the errors hosts need; refuses messages that configure hosts, and all else.
+/// Accepts echo and the errors that hosts need; refuses everything else, including messages that configure hosts.
 #[inline]
 fn message(ipv4: bool, kind: u8) -> Result<(), DropReason> {
     match (ipv4, kind) {

@@ -165,7 +165,7 @@ impl Engine {
         (verdict, notes)
     }
 
-    /// How long the packet decided last is to wait before it goes where its verdict says: a limit on its rate.
+    /// How long a rate limit defers the packet that was decided last.
     #[inline]
     #[must_use]
     pub fn delay(&self) -> Duration {
@@ -393,7 +393,7 @@ impl Engine {
         self.counters.count_drop(DropReason::IdentityUnknown, packets);
     }
 
-    /// Containers of this host that began flows to peers since last asked, where the policy speaks of labels.
+    /// Takes the local containers that opened flows to peers since the last call. Empty unless the policy uses labels.
     pub fn take_introductions(&mut self) -> Vec<(IpAddr, PeerIndex)> {
         if self.log.introductions.is_empty() { Vec::new() } else { self.log.introductions.take() }
     }
@@ -477,7 +477,7 @@ fn peers(origin: Origin, path: &Path) -> (Option<PeerIndex>, Option<PeerIndex>) 
     (from, to)
 }
 
-/// Asks the limits on rates.
+/// Checks the rate limits.
 fn limit<R: Recorder>(recorder: &mut R, input: &Input<'_>, path: &Path) -> Result<Duration, DropReason> {
     recorder.note(|notes| notes.reached = Stage::Rate);
     let Input { tables, origin, headers, segments, now, .. } = *input;
@@ -525,8 +525,8 @@ fn fit(tables: &Tables, path: &Path, headers: &Headers, segment_len: usize) -> F
     }
 }
 
-/// What a packet to a peer may measure. IPv6 needs 1,280 bytes whatever the path; beyond the path's MTU such packets are
-/// fragmented outside.
+/// The largest packet that may be sent to a peer. IPv6 needs 1,280 bytes on any path; if that exceeds the path's MTU,
+/// the outer packet is fragmented.
 #[inline]
 fn inner_mtu(mtu: Mtu, family: IpAddr) -> Mtu {
     if family.is_ipv4() { mtu } else { mtu.max(Mtu::IPV6_MIN) }

@@ -75,7 +75,7 @@ pub(crate) struct Fragments {
     datagrams: BTreeMap<Key, Datagram>,
     per_source: BTreeMap<IpAddr, u32>,
     pending_bytes: usize,
-    /// When room was looked for last.
+    /// When the table was last scanned for room.
     searched_ms: u64,
     freed: Vec<Freed>,
     /// Pending fragments given up since last asked, by reason.
@@ -235,7 +235,7 @@ impl Fragments {
     }
 
     fn remember(&mut self, key: Key, now_ms: u64) -> Result<(), DropReason> {
-        // All are looked at, so not for every packet of a flood.
+        // This scans every entry, so do not repeat it for each packet of a flood.
         if self.datagrams.len() >= MAX_DATAGRAMS && self.searched_ms < now_ms {
             self.searched_ms = now_ms;
             self.expire(now_ms);

@@ -1,7 +1,7 @@
-//! Containers that open flows towards peers: their labels are to be there with the first packet.
+//! Tracks containers that open flows to peers, so that their labels can arrive with the first packet.
 //!
-//! Only noted where the policy speaks of labels. A pair is noted once for one revision of the tables, as far as a small cache
-//! remembers it; what is noted twice is sent once all the same.
+//! This is active only if the policy uses labels. A small cache keeps a pair from being recorded twice under one
+//! revision of the tables. A pair that is recorded twice anyway is still sent only once.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! What the packet path says of its own decisions to whoever listens. Where nobody does, nothing of it is compiled in.
+//! Records how the packet path reached its decisions. Without an observer, this code is compiled out.
 
 use std::fmt;
 
@@ -96,16 +96,16 @@ impl Notes {
     }
 }
 
-/// Listens to the packet path.
+/// Observes the packet path.
 pub(crate) trait Recorder {
     /// Whether the packet is real: rules count it and limits are charged.
     const IS_REAL: bool;
 
-    /// Writes down what `write` has to say.
+    /// Lets `write` record its findings.
     fn note(&mut self, write: impl FnOnce(&mut Notes));
 }
 
-/// Nobody listens.
+/// Records nothing.
 pub(crate) struct Silent;
 
 impl Recorder for Silent {
@@ -124,7 +124,7 @@ impl Recorder for Notes {
     }
 }
 
-/// Listens to a decision about a packet that is not sent.
+/// Observes the decision about a packet that is not really sent.
 #[derive(Default)]
 pub(crate) struct Rehearsal(pub(crate) Notes);
 

@@ -23,7 +23,7 @@ pub(crate) enum Exit {
     Tun,
 }
 
-/// The way of a packet whose source is genuine.
+/// The path of a packet whose source is genuine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Path {
     pub(crate) exit: Exit,
@@ -32,7 +32,7 @@ pub(crate) struct Path {
     pub(crate) labels: LabelUse,
 }
 
-/// Finds the way of a packet, or why it may not be here.
+/// Finds the path of a packet, or the reason why it must be dropped.
 #[inline]
 pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) -> Result<Path, DropReason> {
     let source = tables.owner(src);
@@ -99,9 +99,10 @@ pub(crate) fn end(tables: &Tables, owner: Option<Route>, address: IpAddr) -> End
 /// Slots of the path cache.
 const CACHE_SLOTS: usize = 64;
 
-/// The ways of the last address pairs, so that packets of a train cost one comparison instead of two table lookups.
+/// Caches the paths of recent address pairs, so that each packet of a train costs one comparison instead of two table
+/// lookups.
 ///
-/// Only ways that were found are kept, and only for one revision of the tables.
+/// Only successful lookups are cached, and only for one revision of the tables.
 #[derive(Clone, Debug)]
 pub(crate) struct PathCache([Cached; CACHE_SLOTS]);
 
@@ -121,7 +122,7 @@ impl PathCache {
         Self([Cached { src: nobody, dst: nobody, origin: Origin::Tun, revision: None, path }; CACHE_SLOTS])
     }
 
-    /// Finds the way of a packet; see [`find`].
+    /// Finds the path of a packet; see [`find`].
     #[inline]
     pub(crate) fn find(
         &mut self,

@@ -1,10 +1,11 @@
 //! Limits on rates: token buckets for bits and for packets, in both directions, by address and by peer.
 //!
-//! A bucket is one number: when it will be full again (the generic cell rate algorithm, ITU-T I.371). A packet passes while
-//! anything is left, and may leave the bucket in debt: a super-packet larger than what is left goes whole, and the long
-//! run keeps the rate. What is over the rate waits for its turn, which is known when it comes, and is dropped when that
-//! is too far away: a TCP stream then finds the rate by the length of the queue and keeps it, where drops alone would hold
-//! it at half. There is one time for each packet and no queue here; the caller keeps the packets.
+//! A bucket is one number: the time at which it will be full again (the generic cell rate algorithm, ITU-T I.371). A
+//! packet passes while any tokens are left, and may leave the bucket in debt, so a large super-packet goes whole and
+//! the long-term rate still holds. A packet over the rate is deferred until its turn, which is known on arrival, or
+//! dropped if its turn is too far away. A TCP stream then learns the rate from the queue's length and sustains it; with
+//! drops alone it would reach only half. This module computes a time for each packet, and the caller queues the
+//! packets.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,18 +25,18 @@ const NANOS: u64 = 1_000_000_000;
 pub const MIN_RATE: u64 = 1000;
 /// The fastest rate in bits per second, far above what a worker forwards.
 pub const MAX_RATE: u64 = 1_000_000_000_000;
-/// Without a burst, this much time's worth may come at once, but not less than [`MIN_BURST`].
+/// The default burst is this much time's worth of traffic, but at least [`MIN_BURST`].
 const DEFAULT_BURST: Duration = Duration::from_millis(50);
 /// Two super-packets, in bytes: with less a TCP stream would not get up to its rate.
 pub const MIN_BURST: u64 = 128 * 1024;
 
 /// How long a packet may wait, unless that is less than [`MIN_DEFERRED`] or more than [`MAX_DEFERRED`].
 const USUAL_DELAY_LIMIT: Duration = Duration::from_millis(50);
-/// So many bytes and packets may wait at a slow rate, for no longer than [`MAX_DELAY`]: enough for a TCP stream to lose one
-/// and to notice by the others.
+/// At a slow rate this many bytes and packets may be deferred, for at most [`MAX_DELAY`]: enough for a TCP stream to
+/// detect a lost packet from those that follow.
 const MIN_DEFERRED: (u64, u64) = (32 * 1024, 16);
 const MAX_DELAY: Duration = Duration::from_millis(500);
-/// And no more at a fast one.
+/// The upper bound at a fast rate.
 const MAX_DEFERRED: (u64, u64) = (4 << 20, 4096);
 
 /// What one direction is limited to.
@@ -251,8 +252,9 @@ impl RateTable {
         self.by_peer.iter().find(|(own, _)| *own == peer).map(|(_, place)| *place)
     }
 
-    /// Checks every limit on a packet, given its addresses and the peers it comes from and goes to, and charges them all if
-    /// it passes and is real. How long it has to wait until all let it pass; or the place of the limit that refuses.
+    /// Checks every limit on a packet, given its addresses and the peers it comes from and goes to, and charges them
+    /// all if it passes and is real. Returns how long the packet must be deferred, or the index of the limit that
+    /// refuses it.
     pub(crate) fn check(
         &self,
         (src, dst): (IpAddr, IpAddr),
@@ -281,7 +283,7 @@ impl RateTable {
         Ok(Duration::from_nanos(longest))
     }
 
-    /// Charges every limit on a packet that passes whatever they say.
+    /// Charges every limit for a packet that passes regardless of them.
     pub(crate) fn charge(
         &self,
         addresses: (IpAddr, IpAddr),

@@ -1,7 +1,7 @@
 //! Captures of inner packets: bounded rings that the worker writes to while anybody captures, and the readers behind them.
 //!
-//! While nobody captures and nothing is kept, a packet costs one relaxed load. A ring that is full drops what comes and
-//! counts it; the one of packets kept for `--back` drops its oldest.
+//! With no capture running and no history kept, a packet costs one relaxed load. A full ring drops and counts new
+//! packets, except the history for `--back`, which drops its oldest.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

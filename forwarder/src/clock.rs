@@ -1,4 +1,4 @@
-//! The clock that goes on while the host sleeps.
+//! A clock that keeps running while the host sleeps.
 
 use std::time::Duration;
 

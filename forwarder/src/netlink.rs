@@ -1,6 +1,6 @@
-//! Single questions to the kernel, answered at once (netlink(7)).
+//! Single, synchronous requests to the kernel (netlink(7)).
 //!
-//! For those who cannot wait for a runtime; what the daemon does to the host goes through `plumbing`.
+//! This is for callers that cannot wait for a runtime. The daemon's changes to the host go through `plumbing`.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,14 +14,14 @@ use rtnetlink::sys::{Socket, SocketAddr};
 
 /// Room for one answer, in bytes.
 const ANSWER: usize = 32 << 10;
-/// The question how many IPsec policies there are, and where in the answer the number of those for output stands: behind the
-/// header, four bytes of flags, the header of an attribute and the number of those for input (`linux/xfrm.h`).
+/// The request for the number of IPsec policies, and the offset of the output count in the reply: after the header,
+/// four bytes of flags, an attribute header and the input count (`linux/xfrm.h`).
 const XFRM_MSG_GETSPDINFO: u16 = 0x25;
 const OUTPUT_POLICIES: usize = 16 + 4 + 4 + 4;
-/// A question about sockets, and its answer (`linux/sock_diag.h`).
+/// The type of a socket request and of its reply (`linux/sock_diag.h`).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 
-/// Asks for one thing of routing, or has one thing done; `None` when the kernel had nothing to say but yes.
+/// Sends one routing query or command; `None` when the kernel only acknowledges it.
 ///
 /// # Errors
 /// When the kernel refuses, or is not understood.
@@ -49,9 +49,10 @@ fn exchange(protocol: isize, question: &[u8]) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// When the kernel last said that it has no IPsec. It looks for the module at each question, which starts a program.
+/// When the kernel last reported that it has no IPsec. Each request makes it look for the module, which starts a
+/// program.
 static WITHOUT_IPSEC: Mutex<Option<Instant>> = Mutex::new(None);
-/// How long that is believed.
+/// How long that answer is cached.
 const BELIEVED: Duration = Duration::from_secs(10);
 
 /// Whether this host encrypts some of what it sends with IPsec. Also true when the kernel does not say.
@@ -91,8 +92,8 @@ pub struct TcpSocket {
     pub inode: u32,
 }
 
-/// Looks one TCP socket of this network namespace up by its two ends (sock_diag(7)), without going through all others. Where there is
-/// none, one that listens at `local` is found. With a `cookie`, no other socket than this one is.
+/// Looks up one TCP socket of this network namespace by its two ends (sock_diag(7)), without scanning all sockets. If
+/// there is none, it finds a socket that listens at `local`. With a `cookie`, only that exact socket matches.
 pub fn tcp_socket(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Option<TcpSocket> {
     let answer = exchange(NETLINK_SOCK_DIAG, &tcp_question(local, remote, cookie)).ok()?;
     read_tcp(&answer)

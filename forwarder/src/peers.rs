@@ -20,7 +20,8 @@ use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 
 /// Packets queued for a peer while its first handshake is under way, at most.
 const PENDING_PACKETS: usize = 128;
-/// A session is asked for so often at most, however many packets wait for it: the queue is that of all peers' handshakes.
+/// The shortest interval between requests for a session, however many packets are pending, because all peers share the
+/// handshake queue.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// Who a peer is.
@@ -88,7 +89,7 @@ pub struct PeerState {
     pub tunnel: Option<Tunnel>,
     /// The key the tunnel was built for.
     pub public_key: Option<PublicKeyBytes>,
-    /// The key of another peer that this one said it has, as was told last.
+    /// Another peer's key that this peer claimed to have, as last reported.
     pub refused_key: Option<PublicKeyBytes>,
     /// What else it was built from.
     pub settings: TunnelSettings,
@@ -109,11 +110,11 @@ pub struct PeerState {
 }
 
 impl PeerState {
-    /// Reads the preshared key that the tunnel is to have, `None` where none is asked for. While its file cannot be read, the key that
-    /// was read from there before counts.
+    /// Reads the tunnel's preshared key; `None` if none is configured. While the file is unreadable, the key last read
+    /// from it stays in use.
     ///
     /// # Errors
-    /// When there is no key: the tunnel is taken away, because none may go on without the key that is asked for.
+    /// When there is no key. The tunnel is then removed, because it must not run without the configured key.
     pub fn read_preshared(&mut self, file: Option<&Path>) -> Result<Option<[u8; 32]>, Unread> {
         match file.map(secret::read_key).transpose() {
             Ok(key) => {
@@ -168,7 +169,7 @@ impl PeerState {
         dropped
     }
 
-    /// Asks for a session unless that was done a moment ago; `send` says whether it found room for the question.
+    /// Requests a session unless one was just requested; `send` returns whether the request fitted in the queue.
     pub fn ask_for_session(&mut self, now: Instant, send: impl FnOnce() -> bool) {
         let is_due = self.asked_at.is_none_or(|at| now.saturating_duration_since(at) >= ASK_EVERY);
         if is_due && send() {

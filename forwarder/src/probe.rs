@@ -12,8 +12,9 @@ use overlay_wire::packet::{Headers, Transport};
 const WINDOW: usize = 32;
 /// Echoes lost in a row before the data path counts as down.
 const LOST_IN_A_ROW: u32 = 3;
-/// How long ago the first of them must have been sent. Three take as long at the pace at which a lost peer is probed. Right after
-/// the start one follows the other within 100 ms: there three without an answer may be no more than a long round trip.
+/// How long ago the first lost echo must have been sent: the time that three take at the rate at which a lost peer is
+/// probed. Right after the start, echoes are at most 100 ms apart, so three unanswered ones may only mean a long round
+/// trip.
 const LOST_FOR: Duration = Duration::from_millis(750);
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +51,7 @@ pub enum DataState {
 }
 
 impl ProbeState {
-    /// Takes note of an echo about to be sent; its sequence number.
+    /// Records an echo that is about to be sent, and returns its sequence number.
     pub fn send(&mut self, now: Instant) -> u16 {
         if let Some(last) = self.sent[usize::from(self.next.wrapping_sub(1)) % WINDOW]
             && !last.answered
@@ -65,7 +66,7 @@ impl ProbeState {
         sequence
     }
 
-    /// Takes note of an answer, also of one to an echo that counted as lost; its round trip, unless it answers nothing.
+    /// Records a reply, even to an echo that counted as lost. Returns the round trip, or `None` if it matches no echo.
     pub fn answer(&mut self, sequence: u16, now: Instant) -> Option<Duration> {
         let sent = self.sent[usize::from(sequence) % WINDOW].as_mut()?;
         if sent.sequence != sequence || sent.answered {

@@ -91,7 +91,7 @@ impl WorkerReport {
     }
 }
 
-/// Time that workers stood before the lock of a peer that another thread held.
+/// Time that workers spent waiting for a peer's lock.
 #[derive(Debug, Default)]
 pub struct LockWaits {
     /// How long in all.

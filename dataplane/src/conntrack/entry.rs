@@ -14,10 +14,10 @@ pub(crate) const TICKS_PER_SECOND: u32 = 10;
 /// ICMP errors passed per flow and second (RFC 1812, section 4.3.2.8, leaves the figure open).
 const ICMP_ERRORS_PER_SECOND: u8 = 10;
 
-/// A question and its answer take no longer than this; datagrams that go on are a conversation, which may pause (Linux has the
-/// same bound, `nf_conntrack_proto_udp.c`).
+/// The longest time a request and its reply take. Datagrams that continue beyond it are a conversation, which may pause
+/// (Linux uses the same bound, `nf_conntrack_proto_udp.c`).
 pub(super) const MOMENT: Tick = 2 * TICKS_PER_SECOND;
-/// Datagrams that rest for so long make room for other flows of a source that holds its share.
+/// A datagram flow idle for this long may be evicted for another flow once its source has used up its share.
 const QUIET: Tick = 10 * TICKS_PER_SECOND;
 
 /// No place in a list.
@@ -41,7 +41,7 @@ pub(crate) struct Entry {
     pub(crate) reply: FlowKey,
     pub(crate) track: Track,
     pub(crate) traffic: [Traffic; 2],
-    /// Revision of the tables the filter was last asked with.
+    /// The revision of the tables when the filter last checked this flow.
     pub(crate) revision: u64,
     /// Modulo 2^32: a restored flow began before the table's time.
     pub(crate) created: Tick,
@@ -54,12 +54,12 @@ pub(crate) struct Entry {
     pub(crate) replied: bool,
     /// Both sides agreed to the flow; it is never evicted for one of another source.
     pub(crate) assured: bool,
-    /// It is of before this start.
+    /// The flow was restored from an earlier run.
     pub(super) restored: bool,
     /// Its datagrams came over more than a [`MOMENT`].
     pub(super) lasts: bool,
     pub(super) live: bool,
-    /// Moves when the slot is reused, so that a stale handle finds nothing.
+    /// Changes when the slot is reused, so that a stale handle finds nothing.
     pub(super) generation: u32,
     pub(super) hash: u64,
     pub(super) previous: u32,
@@ -106,15 +106,16 @@ impl Entry {
                 TcpState::SynReceived => 60,
                 // Longer than the two hours of RFC 5382, requirement 5, and keepalives of two hours.
                 TcpState::Established => 24 * 3600,
-                // One end is done, and the other may work on its answer.
+                // One end has closed, but the other may still be preparing its reply.
                 TcpState::FinWait => 3600,
                 TcpState::LastAck => 30,
-                // Only for what is under way: an hour of short connections must not fill its source's share.
+                // Only long enough for packets in flight: an hour of short connections must not fill the source's
+                // share.
                 TcpState::TimeWait => 10,
                 TcpState::Closed => 10,
             },
             (Track::Other, true) => 120,
-            // A resolver asks each question from another port: those that are answered must not fill its share.
+            // A resolver sends each query from a new port, so answered queries must not fill its share.
             (Track::Udp, true) if self.lasts => 120,
             (Track::Udp | Track::Echo | Track::Other, _) => 30,
         };
@@ -132,7 +133,7 @@ impl Entry {
         self.expires = now.saturating_add(self.timeout_ticks());
     }
 
-    /// Whether this is a flow of datagrams from `source` that rests.
+    /// Whether this is an idle datagram flow from `source`.
     pub(super) fn rests_of(&self, source: [u64; 2], now: Tick) -> bool {
         self.live
             && !matches!(self.track, Track::Tcp(_))

@@ -1,4 +1,4 @@
-//! What names a flow: addresses, protocol and ports, hashed with a secret so that nobody can aim at one bucket.
+//! The key of a flow: addresses, protocol and ports, hashed with a secret so that an attacker cannot target one bucket.
 
 use std::hash::Hasher;
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,10 +1,10 @@
 //! Connection tracking: which packets belong to flows that the filter allowed.
 //!
-//! The table is shared by all workers, of fixed capacity and split into shards by a keyed hash that is equal for both
-//! directions of a flow. A call holds one lock at a time and never across a system call. A source holds at most an eighth of the
-//! table; beyond that its own datagrams that rest make room. When a shard is full, flows that nobody answered go first, and an
-//! established flow is never evicted for one of another source. When the tables' revision moves, every flow is checked against
-//! the filter again at its next packet.
+//! All workers share the table. It has a fixed capacity and is split into shards by a keyed hash that is equal for both
+//! directions of a flow. A call holds one lock at a time and never across a system call. A source may use at most an
+//! eighth of the table; beyond that, its own idle datagram flows are evicted. When a shard is full, unanswered flows
+//! are evicted first, and an established flow is never evicted for a flow of another source. When the tables' revision
+//! changes, every flow is checked against the filter again at its next packet.
 
 mod entry;
 mod key;
@@ -53,8 +53,8 @@ const SHARD_FLOWS: usize = 4096;
 const SOURCE_SHARE: usize = 8;
 /// How long after a start without saved flows a mid-stream segment may create a flow.
 const PICKUP_TICKS: Tick = 60 * TICKS_PER_SECOND;
-/// How long after a start others may be still to be heard: members exchange their records within seconds of their first contact,
-/// and only then is it known which networks, services and prefixes there are.
+/// How long after a start this host may still be waiting to hear from other members. They exchange records within
+/// seconds of first contact, and only then does it know which networks, services and prefixes exist.
 const HEARING_TICKS: Tick = 10 * TICKS_PER_SECOND;
 /// Slots swept by one call of [`Conntrack::expire`].
 const SWEEP_SLOTS: usize = 4096;
@@ -270,14 +270,14 @@ impl Conntrack {
         if entry.revision != packet.tables.revision
             && let Err(admission) = recheck(entry, direction, recorder, packet, now)
         {
-            // A flow whose labels have to be asked for again is not over.
+            // A flow whose labels must be requested again has not ended.
             if !matches!(admission, Admission::Wait(_)) {
                 self.end_denied(shard, handle, now);
             }
             return Some(admission);
         }
         recorder.note(|notes| {
-            // What keeps the flow allowed: under these tables the filter was asked before, and answers the same.
+            // The filter has already allowed this flow under these tables, and would give the same verdict again.
             if notes.decision.is_none() {
                 notes.decision = Some(ask(packet, &entry.original.tuple(), direction));
             }
@@ -325,8 +325,9 @@ impl Conntrack {
         Some(Admission::Pass)
     }
 
-    /// Ends a flow that the filter allows no more. While connections may be picked up in their middle such a one stays, and the
-    /// filter is asked at each of its packets: its next one would be taken for an answer in a connection that the far end opened.
+    /// Ends a flow that the filter no longer allows. While mid-stream pickup is possible, the entry stays and the
+    /// filter checks each of its packets. Otherwise its next packet would be mistaken for a reply in a connection that
+    /// the far end opened.
     fn end_denied(&self, shard: &mut Shard, handle: Handle, now: Tick) {
         let is_tcp = shard.get(handle).is_some_and(|entry| matches!(entry.track, Track::Tcp(_)));
         if !is_tcp || now >= self.pickup_until.load(Ordering::Relaxed) {
@@ -334,7 +335,7 @@ impl Conntrack {
         }
     }
 
-    /// Decides a packet of no flow: asks the filter, and tracks the flow if it may pass.
+    /// Decides a packet that belongs to no flow: checks the filter, and tracks the flow if it may pass.
     #[cold]
     #[expect(clippy::too_many_arguments, reason = "all of it is at hand where it is called")]
     fn admit<R: Recorder>(
@@ -360,8 +361,8 @@ impl Conntrack {
                 }
                 let forward = ask(packet, &key.tuple(), Direction::Original);
                 let backward = ask(packet, &key.reversed().tuple(), Direction::Reply);
-                // Where the rules allow both, the ports tell who opened it: later rules are asked about that direction. Servers
-                // have the lower one.
+                // If the rules allow both directions, guess from the ports who opened the connection: the server has
+                // the lower one. Later rules are checked against that direction.
                 let is_answer = backward.allows() && (tcp.src_port < tcp.dst_port || !forward.allows());
                 let is_opener = forward.allows() && !is_answer;
                 recorder.note(|notes| notes.decision = Some(if is_opener { forward } else { backward }));
@@ -403,7 +404,7 @@ impl Conntrack {
                         log.introductions.note(tuple.src, peer, tables.revision);
                     }
                 }
-                // Who is told nothing tries again, when others have been heard.
+                // A sender that gets no reply retries, and by then we will have heard from the other members.
                 Action::Reject if may_change(tables, &tuple, decision, now) => {
                     let reason = if by_rule { DropReason::PolicyReject } else { DropReason::PolicyDefault };
                     return Admission::Drop(reason);
@@ -518,9 +519,9 @@ fn quoted_flow(quote: &Quote) -> Option<(FlowKey, Option<u32>)> {
     Some((FlowKey::new(quote.src, quote.dst, quote.protocol, ports.0, ports.1), seq))
 }
 
-/// Asks the filter again about a flow admitted under other tables. `direction` is that of the packet at hand, whose path
-/// tells what the two ends are now. A flow of before this start is not ended for what others are still to say; it is asked about
-/// again at its next packet.
+/// Rechecks a flow that was admitted under other tables. `direction` is that of the current packet, whose path says
+/// what the two ends are now. A restored flow is not ended while records from other members may still allow it; it is
+/// checked again at its next packet.
 #[cold]
 fn recheck<R: Recorder>(
     entry: &mut Entry,
@@ -548,7 +549,7 @@ fn recheck<R: Recorder>(
     Ok(())
 }
 
-/// Whether the filter may come to allow what it refuses because others are still to be heard.
+/// Whether the filter might allow a refused flow once we have heard from the other members.
 fn may_change(tables: &Tables, tuple: &Tuple, refusal: Decision, now: Tick) -> bool {
     now < HEARING_TICKS && tables.policy.leans_on_others(tuple, refusal)
 }

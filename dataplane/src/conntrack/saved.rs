@@ -1,9 +1,10 @@
-//! Flows as bytes, so that they outlive a restart: written part by part while packets pass, read back before the first one.
+//! Serializes flows so that they survive a restart. They are saved in chunks while traffic flows, and loaded before the
+//! first packet.
 //!
-//! Only the table's content is here; the file around it, with its version, checksum and clock, belongs to the caller. A
-//! restored flow counts for nothing until the filter has been asked about it again: its revision is one that no tables
-//! have. What may have happened since the save is never guessed in favour of strictness: windows that may have moved on
-//! are not judged by, and a connection that may have ended gives way to a new SYN.
+//! This module handles only the table's content; the caller owns the file, with its version, checksum and clock. A
+//! restored flow gets a revision that no tables have, so the filter checks it again before it is used. Doubt about what
+//! happened since the save is always resolved leniently: windows that may have advanced are not enforced, and a
+//! connection that may have ended gives way to a new SYN.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,11 +19,11 @@ use crate::reason::Traffic;
 
 /// Bytes of one saved flow.
 pub const FLOW_BYTES: usize = KEY_BYTES + 2 + 8 + 32 + TCP_BYTES;
-/// Slots looked at under one lock: some ten microseconds.
+/// Slots scanned under one lock, which takes about ten microseconds.
 const SLOTS: usize = 256;
 /// A revision that no tables have, so that the filter is asked before the flow is used.
 const NEVER_ASKED: u64 = u64::MAX;
-/// Connections are presumed to have stayed as they were over a gap no longer than this: ends give up later.
+/// Connections are assumed to be unchanged after a gap of at most this long, because their ends take longer to give up.
 const SHORT_GAP: Duration = Duration::from_secs(5);
 
 const REPLIED: u8 = 1;
@@ -46,7 +47,7 @@ pub enum SavedWhile {
     Running,
 }
 
-/// How far a pass is.
+/// The progress of a pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Cursor {
     shard: usize,
@@ -58,7 +59,7 @@ pub struct Cursor {
 pub struct Restored {
     /// In the table again.
     pub flows: usize,
-    /// Their time was over.
+    /// Expired.
     pub expired: usize,
     /// No room for them, or not a flow.
     pub refused: usize,
@@ -87,10 +88,11 @@ impl Conntrack {
         cursor.shard < self.shards.len()
     }
 
-    /// Takes up flows saved `gap` ago. Nothing is evicted for them, and each is asked of the filter again at its next packet.
+    /// Restores flows saved `gap` ago. Nothing is evicted for them, and the filter checks each again at its next
+    /// packet.
     ///
-    /// After a save that no packet followed every connection is known, so that no other may be picked up in mid-stream: unless
-    /// one had no place here.
+    /// If no packet followed the save, every connection is known, so mid-stream pickup is turned off, unless a saved
+    /// flow did not fit.
     pub fn restore(&self, flows: &[u8], saved: SavedWhile, gap: Duration, now: Instant) -> Restored {
         let now = self.tick(now);
         let mut restored = Restored::default();
@@ -177,7 +179,7 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
         return None;
     }
     let replied = marks & REPLIED != 0;
-    // A flow that may never be evicted must have got there as one: established once, or answered.
+    // A flow that is exempt from eviction must have earned that by being established or answered.
     let agreed = match &track {
         Track::Tcp(tcp) => !matches!(tcp.state, TcpState::SynSent),
         Track::Udp | Track::Echo | Track::Other => replied,
@@ -188,7 +190,7 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
     entry.replied = replied;
     entry.assured = marks & ASSURED != 0 && agreed;
     entry.traffic = [0, 2].map(|at| Traffic { packets: numbers[at], bytes: numbers[at + 1] });
-    // Its end was set by its last packet: did that come more than a moment after the first?
+    // Its last packet set its expiry. Did that packet come more than a moment after the first?
     entry.lasts = left.saturating_add(age) > entry.timeout_ticks() + MOMENT;
     entry.expires = now.saturating_add(left.min(entry.timeout_ticks()).saturating_sub(gap));
     // The table's time begins at the restart; older flows began before it.

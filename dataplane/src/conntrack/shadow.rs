@@ -23,7 +23,8 @@ impl Conntrack {
                 let mut real = self.shards[self.shard_of(hash)].lock();
                 let found = real.find(&key, hash).and_then(|(handle, _)| real.get(handle).map(|entry| entry.clone()));
                 let mut has_room = real.would_take_another(now);
-                // Either end may turn out to be the source of a new flow; where it holds its share, one that rests makes room.
+                // Either end may turn out to be the source of a new flow. If it has used up its share, an idle flow is
+                // evicted.
                 for source in [key.source(), key.reversed().source()] {
                     if !self.shares.allows(source) && real.has_resting(source, now) {
                         shares.remove(source);

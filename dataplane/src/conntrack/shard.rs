@@ -15,9 +15,9 @@ pub(crate) struct Handle {
     pub(super) generation: u32,
 }
 
-/// Slots looked at for an expired flow when the shard is full.
+/// Slots scanned for an expired flow when the shard is full.
 const SEARCH: usize = 32;
-/// Slots looked at for a flow that rests when its source holds its share: an eighth or more are of that source.
+/// Slots scanned for an idle flow when a source has used up its share; an eighth or more belong to that source.
 const SEARCH_OWN: usize = 64;
 
 #[derive(Debug)]
@@ -31,7 +31,8 @@ pub(crate) struct Shard {
     last: u32,
     live: usize,
     sweep: usize,
-    /// A source of which no flow was found to rest, and when: a flood has none looked for again and again.
+    /// A source for which no idle flow was found, and when. This keeps a flood from repeating the search for every
+    /// packet.
     restless: Option<([u64; 2], Tick)>,
     capacity: usize,
 }
@@ -135,7 +136,7 @@ impl Shard {
         self.expire(now, SEARCH, shares) > 0
     }
 
-    /// Removes one of a source's flows of datagrams that rest, with a bounded amount of work; whether there was one.
+    /// Removes one of a source's idle datagram flows, with a bounded amount of work. Returns whether it found one.
     pub(super) fn make_room_of(&mut self, source: [u64; 2], now: Tick, shares: &Shares) -> bool {
         if self.restless == Some((source, now)) {
             return false;
@@ -200,12 +201,12 @@ impl Shard {
         removed
     }
 
-    /// Whether a flow fits without another making room.
+    /// Whether a flow fits without evicting another.
     pub(super) fn has_room(&self) -> bool {
         self.live < self.capacity
     }
 
-    /// Whether a new flow would find a place, another making room if need be.
+    /// Whether a new flow would fit, evicting another if necessary.
     pub(super) fn would_take_another(&self, now: Tick) -> bool {
         if self.live < self.capacity || self.first != NOWHERE {
             return true;

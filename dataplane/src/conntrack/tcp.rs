@@ -15,7 +15,7 @@ pub(crate) use saved::TCP_BYTES;
 /// Slack for acknowledgements that arrive late, in bytes: a window without scaling (van Rooij, section 4.4).
 const MIN_ACK_WINDOW: u32 = 66_000;
 
-/// How far behind the numbers of an acknowledgement without data may be for it to pass at all, in bytes: the largest window there is (RFC 7323,
+/// How far behind a bare acknowledgement may be and still pass, in bytes: the largest possible window (RFC 7323,
 /// section 2.3).
 const LATE_ACK_WINDOW: u32 = 1 << 30;
 
@@ -65,7 +65,7 @@ struct Side {
     max_window: u32,
     /// Highest acknowledgement sent.
     max_ack: u32,
-    /// Sequence number behind the FIN, or behind the SYN that [`Side::SYN`] tells of.
+    /// The sequence number after the FIN, or after the SYN that [`Side::SYN`] refers to.
     fin_end: u32,
     scale: u8,
     marks: u8,
@@ -76,7 +76,8 @@ impl Side {
     const ACKED: u8 = 2;
     const FIN: u8 = 4;
     const FIN_ACKED: u8 = 8;
-    /// Another SYN of the opener passed untouched: its end is kept in the place of a FIN's, of either side that has sent none.
+    /// Another SYN from the opener passed without changing the state. Its end is stored in the FIN field of whichever
+    /// side has sent no FIN.
     const SYN: u8 = 16;
 
     #[inline]
@@ -103,7 +104,8 @@ impl Side {
 pub(crate) struct TcpTrack {
     sides: [Side; 2],
     pub(crate) state: TcpState,
-    /// Windows are not known well enough to judge by: picked up in mid-stream, begun anew unnoticed, or fragmented.
+    /// The windows are too uncertain to enforce: the connection was picked up mid-stream, restarted unnoticed, or
+    /// fragmented.
     liberal: bool,
     /// Both sides sent SYN.
     simultaneous: bool,
@@ -155,7 +157,7 @@ pub(crate) fn flags_are_valid(flags: TcpFlags) -> bool {
         || core == SYN | URG
 }
 
-/// Sequence number behind a segment.
+/// The sequence number that follows a segment.
 #[inline]
 fn segment_end(tcp: &Tcp, payload_len: u32) -> u32 {
     tcp.seq.wrapping_add(payload_len).wrapping_add(u32::from(tcp.flags.syn())).wrapping_add(u32::from(tcp.flags.fin()))
@@ -187,7 +189,7 @@ impl TcpTrack {
         track
     }
 
-    /// Gives up judging by windows, because a segment's length is not known.
+    /// Stops enforcing the windows, because a segment's length is unknown.
     pub(crate) fn set_liberal(&mut self) {
         self.liberal = true;
     }
@@ -337,7 +339,7 @@ impl TcpTrack {
             return TcpVerdict::Pass;
         }
         if matches!(self.state, TcpState::TimeWait | TcpState::Closed) {
-            // An end that is done answers a segment that came late with a reset. There is nothing left to protect.
+            // A closed end answers a late segment with a reset. There is nothing left to protect.
             return TcpVerdict::PassUntouched;
         }
         let acked = receiver.has(Side::ACKED);
@@ -349,7 +351,7 @@ impl TcpTrack {
             self.state = TcpState::Closed;
             return TcpVerdict::Pass;
         }
-        // The receiver asks back with a challenge ACK; the flow stays until it hears the exact number.
+        // The receiver responds with a challenge ACK; the flow stays until a reset has the exact sequence number.
         TcpVerdict::PassUntouched
     }
 
@@ -369,9 +371,9 @@ impl TcpTrack {
             && after(ack, receiver.end.wrapping_sub(sender.max_window.max(MIN_ACK_WINDOW)).wrapping_sub(1))
     }
 
-    /// Whether a segment outside the window is a bare acknowledgement that others have overtaken by more than a window: data on another
-    /// processor core does that to the last segment of a handshake. It says nothing new and does no harm. With data or FIN it would be what
-    /// RFC 5961, section 5, is about.
+    /// Whether an out-of-window segment is a bare acknowledgement that was overtaken by more than a window. This
+    /// happens to the last segment of a handshake when data is handled on another core. Such a segment carries nothing
+    /// new and is harmless. With data or FIN it would be the attack of RFC 5961, section 5.
     fn is_late_ack(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];
@@ -385,7 +387,7 @@ impl TcpTrack {
             && is_recent(tcp.ack, receiver.end)
     }
 
-    /// Takes in what a genuine segment tells of both sides.
+    /// Updates both sides from a genuine segment.
     #[inline]
     fn update(&mut self, tcp: &Tcp, payload_len: u32, direction: Direction) {
         let end = segment_end(tcp, payload_len);
@@ -396,7 +398,7 @@ impl TcpTrack {
         };
         let window = if tcp.flags.syn() { u32::from(tcp.window) } else { u32::from(tcp.window) << sender.scale };
         if sender.max_window == 0 {
-            // First word of this side in mid-stream.
+            // The first segment seen from this side, in mid-stream.
             sender.end = end;
             sender.max_window = window.max(1);
             sender.max_end = end.wrapping_add(sender.max_window);
@@ -460,7 +462,7 @@ impl TcpTrack {
         matches!(self.state, TcpState::TimeWait | TcpState::Closed | TcpState::LastAck)
     }
 
-    /// Whether an ICMP error that quotes a segment of this direction quotes one that can be under way.
+    /// Whether a segment of this direction that an ICMP error quotes could be in flight.
     pub(crate) fn quotes(&self, seq: u32, direction: Direction) -> bool {
         let sender = &self.sides[direction as usize];
         let receiver = &self.sides[direction.opposite() as usize];

@@ -1,16 +1,17 @@
-//! Who has had more than the others of what one queue passes.
+//! Tracks which sources get more than their share of one queue.
 //!
-//! A queue whose packets cannot be told apart before they are opened cannot take turns. What it passes is counted by source
-//! instead, and while packets wait too long, who has had an even share in the current interval has to leave the rest to the
-//! others; as approximate fair dropping does (Pan, Breslau, Prabhakar and Shenker, 2003).
+//! A queue cannot schedule round robin if its packets are indistinguishable until they are decrypted. Instead, its
+//! output is counted by source. While packets wait too long, a source that has had an even share of the current
+//! interval must leave the rest to the others, as in approximate fair dropping (Pan, Breslau, Prabhakar and Shenker,
+//! 2003).
 
 use std::time::{Duration, Instant};
 
 use super::{PER_PACKET, Place, SOURCES};
 
-/// Over how long shares are counted: some hundred packets or super-packets at full load.
+/// The interval over which shares are counted: a few hundred packets or super-packets at full load.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// Room to grow from one interval to the next: a source that had less than an even share may take so many times as much.
+/// The factor by which a source below an even share may grow from one interval to the next.
 const GROWTH: u64 = 8;
 
 /// What each source got in the current interval.
@@ -23,7 +24,7 @@ pub struct EvenShares {
     usual: Box<[u64; SOURCES]>,
     /// Of the last interval: everything that was passed, over those who sent.
     even: u64,
-    /// What one source may have now: an even share, and what those leave who send little.
+    /// What one source may have now: an even share, plus what light senders leave unused.
     share: u64,
 }
 
@@ -60,7 +61,7 @@ impl EvenShares {
     fn begin(&mut self, now: Instant) {
         let (sources, all) =
             self.had.iter().filter(|had| **had > 0).fold((0, 0), |(count, all), had| (count + 1, all + had));
-        // A source alone has no share to keep to, nor has anybody after a pause.
+        // There is no limit for a lone source, or for any source after a pause.
         let is_recent = self.ends.is_some_and(|ends| now < ends + INTERVAL);
         (self.even, self.share) = (u64::MAX, u64::MAX);
         if sources > 1 && is_recent {
@@ -90,7 +91,7 @@ mod tests {
         let (mut passed, mut at) = ([0; 2], 0);
         for _ in 0..steps {
             *now += STEP;
-            // The queue stands: who has had enough is passed over until somebody else comes.
+            // A standing queue: a source that has had its share is skipped until another one sends.
             for _ in 0..loud + quiet {
                 let (who, place) = if at % (loud + quiet) < loud { (0, LOUD) } else { (1, QUIET) };
                 at += 1;

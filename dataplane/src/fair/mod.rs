@@ -1,8 +1,8 @@
-//! Whose packet goes next when more waits than can be carried.
+//! Chooses the next packet when more are waiting than can be sent.
 //!
-//! Every source has the same share, however much it sends and over however many flows; so has every flow of a source. Who had
-//! nothing waiting goes first. That is deficit round robin (Shreedhar and Varghese, SIGCOMM 1995) with the lists of
-//! FQ-CoDel (RFC 8290, section 4.1), once over sources and once over the flows of each.
+//! Every source gets the same share, however much it sends and over however many flows, and so does every flow of a
+//! source. One that had nothing queued goes first. This is deficit round robin (Shreedhar and Varghese, SIGCOMM 1995)
+//! with the lists of FQ-CoDel (RFC 8290, section 4.1), applied first to sources and then to the flows of each.
 
 mod even;
 mod turns;
@@ -15,11 +15,12 @@ use crate::conntrack::FlowKey;
 pub use even::EvenShares;
 use turns::Turns;
 
-/// Sources told apart. Containers of one host, which share an IPv4 /24 or IPv6 /64, meet only beyond so many.
+/// The number of source queues. Containers of one host, which share an IPv4 /24 or IPv6 /64, collide only if there are
+/// more than this.
 const SOURCES: usize = 256;
-/// Flows of a source told apart.
+/// The number of flow queues per source.
 const FLOWS: usize = 32;
-/// What a packet costs besides its bytes, in bytes: sending a small one takes about as long as encrypting so many.
+/// The fixed cost of a packet, in bytes: sending a small one takes about as long as encrypting this many.
 const PER_PACKET: u32 = 2048;
 /// No packet.
 const NONE: u32 = u32::MAX;
@@ -84,7 +85,7 @@ struct Source {
     cost: u64,
 }
 
-/// Packets that wait. How many may is the caller's to say: see [`Self::drop_longest`].
+/// The queued packets. The caller limits their number: see [`Self::drop_longest`].
 #[derive(Debug)]
 pub struct FairQueue<P> {
     nodes: Vec<Node<P>>,
@@ -145,7 +146,8 @@ impl<P> FairQueue<P> {
         Some(packet)
     }
 
-    /// Takes the oldest packet of the longest flow of the source that has most waiting: who fills the queue loses, nobody else.
+    /// Removes the oldest packet of the longest flow of the source with the largest backlog, so that only the source
+    /// that fills the queue loses packets.
     pub fn drop_longest(&mut self) -> Option<P> {
         let (source, from) = self.sources.iter().enumerate().max_by_key(|(_, source)| source.cost)?;
         let (flow, _) = from.flows.iter().enumerate().max_by_key(|(_, flow)| flow.cost)?;

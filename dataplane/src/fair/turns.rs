@@ -47,8 +47,8 @@ impl Turns {
             let member = list.pop_front()?;
             let state = &mut self.members[usize::from(member)];
             if !has_some(member) {
-                // While others wait, one that was fresh stays listed for a round: sending little at a time puts nobody
-                // first each time.
+                // While others wait, a fresh member stays listed for a round, so that it cannot always go first by
+                // sending a little at a time.
                 state.is_listed = is_fresh && !self.others.is_empty();
                 if state.is_listed {
                     self.others.push_back(member);

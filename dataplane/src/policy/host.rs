@@ -61,9 +61,9 @@ impl HostPolicy {
     #[must_use]
     pub fn new(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
         let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..Self::default() };
-        // They are told by the compiled policy already.
+        // The compiled policy has already reported these warnings.
         let mut warnings = Vec::new();
-        // Containers of this host whose labels are still to be told.
+        // Local containers whose labels are not known yet.
         let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
         let awaited: Vec<Prefix> =
             uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
@@ -77,8 +77,8 @@ impl HostPolicy {
             warnings.clear();
             let (Some(from), Some(to)) = (from, to) else { continue };
             let mut lines = vec![(from.clone(), to.clone(), rule.action, rule.options.clone())];
-            // Whoever may turn out to have the label is denied until that is known. Whom a rule may come to allow, those after it
-            // decide about meanwhile.
+            // A container that may turn out to have the label is denied until its labels are known. If the rule would
+            // allow it, the later rules decide in the meantime.
             if rule.action != Action::Allow && !awaited.is_empty() && (is_label(&rule.from) || is_label(&rule.to)) {
                 let perhaps = |selector: &Selector, known: Addresses| match known {
                     Addresses::Prefixes(known) if is_label(selector) => {

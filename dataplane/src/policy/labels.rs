@@ -1,7 +1,7 @@
-//! Rules that speak of labels: which of them an address meets, looked up beside its prefix.
+//! Finds the label rules that an address matches, alongside the lookup of its prefix.
 //!
-//! An address whose labels are not known meets every rule about labels *perhaps*. The index is empty, and costs nothing,
-//! where no rule speaks of labels.
+//! An address whose labels are unknown is a *possible* match for every label rule. If no rule uses labels, the index is
+//! empty and costs nothing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -31,14 +31,14 @@ pub(super) struct LabelIndex {
     classes: Vec<LabelClass>,
 }
 
-/// Addresses that meet the same rules by their labels.
+/// Addresses whose labels match the same rules.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LabelClass {
-    /// Rules met as the source.
+    /// Rules matched as the source.
     pub(super) from: RuleBits,
-    /// Rules met as the destination.
+    /// Rules matched as the destination.
     pub(super) to: RuleBits,
-    /// Whether the labels are known; else the rules are met perhaps.
+    /// Whether the labels are known. If not, the rules are only possible matches.
     pub(super) is_known: bool,
 }
 
@@ -67,7 +67,7 @@ impl Named<'_> {
 }
 
 impl LabelIndex {
-    /// Indexes the rules that speak of labels; without one, nothing.
+    /// Indexes the rules that use labels; the index is empty if there are none.
     pub(super) fn new(rules: &[Rule], identities: Option<&Identities>) -> Self {
         let (mut from, mut to) = (Named::default(), Named::default());
         for (number, rule) in (0u32..).zip(rules) {
@@ -97,7 +97,7 @@ impl LabelIndex {
         Self { class_of: Fib::build(places), classes }
     }
 
-    /// Whether no rule speaks of labels.
+    /// Whether no rule uses labels.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.classes.is_empty()

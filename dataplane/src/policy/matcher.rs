@@ -17,7 +17,7 @@ pub(super) struct Matcher {
     pub(super) labels: LabelIndex,
 }
 
-/// The rules that match a flow, and those that match it perhaps.
+/// The rules that match a flow, and those that might.
 pub(super) struct Matches<'a> {
     sets: [Union<'a>; 3],
     source: &'a LabelClass,
@@ -76,13 +76,13 @@ impl Matcher {
 }
 
 impl Matches<'_> {
-    /// The first rule from this one on that matches, or does perhaps.
+    /// The first rule from this one on that matches or might match.
     #[inline]
     pub(super) fn first(&self, from: u32) -> Option<u32> {
         lowest_common(&self.sets, from)
     }
 
-    /// Whether a rule that was found matches only perhaps: the end whose labels it needs and that are not known.
+    /// If a rule is only a possible match, returns the end whose unknown labels it depends on.
     #[inline]
     pub(super) fn unknown(&self, rule: u32) -> Option<FlowEnd> {
         if !self.source.is_known && self.source.from.contains(rule) {

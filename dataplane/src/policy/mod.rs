@@ -41,7 +41,7 @@ use networks::NetworkIndex;
 pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
 
-/// Rules that match only perhaps and are looked at for one flow.
+/// The most possible matches that are examined for one flow.
 const MAX_OPEN_RULES: usize = 64;
 
 /// What the filter sees of a flow: the translated tuple of its first packet.
@@ -292,7 +292,8 @@ impl CompiledPolicy {
         self.hits.list
     }
 
-    /// Goes on counting where `previous` is, if its rules are the same: a policy is compiled again when addresses move.
+    /// Continues the hit counts of `previous` if the rules are the same, because a policy is recompiled when addresses
+    /// move.
     #[must_use]
     pub fn with_hits_of(mut self, previous: &Self) -> Self {
         if self.set.rules == previous.set.rules {
@@ -319,15 +320,15 @@ impl CompiledPolicy {
         self.served.is_registered(at)
     }
 
-    /// The policy with the overlay addresses of the cluster's hosts. They may always ping each other: by that they find
-    /// out that a path is lost, and a rule that hid it would take every service of the other hosts away.
+    /// The policy with the overlay addresses of the cluster's hosts. Hosts may always ping each other, because that is
+    /// how they detect a lost path. A rule that blocked it would make every service of the other hosts unavailable.
     #[must_use]
     pub fn with_hosts(mut self, hosts: impl IntoIterator<Item = IpAddr>) -> Self {
         self.hosts = hosts.into_iter().collect();
         self
     }
 
-    /// Whether the refusal of a flow follows from what other hosts say: which networks, services and prefixes there are.
+    /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
     pub(crate) fn leans_on_others(&self, tuple: &Tuple, refusal: Decision) -> bool {
         let decides = match refusal.by {
             DecidedBy::Default(Grounds::Apart) => return true,
@@ -338,12 +339,12 @@ impl CompiledPolicy {
         };
         let rule = |number: u32| self.set.rules.get(number as usize);
         let mut before = self.named_allows.iter().copied().take_while(|number| decides.is_none_or(|end| *number < end));
-        // The rule that decides may turn out to speak of somebody else, or one before it to speak of these two.
+        // The deciding rule may turn out not to match these two ends, or an earlier rule may turn out to match them.
         decides.and_then(rule).is_some_and(has_name)
             || before.any(|number| rule(number).is_some_and(|rule| may_match(rule, tuple)))
     }
 
-    /// Writes down that the packet path acted on a decision.
+    /// Records that the packet path acted on a decision.
     pub(crate) fn record(&self, tuple: &Tuple, decision: Decision, log: &mut RuleLog) {
         let DecidedBy::Rule(rule) = decision.by else { return };
         self.hits.add(rule);
@@ -377,7 +378,7 @@ impl CompiledPolicy {
             let found = matches.first(next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
                 let decision = self.settled(found, tuple, from, to);
-                // Where the rules that match perhaps say the same as what follows, it does not matter.
+                // The unknown labels do not matter if the possible matches have the same action as what follows them.
                 return match open {
                     Some((unknown, action)) if action != decision.action => unknown,
                     _ => decision,
@@ -414,7 +415,7 @@ impl CompiledPolicy {
             }
             None => {
                 let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);
-                // Who comes through this host is, like the host, in no network.
+                // Traffic that comes through this host belongs to no network, like the host itself.
                 let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.stands_in(tuple.src);
                 if action == Action::Allow && are_apart() {
                     return Decision { action: Action::Reject, by: DecidedBy::Default(Grounds::Apart) };

@@ -1,4 +1,4 @@
-//! What is written down when a rule decides: a count for every rule, and an event for rules that ask for it.
+//! What is recorded when a rule decides: a count for every rule, and an event for rules that ask for one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,7 +56,7 @@ pub struct RuleEvent {
     pub audit: bool,
 }
 
-/// What one worker has to tell of the filter, in fixed memory: events that come when it is full are counted only.
+/// One worker's filter events, in fixed memory. When it is full, further events are only counted.
 #[derive(Debug)]
 pub(crate) struct RuleLog {
     events: Vec<RuleEvent>,

@@ -24,7 +24,7 @@ const MOST_ROUNDS: u8 = 40;
 const ROUND: Duration = Duration::from_millis(200);
 /// Runs that work are probed again at every sixth check.
 const RUNS_EVERY: u8 = 6;
-/// Spoiled runs are probed again after one check, then after two, four, and so on up to this many.
+/// A path that corrupts runs is probed again after one check, then after two, four, and so on up to this many.
 const LONGEST_BACKOFF: u8 = 32;
 
 /// The path to a member as the kernel describes it. Any change starts a new check.

@@ -4,7 +4,7 @@ use super::{PROOFS, Role, Runs, Sent};
 
 /// Datagrams in each of the two runs of a round, and in its control.
 const LENGTH: u8 = 4;
-/// Rounds in a row that must arrive whole before runs that were spoiled are used again.
+/// How many rounds in a row must arrive intact before runs are used again on a path that corrupted them.
 const CLEAN_ROUNDS: u8 = 3;
 
 /// One round: a run of equal datagrams, one with a shorter last datagram, and as many single ones as the control. Kernels and cards

@@ -9,8 +9,8 @@ use super::table::{Backend, Frontend};
 /// Longest round. Weights that would need a longer one are scaled down.
 const MAX_ROUND: u64 = 8192;
 
-/// Of two that are compared by how fast they answer, the slower one gets one connect in so many: else nobody would see
-/// that it is fast again.
+/// When two backends are compared by latency, the slower one still gets one connect in this many. Otherwise we would
+/// never notice that it has recovered.
 const SLOWER_ONE_IN: u64 = 50;
 
 /// The turns of one round: each backend as often as its weight says, and never twice in a row where that can be helped.
@@ -84,7 +84,7 @@ impl Frontend {
         self.choose(draw, &open).or_else(|| self.choose(draw, &fits))
     }
 
-    /// Whether a new backend has its turn already: as often as the part of the time to its whole share that is over.
+    /// Whether a new backend takes this turn. The chance is the fraction of its ramp-up time that has passed.
     fn is_warm(&self, backend: &Backend, draw: &Draw) -> bool {
         let age = draw.now_ms.saturating_sub(backend.state.since_ms.load(Ordering::Relaxed));
         let whole = u64::try_from(self.slow_start.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -106,7 +106,7 @@ impl Frontend {
             }
             Algorithm::Random => self.weighted(draw.random),
             Algorithm::LeastConnections | Algorithm::Ewma => {
-                // Two different ones: else a slow one would get every flow for which it is drawn twice.
+                // Draw two different backends, or a slow one would get every flow for which it is drawn twice.
                 let a = self.weighted(draw.random)?;
                 let b = self.weighted(draw.random.rotate_left(32))?;
                 let b = if std::ptr::eq(a, b) { self.after(a, fits).unwrap_or(a) } else { b };
@@ -126,7 +126,8 @@ impl Frontend {
         if fits(first) {
             return Some(first);
         }
-        // The next one that fits, from a place that the hash says, so that the flows of one that is left out are spread.
+        // Take the next eligible backend from a position given by the hash, so that the flows of an excluded one are
+        // spread out.
         let count = self.backends().len();
         let start = (draw.flow_hash.rotate_left(17) % count as u64) as usize;
         (0..count).map(|step| &self.backends()[(start + step) % count]).find(|backend| fits(backend))
@@ -149,12 +150,12 @@ impl Frontend {
 }
 
 impl Backend {
-    /// Flows for its weight; comparable, not a number of anything.
+    /// Flows relative to the backend's weight. The value is only good for comparison.
     fn load(&self) -> u64 {
         (u64::from(self.state.active.load(Ordering::Relaxed)) + 1) * 65_536 / u64::from(self.share().max(1))
     }
 
-    /// How long it takes to answer a connect, the worse the more connects it has not answered; for its weight.
+    /// The backend's connect latency, scaled up by its unanswered connects, relative to its weight.
     fn delay(&self) -> u64 {
         let (state, share) = (&self.state, u64::from(self.share().max(1)));
         let pending = u64::from(state.pending.load(Ordering::Relaxed)) + 1;

@@ -1,7 +1,7 @@
 //! The flows that go through virtual addresses: who talks to which backend.
 //!
-//! A flow has two names: from the client to the virtual address, and from the backend to whoever it takes for the client.
-//! Both are found in the shard that the client's side hashes to.
+//! A flow has two keys: from the client to the virtual address, and from the backend to the client as the backend sees
+//! it. Both are in the shard that the client's side hashes to.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
@@ -26,7 +26,7 @@ const SWEEP: usize = 512;
 /// Most clients whose backend is remembered, per shard.
 const MAX_AFFINITIES: usize = 4096;
 
-/// One end-to-end name of a flow.
+/// One of a flow's two keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Name {
     pub(crate) protocol: u8,
@@ -34,22 +34,23 @@ pub(crate) struct Name {
     pub(crate) dst: SocketAddr,
 }
 
-/// Datagrams that rest for so long count no more as a connection, and give way where there is no room, in milliseconds. Most are a
-/// question and its answer.
+/// A datagram flow idle for this many milliseconds no longer counts as a connection, and may be evicted when there is
+/// no room. Most are one request and its reply.
 const QUIET_MS: u64 = 10_000;
 
-/// TCP without a packet for so long gives way where there is no room, in milliseconds: most programs send keepalives after two
-/// hours (RFC 5382 section 5).
+/// A TCP flow idle for this many milliseconds may be evicted when there is no room. Most programs send keepalives after
+/// two hours (RFC 5382 section 5).
 const FORSAKEN_MS: u64 = (2 * 3600 + 600) * 1000;
 
-/// How far a flow is.
+/// The phase of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
     /// Nothing came back yet.
     Opening,
     /// The backend answered.
     Open,
-    /// Answered datagrams of which none came for some seconds: they may go on, and take nothing of the backend.
+    /// An answered datagram flow that has been idle for some seconds. It may resume, but does not count against the
+    /// backend.
     Resting,
     /// Both ends are done, or one gave up.
     Closing,
@@ -82,20 +83,20 @@ pub(crate) struct Flow {
     pub(crate) vip: SocketAddr,
     pub(crate) protocol: u8,
     pub(crate) backend: SocketAddr,
-    /// Whom the backend takes for the client, where that is not the client.
+    /// The source that the backend sees, if it is not the client's own.
     pub(crate) mask: Option<SocketAddr>,
     pub(crate) phase: Phase,
     /// Backends tried before this one.
     pub(crate) tried: Vec<SocketAddr>,
     /// The client's SYN, until the backend answers.
     pub(crate) syn: Option<Box<[u8]>>,
-    /// The client's last SYN was led on and then dropped on this host.
+    /// The client's last SYN was translated and then dropped on this host.
     pub(crate) is_unsent: bool,
     /// Which ends have sent FIN: 1 the client, 2 the backend.
     pub(crate) fins: u8,
     /// The revision of the services that the backend was last seen in.
     pub(crate) revision: u64,
-    /// The revision of the tables that the filter last let the client go on by.
+    /// The revision of the tables under which the filter last allowed the client.
     pub(crate) asked: u64,
     pub(crate) state: Arc<BackendState>,
     pub(crate) frontend: Arc<FrontendState>,
@@ -144,7 +145,7 @@ impl Flow {
         }
     }
 
-    /// One that goes where the client wants, and looks to its peer as if it came from another port.
+    /// A flow that keeps its destination but gets another source port.
     pub(crate) fn detour(name: &Name, mask: SocketAddr, now: Instant) -> Self {
         let saved = SavedFlow {
             protocol: name.protocol,
@@ -158,12 +159,12 @@ impl Flow {
         Self { phase: Phase::Opening, ..Self::restored(&saved, now) }
     }
 
-    /// Whether it goes where the client wants.
+    /// Whether the flow keeps its destination.
     pub(crate) fn is_detour(&self) -> bool {
         self.vip == self.backend
     }
 
-    /// One of an earlier run.
+    /// A flow restored from an earlier run.
     pub(crate) fn restored(saved: &SavedFlow, now: Instant) -> Self {
         Self {
             client: saved.client,
@@ -236,7 +237,7 @@ impl Flow {
             }
         }
         match (self.phase.is_active(), phase.is_active()) {
-            // It takes no more of the backend, though its ends are kept apart from others for a while.
+            // It no longer counts against the backend, though its ends stay reserved for a while.
             (true, false) => {
                 self.state.active.fetch_sub(1, Ordering::Relaxed);
                 self.frontend.active.fetch_sub(1, Ordering::Relaxed);
@@ -276,7 +277,7 @@ impl Flow {
         self.protocol != protocol::TCP && self.idle_ms(now_ms) > QUIET_MS
     }
 
-    /// Whether it gives way to a new one: most likely nobody misses it.
+    /// Whether a new flow may evict this one, which is most likely no longer in use.
     fn is_forsaken(&self, now_ms: u64) -> bool {
         self.is_quiet(now_ms) || self.idle_ms(now_ms) > FORSAKEN_MS
     }
@@ -295,7 +296,7 @@ pub(crate) enum Full {
     Taken,
 }
 
-/// The hasher of names: keyed, so that nobody can aim at one bucket.
+/// Hashes flow keys with a secret, so that an attacker cannot target one bucket.
 #[derive(Clone, Debug)]
 pub(crate) struct Keyed([u8; 16]);
 
@@ -338,7 +339,7 @@ impl Shard {
         }
     }
 
-    /// The flow that a packet with this name belongs to, of either direction, if it still lives.
+    /// The live flow that a packet with this key belongs to, in either direction.
     pub(crate) fn find(&mut self, name: &Name, now_ms: u64) -> Option<(u32, &mut Flow)> {
         let at = *self.names.get(name)?;
         if self.flows.get(at as usize)?.as_ref()?.is_over(now_ms) {
@@ -348,13 +349,13 @@ impl Shard {
         self.flows.get_mut(at as usize)?.as_mut().map(|flow| (at, flow))
     }
 
-    /// Whether a name belongs to a flow whose ends still talk.
+    /// Whether a key belongs to a flow that is still active.
     pub(crate) fn is_in_use(&self, name: &Name) -> bool {
         let flow = self.names.get(name).and_then(|at| self.flows.get(*at as usize)?.as_ref());
         flow.is_some_and(|flow| flow.phase != Phase::Closing)
     }
 
-    /// Ends the flow that a name belongs to.
+    /// Ends the flow that a key belongs to.
     pub(crate) fn forget(&mut self, name: &Name) {
         if let Some(at) = self.names.get(name).copied() {
             self.remove(at);
@@ -404,9 +405,9 @@ impl Shard {
         self.len() < self.capacity && held < (self.capacity / SHARE).max(1)
     }
 
-    /// Removes flows that a new one matters more than, with a bounded amount of work: those whose ends are done, which wait for
-    /// packets that come late, datagrams without an answer or a question for some seconds, and connections without a packet for
-    /// hours. For a client with more than its share these are its own.
+    /// Evicts flows that matter less than a new one, with a bounded amount of work: closed flows that only wait for
+    /// late packets, datagram flows idle for seconds, and connections idle for hours. A client over its share evicts
+    /// its own flows.
     fn make_room(&mut self, client: IpAddr, now_ms: u64) {
         let is_full = self.len() >= self.capacity;
         for _ in 0..SWEEP.min(self.flows.len()) {
@@ -425,7 +426,7 @@ impl Shard {
         }
     }
 
-    /// Removes a flow and gives it back.
+    /// Removes a flow and returns it.
     pub(crate) fn remove(&mut self, at: u32) -> Option<Flow> {
         let flow = self.flows.get_mut(at as usize)?.take()?;
         self.all.fetch_sub(1, Ordering::Relaxed);
@@ -495,7 +496,7 @@ impl Shard {
             self.swept = at + 1;
             let Some(flow) = self.flows[at].as_mut() else { continue };
             if flow.is_over(now_ms) {
-                // The end of a datagram's flow is that nothing comes any more.
+                // A datagram flow normally ends by going silent.
                 flow.enter(Phase::Closing);
                 self.remove(at as u32);
             } else if flow.phase == Phase::Open && flow.is_quiet(now_ms) {
@@ -537,7 +538,7 @@ impl Flows {
         self.shards[(self.key.hash_one(client) >> 32) as usize % SHARDS].lock()
     }
 
-    /// A number from what is given, that nobody outside can tell.
+    /// A keyed hash of the input, which outsiders cannot predict.
     pub(crate) fn secret_hash(&self, words: &[u64]) -> u64 {
         let mut hasher = self.key.build_hasher();
         words.iter().for_each(|word| hasher.write_u64(*word));

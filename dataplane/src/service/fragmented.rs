@@ -14,7 +14,7 @@ const MAX_DATAGRAMS: usize = 4096;
 const MAX_PER_SOURCE: u32 = 512;
 /// How long fragments may come, in milliseconds.
 const TIME_MS: u64 = 5000;
-/// How long those may that the last one of the datagram has overtaken.
+/// How long fragments may still arrive after the datagram's last fragment has overtaken them.
 const LATE_MS: u64 = 100;
 
 /// One fragmented datagram.
@@ -44,7 +44,7 @@ pub(super) struct Fragmented {
 }
 
 impl Fragmented {
-    /// Keeps in mind what the first fragment of a datagram got, if there is room.
+    /// Remembers the translation of a datagram's first fragment, if there is room.
     pub(super) fn remember(&mut self, headers: &Headers, ends: &Ends, now_ms: u64) {
         let Some(datagram) = Datagram::of(headers) else { return };
         let known = (*ends, now_ms + TIME_MS);
@@ -52,7 +52,8 @@ impl Fragmented {
             *before = known;
             return;
         }
-        // Those go first that their last fragment has overtaken. All are looked at, so not for every packet of a flood.
+        // Evict datagrams whose last fragment has passed first. This scans every entry, so do not repeat it for each
+        // packet of a flood.
         if !self.has_room(datagram.src) && self.searched_ms < now_ms {
             self.searched_ms = now_ms;
             self.expire(now_ms + LATE_MS);

@@ -1,5 +1,6 @@
-//! Virtual addresses: a packet to one gets a healthy backend's address in its place, and the answers come back from the
-//! virtual one. Done at the client's host, so that the backend sees the client and its own host's filter still holds.
+//! Virtual addresses. A packet to one is translated to a healthy backend's address, and replies are translated back.
+//! This happens on the client's host, so that the backend sees the client's address and its own host's filter still
+//! applies.
 //!
 //! It stands before and behind the [`Engine`](crate::Engine), which sees the client and the backend and nothing else:
 //! [`Translator::forward`] before a packet from the TUN is decided, [`Translator::backward`] on what is about to be written

@@ -117,8 +117,8 @@ pub(super) fn settle(
     Err(DropReason::ServiceFlowsFull)
 }
 
-/// A connect failed: that is noted of the backend, and the flow moves to another where it may. Gives back the client's SYN to be
-/// sent again when it does; else the flow is as before.
+/// Records a failed connect against the backend, and moves the flow to another one if it may. If the flow moved,
+/// returns the client's SYN for resending; otherwise the flow is unchanged.
 pub(super) fn retry(
     flows: &Flows,
     mut shard: MutexGuard<'_, Shard>,
@@ -136,18 +136,20 @@ pub(super) fn retry(
     old.syn
 }
 
-/// Nobody takes the datagrams of a flow at its backend: that is noted, and the next one goes to another where there is one.
+/// Records that nothing listens for a flow's datagrams at its backend. The next datagram goes to another backend, if
+/// there is one.
 pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, scene: Scene<'_>, at: u32, now: Now) {
     let Some(old) = shard.remove(at) else { return };
     drop(shard);
     let _ = move_on(flows, scene, &old, now);
 }
 
-/// Notes that a backend failed, and gives its flow, which is in the table no more, to another one where it may have that.
+/// Records that a backend failed, and gives its flow, already removed from the table, to another backend if that is
+/// allowed.
 fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> {
     let frontend = scene.services.find(old.vip, old.protocol)?;
     note_failure(frontend, old.backend, now.ms);
-    // What a connection begins with must be there to be sent again.
+    // A retry needs the saved SYN.
     let may_move = old.protocol != protocol::TCP || old.syn.is_some();
     if !may_move || old.tried.len() >= frontend.retries.into() {
         return None;
@@ -201,10 +203,10 @@ fn draw(flows: &Flows, frontend: &Frontend, name: &Name, turn: u64, now_ms: u64)
     Draw { flow_hash, client_hash, random, now_ms }
 }
 
-/// Whom the backend is to take for the client. Its answer must come back through the packet path: that of a neighbour in a
-/// bridge, of the client to itself, to its own host, or of the host to its containers, would not. And it must be told from
-/// answers to the client's other connections, which may have the same port, because the kernel chose it for another
-/// destination.
+/// The source that the backend should see. Its reply must come back through the packet path, which would not happen for
+/// a neighbour on a bridge, a client talking to itself or to its own host, or the host talking to its containers. The
+/// reply must also be distinguishable from replies to the client's other connections, which may use the same port
+/// because the kernel chose it for another destination.
 fn mask(
     flows: &Flows,
     scene: Scene<'_>,
@@ -228,7 +230,7 @@ fn mask(
 }
 
 impl Scene<'_> {
-    /// Whether a backend takes this host for the client: its answer would not come back through the packet path otherwise.
+    /// Whether the backend must see this host as the client, because its reply would otherwise bypass the packet path.
     #[must_use]
     pub fn hides(&self, protocol: u8, client: SocketAddr, backend: &Backend) -> bool {
         let (from, address) = (client.ip(), backend.address.ip());
@@ -238,20 +240,21 @@ impl Scene<'_> {
             && (backend.bridged.is_some_and(|block| block.contains(from))
                 || from == address
                 || is_host(from)
-                // Whom the filter keeps from the host it must see as he is, to refuse him.
+                // If the filter bars a client from the host, it must see the client's real address in order to refuse
+                // it.
                 || (is_served_here || is_host(address)) && ask(*self, protocol, client, backend.address).allows())
     }
 }
 
-/// What the filter says to a client, as it is, that connects to a backend on this host itself.
+/// The filter's verdict on a client, by its real address, that connects to a backend on this host itself.
 fn ask(scene: Scene<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> Decision {
     let (src, dst) = (client.ip(), backend.ip());
     let tuple = Tuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
     scene.tables.policy.decide(&tuple, End::Member, End::Host)
 }
 
-/// Asks the filter again about a flow that was there under other tables; why it may not go on, where that is so. Only here it is
-/// known who the client is that a backend on this host takes for the host.
+/// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows
+/// the real client when a backend on this host sees the host's address instead.
 #[cold]
 pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
     let is_host = |address: IpAddr| scene.tables.local.host.contains(&address);
@@ -271,16 +274,16 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
     None
 }
 
-/// An end at an address, whose port nobody uses towards a backend. Ports take turns: where the last connection with one ended
-/// a moment ago, the backend may still wait for its late packets and turn a new one away at first (RFC 9293 section
-/// 3.10.7.4, TIME-WAIT).
+/// Picks a port at an address that no flow to the backend uses. Ports are used in rotation, because the backend may
+/// still be waiting for late packets of a recent connection and refuse a new one at first (RFC 9293 section 3.10.7.4,
+/// TIME-WAIT).
 pub(super) fn free_port(
     flows: &Flows,
     name: &Name,
     backend: SocketAddr,
     shown: IpAddr,
 ) -> Result<SocketAddr, DropReason> {
-    // Its port is such that both names of the flow are found in one shard.
+    // Choose the port so that both keys of the flow are in one shard.
     let shard = flows.shard_of(name.src);
     let mut held = flows.shard(name.src);
     let first = held.next_port;

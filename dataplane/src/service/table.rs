@@ -17,14 +17,14 @@ use super::maglev::Maglev;
 /// Most backends of one port of a service.
 pub const MAX_BACKENDS: usize = 1024;
 
-/// For each so many milliseconds since the last answer, the next one takes another eighth off a latency that was higher: after
-/// 10 s a third is left.
+/// For each such period since the last answer, in milliseconds, the next answer takes another eighth off a higher
+/// latency. After 10 s a third is left.
 const EIGHTH_MS: u64 = 1250;
 
-/// What lives as long as a backend does, across the tables that follow each other.
+/// The state of a backend, which survives when tables are replaced.
 #[derive(Debug, Default)]
 pub struct BackendState {
-    /// Flows to it now, without answered datagrams that rest.
+    /// Current flows to it, not counting answered datagram flows that are idle.
     pub active: AtomicU32,
     /// Flows that were given to it.
     pub picked: AtomicU64,
@@ -40,7 +40,7 @@ pub struct BackendState {
     pub latency_us: AtomicU32,
     /// When that was noted, in milliseconds of the flow table's clock.
     pub latency_at_ms: AtomicU64,
-    /// When it was there first, in milliseconds of the flow table's clock.
+    /// When it first appeared, in milliseconds of the flow table's clock.
     pub since_ms: AtomicU64,
 }
 
@@ -51,8 +51,8 @@ impl BackendState {
         self.ejected_until.load(Ordering::Relaxed) > now_ms
     }
 
-    /// Notes how long a connect took. What was noted long ago counts less: one that was slow gets few connects, and would need
-    /// thousands to show that it is fast again.
+    /// Records how long a connect took. Old samples count less, because a slow backend gets few connects and would
+    /// otherwise need thousands to show that it has recovered.
     pub(crate) fn note_latency(&self, us: u32, now_ms: u64) {
         let old = self.latency_us.load(Ordering::Relaxed);
         let age_ms = now_ms.saturating_sub(self.latency_at_ms.load(Ordering::Relaxed));
@@ -79,7 +79,7 @@ pub struct Backend {
     pub drained_at: u64,
     /// The block whose containers it reaches past the packet path: its neighbours on a bridge of this host.
     pub bridged: Option<Prefix>,
-    /// Its host, which says so when nobody is at its address.
+    /// Its host, which reports when nothing is at its address.
     pub host: Option<IpAddr>,
     /// What is counted of it.
     pub state: Arc<BackendState>,
@@ -105,7 +105,7 @@ impl Default for Outlier {
     }
 }
 
-/// What only grows. The ports of a service share it, so that nothing of it goes with a port.
+/// Counters that only increase. All ports of a service share them, so that removing a port loses no counts.
 #[derive(Debug, Default)]
 pub struct ServiceCounts {
     /// Flows opened.
@@ -126,14 +126,14 @@ pub struct ServiceCounts {
     pub connect_us: AtomicU64,
 }
 
-/// What lives as long as a port of a service does.
+/// The state of a service's port, which survives when tables are replaced.
 #[derive(Debug, Default)]
 pub struct FrontendState {
     /// What is counted of the whole service.
     pub counts: Arc<ServiceCounts>,
     /// The place in the round.
     pub(crate) turn: AtomicU64,
-    /// Flows now, without answered datagrams that rest.
+    /// Current flows, not counting answered datagram flows that are idle.
     pub active: AtomicU32,
     /// Flows now that no backend has answered yet.
     pub pending: AtomicU32,
@@ -314,9 +314,9 @@ pub struct ServiceTable {
     ranges: Vec<Prefix>,
     masks: Vec<IpAddr>,
     frontends: HashMap<(SocketAddr, u8), Arc<Frontend>>,
-    /// Moves with every change of the services: a flow asks again whether its backend is there still.
+    /// Changes whenever the services do, so that each flow checks that its backend still exists.
     pub revision: u64,
-    /// Whether other hosts were heard: before, what is not known may be there.
+    /// Whether we have heard from other hosts. Until then, an unknown service may still exist.
     pub is_settled: bool,
 }
 

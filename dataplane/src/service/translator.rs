@@ -18,8 +18,8 @@ use super::table::{Frontend, ServiceTable};
 use crate::reason::DropReason;
 use crate::tables::Route;
 
-/// A SYN that comes again after so long was not answered (the first one is sent again after a second, RFC 6298); one that
-/// comes sooner is a copy.
+/// A SYN repeated after this long went unanswered (the first retransmission comes after a second, RFC 6298). One that
+/// comes sooner is a duplicate.
 const RESEND_MS: u64 = 200;
 /// The longest SYN that is kept to be sent again.
 const MAX_SYN: usize = 120;
@@ -46,8 +46,8 @@ pub enum Back {
     Translated,
     /// It is dropped: the service takes no more bytes now, or the client may not have it any more.
     Dropped(DropReason),
-    /// It said that the backend does not take the flow. It is to be dropped, and this packet of the client, a SYN to the
-    /// virtual address, to be taken as if it had come again: another backend has the flow.
+    /// The packet says that the backend refuses the flow, which has moved to another backend. Drop it, and handle the
+    /// enclosed SYN to the virtual address as if the client had sent it again.
     Retry(Box<[u8]>),
 }
 
@@ -98,7 +98,7 @@ impl Translator {
         self.fragmented.lock().expire(now_ms);
     }
 
-    /// Leads a packet from the TUN to a backend. `sums` tells what its transport checksum field holds.
+    /// Translates a packet from the TUN to a backend. `sums` says what its transport checksum field holds.
     pub fn forward(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
         if !scene.services.is_virtual(headers.dst) {
             return Way::Direct;
@@ -127,8 +127,9 @@ impl Translator {
         Way::Translated
     }
 
-    /// Looks at a packet that goes to no virtual address. The client's kernel may have given it the port of a connection that
-    /// goes to the same instance by a virtual one; then it looks as if it came from another, so that the answers differ.
+    /// Checks a packet that is not for a virtual address. The client's kernel may have given it the same port as a
+    /// connection that reaches the same instance through a virtual address. It then gets another source port, so that
+    /// the replies differ.
     pub fn direct(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
         let is_first = headers.tcp().is_some() && opens(headers);
         let may_clash = is_first || headers.protocol == protocol::UDP || self.detours.load(Ordering::Relaxed) > 0;
@@ -223,7 +224,8 @@ impl Translator {
                 return Err(Way::Refused(DropReason::BackendGone));
             }
             if is_tcp && flow.phase == Phase::Opening && here {
-                // The client asks again and the backend has said nothing: it gets another, or keeps this one.
+                // The client retransmits and the backend has not answered: move to another backend, or stay with this
+                // one.
                 drop(opening::retry(&self.flows, shard, scene, at, now));
                 let mut shard = self.flows.shard(name.src);
                 if let Some((_, flow)) = shard.find(name, now_ms) {
@@ -262,9 +264,9 @@ impl Translator {
         shard.find(name, now_ms).map(|(_, flow)| forward_ends(flow)).ok_or(Way::Dropped(DropReason::ServiceFlowsFull))
     }
 
-    /// The first packet of a connection was led on and then dropped on this host: the backend was not asked, so it has not failed
-    /// when the client asks again. `headers` are those of the packet as it was led on. A connection that the filter denies is
-    /// forgotten; where the packet only came at a bad moment, an earlier one may still be answered.
+    /// Records that the first packet of a connection was translated and then dropped on this host. The backend never
+    /// saw it, so a retransmission does not count as its failure. `headers` are those of the translated packet. A
+    /// connection that the filter denies is forgotten; after a transient drop, an earlier packet may still be answered.
     pub fn note_dropped(&self, headers: &Headers, reason: DropReason, now: Instant) {
         let Some((src_port, dst_port)) = ports(headers).filter(|_| headers.tcp().is_some() && opens(headers)) else {
             return;
@@ -395,7 +397,7 @@ impl Translator {
         Back::Translated
     }
 
-    /// Changes the ends, and keeps in mind what the datagram's further fragments get.
+    /// Rewrites the ends, and remembers the translation for the datagram's later fragments.
     fn change(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) {
         rewrite::ends(packet, headers, ends, sums);
         if headers.is_partial() {
@@ -439,8 +441,9 @@ fn is_unreachable(headers: &Headers) -> bool {
     }
 }
 
-/// Whether an unreachable is the word of the backend on itself, or of its host, where the container has gone: others may say anything. A
-/// filter's is on the client, and may let others in (RFC 1812 section 5.2.7.1, RFC 4443 section 3.1).
+/// Whether an unreachable error comes from the backend itself, or from its host because the container is gone. Errors
+/// from others are not trusted. A filter's error concerns this client only, and others may still get in (RFC 1812
+/// section 5.2.7.1, RFC 4443 section 3.1).
 fn is_its_own(headers: &Headers, flow: &Flow, services: &ServiceTable) -> bool {
     let Transport::Icmp(icmp) = headers.transport else { return false };
     let is_prohibited = match headers.protocol {
@@ -523,7 +526,7 @@ fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) {
         flow.enter(Phase::Open);
         flow.syn = None;
         flow.tried = Vec::new();
-        // It answers: what was held against it is forgotten.
+        // The backend answers, so its failures are forgotten.
         flow.state.failures.store(0, Ordering::Relaxed);
         flow.state.ejections.store(0, Ordering::Relaxed);
         if tcp.is_some() {
@@ -558,7 +561,7 @@ impl Translator {
         Some(endings.collect())
     }
 
-    /// The flows as they are, to be taken up by a later run.
+    /// The current flows, for a later run to restore.
     #[must_use]
     pub fn save(&self, now: Instant) -> Vec<SavedFlow> {
         let now_ms = self.now_ms(now);
@@ -586,8 +589,8 @@ impl Translator {
         opening::foresee(&self.flows, frontend, client, now_ms)
     }
 
-    /// Takes up flows of an earlier run; how many. Masks keep their port, which lies in a part by itself where the keys differ:
-    /// flows with one are left out then.
+    /// Restores flows of an earlier run and returns how many. Masks keep their port, which falls into a different shard
+    /// if the hash keys differ; masked flows are then skipped.
     pub fn restore(&self, saved: &[SavedFlow], now: Instant) -> usize {
         let (now_ms, now) = self.both(now);
         let fits = |saved: &&SavedFlow| {
@@ -631,7 +634,7 @@ pub struct SavedFlow {
     pub vip: SocketAddr,
     /// Where it leads.
     pub backend: SocketAddr,
-    /// Whom the backend takes for the client, where that is not the client.
+    /// The source that the backend sees, if it is not the client's own.
     pub mask: Option<SocketAddr>,
     /// How long it was unused, in milliseconds.
     pub idle_ms: u64,

@@ -1,8 +1,8 @@
-//! How much a source may still put into the device, while more of it waits than is sent.
+//! Limits how much a source may write to the device while its backlog grows.
 //!
-//! Reading a packet only to drop it costs nearly as much as carrying it, and while a worker does that the packets of other
-//! containers are not sent. So a program at the device's entry (`TUNSETFILTEREBPF`, `drivers/net/tun.c`) drops what is beyond
-//! the credit of its source: at the cost of who sends.
+//! Reading a packet only to drop it costs nearly as much as forwarding it, and delays the packets of other containers.
+//! So a program at the device's entry (`TUNSETFILTEREBPF`, `drivers/net/tun.c`) drops whatever exceeds the source's
+//! credit, and the sender bears the cost.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -71,7 +71,7 @@ fn program(left: &Numbers) -> Vec<u64> {
     // The length of the packet is the first field of the context.
     code.load(Width::Word, R2, (R6, 0));
     code.jump(Condition::Equal, R0, 0, pass).load(Width::Word, R1, (R0, 0)).jump(Condition::Equal, R1, 0, pass);
-    // Two processors may take from it at once and one be forgotten: the next grant makes up for it.
+    // Two processors may race here and lose one update; the next grant corrects that.
     code.with_register(Operation::Subtract, R1, R2).jump(Condition::SignedAtMost, R1, 0, refuse);
     code.store(Width::Word, (R0, 0), R1);
     code.place(pass);

@@ -90,8 +90,8 @@ pub(super) fn open(name: &str) -> Result<(OwnedFd, Offload), OpenError> {
     Ok((fd, offload))
 }
 
-/// Removes a TUN device that an earlier run has left with another number of queues, for which the kernel refuses to open it; whether
-/// there was one that nobody holds. `many` is whether that one has several.
+/// Removes a TUN device that an earlier run left with a different number of queues, which the kernel refuses to open.
+/// Returns whether there was such a device that was not in use. `many` says whether that device has several queues.
 pub(super) fn discard_left(name: &str, many: bool) -> io::Result<bool> {
     if !exists(name) || has_carrier(name) {
         return Ok(false);
@@ -165,7 +165,7 @@ pub(super) fn has_carrier(name: &str) -> bool {
     asked == 0 && value[1] != 0
 }
 
-/// See setfsuid(2): the kernel looks at the number alone, and keeps who may not change it as he is.
+/// See setfsuid(2). The kernel looks only at the number, and changes nothing if the caller lacks permission.
 pub(super) fn use_files_as(uid: u32, gid: u32) {
     // SAFETY: both take their argument by value.
     unsafe {

@@ -94,7 +94,7 @@ impl TcpTrack {
         }
     }
 
-    /// An open connection may be over without our having seen its end: until one of its segments comes, a SYN opens a new one.
+    /// An open connection may have ended unseen, so a SYN opens a new one until a segment of the old one arrives.
     pub(crate) fn set_uncertain(&mut self) {
         self.uncertain = true;
     }

@@ -1,10 +1,10 @@
 //! Handing super-packets to the kernel whole, with the outer header that each of their segments is to have.
 //!
-//! A raw socket takes one packet at a time, and the kernel then walks its whole stack for each. It cuts a super-packet inside IP-in-IP
-//! or GRE as late as it can, often in the network card, but only if it put the outer header on itself. That is what a program of
-//! ours has it do (`BPF_FUNC_skb_adjust_room`, `BPF_FUNC_redirect_neigh`, Linux 5.10), at the exit of a device that exists for
-//! nothing else: packets are written to it with a packet socket (packet(7), `PACKET_VNET_HDR`) and leave by the interface that their
-//! frame names. The device goes when the daemon ends.
+//! A raw socket takes one packet at a time, and each goes through the kernel's whole stack. The kernel segments a
+//! super-packet inside IP-in-IP or GRE as late as it can, often in the network card, but only if it added the outer
+//! header itself. Our program makes it do that (`BPF_FUNC_skb_adjust_room`, `BPF_FUNC_redirect_neigh`, Linux 5.10) at
+//! the egress of a dedicated device. Packets are written to the device with a packet socket (packet(7),
+//! `PACKET_VNET_HDR`) and leave by the interface that their frame names. The device disappears when the daemon exits.
 //!
 //! What goes this way does not pass the host's own packet filter for output, nor its connection tracking, from which the daemon
 //! takes its packets anyway.
@@ -57,11 +57,12 @@ impl Encapsulator {
         let (tap, index) = tuntap::open_tap(name)?;
         let mut link = LinkMessage::default();
         link.header.index = index;
-        // The kernel has nothing to say there: no address of its own, so no questions for routers.
+        // Keep the kernel silent on this device: without an address it sends no router solicitations.
         let no_address = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
         link.attributes = vec![LinkAttribute::Mtu(MTU), LinkAttribute::AfSpecUnspec(vec![no_address])];
         netlink::ask(RouteNetlinkMessage::SetLink(link), 0)?;
-        // Not in one message: the kernel would give it an address before it reads that it is to have none.
+        // This needs a separate message, or the kernel would assign an address before it reads that there should be
+        // none.
         let mut link = LinkMessage::default();
         link.header.index = index;
         (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);

@@ -10,14 +10,14 @@ use crate::ebpf::{self, Kind};
 use Register::{R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, R10};
 
 pub(super) const NAME: &str = "overlay_encap";
-/// Bytes of the link header. In front of the outer header it stands for what the program has to know.
+/// The length of the link header, which precedes the outer header and carries the program's parameters.
 pub(super) const LINK: usize = 14;
-/// Where the kind of outer header stands in it, a [`Shape`].
+/// The offset of the kind of outer header, a [`Shape`].
 const SHAPE: usize = 1;
-/// Where the magic number stands, which packets of others do not have there.
+/// The offset of the magic number that distinguishes our packets from others.
 const MAGIC: usize = 6;
 const MAGIC_IS: u16 = 0x4f56;
-/// Where the number of the interface stands by which the packet leaves.
+/// The offset of the outgoing interface's index.
 const INTERFACE: usize = 8;
 
 /// The program's answer: drop the packet (`TC_ACT_SHOT`).
@@ -74,7 +74,7 @@ pub(super) fn load() -> io::Result<OwnedFd> {
     ebpf::load(Kind::Classifier, NAME, &program())
 }
 
-/// Takes the outer header off and has the kernel put it on again, which makes it one to the kernel too.
+/// Strips the outer header and has the kernel add it again, so that the kernel treats the packet as encapsulated.
 fn program() -> Vec<u64> {
     // On the stack: the link header, and the outer header below the end.
     let (link, outer) = (-64, -48);
