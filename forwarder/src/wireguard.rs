@@ -46,7 +46,8 @@ const REJECT_AFTER_MESSAGES: u64 = u64::MAX - (1 << 13);
 const REKEY_AFTER_MESSAGES: u64 = 1 << 60;
 /// A session older than this is never used (`RejectAfterTime`).
 const REJECT_AFTER_TIME: Duration = Duration::from_secs(180);
-/// A wall clock that gained more on the boot's was put forward; less may pass between two readings.
+/// If the wall clock gains more than this on the boot clock, it was set forward. A smaller gain may be the time between
+/// two readings.
 const CLOCK_STEP: Duration = Duration::from_secs(1);
 
 /// A 32-byte X25519 public key.
@@ -139,8 +140,8 @@ pub struct HandshakeOutcome {
     pub established: bool,
     /// The message proved the peer's identity.
     pub authenticated: bool,
-    /// It answers one of ours, so nobody recorded it before: its address may be learned. An old initiation passes once the
-    /// newest one is forgotten, which a start does and a clock put forward.
+    /// The message answers one of ours, so it is not a replay and its address may be learned. An old initiation, in
+    /// contrast, is accepted once the newest is forgotten, which happens at a start or when the clock is set forward.
     pub is_answer: bool,
 }
 
@@ -148,7 +149,8 @@ pub struct HandshakeOutcome {
 pub struct Tunnel {
     tunn: Tunn,
     build: Box<dyn Fn() -> Tunn + Send + Sync>,
-    /// What the wall clock said when the library's tunnel was built, and the boot's, by which the library goes on from there.
+    /// The wall clock and the boot clock when the library's tunnel was built. From then on the library follows the boot
+    /// clock.
     built_at: (SystemTime, Duration),
     sealed: u64,
     newest: (u32, u64),

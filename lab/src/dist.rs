@@ -110,7 +110,7 @@ fn fill(binaries: &Binaries, stage: &Path) -> Result<()> {
     write(&stage.join("SHA256SUMS"), &sums)
 }
 
-/// What there is to read, and what its links lead to: examples and pictures. Results of measurements stay with the sources.
+/// The documentation and what it links to: examples and pictures. Measurement results are not packaged.
 fn pages() -> Result<Vec<String>> {
     let list = "ls *.md LICENSE-* docs/*.md docs/*.png docs/adr/*.md examples/*.*";
     let names = String::from_utf8(output(Command::new("sh").args(["-c", list]).current_dir(workspace()))?)?;
@@ -180,7 +180,7 @@ fn debian(stage: &Path, out: &Path, version: &str) -> Result<PathBuf> {
     Ok(package)
 }
 
-/// The packages of the libraries that the programs were linked against, with the least versions that will do (Debian Policy 8.6).
+/// The packages of the libraries that the programs link against, with their minimum versions (Debian Policy 8.6).
 fn libraries(stage: &Path) -> Result<String> {
     packages::provide(packages::DIST)?;
     // The program works only in what looks like a source package.

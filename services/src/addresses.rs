@@ -10,14 +10,14 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Sorted by family, each once.
+    /// Sorts the addresses by family and removes duplicates.
     pub(crate) fn of(list: &[IpAddr]) -> Self {
         let mut addresses = Self::default();
         list.iter().for_each(|ip| addresses.add(*ip));
         addresses
     }
 
-    /// Those for which something holds.
+    /// The addresses that satisfy a predicate.
     pub(crate) fn only(&self, holds: impl Fn(IpAddr) -> bool) -> Self {
         Self {
             v4: self.v4.iter().copied().filter(|ip| holds((*ip).into())).collect(),

@@ -1,7 +1,7 @@
 //! From the bytes of a query to the bytes of an answer.
 //!
-//! RFC 1035, 2308 (negative answers), 6891 (EDNS), 8020 (names with nothing but names below), 8482 (ANY). What does not fit
-//! is cut at whole records and says so.
+//! RFC 1035, 2308 (negative answers), 6891 (EDNS), 8020 (empty non-terminals), 8482 (ANY). An answer that does not fit
+//! is cut at a record boundary and marked as truncated.
 
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
 use domain::base::message_builder::StaticCompressor;
@@ -17,13 +17,13 @@ use crate::zone::{Found, Wire, Zone, below};
 pub const MAX_TCP_BYTES: usize = 65_535;
 /// The largest answer over UDP to a client that names no size (RFC 1035), and to any but those of this host.
 const PLAIN_BYTES: u16 = 512;
-/// What we say that we take.
+/// The message size that we advertise.
 const OUR_BYTES: u16 = 1232;
 /// Room for our OPT record: root, type, class, TTL, length.
 const OPT_BYTES: usize = 11;
-/// How long an answer and a denial may be kept.
+/// How long clients may cache a positive or negative answer.
 const TTL: Ttl = Ttl::from_secs(30);
-/// How long instances may be kept: they come and go.
+/// How long clients may cache instances, which change often.
 const MOVING_TTL: Ttl = Ttl::from_secs(1);
 const NEGATIVE_TTL: Ttl = Ttl::from_secs(1);
 
@@ -53,11 +53,11 @@ pub struct Asker {
 pub enum Answered {
     /// These bytes go back.
     Reply(Vec<u8>),
-    /// These bytes go back once this host has heard of all others: they deny what one of those may have.
+    /// Send these bytes once this host has heard from all others, because they deny a name that one of those may have.
     Denial(Vec<u8>),
-    /// It is a proper question about a name that is not ours.
+    /// A valid query for a name that is not ours.
     Elsewhere,
-    /// Nothing goes back: it is no query.
+    /// Send nothing: the message is not a query.
     Nothing,
 }
 
@@ -116,7 +116,7 @@ pub fn answer(zone: &Zone, query: &[u8], asker: Asker, turn: usize) -> Answered 
     draft.found(zone, &question, asker.address, turn)
 }
 
-/// An answer of one code and nothing else, to a question that could not be answered.
+/// An answer with only a response code, for a query that could not be answered.
 #[must_use]
 pub fn failure(query: &[u8], rcode: u8) -> Option<Vec<u8>> {
     let message = Message::from_slice(query).ok().filter(|message| !message.header().qr())?;
@@ -164,7 +164,8 @@ impl Draft<'_> {
             return self.write(|answers| push_any(answers, name), |_| true);
         }
         match found {
-            // Only the server of a podman bridge knows these. A refusal sends the resolver on to it, a denial from outside would not.
+            // Only the server of a podman bridge knows these. A refusal makes the resolver try it next; a negative
+            // answer from outside would not.
             Found::Elsewhere if below(labels, &["dns", "podman"]).is_some() => {
                 (self.rcode, self.is_ours) = (OptRcode::REFUSED, false);
                 self.write(|_| true, |_| true)
@@ -173,7 +174,7 @@ impl Draft<'_> {
             Found::Addresses(addresses) if addresses.has(kind) => {
                 self.write(|answers| push(answers, name, kind, TTL, &addresses, turn), |_| true)
             }
-            // One in a network of the asker's may be heard of, or start, at any moment.
+            // A container in one of the client's networks may start, or become known, at any moment.
             Found::Far(addresses) if addresses.has(kind) => {
                 self.write(|answers| push(answers, name, kind, MOVING_TTL, addresses, turn), |_| true).into_denial()
             }
@@ -202,7 +203,7 @@ impl Draft<'_> {
         }
     }
 
-    /// No records, and how long that may be believed.
+    /// A negative answer, with how long it may be cached.
     fn nothing(&self, zone: &Zone, labels: &[&[u8]]) -> Answered {
         let apex = zone.zone_of(labels);
         self.write(|_| true, |authority| authority.push((apex, Class::IN, NEGATIVE_TTL, soa(zone))).is_ok())
@@ -225,14 +226,14 @@ impl Draft<'_> {
                 self.write(|answers| push(answers, name, kind, ttl, &record.addresses, turn), |_| true)
             }
             Rtype::SRV if !record.targets.is_empty() => self.targets(zone, labels, name, &record.targets),
-            // Of a service that is known in one family, nobody misses the other one.
+            // If a service has an address in one family, no client needs the other.
             Rtype::A | Rtype::AAAA if !(v4.is_empty() && v6.is_empty()) => self.nothing(zone, labels),
             Rtype::A | Rtype::AAAA | Rtype::SRV => self.nothing(zone, labels).into_denial(),
             _ => self.nothing(zone, labels),
         }
     }
 
-    /// Instances with their ports, and their addresses beside them where all of it fits.
+    /// Instances with their ports, plus their addresses if everything fits.
     fn targets(&self, zone: &Zone, labels: &[&[u8]], name: &ParsedName<&[u8]>, targets: &[Target]) -> Answered {
         let hosts: Vec<Wire> = targets.iter().filter_map(|target| zone.address_name(target.address, labels)).collect();
         let push = |answers: &mut Answers| {
@@ -262,7 +263,7 @@ impl Draft<'_> {
         self.write_all(answers, authorities, |_| true).0
     }
 
-    /// Writes the answer: whole records as far as there is room. Also whether all had room.
+    /// Writes the answer, with as many whole records as fit, and reports whether all did.
     fn write_all(
         &self,
         answers: impl FnOnce(&mut Answers) -> bool,
@@ -294,7 +295,7 @@ impl Draft<'_> {
         let mut additional = authority.additional();
         let fits = additionals(&mut additional);
         if !is_whole {
-            // Over TCP there is nowhere to ask again; the first records are as good as others.
+            // Over TCP the client has no fallback, and the first records are as good as any.
             additional.header_mut().set_tc(!self.is_tcp);
         }
         additional.clear_push_limit();

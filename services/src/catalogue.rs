@@ -1,4 +1,4 @@
-//! Every service of the cluster with its instances, put together from what each host says.
+//! Every service of the cluster with its instances, merged from what each host publishes.
 //!
 //! The catalogue depends only on what the hosts publish and on which hosts are present, not on the order in which they were heard.
 //! What a failed host said is kept and does not count until it is back.
@@ -16,18 +16,18 @@ mod vip;
 
 pub(crate) use vip::Cooldown;
 
-/// Whether a host is there, as this host sees it.
+/// Whether a host is reachable, as this host sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Presence {
     /// It answers.
     Here,
-    /// It does not, but so many others went with it that this host may be the one that is cut off.
+    /// It does not answer, but so many others vanished with it that this host may be the one that is cut off.
     Doubted,
     /// It does not answer.
     Gone,
 }
 
-/// What one host says.
+/// What one host publishes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Voice {
     /// The host's name.
@@ -36,15 +36,15 @@ pub struct Voice {
     pub id: Arc<str>,
     /// Its own addresses in the overlay.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is there.
+    /// Whether it is reachable.
     pub presence: Presence,
-    /// Where it is.
+    /// Its location.
     pub place: Place,
-    /// Its instances; only those whose address it may speak for.
+    /// Its instances, limited to addresses that it has the right to publish.
     pub instances: Vec<Instance>,
-    /// What it says services are; nothing where it has no right to.
+    /// Its service definitions; empty if it has no right to define services.
     pub definitions: BTreeMap<String, Said>,
-    /// Those of them that it keeps for another host.
+    /// The definitions that are copies stored for another host.
     pub copies: BTreeSet<String>,
 }
 
@@ -57,9 +57,9 @@ pub struct Node {
     pub id: Arc<str>,
     /// Its own addresses in the overlay.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is there.
+    /// Whether it is reachable.
     pub presence: Presence,
-    /// Where it is.
+    /// Its location.
     pub place: Place,
 }
 
@@ -68,14 +68,14 @@ pub struct Node {
 pub struct Member {
     /// The host's name.
     pub node: Arc<str>,
-    /// What the host says of it.
+    /// What the host publishes about it.
     pub instance: Instance,
-    /// Whether its host is there.
+    /// Whether its host is reachable.
     pub presence: Presence,
 }
 
 impl Member {
-    /// How it is, as far as this host is concerned.
+    /// Its health, as this host sees it.
     #[must_use]
     pub fn health(&self) -> Health {
         if self.presence == Presence::Gone { Health::Critical } else { self.instance.health }
@@ -87,13 +87,13 @@ impl Member {
         self.health() != Health::Critical && self.is_offered()
     }
 
-    /// Whether nobody took it out, however it is.
+    /// Whether it has not been taken out of service, regardless of its health.
     fn is_offered(&self) -> bool {
         !self.instance.draining && self.instance.weight > 0
     }
 }
 
-/// Who said what a service is.
+/// Who defined a service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Author {
     /// The host's name.
@@ -107,11 +107,11 @@ pub struct Author {
 pub struct Service {
     /// Its name.
     pub name: Arc<str>,
-    /// What it is: the newest definition, or what follows from its instances.
+    /// The newest definition, or one derived from its instances.
     pub definition: Definition,
-    /// Who said so; `None`: nobody, it has only instances.
+    /// Who defined it; `None` if it has only instances.
     pub author: Option<Author>,
-    /// Others who say something else of it, the newest first. They lost.
+    /// Hosts with a conflicting definition that lost, newest first.
     pub rivals: Vec<Author>,
     /// Its own addresses, at most one of each family.
     pub vips: Vec<IpAddr>,
@@ -122,20 +122,20 @@ pub struct Service {
 }
 
 impl Service {
-    /// The port at an instance behind one of the service's.
+    /// The port of an instance that one of the service's ports maps to.
     #[must_use]
     pub fn target(&self, port: &ServicePort, instance: &Instance) -> Option<u16> {
         match (instance.port, self.definition.ports.len()) {
             (0, _) => Some(port.target()),
-            // It says where it listens: that is the one port there is.
+            // The instance names its own port, and the service has only one.
             (own, 1) => Some(own),
-            // With several, or none defined, it has the one with its number.
+            // If the service has several ports or defines none, the instance serves the one with the same number.
             (own, _) => (own == port.target()).then_some(own),
         }
     }
 
-    /// Instances that may get new connections. Where too few are healthy, all that a host still answers for, but for those
-    /// that were taken out.
+    /// Instances that may get new connections. If too few are healthy, this is every instance that a host still answers
+    /// for, except those taken out of service.
     pub fn usable(&self) -> impl Iterator<Item = &Member> {
         let offered = self.members.iter().filter(|member| member.is_offered());
         let healthy = offered.clone().filter(|member| member.is_usable()).count();
@@ -145,25 +145,26 @@ impl Service {
     }
 }
 
-/// Everything there is.
+/// All hosts and services of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalogue {
     /// Hosts by name.
     pub nodes: BTreeMap<Arc<str>, Arc<Node>>,
     /// Services by name.
     pub services: BTreeMap<Arc<str>, Arc<Service>>,
-    /// When somebody said of a service that it is no more, Unix time in milliseconds; only where that counts.
+    /// When each service was removed, Unix time in milliseconds; only for removals that are in force.
     pub removed: BTreeMap<Arc<str>, u64>,
 }
 
 impl Catalogue {
-    /// Puts together what hosts say. Virtual addresses come from `ranges`; what did not change since `before` is shared.
+    /// Merges what the hosts publish. Virtual addresses come from `ranges`; anything unchanged since `before` is
+    /// shared.
     #[must_use]
     pub fn new(reports: &[Voice], ranges: &[Prefix], before: &Self) -> Self {
         Self::merge(reports, ranges, before, |_| BTreeSet::new())
     }
 
-    /// The same where `before` was in force until `now`: addresses of services that have ended rest for a while.
+    /// The same, given that `before` was in force until `now`: addresses of removed services enter their cooldown.
     #[must_use]
     pub(crate) fn following(
         reports: &[Voice],
@@ -246,7 +247,7 @@ impl Catalogue {
     }
 }
 
-/// The old value where the new one is the same, so that who compares needs only look at the pointer.
+/// Reuses the old value if the new one is equal, so that callers can compare pointers.
 fn shared<T: PartialEq>(before: Option<&Arc<T>>, now: T) -> Arc<T> {
     before.filter(|before| ***before == now).map_or_else(|| Arc::new(now), Arc::clone)
 }
@@ -337,7 +338,7 @@ pub(crate) mod tests {
         gone.definitions.insert("web".into(), Said { at_ms: 8, definition: None });
         let left = Catalogue::new(&[a, gone], &ranges(), &one);
         assert_eq!((left.services["web"].ports[0].port, left.services["web"].author.is_none()), (8080, true));
-        // Whoever defines it again is to say so later than that.
+        // A new definition must be dated later than that.
         assert_eq!(["web", "db"].map(|name| (one.said_at(name), left.said_at(name))), [(7, 8), (0, 0)]);
     }
 

@@ -1,7 +1,8 @@
-//! Copies of what services are, so that a definition outlives the host on which somebody typed it.
+//! Copies of service definitions, so that a definition outlives the host on which it was made.
 //!
-//! Every host finds out by itself what it is to keep: of the hosts that may define services, those come first whose hash with
-//! the service's name is lowest. All that is known is what hosts say, so a copy may be one too many for a moment.
+//! Each host works out on its own which copies to store. Hosts that may define services are ranked by their hash with
+//! the service's name, lowest first. A host knows only what the others publish, so there may briefly be one copy too
+//! many.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -12,7 +13,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::catalogue::{Presence, Voice};
 
-/// Hosts that say what a service is, the one where somebody did among them.
+/// How many hosts publish a definition, including its author.
 const HOLDERS: usize = 3;
 /// How long the removal of a service is remembered at least, in milliseconds. A host that is away for longer may bring the service back.
 const ENDED_MS: u64 = 24 * 3600 * 1000;
@@ -25,8 +26,8 @@ pub(crate) fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: 
     if !definers.contains(&here.id) {
         return here.copies.iter().map(|name| (name.clone(), None)).collect();
     }
-    // Where half of them or more do not answer, this host may be the one that is cut off: it would copy everything, and bring back
-    // what was ended meanwhile.
+    // If half or more do not answer, this host may be the one that is cut off. It would then copy everything, and bring
+    // back services that were removed in the meantime.
     let is_cut_off = reports.iter().filter(|report| report.presence == Presence::Here).count() * 2 <= reports.len();
     let mut versions: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
     for report in reports {
@@ -42,10 +43,10 @@ pub(crate) fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: 
         let is_copy = here.copies.contains(name);
         let change = match own {
             Some(_) if is_over => None,
-            // What somebody said here stays, also where it does not count: the conflict is to be seen.
+            // A definition made on this host stays even if it lost, so that the conflict remains visible.
             Some(_) if !is_copy => return None,
             Some(own) => {
-                // One that is gone may be removed any time, and its definition with it.
+                // An absent host may be removed at any time, and its definition with it.
                 let holders =
                     versions.iter().filter(|(report, said)| report.presence != Presence::Gone && *said == newest);
                 let holders: Vec<&Arc<str>> = holders.map(|(report, _)| &report.id).collect();

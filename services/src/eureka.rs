@@ -2,8 +2,9 @@
 //!
 //! An application is a service in upper-case letters. An instance is up while it gets connections.
 //!
-//! Clients ask for everything once, then for what changed. They are told all there is as if it were added, with the number of
-//! instances in each status: where theirs differs, as it does when one has gone, they ask for everything again.
+//! Clients fetch everything once and then ask for changes. The reply lists every instance as added, with the number of
+//! instances in each status. If a client's own counts differ, as they do when an instance has gone, it fetches
+//! everything again.
 
 mod details;
 
@@ -17,7 +18,7 @@ use crate::registrant::Registrant;
 
 pub use details::secure_port;
 
-/// How long an instance may be silent when it does not say.
+/// How long an instance may be silent, by default.
 const LEASE: Span = Span::from_secs(90);
 /// How long an instance stays at least once its lease has run out: no check takes one away sooner.
 const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
@@ -147,7 +148,7 @@ pub fn instance_xml(found: &Found<'_>) -> String {
         id = escaped(id),
         upper = app.to_ascii_uppercase(),
     );
-    // A key must be able to name an element.
+    // A key must be a valid element name.
     let is_name = |key: &str| {
         key.starts_with(|c: char| c.is_ascii_alphabetic())
             && key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
@@ -220,10 +221,10 @@ pub fn instance_json(found: &Found<'_>) -> Value {
     answer
 }
 
-/// Reads a registration of an application's instance. Its heartbeats are a check that waits to be told.
+/// Parses the registration of an application's instance. Its heartbeats become a check with a TTL.
 ///
 /// # Errors
-/// With the first field that cannot be, as Eureka calls it.
+/// Names the first invalid field, as Eureka spells it.
 pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecError> {
     let refused = |field: &'static str, why: String| SpecError { field, why };
     let body: Value =
@@ -257,7 +258,7 @@ pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Regis
     Ok(details::keep_texts(instance, registration.complete()?))
 }
 
-/// Clients write numbers as texts or as numbers.
+/// Clients write numbers either as strings or as numbers.
 fn number(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
@@ -308,7 +309,7 @@ mod tests {
             (&read.checks[0].probe, read.checks[0].initial),
             (&Probe::Ttl(Span::from_secs(30)), Health::Passing)
         );
-        // Whoever has gone without a word is not listed for ever.
+        // An instance that vanished without deregistering is not listed forever.
         assert_eq!(read.checks[0].deregister_after, Span::from_secs(60));
         body["instance"]["leaseInfo"]["durationInSecs"] = json!(300);
         let long = registration("WEB", body.to_string().as_bytes()).unwrap();

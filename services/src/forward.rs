@@ -1,4 +1,4 @@
-//! What a forwarder has to know of messages that it passes on.
+//! The parts of a DNS message that a forwarder needs to understand.
 
 use domain::base::Message;
 use domain::base::name::ToLabelIter as _;
@@ -12,8 +12,8 @@ const HEADER_BYTES: usize = 12;
 /// The bits that make a length byte a pointer (RFC 1035, section 4.1.4).
 const POINTER: u8 = 0xc0;
 
-/// The id and the question of a query or answer that asks exactly one thing. The name must be spelled out: nothing
-/// stands before it that it could point to but the header, which changes on the way.
+/// The id and the question of a query or answer with exactly one question. The name must be uncompressed: a pointer
+/// could only refer to the header, which changes in transit.
 #[must_use]
 pub fn question(bytes: &[u8]) -> Option<(u16, Question)> {
     if !is_spelled_out(bytes.get(HEADER_BYTES..)?) {
@@ -60,8 +60,8 @@ pub fn with_id(bytes: &[u8], id: u16) -> Vec<u8> {
     copy
 }
 
-/// The same query with the letters of its name in an arbitrary case: a server copies the name as it was asked, and whoever
-/// forges an answer has to guess it too (draft-vixie-dnsext-dns0x20). Of `dice` each bit decides about one letter.
+/// The same query with randomised letter case in its name. A server echoes the name as it was sent, so a forger has to
+/// guess the case too (draft-vixie-dnsext-dns0x20). Each bit of `dice` decides one letter.
 #[must_use]
 pub fn with_case(query: &[u8], dice: &[u8; NAME_BITS_BYTES]) -> Vec<u8> {
     let mut copy = query.to_vec();
@@ -83,8 +83,9 @@ pub fn is_spelled_alike(one: &[u8], other: &[u8]) -> bool {
     name(one).is_some_and(|name_of_one| Some(name_of_one) == name(other))
 }
 
-/// An answer for a client: under its id, and with the name spelled as it asked. Labels of the name that the server copied from the
-/// question elsewhere, as for the owner of a record, are spelled so, too; some programs compare them by letter.
+/// Rewrites an answer with the client's id and the client's spelling of the name. Labels that the server copied from
+/// the question to other places, such as a record's owner, are respelled too, because some programs compare them
+/// case-sensitively.
 #[must_use]
 pub fn as_asked(answer: &[u8], query: &[u8]) -> Vec<u8> {
     let mut copy = answer.to_vec();
@@ -162,7 +163,7 @@ fn spell_name(message: &mut [u8], mut at: usize, spellings: &[(&[u8], &[u8])]) -
     }
 }
 
-/// What of a query decides about its answer: everything but the id and the spelling of the name.
+/// The parts of a query that determine its answer: everything but the id and the spelling of the name.
 #[must_use]
 pub fn essence(query: &[u8]) -> Vec<u8> {
     let mut copy = with_id(query, 0);

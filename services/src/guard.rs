@@ -11,23 +11,23 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// How long the instances of a peer that vanished together with others stay in use.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Remembers who was there.
+/// Remembers which peers were reachable.
 #[derive(Debug, Default)]
 pub(crate) struct Guard {
     here: BTreeSet<String>,
-    /// Who vanished lately, and when.
+    /// Peers that vanished recently, and when.
     lost: Vec<(String, Instant)>,
-    /// Who is doubted, and until when.
+    /// Peers in doubt, and until when.
     doubted: BTreeMap<String, Instant>,
 }
 
 impl Guard {
-    /// Takes which peers answer now, and returns those of the others that are doubted rather than gone.
+    /// Given the peers that answer now, returns those of the rest that are in doubt rather than gone.
     pub(crate) fn handle_present(&mut self, here: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.lost.retain(|(name, at)| !here.contains(name) && now.saturating_duration_since(*at) < WINDOW);
         self.doubted.retain(|name, until| !here.contains(name) && *until > now);
         self.lost.extend(self.here.difference(&here).map(|name| (name.clone(), now)));
-        // Those that are doubted are missing for the same reason: the last ones of a network that falls apart go with them.
+        // Peers already in doubt count too: when a network falls apart, the last peers vanish for the same reason.
         let missing = self.lost.iter().map(|(name, _)| name).chain(self.doubted.keys());
         let missing = missing.collect::<BTreeSet<_>>().len();
         if missing + here.len() >= MIN_PEERS && missing > here.len() {
@@ -39,14 +39,14 @@ impl Guard {
         self.doubted.keys().cloned().collect()
     }
 
-    /// Takes that a peer said that it leaves: it is not missed.
+    /// Records that a peer announced it is leaving, so it does not count as vanished.
     pub(crate) fn handle_left(&mut self, name: &str) {
         self.here.remove(name);
         self.lost.retain(|(lost, _)| lost != name);
         self.doubted.remove(name);
     }
 
-    /// When the first of those that are doubted is given up.
+    /// When the first peer in doubt will be given up.
     #[must_use]
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.doubted.values().min().copied()

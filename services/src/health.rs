@@ -1,4 +1,4 @@
-//! One health check: from the results of its runs to what is told of it.
+//! One health check: turns the results of its runs into the status that is published.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ const FLAP_WINDOW: Duration = Duration::from_secs(60);
 const FIRST_DAMPING: Duration = Duration::from_secs(10);
 /// The longest it is held.
 const MAX_DAMPING: Duration = Duration::from_secs(120);
-/// The most that is kept of what a check said.
+/// The longest output that is kept from a check.
 pub const MAX_OUTPUT_BYTES: usize = 4096;
 
 /// What a result did.
@@ -21,7 +21,7 @@ pub const MAX_OUTPUT_BYTES: usize = 4096;
 pub enum Change {
     /// Nothing that others need to know.
     None,
-    /// It is another now.
+    /// The status changed.
     Turned(Health),
     /// It changes so often that it is held critical for a while.
     Flapping(Duration),
@@ -32,17 +32,17 @@ pub enum Change {
 pub struct CheckState {
     fall: u8,
     rise: u8,
-    /// For a check that waits to be told: how long that may take.
+    /// For a check with a TTL: the time allowed between reports.
     ttl: Option<Duration>,
     health: Health,
     has_result: bool,
-    /// Results in a row that speak for a change.
+    /// Consecutive results that disagree with the current status.
     row: u8,
     output: String,
     changes: VecDeque<Instant>,
     damped_until: Option<Instant>,
     damping: Duration,
-    /// When it is too late to be told.
+    /// The deadline for the next report.
     expires: Option<Instant>,
     /// Since when it is critical.
     critical_since: Option<Instant>,
@@ -69,26 +69,26 @@ impl CheckState {
         }
     }
 
-    /// Takes up what an earlier run of the daemon knew; `left` is what remains of the time to be told.
+    /// Restores the state from an earlier run of the daemon; `left` is what remains of the TTL.
     pub fn resume(&mut self, health: Health, output: String, left: Duration, now: Instant) {
         (self.health, self.has_result, self.output) = (health, true, output);
         self.critical_since = (health == Health::Critical).then_some(now);
         self.expires = self.ttl.map(|ttl| now + left.min(ttl));
     }
 
-    /// How it is.
+    /// The current status.
     #[must_use]
     pub fn health(&self) -> Health {
         if self.damped_until.is_some() { Health::Critical } else { self.health }
     }
 
-    /// What the last run said.
+    /// The output of the last run.
     #[must_use]
     pub fn output(&self) -> &str {
         &self.output
     }
 
-    /// How much time is left to be told.
+    /// The time left until the TTL expires.
     #[must_use]
     pub fn left(&self, now: Instant) -> Duration {
         self.expires.map_or(Duration::ZERO, |expires| expires.saturating_duration_since(now))
@@ -100,14 +100,14 @@ impl CheckState {
         self.critical_since.map(|since| now.saturating_duration_since(since))
     }
 
-    /// Takes the result of a run, or what it was told.
+    /// Handles the result of a run, or a reported status.
     pub fn handle_result(&mut self, result: Health, mut output: String, now: Instant) -> Change {
         let end = (0..=MAX_OUTPUT_BYTES.min(output.len())).rev().find(|end| output.is_char_boundary(*end));
         output.truncate(end.unwrap_or(0));
         self.output = output;
         self.expires = self.ttl.map(|ttl| now + ttl);
         let needed = match (self.ttl, self.health, result) {
-            // Whoever tells it knows.
+            // A reported status is trusted at once.
             (Some(_), _, _) => 1,
             _ if !self.has_result => 1,
             (None, Health::Critical, Health::Critical) => u8::MAX,
@@ -127,7 +127,7 @@ impl CheckState {
         self.turn(result, now)
     }
 
-    /// What the time does to it: nobody told it in time, or it was held long enough.
+    /// Handles an expired TTL, or the end of the time for which a flapping check is held critical.
     pub fn handle_timeout(&mut self, now: Instant) -> Change {
         if self.damped_until.is_some_and(|until| until <= now) {
             self.forget_old_changes(now);
@@ -166,7 +166,7 @@ impl CheckState {
         if self.changes.len() > MAX_CHANGES { self.damp(now) } else { Change::Turned(to) }
     }
 
-    /// Holds it critical, each time twice as long while it does not calm down.
+    /// Holds the check critical, doubling the time for as long as it keeps flapping.
     fn damp(&mut self, now: Instant) -> Change {
         let damping = self.damping;
         self.damping = (damping * 2).min(MAX_DAMPING);

@@ -1,9 +1,9 @@
 //! Services and names: the catalogue of the cluster, health checks, the answers of the domain name system, and what
 //! clients of Consul and Prometheus send and expect.
 //!
-//! The crate is pure: the daemon builds a [`Zone`], hands in the bytes of a query and gets bytes to send, or hears that the
-//! question is for somebody else. Bytes are read and written by the crate `domain`; no query makes this crate panic, and no
-//! answer is larger than the client takes.
+//! The crate is pure. The daemon builds a [`Zone`] and passes in the bytes of a query; it gets back bytes to send, or
+//! learns that the query is for another server. The `domain` crate parses and emits messages. No query makes this crate
+//! panic, and no answer is larger than the client accepts.
 
 #![forbid(unsafe_code)]
 

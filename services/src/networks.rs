@@ -1,4 +1,4 @@
-//! Which networks an asker is in, so that a name leads to the containers of its own networks first.
+//! Finds the networks of a DNS client, so that a name resolves to containers in those networks first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,7 +34,7 @@ impl Networks {
         before.filter(|(_, (block, _))| block.contains(address)).map_or(DEFAULT_NETWORK, |(_, (_, name))| name)
     }
 
-    /// Of these addresses, those in networks of a container, which asks from one of its own; `None` where there are none.
+    /// The addresses that share a network with the container that sent the query; `None` if there are none.
     pub(crate) fn near(&self, asker: IpAddr, addresses: &Addresses) -> Option<Addresses> {
         let linked = self.linked.get(&asker).map_or(std::slice::from_ref(&asker), |all| all);
         let own: BTreeSet<&str> = linked.iter().map(|ip| self.of(*ip)).collect();

@@ -58,7 +58,7 @@ fn groups(service: &Service, member: &Member) -> Vec<Group> {
         put("node", &member.node);
         put("health", member.health().name());
         put("port", name);
-        // Between commas, so that an expression finds a whole one.
+        // Surrounded by commas, so that a regular expression can match a whole tag.
         put("tags", &format!(",{},", instance.tags.join(",")));
         for (key, value) in &instance.meta {
             let key: String = key.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();

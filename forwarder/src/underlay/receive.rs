@@ -72,8 +72,9 @@ impl ReceiveBatch {
         }
     }
 
-    /// Receives what waits, at most a batch; how many messages, and whether the socket is empty. Batches grow while they are
-    /// filled and small, and shrink where they hold much: whoever waits behind them waits no longer than for so many bytes.
+    /// Receives at most one batch. Returns the number of messages and whether the socket is empty. Batches grow while
+    /// they are full of small messages and shrink when they hold many bytes, which bounds the delay for whatever waits
+    /// behind them.
     ///
     /// # Errors
     /// `WouldBlock` when nothing waits; whatever else the socket reports.

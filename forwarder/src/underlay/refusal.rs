@@ -29,7 +29,7 @@ pub async fn is_refused(to: SocketAddr, mark: u32, limit: Duration) -> io::Resul
     let until = tokio::time::Instant::now() + limit;
     let is_refusal = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     while tokio::time::Instant::now() < until {
-        // A first byte of zero is neither WireGuard nor gossip. A refusal of the byte before may be told here.
+        // A first byte of zero is neither WireGuard nor gossip. This call may report the refusal of the previous byte.
         match socket.send(&[0]).await {
             Err(error) if is_refusal(&error) => return Ok(true),
             sent => drop(sent?),

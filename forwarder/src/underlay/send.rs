@@ -71,7 +71,7 @@ struct Run {
     count: usize,
     destination: Destination,
     fragments: OuterFragments,
-    /// The datagram before it belonged to it, and went alone because the kernel had refused the whole.
+    /// The previous datagram was part of this run, and was sent alone because the kernel refused the whole run.
     is_rest: bool,
 }
 
@@ -257,7 +257,7 @@ impl SendBatch {
         flushed
     }
 
-    /// Tries runs again towards everybody, some minutes after one was refused.
+    /// Enables runs to all destinations again, some minutes after one was refused.
     #[cold]
     fn forget_singles(&mut self, now: Instant) {
         if self.refused.is_some_and(|refused| now.saturating_duration_since(refused) >= SINGLES_FOR) {

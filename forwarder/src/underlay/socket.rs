@@ -103,7 +103,7 @@ fn set<T>(socket: &impl AsRawFd, level: libc::c_int, name: libc::c_int, value: &
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Says whether what is sent from now on may be fragmented outside. The kernel reads it when it takes a datagram over.
+/// Sets whether outer packets sent from now on may be fragmented. The kernel reads this when it accepts a datagram.
 pub(super) fn set_outer_fragments(fd: RawFd, ipv4: bool, fragments: OuterFragments) {
     let value = match fragments {
         OuterFragments::Never => PMTUDISC_PROBE,
@@ -111,13 +111,14 @@ pub(super) fn set_outer_fragments(fd: RawFd, ipv4: bool, fragments: OuterFragmen
     };
     let (level, name) =
         if ipv4 { (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER) } else { (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER) };
-    // The kernel takes both values on any socket of the family; were it not to, the datagram is refused and counted.
+    // The kernel accepts both values on any socket of the family. If it did not, the datagram would be refused and
+    // counted.
     if let Err(error) = set_int(&fd, level, name, value) {
         tracing::debug!(cause = %error, "DF not changed");
     }
 }
 
-/// Asks for so many bytes of room for what arrives, past the system limit where CAP_NET_ADMIN allows, else up to it.
+/// Requests a receive buffer of this size, beyond the system limit if CAP_NET_ADMIN allows and up to it otherwise.
 pub fn grow_receive_buffer<S: AsRawFd + AsFd>(socket: &S, bytes: usize) {
     let wanted = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
     if set_int(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, wanted).is_err() {

@@ -1,8 +1,9 @@
 //! What a handshake message passes before any Diffie-Hellman: form, first MAC, and under load cookie and limit per source
 //! (WireGuard paper, section 5.3).
 //!
-//! Nothing is counted against a source that no cookie has proved: else whoever forges a member's address uses its budget up, and
-//! its handshakes are lost. Until then a message costs one BLAKE2s of at most 148 bytes, under a microsecond.
+//! Nothing is charged to a source until a cookie has proved it. Otherwise anyone who forges a member's address could
+//! use up its budget and block its handshakes. Until then a message costs one BLAKE2s of at most 148 bytes, under a
+//! microsecond.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};

@@ -34,7 +34,8 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Tells that the batch was offered to the kernel. What a full socket did not take is not waited for: that could take any time.
+    /// Reports that the batch was offered to the kernel. Nobody waits for what a full socket refused, since that could
+    /// take arbitrarily long.
     #[inline]
     pub fn handle_flush(&mut self) {
         if std::mem::take(&mut self.has_sealed) {

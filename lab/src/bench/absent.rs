@@ -15,7 +15,7 @@ pub(super) struct Absent {
 }
 
 impl Absent {
-    /// What was measured of a contender; where that failed, nothing but the reason.
+    /// A contender's measurement, or only the reason if it failed.
     pub(super) fn note<T>(&mut self, contender: Contender, what: &str, outcome: Result<T>) -> Option<T> {
         outcome.map_err(|error| self.add(contender, what, &format!("{error:#}"))).ok()
     }
@@ -27,7 +27,8 @@ impl Absent {
         self.has_ours |= contender.is_ours();
     }
 
-    /// Whether the result may do without it: others may be missing, but not in CI, where nothing may be skipped.
+    /// Whether the result is acceptable without it. Other contenders may be missing, except in CI, where nothing may be
+    /// skipped.
     pub(super) fn is_allowed(&self) -> bool {
         !self.has_ours && (self.reasons.is_empty() || !in_ci())
     }

@@ -149,7 +149,7 @@ impl Rig {
         }
     }
 
-    /// Makes its link this one.
+    /// Switches the contender to this underlay.
     pub(super) fn set_underlay(&self, underlay: Underlay) -> Result<()> {
         for host in self.lab.hosts() {
             for (feature, state) in underlay.features() {

@@ -1,4 +1,4 @@
-//! What a program takes of processor and memory, and what one of our daemons does while nothing happens.
+//! The processor time and memory that a program uses, and what one of our daemons uses when idle.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::{ping, wait_for};
@@ -53,12 +53,12 @@ pub(super) fn cpu_seconds(pid: i32) -> Result<f64> {
     Ok((ticks(11) + ticks(12)) / per_second)
 }
 
-/// The memory that the largest of some programs has; none where there are no programs.
+/// The memory of the largest of these programs; none if there are no programs.
 pub(super) fn resident_mib(pids: &[i32]) -> Option<f64> {
     largest_mib(pids, "VmRSS:")
 }
 
-/// The most that one of them had since [`reset_peaks`].
+/// The highest peak of any of them since [`reset_peaks`].
 pub(super) fn peak_mib(pids: &[i32]) -> Option<f64> {
     largest_mib(pids, "VmHWM:")
 }

@@ -33,7 +33,7 @@ impl Spread {
         (self.0.iter().copied().fold(f64::MAX, f64::min), self.0.iter().copied().fold(0.0, f64::max))
     }
 
-    /// The median, and the least and the most, as parts of `unit` with so many digits behind the point.
+    /// The median, minimum and maximum, in multiples of `unit` with the given number of decimals.
     pub(super) fn cell(&self, unit: f64, digits: usize) -> String {
         if self.is_empty() {
             return "-".to_owned();
@@ -51,7 +51,7 @@ impl Serialize for Spread {
     }
 }
 
-/// Microseconds that half, and all but one in a hundred, took at most, turn by turn.
+/// The median and the 99th percentile of each turn, in microseconds.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Latency {
     pub(super) p50: Spread,
@@ -81,7 +81,7 @@ pub(super) struct Measured {
     pub(super) name: &'static str,
     pub(super) underlay: Underlay,
     pub(super) mbit_per_s: BTreeMap<&'static str, Spread>,
-    /// Datagrams of 64 bytes that arrive as fast as they are sent, but for one in a hundred.
+    /// The rate at which datagrams of 64 bytes arrive with at most 1% loss.
     #[serde(skip_serializing_if = "Spread::is_empty")]
     pub(super) packets_per_s: Spread,
     #[serde(skip_serializing_if = "Latency::is_empty")]
@@ -127,7 +127,7 @@ impl Measured {
     }
 }
 
-/// The middle, or what lies between the two.
+/// The median.
 pub(super) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -4,7 +4,7 @@
 use serde::Serialize;
 use std::fmt;
 
-/// The processor of the end that asks, sends datagrams and is the client of streams.
+/// The processor of the client end, which sends requests and datagrams and opens streams.
 pub(super) const NEAR: usize = 0;
 /// That of the other end.
 pub(super) const FAR: usize = 1;
@@ -28,7 +28,8 @@ impl fmt::Display for Placement {
     }
 }
 
-/// Keeps this thread on one processor. Where there is none such, `taskset` refuses the streams, and no result says otherwise.
+/// Pins this thread to one processor. If that processor does not exist, `taskset` refuses the streams, so no misleading
+/// result appears.
 pub(super) fn pin(processor: usize) {
     // SAFETY: the set is initialised, and only this thread is meant.
     unsafe {

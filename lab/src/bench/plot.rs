@@ -15,7 +15,8 @@ const HEAD: f64 = 62.0;
 /// Dark, and light.
 const UNDERLAYS: [Underlay; 2] = [Underlay::Offloads, Underlay::GroOnly];
 
-/// Bars as SVG. The scale ends a little above the fastest program; what the kernel does alone runs out of it and has its number.
+/// Draws the bars as SVG. The scale ends just above the fastest program; kernel-only results overflow it and show their
+/// number.
 pub(super) fn bars(report: &Report) -> String {
     let names: Vec<&str> =
         report.measured.iter().filter(|one| one.underlay == Underlay::Offloads).map(|one| one.name).collect();

@@ -23,7 +23,7 @@ const PARTS: [f64; 3] = [1.0, 0.95, 0.85];
 const WARM_UP: f64 = 0.2;
 /// Datagrams of one call.
 const BATCH: usize = 32;
-/// Nothing more comes when nothing came for so long.
+/// How long a silence means that nothing more will arrive.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(60);
 const RECEIVE_BUFFER: libc::c_int = 32 << 20;
 /// How long an answer is waited for.
@@ -183,8 +183,8 @@ fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64>
     }
 }
 
-/// The highest rate, in datagrams of 64 bytes a second, at which they arrive as fast as they are sent, but for one in a hundred; 0
-/// where none holds.
+/// The highest rate, in datagrams of 64 bytes a second, at which at least 99% arrive as fast as they are sent; 0 if no
+/// rate passes.
 pub(super) fn delivered(from: (&str, IpAddr), to: (&str, IpAddr)) -> Result<f64> {
     let pair = Pair::new(from, to)?;
     let (mut good, mut bad, mut mark) = (0.0, FIRST, 0);
@@ -202,7 +202,8 @@ pub(super) fn delivered(from: (&str, IpAddr), to: (&str, IpAddr)) -> Result<f64>
     confirm(&pair, good, &mut mark, &CONFIRM)
 }
 
-/// How much of a rate that was found holds. Where much less would, the way was lost meanwhile or the machine stood still, and it is 0.
+/// Confirms how much of a rate can be sustained. If it is much less, the path was lost or the machine stalled, and the
+/// result is 0.
 fn confirm(pair: &Pair, found: f64, mark: &mut u32, trial: &Trial) -> Result<f64> {
     for part in PARTS {
         if pair.passes(found * part, mark, trial)? {
@@ -212,8 +213,8 @@ fn confirm(pair: &Pair, found: f64, mark: &mut u32, trial: &Trial) -> Result<f64
     Ok(0.0)
 }
 
-/// How long each answer took, in microseconds: one small datagram after the other, there and back. One that did not come within
-/// [`ANSWER_TIMEOUT`] counts as one that took as long.
+/// The round trip of each of a series of small datagrams, in microseconds. One that is not answered within
+/// [`ANSWER_TIMEOUT`] counts as taking that long.
 pub(super) fn round_trips(from: (&str, IpAddr), to: (&str, IpAddr), time: Duration) -> Result<Vec<f64>> {
     let pair = Pair::new(from, to)?;
     let is_over = AtomicBool::new(false);
@@ -231,7 +232,7 @@ pub(super) fn round_trips(from: (&str, IpAddr), to: (&str, IpAddr), time: Durati
                 }
             }
         });
-        // A thread of its own: programs that this one starts later would stay on its processor.
+        // Use a separate thread, because programs that this thread starts later would inherit its pinning.
         let asking = scope.spawn(|| {
             pin(NEAR);
             ask(&pair.near, time)
@@ -278,7 +279,7 @@ mod tests {
     fn datagrams_over_loopback_are_counted() {
         let pair = Pair { near: bind(), far: bind() };
         pair.near.connect(pair.far.local_addr().expect("bound")).expect("a way");
-        // Whoever stands still when an offer ends misses the last of it, which does not happen each time.
+        // A receiver that stalls as an offer ends misses its tail, but that does not happen every time.
         let mut offers = Vec::new();
         let is_counted = (1..=5).any(|mark| {
             let (sent, arrived) = pair.offer(10_000.0, mark, TIME).expect("an offer");

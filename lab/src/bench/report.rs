@@ -1,4 +1,4 @@
-//! What was measured, held against what is promised.
+//! Compares the measurements with their targets.
 
 use serde::Serialize;
 use std::fmt;
@@ -32,7 +32,7 @@ pub(crate) const FIGURES: &[&str] = &[
     "start to first packet, seconds",
 ];
 
-/// A figure, held against its target if it has one.
+/// A figure, compared with its target if it has one.
 #[derive(Debug, Serialize)]
 struct Figure {
     what: String,
@@ -103,7 +103,7 @@ impl Report {
         }
     }
 
-    /// Whether every target is reached, and nothing is missing that may not.
+    /// Whether every target is met and nothing required is missing.
     pub(super) fn holds(&self) -> bool {
         self.absent.is_allowed() && self.figures.iter().all(|figure| figure.held != Some(false))
     }
@@ -118,7 +118,7 @@ fn figure(what: &str, value: f64, target: Target) -> Figure {
     Figure { what: what.to_owned(), value, target, held }
 }
 
-/// Everyone over one underlay. What was not measured is no number, and neither is a ratio with it.
+/// All contenders over one underlay. A missing measurement is NaN, and so is any ratio with it.
 struct Field<'a>(Vec<&'a Measured>);
 
 impl Field<'_> {

@@ -65,7 +65,7 @@ pub(super) fn iperf(from: (&View, Ipv4Addr), to: (&View, Ipv4Addr), load: Load, 
     let limited = ["timeout", "--signal=KILL", &timeout, "taskset", "-c", &near];
     let client = ["iperf3", "--client", &address, "--bind", &source, "--time", &seconds, "--omit", "1"];
     let client = [&limited[..], &client, &["--congestion", "cubic", "--json"], load.words()].concat();
-    // The server says nothing useful when it listens, so the client tries until it does.
+    // The server prints nothing useful when it starts listening, so the client retries until it connects.
     let mut last = String::new();
     let result = wait_for("an iperf3 run", Duration::from_secs(limit), || {
         let output = netns::command(from.0, &client).ok()?.stdin(Stdio::null()).output().ok()?;
@@ -87,7 +87,7 @@ pub(super) fn containers(rig: &Rig, load: Load, seconds: u32) -> Result<StreamRe
     let before = cpu()?;
     let (mbit_per_s, time) = rig.stream(load, seconds)?;
     let spent = cpu()? - before;
-    // The second that iperf3 leaves out of its figures is paid for too.
+    // The second that iperf3 omits from its figures also costs processor time.
     let gigabytes = mbit_per_s * (time + 1.0) / 8000.0;
     Ok(StreamResult { mbit_per_s, cpu_s_per_gb: (!processes.is_empty()).then(|| spent / gigabytes) })
 }

@@ -84,7 +84,7 @@ pub(super) fn measure(
         }
         runs.iter_mut().for_each(|run| run.hosts(absent, seconds));
     }
-    // The same contender answers half as fast again a second later: several short turns say more than a long one.
+    // A contender's latency can change by half within a second, so several short turns say more than one long one.
     let small_turns = if underlay.is_full() { SMALL_TURNS } else { 0 };
     for turn in 1..=small_turns {
         println!("answers and small datagrams, turn {turn} of {small_turns}");
@@ -113,7 +113,7 @@ pub(super) fn measure(
 fn small(rig: &Rig, measured: &mut Measured) -> Result<()> {
     let ask = |ms| rate::round_trips(rig.near(), rig.far(), Duration::from_millis(ms));
     measured.idle_us.push(ask(500).context("answers")?);
-    // Beside a stream they take ten times as long, and the slowest one in a hundred is what counts.
+    // Next to a stream they take ten times as long, and the 99th percentile is what counts.
     measured.loaded_us.push(stream::while_loaded(rig, || ask(2000)).context("answers beside a stream")?);
     let rate = rate::delivered(rig.near(), rig.far()).context("small datagrams")?;
     println!("{:<17} {rate:>8.0} datagrams a second", measured.name);

@@ -1,7 +1,7 @@
 //! What a second worker gains and costs: one host sends four streams, to one other host or to four.
 //!
-//! All clusters stand at the same time and are measured in turns. Workers meet at the lock of a peer; how long they stood there
-//! is counted by the daemons.
+//! All clusters run at the same time and are measured in turns. Workers contend for a peer's lock, and the daemons
+//! count how long they wait.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, http_get, ping, wait_for};
@@ -23,7 +23,7 @@ const CASES: [(u32, usize); 4] = [(1, 1), (2, 1), (1, 4), (2, 4)];
 const METRICS: &str = "127.0.0.1:9821";
 /// Streams in all.
 const STREAMS: usize = 4;
-/// Two workers carry at least so much of what one does on two processors that are full with one.
+/// The least throughput of two workers relative to one, on two processors that one worker already saturates.
 const LEAST: f64 = 0.95;
 
 /// A cluster with so many workers in each daemon.
@@ -50,7 +50,7 @@ struct Row {
     mbit_per_s: f64,
     /// Of all daemons.
     cpu_s_per_gb: f64,
-    /// Time that the first host's workers stood before a lock, as part of the time of one worker.
+    /// Time that the first host's workers waited for a lock, as a fraction of one worker's time.
     waited_percent: f64,
 }
 
@@ -117,7 +117,7 @@ impl Site {
         self.lab.hosts().iter().map(|host| cpu_seconds(self.lab.daemon_pid(host.name())?)).sum()
     }
 
-    /// Seconds that the workers of h1 stood before a lock.
+    /// Seconds that the workers of h1 waited for a lock.
     fn waited(&self) -> Result<f64> {
         let page = http_get(self.lab.host("h1")?.view().namespace(), METRICS, "/metrics")?;
         let value = page.lines().find_map(|line| line.strip_prefix("overlay_worker_lock_wait_seconds_total "));
@@ -139,7 +139,7 @@ impl Site {
             runs.into_iter().map(finish).collect::<Result<Vec<(f64, f64)>>>()
         })?;
         let mbit_per_s: f64 = ran.iter().map(|(rate, _)| rate).sum();
-        // The second that iperf3 leaves out of its figures is paid for too.
+        // The second that iperf3 omits from its figures also costs processor time.
         let gigabytes: f64 = ran.iter().map(|(rate, time)| rate * (time + 1.0) / 8000.0).sum();
         self.turns.push(Turn {
             mbit_per_s,

@@ -1,7 +1,7 @@
 //! Containers of a real engine on two hosts of the demonstration, where podman or Docker is installed.
 //!
-//! The image holds nothing but links: the containers see the programs of this machine, read only. Nothing is fetched, and
-//! images, containers and configuration are in directories that go with the lab.
+//! The image holds only symbolic links; the containers see this machine's programs, read only. Nothing is downloaded.
+//! Images, containers and configuration live in directories that are removed with the lab.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::engine::{EngineHost, end};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::table::Table;
 
-/// How long an engine may take to start, and a name to come to the other host.
+/// How long an engine may take to start, and a name to reach the other host.
 const LIMIT: Duration = Duration::from_secs(30);
 /// What programs need.
 const PLACES: [&str; 5] = ["bin", "sbin", "lib", "lib64", "usr"];
@@ -154,7 +154,7 @@ impl Engine {
         wait_for("dockerd to answer", LIMIT, answers).with_context(|| self.host.log("dockerd")).map(drop)
     }
 
-    /// An image of links, and the directories that a container must be shown for them to lead somewhere.
+    /// An image of symbolic links, and the directories that must be mounted in a container for them to resolve.
     fn import(&mut self) -> Result<()> {
         let tree = self.host.directory().join("image");
         fs::create_dir_all(&tree)?;
@@ -174,7 +174,7 @@ impl Engine {
         self.host.run(&[&self.prefix()[..], &["import", &image, "box"]].concat()).map(drop)
     }
 
-    /// The engine's program with what keeps its things inside the lab.
+    /// The engine's command, with the options that keep its state inside the lab.
     fn prefix(&self) -> Vec<&'static str> {
         match self.kind {
             Kind::Podman => "podman --storage-driver vfs --events-backend file".split(' ').collect(),

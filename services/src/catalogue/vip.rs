@@ -1,5 +1,5 @@
-//! Virtual addresses: each service has one of each range by its name, the same on every host and without anybody who gives
-//! them out.
+//! Virtual addresses. Each service has one in each range, which every host derives from the service's name without
+//! coordination.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -15,22 +15,23 @@ use super::{Author, Catalogue, Service};
 
 /// Addresses at the start of a range that no service gets: the network's own, and some for later.
 const RESERVED: u128 = 4;
-/// How long the address of a service that has ended rests. Clients remember a name for 30 s, and the only container of a service may
-/// take minutes to be there again.
+/// The cooldown of a removed service's address. Clients cache a name for 30 s, and a service's only container may take
+/// minutes to come back.
 const COOLDOWN: Duration = Duration::from_secs(600);
-/// The most services whose addresses rest.
+/// The most services whose addresses can be in cooldown.
 const MAX_IN_COOLDOWN: usize = 4096;
 
-/// Addresses of services that have ended. Meanwhile nobody else is given them, so that all others stay where they are and a client that
-/// still knows the address meets no stranger.
+/// The addresses of removed services during their cooldown. No other service gets them, so the others keep their
+/// addresses and a client that still uses an old address does not reach the wrong service.
 ///
-/// Each host remembers them by itself. One that started since a service ended does not know of it, and may have another address for one
-/// whose name leads to the same, until the time is over. That one moves then: where it stayed, hosts would differ for good.
+/// Each host tracks them on its own. A host that started after a service was removed does not know about it, and until
+/// the cooldown ends it may have a different address for a service whose name hashes to the same one. That service then
+/// moves; otherwise the hosts would disagree for good.
 #[derive(Debug, Default)]
 pub(crate) struct Cooldown(BTreeMap<Arc<str>, (Vec<IpAddr>, Instant)>);
 
 impl Cooldown {
-    /// Takes which services there were and which there are; the addresses that rest now.
+    /// Compares the previous services with the current ones, and returns the addresses now in cooldown.
     pub(crate) fn handle_services(
         &mut self,
         before: &BTreeMap<Arc<str>, Arc<Service>>,
@@ -46,16 +47,17 @@ impl Cooldown {
         self.0.values().flat_map(|(addresses, _)| addresses.iter().copied()).collect()
     }
 
-    /// When the next one has rested.
+    /// When the next cooldown ends.
     #[must_use]
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.0.values().map(|(_, until)| *until).min()
     }
 }
 
-/// Gives services their addresses: first what definitions ask for, then by name. Where two want one address, the one that
-/// was defined earlier has it; one that nobody defined comes after those. An address outside the ranges leads nowhere: it was
-/// asked for when they were others. One that rests is given to who asks for it, and where no other is left.
+/// Assigns addresses to services: first those that definitions request, then by name. If two services want one address,
+/// the one defined earlier gets it, and services without a definition come last. A requested address outside the ranges
+/// leads nowhere; it dates from before the ranges changed. An address in cooldown is assigned only on request, or when
+/// no other is left.
 pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefix], cooldown: &BTreeSet<IpAddr>) {
     let is_inside = |ip: &IpAddr| ranges.iter().any(|range| range.contains(*ip));
     let mut order: Vec<(bool, u64, Arc<str>)> = services
@@ -80,8 +82,8 @@ pub(crate) fn assign(services: &mut BTreeMap<Arc<str>, Service>, ranges: &[Prefi
 }
 
 impl Catalogue {
-    /// What to say of a service that is defined anew, so that it keeps its addresses: it asks for them where the new definition, as the
-    /// newest one, would lose them to another service whose name leads there too.
+    /// What a service's new definition must say to keep its addresses. It requests them explicitly if, being the newest
+    /// definition, it would lose them to another service whose name hashes to the same ones.
     #[must_use]
     pub fn keeping_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
         let Some(known) = self.services.get(name).filter(|_| definition.vip.is_empty()) else { return definition };
@@ -102,7 +104,7 @@ impl Catalogue {
     }
 }
 
-/// The first free address from where the name's hash says.
+/// The first free address, starting at the hash of the name.
 fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, cooldown: &BTreeSet<IpAddr>) -> Option<IpAddr> {
     let bits = u32::from(if range.is_ipv4() { 32 - range.len() } else { 128 - range.len() });
     // The last address of an IPv4 network is its broadcast address.
@@ -183,11 +185,11 @@ mod tests {
         let both = ["cache", other.as_str()];
         let first = vips(&both, 0);
         assert_eq!(first[0], home("cache"));
-        // The only container of the one is started again.
+        // The first service's only container restarts.
         assert_eq!(vips(&both[1..], 10), first[1..]);
         assert_eq!(vips(&both[1..], 500), first[1..]);
         assert_eq!(vips(&both, 501), first);
-        // It ends for good, and the other one is where a host has it that starts now.
+        // It is removed for good, and the other service moves to the address that a newly started host would give it.
         assert_eq!(vips(&both[1..], 1000), first[1..]);
         assert_eq!(vips(&both[1..], 1600), first[..1]);
     }
@@ -244,7 +246,8 @@ mod tests {
             last = said(&[("web", at_ms, &pinned), (other, 2, &plain)]);
             assert_eq!((vip(&last, "web"), vip(&last, other)), (own, vip(&first, other)));
         }
-        // Without need nothing is asked for, and an address that somebody chose goes with the choice.
+        // No address is requested needlessly, and an address that somebody chose is released when the choice is
+        // withdrawn.
         assert_eq!(first.keeping_vips(other, changed.clone(), &ranges), changed);
         let chosen = (4..6).map(|n| IpAddr::from([10, 96, 0, n])).find(|ip| *ip != own).unwrap();
         let chosen = said(&[("web", 1, &Definition { vip: vec![chosen], ..Definition::default() })]);

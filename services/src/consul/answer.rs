@@ -16,7 +16,7 @@ use crate::locality::distance;
 const SERF: &str = "serfHealth";
 /// The check that stands for maintenance of a whole host.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
-/// A check of a whole host is published with each of its instances, with this before its id.
+/// The id prefix of a host-wide check, which is published with each of the host's instances.
 pub const HOST_CHECK: &str = "_node:";
 
 /// Which instances and hosts are asked for.
@@ -227,11 +227,11 @@ impl<'a> Check<'a> {
 /// Answers from one state of the catalogue.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
-    /// What there is.
+    /// The catalogue.
     pub catalogue: &'a Catalogue,
     /// The name of the one datacenter.
     pub datacenter: &'a str,
-    /// The number that the answer is given with.
+    /// The index that is returned with the answer.
     pub index: u64,
     /// What is asked for.
     pub filter: &'a Filter,
@@ -305,7 +305,7 @@ impl<'a> Reader<'a> {
         all.filter(|check| !check.service_id.is_empty()).collect()
     }
 
-    /// Every check that is so; `None`: every one.
+    /// Every check in this state; `None` selects all.
     #[must_use]
     pub fn state(&self, health: Option<Health>) -> Vec<Check<'a>> {
         let all = self.hosts().flat_map(|node| self.node_checks(node));
@@ -428,7 +428,7 @@ impl<'a> Reader<'a> {
         if instance.health > instance.checks.iter().map(|check| check.health).max().unwrap_or(Health::Passing) {
             checks.push(stand_in("health", "Other Checks", instance.health, "its host knows the reason"));
         }
-        // Consul knows no draining: whoever asks for healthy instances is not to get this one.
+        // Consul has no draining state, but a client that asks for healthy instances must not get this one.
         if instance.draining && checks.iter().all(Check::is_passing) {
             checks.push(stand_in(
                 "draining",
@@ -441,7 +441,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What is said of a host beside its name.
+/// A host's metadata.
 #[must_use]
 pub fn meta(node: &catalogue::Node) -> BTreeMap<&'static str, &str> {
     let all = [("region", node.place.region.as_str()), ("zone", node.place.zone.as_str())];

@@ -1,7 +1,8 @@
 //! Registrations as Consul's clients send them: JSON whose keys are written in any case, with underscores or without.
 //!
-//! What cannot be done as it is asked for is refused with its field, never left out: a check that does something else than its
-//! owner wrote would be worse than none. Scripts are refused above all: whoever may register could run programs.
+//! Anything that cannot be done as requested is refused, naming the field, and never ignored: a check that does
+//! something other than what its owner wrote is worse than none. Above all, scripts are refused, because anyone who may
+//! register could then run programs.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::ports::{self, NamedPort};
 use super::time;
 use crate::registrant::{Registrant, shown};
 
-/// What Consul waits for an answer when a check does not say.
+/// Consul's default timeout for a check.
 const TIMEOUT: Span = Span::from_secs(10);
 /// The shortest time after which a critical instance is removed; a shorter one is raised, as Consul does.
 const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
@@ -20,16 +21,16 @@ const MIN_DEREGISTER_AFTER: Span = Span::from_secs(60);
 /// The result that a client sends for a check with a TTL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckUpdate {
-    /// How it is.
+    /// The status.
     pub health: Health,
-    /// Anything for people.
+    /// Free text for people to read.
     pub output: String,
 }
 
 /// Reads the body of a registration.
 ///
 /// # Errors
-/// With the first field that cannot be, as Consul calls it.
+/// Names the first invalid field, as Consul spells it.
 pub fn service(bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecError> {
     read_service(Fields::parse(bytes)?, "Name", by, "")
 }
@@ -144,7 +145,7 @@ fn read_port(mut fields: Fields) -> Result<NamedPort, SpecError> {
     Ok(NamedPort { name: fields.text("Name")?, port: fields.port()?, default })
 }
 
-/// Reads one check; none where it says nothing. `instance` is the address of its instance as it was written.
+/// Reads one check, or none if it is empty. `instance` is the address of its instance as it was written.
 fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<Option<CheckSpec>, SpecError> {
     for field in ["Script", "Args", "ScriptArgs", "DockerContainerID", "Shell"] {
         fields.refuse(field, "no programs are run for checks: use HTTP, TCP or TTL")?;
@@ -215,12 +216,12 @@ impl Fields {
         Ok(Self(object.into_iter().map(|(key, value)| (folded(&key), value)).collect()))
     }
 
-    /// Takes a field out; `null` is as good as none.
+    /// Removes a field and returns it; `null` counts as absent.
     fn take(&mut self, field: &str) -> Option<Value> {
         self.0.remove(&folded(field)).filter(|value| !value.is_null())
     }
 
-    /// Refuses a field that says anything.
+    /// Refuses a field unless it is empty.
     fn refuse(&mut self, field: &'static str, why: &str) -> Result<(), SpecError> {
         let says_nothing = match self.take(field) {
             None | Some(Value::Null | Value::Bool(false)) => true,

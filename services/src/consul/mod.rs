@@ -1,7 +1,7 @@
 //! What clients of Consul send and expect, as far as a cluster without Consul can give it.
 //!
-//! [`service`] and [`check`] read what they register; [`Reader`] gives the answers to what they ask. An answer is a function of
-//! the catalogue and of the number it is given with, so that one number never stands for two answers.
+//! [`service`] and [`check`] parse their registrations; [`Reader`] answers their queries. An answer is a function of
+//! the catalogue and of the index returned with it, so one index never stands for two different answers.
 
 mod answer;
 mod body;

@@ -1,4 +1,4 @@
-//! Lengths of time as programs in Go write them: `1m30s`, `1.5h`, `250ms`, or a number of nanoseconds.
+//! Durations as Go programs write them: `1m30s`, `1.5h`, `250ms`, or a number of nanoseconds.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const UNITS: [(&str, u64); 8] = [
     ("h", 3_600_000_000_000),
 ];
 
-/// Reads a length of time; `None` when it is none, negative, or longer than 500 years.
+/// Parses a duration; `None` if it is invalid, negative, or longer than 500 years.
 #[must_use]
 pub fn duration(text: &str) -> Option<Duration> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
@@ -37,7 +37,8 @@ pub fn duration(text: &str) -> Option<Duration> {
         }
         let whole = if whole.is_empty() { 0 } else { whole.parse::<u64>().ok()? };
         nanos = nanos.checked_add(whole.checked_mul(*scale)?)?;
-        // Digits behind the ninth are below a nanosecond of any unit but the hour, and nobody means them.
+        // Digits after the ninth are worth less than a nanosecond in every unit but the hour, and nobody relies on
+        // them.
         let part: String = part.chars().take(9).collect();
         let fraction = part.parse::<u64>().unwrap_or(0) as u128 * u128::from(*scale) / 10u128.pow(part.len() as u32);
         nanos = nanos.checked_add(fraction as u64)?;
@@ -47,7 +48,7 @@ pub fn duration(text: &str) -> Option<Duration> {
     has_part.then(|| Duration::from_nanos(nanos))
 }
 
-/// The same in whole milliseconds, none below one but nothing; `None` beyond 49 days.
+/// The same in whole milliseconds, at least one unless it is zero; `None` beyond 49 days.
 #[must_use]
 pub fn span(time: Duration) -> Option<Span> {
     u32::try_from(time.as_nanos().div_ceil(1_000_000)).ok().map(Span::from_millis)

@@ -17,7 +17,7 @@ impl CpuTime {
         let mut cpu_time = CpuTime::default();
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
             let thread = thread?.path();
-            // One that ended meanwhile counts no more, as in every later look.
+            // A thread that has just exited is skipped, as it will be in every later sample.
             let Ok(times) = std::fs::read_to_string(thread.join("schedstat")) else { continue };
             let name = std::fs::read_to_string(thread.join("comm")).unwrap_or_default();
             let time: f64 = times.split(' ').next().context("the kernel reports no processor time")?.parse()?;

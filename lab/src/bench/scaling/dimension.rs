@@ -1,4 +1,4 @@
-//! What grows: how much of it each size puts into the configuration of both hosts, and which flows the datagrams are of.
+//! The dimensions that grow: what each size adds to both hosts' configuration, and which flows the datagrams use.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use super::traffic::Flows;
 
-/// Flows of the datagrams where not they are what grows.
+/// The number of flows when another dimension grows.
 const FLOWS: u32 = 1_000;
 /// Peers that many routes are spread over.
 const ROUTERS: u32 = 10;
@@ -23,7 +23,7 @@ pub(super) enum Dimension {
     Peers,
     /// Prefixes behind ten peers.
     Routes,
-    /// Rules that every datagram's flow is asked of and that do not match.
+    /// Rules that every datagram's flow is checked against and that do not match.
     Rules,
     /// Flows in the tables of both hosts, all of them in use.
     Flows,
@@ -54,7 +54,7 @@ impl Dimension {
     /// What the datagrams belong to.
     pub(super) fn flows(self, size: u32) -> Flows {
         match self {
-            // Rules are asked about the first packet of a flow only.
+            // Only the first packet of a flow is checked against the rules.
             Dimension::Rules => Flows::New,
             Dimension::Flows => Flows::Open(size),
             Dimension::Peers | Dimension::Routes => Flows::Open(FLOWS),

@@ -1,7 +1,7 @@
-//! Whether a packet costs the same however much there is: peers, routes, rules, flows.
+//! Measures whether the cost of a packet stays flat as peers, routes, rules and flows grow.
 //!
-//! For each size of one dimension two hosts with their daemons stand at the same time. They are measured in turns, the smallest
-//! and the largest next to each other, so that a change in the machine's speed affects both.
+//! Each size of a dimension has its own pair of hosts, and all pairs run at the same time. They are measured in turns,
+//! the smallest right next to the largest, so that a change in the machine's speed affects both.
 
 mod cost;
 mod dimension;
@@ -32,10 +32,10 @@ const READY: Duration = Duration::from_secs(60);
 /// The part of the datagrams that must arrive for a turn to count, and how often one is tried.
 const LEAST: f64 = 0.98;
 const TRIES: u32 = 5;
-/// Daemons that have settled use so much of one processor at most, all together, for so long.
+/// The daemons have settled when together they use at most this share of one processor for this long.
 const IDLE: (f64, Duration) = (0.1, Duration::from_secs(1));
 
-/// Two hosts with so much of one thing.
+/// Two hosts configured with one size of a dimension.
 struct Site {
     size: u32,
     lab: Lab,

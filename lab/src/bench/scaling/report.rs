@@ -10,7 +10,7 @@ use crate::bench::measured::median;
 use crate::machine::Machine;
 use crate::table::Table;
 
-/// The largest size may cost so many times what the smallest does.
+/// The most that the largest size may cost, as a multiple of the smallest.
 const MOST: f64 = 1.3;
 
 /// What one packet costs the daemons of both hosts at one size.

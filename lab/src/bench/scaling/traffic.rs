@@ -22,14 +22,14 @@ const SENDERS: u32 = 20;
 const PORTS: u32 = 50_000;
 /// Where all of them arrive.
 const SINK: u16 = 65_000;
-/// Flows opened one after the other before all of them are used again: one that was answered is tracked for 30 s without a packet, and one
-/// that goes on after 2 s for 120 s.
+/// How many flows are opened before all of them are refreshed. An answered flow is tracked for 30 s without a packet,
+/// and for 120 s if it continues after 2 s.
 const SLICE: u32 = 250_000;
 const REOPEN_INTERVAL: Duration = Duration::from_secs(100);
 const RECEIVE_BUFFER: usize = 32 << 20;
 /// How often flows are offered until nearly all are answered.
 const OFFERS: u32 = 4;
-/// Nothing more comes when nothing came for so long.
+/// How long a silence means that nothing more will arrive.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Which flows datagrams are of.
@@ -117,7 +117,7 @@ impl Traffic {
             self.next = first;
             self.offer(slice, Answer::Each)?;
             std::thread::sleep(Duration::from_millis(2200).saturating_sub(began.elapsed()));
-            // A machine that stands still for a moment loses some: those are offered again.
+            // A brief stall of the machine loses some; those are offered again.
             let mut answered = 0;
             for _ in 0..OFFERS {
                 self.next = first;
@@ -248,7 +248,7 @@ impl Traffic {
             for payload in room[..got].iter().filter(|payload| payload[..4] == mark.to_be_bytes()) {
                 arrived += 1;
                 if answer == Answer::Each {
-                    // The ports of the flow, turned round.
+                    // The flow's ports, swapped.
                     datagram[20..24].copy_from_slice(&payload[4..8]);
                     self.answers.send_to(&datagram, &near).context("answering")?;
                 }
