@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// The directory of the package whose tests make clusters.
 const SYSTEM: &str = "tests";
-/// System tests that hold times and rates against a figure, and so share the machine with no other.
+/// System tests that check times and rates against a limit, and so must run alone.
 const ALONE: [&str; 10] = [
     "containers_figures",
     "crash",
@@ -163,7 +163,7 @@ impl Built {
 
     fn run(&self, program: &Program) -> Result<TestRun> {
         let start = Instant::now();
-        // A file and no pipe: a process that a broken test left behind would keep a pipe open for ever.
+        // Use a file, because a process left behind by a broken test would keep a pipe open forever.
         let mut output = tempfile::tempfile()?;
         let mut command = Command::new(&program.path);
         // As `cargo test` does it.

@@ -141,7 +141,7 @@ fn write(set: &Set, report: &mut Report, path: &Path) -> Result<()> {
     crate::record::write(path, report)
 }
 
-/// What is missing in a result that is to be complete: each row whole, held, and from a named commit.
+/// What a complete result still lacks: every row must be measured in full, meet its limit, and name its commit.
 pub(crate) fn gaps(set: &Set, result: &serde_json::Value) -> Vec<String> {
     let empty = Vec::new();
     let rows = result["rows"].as_array().unwrap_or(&empty);

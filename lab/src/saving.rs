@@ -1,7 +1,7 @@
 //! What saving the flow table costs while packets pass: throughput with and without it, in turns, in one run.
 //!
-//! Saving is blocked by a directory that stands where the new file would be written: the attempt ends before a flow is
-//! read. So both halves of a round have the same daemons, the same flows and the same path.
+//! Saving is blocked by putting a directory where the new file would be written, so the attempt fails before any flow
+//! is read. Both halves of a round thus have the same daemons, flows and path.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
@@ -21,7 +21,7 @@ const LIMITS: &str = "[limits]\nconntrack_entries = 524288\n";
 const TIME: Duration = Duration::from_secs(8);
 /// Bytes of the saved file around the flows, and of one flow.
 const FILE: [u64; 2] = [84, 133];
-/// The least ratio that is no cost: the machine's own noise, over the median of all rounds.
+/// The lowest ratio that still counts as no cost, given the machine's noise in the median of all rounds.
 const LEAST: f64 = 0.95;
 
 struct Rig {
@@ -114,7 +114,7 @@ pub(crate) fn run(binaries: &overlay_netns_harness::Binaries, size: u64) -> Resu
     let (mut all, mut ratios) = (Vec::new(), Vec::new());
     for round in 1..=(size / 10).max(1) {
         let mut rates = [0.0; 2];
-        // Which half comes first changes, so that a drift of the machine cancels.
+        // Alternate which half comes first, so that drift in the machine's speed cancels out.
         for step in 0..2 {
             let saving = (round + step) % 2 == 0;
             let what = format!("round {round}, {} saving {FLOWS} flows", if saving { "with" } else { "without" });

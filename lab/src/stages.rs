@@ -1,7 +1,7 @@
 //! `overlay-lab stages`: the instructions that each stage of the packet path takes, against those on record.
 //!
-//! Times on a shared machine say little, counts of instructions are the same in every run. `dataplane/benches/stages.rs` is built
-//! as released and runs under callgrind, which writes one file per stage.
+//! Timings on a shared machine say little, but instruction counts are the same in every run.
+//! `dataplane/benches/stages.rs` is built in release mode and runs under callgrind, which writes one file per stage.
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
@@ -17,7 +17,7 @@ use crate::table::Table;
 
 /// Where the counts on record lie, in the workspace.
 const RECORD: &str = "docs/results/stages.json";
-/// A stage may take so much more than on record, in percent.
+/// How far a stage may exceed its recorded count, in percent.
 const TOLERANCE_PERCENT: f64 = 10.0;
 /// What writes a new record.
 const WRITE: &str = "cargo lab stages --write";
@@ -55,7 +55,7 @@ impl Difference<'_> {
     }
 }
 
-/// Shows every stage, and writes the record or holds the counts against it.
+/// Prints every stage, then writes the record or compares the counts with it.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let now = count()?;
     let path = workspace().join(RECORD);
@@ -130,7 +130,7 @@ fn judge(now: &Counts, before: &Counts) -> Result<()> {
     bail!("{}\nnext: make it cheaper, or keep it as the new record: {WRITE}", worse.join("\n"))
 }
 
-/// Builds the stages as released and counts them.
+/// Builds the stages in release mode and counts their instructions.
 fn count() -> Result<Counts> {
     packages::provide(packages::STAGES)?;
     let directory = tempfile::tempdir()?;

@@ -191,7 +191,7 @@ fn change(lab: &Lab, from: &str) -> Result<()> {
     let before = lab.ctl_json(from, &["policy", "status"])?["in_force"].clone();
     let rules = format!("default members\nreject tcp/5002 from any to any name after-{before}\n");
     std::fs::write(lab.host(from)?.path("/run/rules"), rules)?;
-    // The command ends with 10 where a host has not answered in time; what counts is looked at below.
+    // The command exits with 10 if a host has not answered in time; the real check is below.
     lab.ctl(from, &["policy", "apply", "/run/rules"])?;
     let revision = lab.ctl_json(from, &["policy", "status"])?["in_force"].clone();
     ensure!(revision.as_u64() > before.as_u64(), "{from} has no new revision of the policy in force");
@@ -208,7 +208,7 @@ fn listings(lab: &Lab, host: &str) -> Result<Vec<Value>> {
     LISTINGS.iter().map(|words| lab.ctl_json(host, words).context(words.join(" "))).collect()
 }
 
-/// What an older program would miss in the newer answers: fields that are gone, and entries without their like.
+/// What an older program would miss in the newer answers: removed fields, and entries without a counterpart.
 fn missing(before: &[Value], after: &[Value]) -> Vec<String> {
     let mut missing = Vec::new();
     for (words, (before, after)) in LISTINGS.iter().zip(before.iter().zip(after)) {
@@ -222,7 +222,7 @@ fn compare(place: &str, before: &Value, after: &Value, missing: &mut Vec<String>
         (Value::Object(before), Value::Object(after)) => {
             for (name, value) in before {
                 let place = format!("{place}.{name}");
-                // Counters that are not 0: which ones is different each time.
+                // Only non-zero counters are listed, and they differ from run to run.
                 if place.starts_with("status.drops.") {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Removal of a lab from what is written down about it, also when its owner was killed.
+//! Removes a lab using its saved records, even if its owner was killed.
 
 use anyhow::{Result, bail};
 use std::path::PathBuf;

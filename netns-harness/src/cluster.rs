@@ -124,7 +124,7 @@ impl Cluster {
         );
         for member in lab.hosts() {
             let endpoint = match (member.nat(), self.underlay) {
-                // Nobody outside can reach it first.
+                // Other hosts cannot initiate contact with it.
                 (Some(_), _) => String::new(),
                 (None, Family::V4) => format!("endpoint = \"{}:{PORT}\"\n", member.underlay_v4()),
                 (None, Family::V6) => format!("endpoint = \"[{}]:{PORT}\"\n", member.underlay_v6()),

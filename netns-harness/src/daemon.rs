@@ -1,4 +1,4 @@
-//! Starting, stopping and asking the daemons of a lab.
+//! Starts, stops and queries the daemons of a lab.
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::Client;
@@ -26,7 +26,7 @@ impl Lab {
         self.spawn_daemon_under(host, &[])
     }
 
-    /// Starts the daemon of a host through another program that becomes it, as `faketime` does.
+    /// Starts the daemon of a host through a wrapper that execs it, such as `faketime`.
     pub fn spawn_daemon_under(&self, host: &str, program: &[&str]) -> Result<()> {
         let host = self.host(host)?;
         let mut daemon = host.daemon.lock().unwrap_or_else(PoisonError::into_inner);
@@ -49,7 +49,7 @@ impl Lab {
         self.start_daemon_under(host, &[])
     }
 
-    /// Starts the daemon of a host through another program that becomes it, and waits until it answers.
+    /// Starts the daemon of a host through a wrapper that execs it, and waits until it answers.
     pub fn start_daemon_under(&self, host: &str, program: &[&str]) -> Result<Duration> {
         self.spawn_daemon_under(host, program)?;
         let host = self.host(host)?;
@@ -70,7 +70,7 @@ impl Lab {
         self.hosts().iter().try_for_each(|host| self.start_daemon(host.name()).map(drop))
     }
 
-    /// Asks the daemon of a host to stop and waits for its end.
+    /// Asks the daemon of a host to stop and waits for it to exit.
     pub fn stop_daemon(&self, host: &str) -> Result<ExitStatus> {
         self.end_daemon(host, libc::SIGTERM)
     }
@@ -100,7 +100,7 @@ impl Lab {
         Ok(status)
     }
 
-    /// The process number of a host's daemon.
+    /// The process id of a host's daemon.
     pub fn daemon_pid(&self, host: &str) -> Result<i32> {
         let daemon = self.host(host)?.daemon.lock().unwrap_or_else(PoisonError::into_inner);
         daemon.as_ref().map(|child| child.id().cast_signed()).ok_or_else(|| anyhow!("no daemon runs on {host}"))
@@ -144,8 +144,8 @@ impl Lab {
         Client::connect(&path).with_context(|| format!("connecting to the daemon of {host}"))
     }
 
-    /// Runs the daemon of a host through other programs until it ends by itself, for starts that are to fail; what it
-    /// printed. A daemon that has not ended within the limit is killed, and that is an error.
+    /// Runs the daemon of a host through wrappers until it exits, and returns its output. This is for starts that
+    /// should fail: a daemon still running at the limit is killed, and that is an error.
     pub fn run_daemon_under(&self, host: &str, program: &[&str], config: &str, limit: Duration) -> Result<Output> {
         let host = self.host(host)?;
         fs::write(host.path("/run/other.toml"), config)?;

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::process::{exists, run};
 
-/// What maintainer scripts ask before they start a service.
+/// The script that maintainer scripts consult before they start a service.
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// Packages that come with a service.
 const SERVICES: [(&str, &str); 11] = [
@@ -35,7 +35,7 @@ pub(crate) fn disable_services(packages: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// What the policy begins with where it is ours.
+/// The start of the policy script, if it is ours.
 const OURS: &str = "#!/bin/sh\n# cargo lab installs packages for their programs alone\n";
 
 /// While it lives, maintainer scripts are told to start nothing.
@@ -45,7 +45,7 @@ pub(crate) struct NoServiceStarts {
 
 impl NoServiceStarts {
     pub(crate) fn enforce() -> Result<NoServiceStarts> {
-        // That of a run which was cut short says nothing any more, and goes.
+        // A script left by an interrupted run is stale, so remove it.
         if fs::read_to_string(POLICY).is_ok_and(|text| text.starts_with(OURS)) {
             fs::remove_file(POLICY).with_context(|| format!("removing {POLICY}"))?;
         }

@@ -13,7 +13,7 @@ use crate::cgroup;
 use crate::lab::{Lab, tail};
 use crate::state::PREFIX;
 
-/// Mounts what an engine wants to see and stays. Arguments: the host's name, the options of the cgroup2 hierarchy.
+/// Mounts what an engine needs, then keeps running. Arguments: the host's name, the options of the cgroup2 hierarchy.
 ///
 /// Engines run in the machine's cgroup namespace and need the whole hierarchy. A mount from a new cgroup namespace would show
 /// only the caller's part of it, so this one repeats the machine's options instead.
@@ -58,7 +58,7 @@ impl EngineHost {
     pub fn new(lab: &Lab, host: &str) -> Result<EngineHost> {
         let words =
             ["unshare", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc", "sh", "-c", INIT, "sh", host];
-        // By this prefix the lab is cleared also when this process is interrupted.
+        // This prefix lets the lab be cleaned up even if this process is interrupted.
         let prefix = format!("{PREFIX}{}-{host}-", lab.name());
         let directory = tempfile::Builder::new().prefix(&prefix).tempdir()?;
         let mut command = lab.command(host, &words)?;
@@ -79,7 +79,7 @@ impl EngineHost {
         &self.host
     }
 
-    /// The group of processes that containers belong below; removed with this value.
+    /// The cgroup under which containers belong; removed when this value is dropped.
     pub fn group(&self) -> &str {
         &self.group
     }
@@ -126,7 +126,7 @@ impl EngineHost {
 
 /// Sends a signal to a program that [`EngineHost::spawn`] started and waits for its end.
 pub fn end(mut child: Child, signal: libc::c_int) {
-    // `nsenter --pid` forks, so its child is told.
+    // `nsenter --pid` forks, so signal its child.
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", child.id())).unwrap_or_default();
     for pid in children.split_whitespace().filter_map(|pid| pid.parse::<i32>().ok()) {
         // SAFETY: the child of our own child, which has not been waited for.

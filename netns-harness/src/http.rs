@@ -1,4 +1,4 @@
-//! Asking a small HTTP server inside a namespace.
+//! A client for small HTTP servers inside a namespace.
 
 use anyhow::{Context as _, Result, bail};
 use std::io::{Read as _, Write as _};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::netns;
 
-/// What is answered to `GET` at an address inside a namespace; anything but 200 is an error with the answer.
+/// The response to a `GET` at an address inside a namespace. Any status but 200 is an error that contains the response.
 pub fn http_get(namespace: &str, address: &str, path: &str) -> Result<String> {
     let address: SocketAddr = address.parse()?;
     let mut stream = netns::within(namespace, || {

@@ -1,6 +1,6 @@
-//! Which processes a lab started, so that they can be ended after a crash without hitting a stranger.
+//! Records the processes that a lab started, so that they can be killed after a crash without hitting unrelated ones.
 //!
-//! A process is known by its number and its start time: a number that was handed out again does not match.
+//! A process is identified by its id and its start time, so a reused id does not match.
 
 use anyhow::{Context as _, Result};
 use std::fs;
@@ -18,7 +18,7 @@ impl ProcessId {
     /// The process that has this number now.
     pub(crate) fn of(pid: i32) -> Option<ProcessId> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name in parentheses may hold anything, so fields are counted behind its end.
+        // The name in parentheses may contain anything, so count fields from its end.
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
         if fields.first() == Some(&"Z") {
             return None;

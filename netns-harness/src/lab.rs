@@ -121,7 +121,7 @@ pub struct Lab {
     hosts: Vec<Host>,
     state: Mutex<LabState>,
     pub(crate) binaries: Binaries,
-    /// Processes beside the daemons: userspace wires, ways in.
+    /// Helper processes besides the daemons: userspace wires and entry points into the lab.
     pub(crate) children: Mutex<Vec<Child>>,
     errors: Arc<ErrorWatch>,
     owned: bool,
@@ -292,7 +292,7 @@ impl Lab {
         })
     }
 
-    /// Lets a UDP port of the router in front of a host lead to it.
+    /// Forwards a UDP port from a host's router to the host.
     pub fn forward_port(&self, host: &str, port: u16) -> Result<()> {
         let host = self.host(host)?;
         nat::forward(&underlay::router(host.view.namespace()), host.number(), port)
@@ -444,7 +444,7 @@ impl Drop for Lab {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // The logs go with the lab, and the lab has to go before the panic.
+        // Dropping the lab removes the logs, and the lab must be dropped before the panic.
         let unexpected = self.errors.take_unexpected();
         if let Err(error) = clean::lab(&self.name) {
             eprintln!("{error:#}");

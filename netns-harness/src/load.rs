@@ -12,7 +12,7 @@ use crate::netns;
 
 /// Bytes per write and read.
 const CHUNK: usize = 256 * 1024;
-/// A stream on which nothing moves for so long has failed.
+/// A stream that makes no progress for this long has failed.
 const STALL: Duration = Duration::from_secs(10);
 
 /// How much to send.

@@ -93,7 +93,7 @@ systemd-sysusers
 exec env -i container=other PATH=/usr/sbin:/usr/bin /lib/systemd/systemd --system --show-status=no
 "#;
 
-/// Takes from a network namespace what a kernel forgets when it stops.
+/// Clears the state of a network namespace that a kernel would lose at shutdown.
 const FORGET: &str = r#"
 nft flush ruleset
 for link in $(ls /sys/class/net); do [ $link = lo ] || [ $link = eth0 ] || ip link del $link 2>/dev/null || true; done
@@ -118,7 +118,7 @@ pub struct Machine {
 impl Machine {
     /// Boots a host of a lab, and makes the tree where that has not been done yet. overlayd runs, and is no member of a cluster.
     pub fn boot(lab: &Lab, host: &str) -> Result<Machine> {
-        // By this prefix the lab is cleared also when this process is interrupted.
+        // This prefix lets the lab be cleaned up even if this process is interrupted.
         let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
         run(Command::new("sh").args(["-ec", PREPARE, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
         let programs = PathBuf::from(lab.binaries.path(""));
@@ -128,9 +128,9 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Shuts down in order and starts again.
+    /// Shuts down cleanly and boots again.
     pub fn reboot(&mut self) -> Result<()> {
-        // It may be gone before it can say that it goes.
+        // The machine may be gone before the command returns.
         self.output("systemctl poweroff")?;
         if let Some((shell, _)) = &mut self.running {
             wait_for("the machine to stop", PATIENCE, || shell.try_wait().ok().flatten())?;

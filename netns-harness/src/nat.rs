@@ -1,7 +1,8 @@
 //! A NAT in front of a host: a router namespace between the host and the switch, as a home router is.
 //!
-//! The host has 172.31.N.2, the router the underlay address that the host would have. What comes from outside without being an
-//! answer is dropped before it leaves a trace, so that two hosts may open a way by sending to each other.
+//! The host has 172.31.N.2, and the router has the underlay address that the host would otherwise have. Unsolicited
+//! packets from outside are dropped before they create any state, so that two hosts can open a path by sending to each
+//! other.
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -13,9 +14,9 @@ use crate::netns;
 /// How a router chooses the source port outside.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Nat {
-    /// The host's own port while it is free: the same towards everybody.
+    /// The host's own port if it is free, the same for every destination.
     KeepsPort,
-    /// A random port, another one towards everybody.
+    /// A random port, different for each destination.
     Symmetric,
 }
 
@@ -57,7 +58,7 @@ pub(crate) fn build(router: &str, namespace: &str, number: u8, mtu: u32, kind: N
     nft(router, &script)
 }
 
-/// Lets a UDP port of a router lead to the host behind it, as a person sets in a home router.
+/// Forwards a UDP port of a router to the host behind it, like port forwarding on a home router.
 pub(crate) fn forward(router: &str, number: u8, port: u16) -> Result<()> {
     let host = inside(number);
     let script = format!(

@@ -68,7 +68,7 @@ pub struct Newest {
 }
 
 impl Newest {
-    /// What to start a daemon under so that it runs this `nft`.
+    /// The wrapper that makes a daemon use this `nft`.
     pub const WITH_NFT: [&'static str; 4] =
         ["sh", "-ec", "mount --bind /run/newest/nft /usr/sbin/nft; exec \"$@\"", "sh"];
 
@@ -76,7 +76,7 @@ impl Newest {
     pub fn on(host: &Host) -> Result<Newest> {
         let root = unpacked()?.to_str().context("the build directory has a plain name")?.to_owned();
         run_in(host.view(), &["sh", "-ec", "mkdir -p /run/newest /run/dbus; cp -a \"$0/etc\" /run/newest", &root])?;
-        // With `exec` the process keeps its number, by which the daemon tells its own changes.
+        // With `exec` the process keeps its id, by which the daemon recognises its own changes.
         let nft = host.path("/run/newest/nft");
         fs::write(&nft, format!("#!/bin/sh\nexec /usr/sbin/chroot '{root}' /usr/sbin/nft \"$@\"\n"))?;
         fs::set_permissions(&nft, fs::Permissions::from_mode(0o755))?;

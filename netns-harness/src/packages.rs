@@ -53,7 +53,7 @@ pub(crate) fn mirror() -> Result<String> {
     Ok(found.context("apt's sources name no Debian archive")?.0.to_owned())
 }
 
-/// Does something that needs apt's lists of packages, and once more with fresh lists where it failed.
+/// Runs something that needs apt's package lists, and retries with fresh lists if it fails.
 pub fn with_lists<T>(work: impl Fn() -> Result<T>) -> Result<T> {
     work().or_else(|_| {
         let lock = InstallLock::take()?;
@@ -63,13 +63,14 @@ pub fn with_lists<T>(work: impl Fn() -> Result<T>) -> Result<T> {
     })
 }
 
-/// While it lives, the harness installs nothing: for those who compare files of this machine with what they were.
+/// A guard that keeps the harness from installing anything, for tests that check this machine's files for changes.
 #[derive(Debug)]
 pub struct Unchanged {
     _lock: File,
 }
 
-/// Waits until nothing is being installed, and keeps it so. Any number may ask at once; who installs waits for all of them.
+/// Waits for any installation to finish, and blocks new ones. Any number of guards may exist at once; an installer
+/// waits for all of them.
 pub fn unchanged() -> Result<Unchanged> {
     let (file, path) = lock_file()?;
     file.lock_shared().with_context(|| format!("locking {}", path.display()))?;

@@ -66,7 +66,7 @@ impl Pings {
         let options = Options::parse(options)?;
         let timeout = options.timeout.as_secs_f64().to_string();
         let mut argv = vec!["ping", "-n"];
-        // A single one it waits for as long as told.
+        // With a single echo, `ping` does wait as long as it is told to.
         if options.count == Some(1) {
             argv.extend(["-c", "1", "-W", &timeout]);
         } else {
@@ -94,7 +94,8 @@ impl Pings {
         Ok(Pings { child, options, lines, started: Instant::now(), replies: Replies::default() })
     }
 
-    /// Ends it once every echo up to the newest one heard of until now is decided or `-W` has passed, and says what became of those.
+    /// Stops the ping once every echo up to the newest seen so far is decided or `-W` has passed, and returns their
+    /// results.
     pub fn stop(mut self) -> Result<PingReport> {
         while let Ok(line) = self.lines.try_recv() {
             self.replies.note(line);
@@ -116,7 +117,7 @@ impl Pings {
             match self.lines.recv_timeout(limit.saturating_duration_since(Instant::now())) {
                 Ok(line) => self.replies.note(line),
                 Err(RecvTimeoutError::Timeout) => break,
-                // It ended by itself: told to do what it cannot, or after its five minutes.
+                // It exited by itself, because it could not do what was asked or its five minutes were up.
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = self.child.wait()?;
                     // 1: no reply, or one that says why not.
@@ -136,7 +137,7 @@ impl Drop for Pings {
     }
 }
 
-/// The words given, those that are our own business taken out.
+/// The given arguments, without those that we handle ourselves.
 #[derive(Debug, Clone, PartialEq)]
 struct Options {
     count: Option<u32>,
@@ -175,7 +176,7 @@ struct Replies {
     answered: BTreeSet<u32>,
     /// Refused on the way, by a router.
     refused: BTreeSet<u32>,
-    /// Refused by the own host: these lines have no number.
+    /// Refused by the local host; these lines have no sequence number.
     unsent: u32,
     newest: u32,
     text: String,

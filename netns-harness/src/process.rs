@@ -16,7 +16,7 @@ pub fn ip(line: &str) -> Result<String> {
     run(Command::new("ip").args(line.split_whitespace()))
 }
 
-/// Whether a program lies where programs are looked for, those of the administrator included.
+/// Whether a program is on the search path, including the administrator's directories.
 pub fn exists(program: &str) -> bool {
     let path = std::env::var("PATH").unwrap_or_default();
     path.split(':').chain(["/usr/sbin", "/sbin"]).any(|directory| Path::new(directory).join(program).is_file())

@@ -155,7 +155,7 @@ fn fill(root: &Path, modules: &Path) -> Result<()> {
         let line = dependencies.lines().find(|line| line.split(':').next().is_some_and(|it| it.ends_with(&suffix)));
         // What is built in has no line.
         let Some((path, needed)) = line.and_then(|line| line.split_once(':')) else { continue };
-        // Listed are the needed ones from the last to load to the first.
+        // Dependencies are listed in reverse load order.
         for file in needed.split_whitespace().rev().chain([path]) {
             let name = Path::new(file).file_name().ok_or_else(|| anyhow!("no name in {file}"))?.to_string_lossy();
             if !order.iter().any(|known| *known == name) {

@@ -19,10 +19,10 @@ use crate::addresses::Addresses;
 use crate::catalogue::{Catalogue, Service};
 use crate::locality::shares;
 
-/// One instance as an SRV record tells it.
+/// One instance as an SRV record describes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Target {
-    /// The nearer, the lower.
+    /// Lower for nearer instances.
     pub(crate) priority: u16,
     /// Its share of connections.
     pub(crate) weight: u16,
@@ -58,7 +58,7 @@ pub(crate) enum Lookup {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServiceNames {
     pub(crate) catalogue: Arc<Catalogue>,
-    /// This host, from which near and far are told.
+    /// This host, from which distance is measured.
     pub(crate) own: Arc<str>,
     /// What Consul's clients may write behind `service`; `None`: there are no names below `consul`.
     pub(crate) datacenter: Option<String>,
@@ -90,7 +90,7 @@ fn protocol(label: &str) -> Option<PortProtocol> {
     }
 }
 
-/// The labels as text, in lower case; `None` where one is none.
+/// The labels as lower-case text; `None` if one is not valid text.
 fn texts(labels: &[&[u8]]) -> Option<Vec<String>> {
     labels.iter().map(|label| std::str::from_utf8(label).ok().map(str::to_ascii_lowercase)).collect()
 }
@@ -129,12 +129,12 @@ impl ServiceNames {
         }
     }
 
-    /// A name below `consul`; `None` where such names are for somebody else.
+    /// A name below `consul`; `None` if we do not answer for such names.
     pub(crate) fn under_consul(&self, labels: &[&[u8]]) -> Option<Lookup> {
         let datacenter = self.datacenter.as_ref()?;
         let Some(labels) = texts(labels) else { return Some(Lookup::Nothing) };
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-        // The last label that says what is asked for; an RFC 2782 name says it by its underscore.
+        // The last label that gives the kind of lookup; an RFC 2782 name gives it by its underscore.
         let is_kind = |label: &&str| ["service", "virtual", "node", "addr"].contains(label) || label.starts_with('_');
         let (asked, place) = labels.split_at(labels.iter().rposition(is_kind).map_or(0, |at| at + 1));
         if !is_here(place, datacenter) {
@@ -161,7 +161,7 @@ impl ServiceNames {
             [digits, "addr"] => Lookup::Address(digits.as_bytes().to_vec()),
             _ => Lookup::Nothing,
         };
-        // Consul denies a name without instances that pass.
+        // Consul answers that a name does not exist if it has no passing instances.
         let is_bare = matches!(&found, Lookup::Service(record) if record.is_moving && record.targets.is_empty());
         Some(if is_bare { Lookup::Nothing } else { found })
     }
@@ -229,7 +229,7 @@ impl ServiceNames {
     }
 }
 
-/// The addresses of a service that lead somewhere: those of a family in which it has instances, however these are. One without
+/// The usable addresses of a service: those of a family in which it has instances, healthy or not. A service without
 /// instances has all of its addresses.
 fn own_addresses(service: &Service) -> Addresses {
     let has = |ipv4: bool| service.members.iter().any(|member| member.instance.address.is_ipv4() == ipv4);

@@ -1,5 +1,5 @@
-//! When what was last changed, as one number that only grows: who watches a part of the catalogue asks again with the number
-//! it saw last, and is answered when that part has a larger one.
+//! Change indexes for the catalogue, which only ever increase. A client that watches a part of the catalogue sends the
+//! index it saw last, and gets an answer once that part has a higher one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::catalogue::{Catalogue, Service};
 pub enum Part {
     /// Anything.
     All,
-    /// Which hosts there are, and how they are.
+    /// The hosts and their health.
     Nodes,
     /// Which services there are, and their tags.
     Services,
@@ -19,21 +19,22 @@ pub enum Part {
     Service(String),
 }
 
-/// A catalogue with the numbers of its parts.
+/// A catalogue with the indexes of its parts.
 #[derive(Clone, Debug)]
 pub struct Watched {
-    /// What there is.
+    /// The catalogue.
     pub catalogue: Arc<Catalogue>,
     index: u64,
     nodes: u64,
     list: u64,
     services: BTreeMap<Arc<str>, u64>,
-    /// When a service ended last: one that is not there was changed then at the latest.
+    /// The index of the last removal. A service that does not exist changed no later than this.
     ended: u64,
 }
 
 impl Watched {
-    /// Begins above every number that an earlier run can have told: `floor`, and the time in Unix seconds times 2^20.
+    /// Starts above every index that an earlier run could have returned: `floor`, and the time in Unix seconds times
+    /// 2^20.
     #[must_use]
     pub fn new(floor: u64, unix_seconds: u64) -> Self {
         let index = (floor + 1).max(unix_seconds << 20);
@@ -45,7 +46,7 @@ impl Watched {
     #[must_use]
     pub fn next(&self, catalogue: Arc<Catalogue>) -> Option<Self> {
         let (before, now) = (&self.catalogue, &catalogue);
-        // Answers about a service tell of its instances' hosts too.
+        // Answers about a service also describe its instances' hosts.
         let same_node = |name, node| before.nodes.get(name).is_some_and(|old| Arc::ptr_eq(old, node));
         let other_nodes: BTreeSet<&Arc<str>> =
             now.nodes.iter().filter(|(name, node)| !same_node(*name, *node)).map(|(name, _)| name).collect();
@@ -79,7 +80,7 @@ impl Watched {
         })
     }
 
-    /// The number of a part.
+    /// The index of a part.
     #[must_use]
     pub fn index(&self, part: &Part) -> u64 {
         match part {

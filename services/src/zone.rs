@@ -32,7 +32,7 @@ pub(crate) type Wire = Name<Vec<u8>>;
 /// Why a zone cannot be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ZoneError {
-    /// The domain is no name.
+    /// The domain is not a valid name.
     #[error("`{0}` is no domain name")]
     Domain(String),
 }
@@ -45,7 +45,7 @@ pub struct Zone {
     pub(crate) apex: Wire,
     pub(crate) server: Wire,
     pub(crate) mailbox: Wire,
-    /// Moves when the content does.
+    /// Changes whenever the content does.
     pub(crate) serial: u32,
     hosts: BTreeMap<Vec<u8>, Addresses>,
     containers: BTreeMap<Vec<u8>, Addresses>,
@@ -63,7 +63,7 @@ pub struct Zone {
 pub enum Found<'a> {
     /// Addresses.
     Addresses(Cow<'a, Addresses>),
-    /// Addresses of containers, none of which is in a network of the asker's.
+    /// Addresses of containers, none of which shares a network with the client.
     Far(&'a Addresses),
     /// A service, or instances of one.
     Service(Record),
@@ -73,11 +73,11 @@ pub enum Found<'a> {
     Pointer(&'a Name<Vec<u8>>),
     /// The domain itself.
     Apex,
-    /// There are names below, and nothing at it.
+    /// The name has no records, but there are names below it.
     Empty,
     /// There is no such name.
     Nothing,
-    /// It is not for us to say.
+    /// We do not answer for this name.
     Elsewhere,
 }
 
@@ -85,7 +85,7 @@ impl Zone {
     /// An empty zone: `domain` is the domain, `prefixes` those of the overlay, `own` the addresses of this host.
     ///
     /// # Errors
-    /// When the domain is no name.
+    /// When the domain is not a valid name.
     pub fn new(domain: &str, prefixes: &[Prefix], own: &[IpAddr], serial: u32) -> Result<Self, ZoneError> {
         let refuse = || ZoneError::Domain(domain.to_owned());
         let trimmed = domain.trim_end_matches('.').to_ascii_lowercase();
@@ -118,7 +118,7 @@ impl Zone {
         Ok(zone)
     }
 
-    /// Adds a host; a name that is no label is left out.
+    /// Adds a host, unless its name is not a valid label.
     pub fn add_host(&mut self, name: &str, addresses: &[IpAddr]) {
         Self::add(&mut self.hosts, &mut self.names, &self.apex, "node", name, addresses);
     }
@@ -175,7 +175,7 @@ impl Zone {
         self.services = ServiceNames { catalogue, own: own.into(), datacenter };
     }
 
-    /// Moves when the content does.
+    /// Changes whenever the content does.
     #[must_use]
     pub fn serial(&self) -> u32 {
         self.serial
@@ -187,7 +187,7 @@ impl Zone {
         (self.hosts.len(), self.containers.len())
     }
 
-    /// What a name is to an asker; its labels come with the leftmost first, without the root.
+    /// Looks up a name for a client. The labels come leftmost first, without the root.
     #[must_use]
     pub fn find(&self, labels: &[&[u8]], asker: IpAddr) -> Found<'_> {
         if let Some(rest) = below(labels, &self.labels) {
@@ -238,7 +238,8 @@ impl Zone {
         found.unwrap_or(Found::Nothing)
     }
 
-    /// Of the containers of one name, those that an asker means. The host, and whoever else is in no network, means all.
+    /// Selects the containers of one name that a client means. The host, and any other client outside all networks,
+    /// means all of them.
     fn find_container<'a>(&self, all: &'a Addresses, asker: IpAddr) -> Found<'a> {
         let is_container = self.is_inside(asker) && !self.own.contains(asker);
         match self.networks.near(asker, all) {
@@ -270,13 +271,13 @@ impl Zone {
         self.names.get(&asked.addr()).map_or(Found::Nothing, Found::Pointer)
     }
 
-    /// The address that digits name, where it is for us to say.
+    /// The address that the digits spell, if we answer for it.
     fn find_address(&self, label: &[u8]) -> Option<IpAddr> {
         digits(label).filter(|ip| self.is_inside(*ip) || self.outside.contains(ip))
     }
 
-    /// The name that stands for an address by its digits, below `consul` where that was asked for: such a client may have no
-    /// other names answered by us.
+    /// The name that spells an address in digits. It is below `consul` if the query was, because such a client may send
+    /// us no other names.
     pub(crate) fn address_name(&self, address: IpAddr, asked: &[&[u8]]) -> Option<Wire> {
         let digits = match address {
             IpAddr::V4(v4) => format!("{:08x}", u32::from(v4)),

@@ -1,4 +1,4 @@
-//! Writing to the TUN device: super-packets whole where the kernel takes them, and cut where it does not.
+//! Writes to the TUN device: super-packets go whole if the kernel accepts them, and in segments otherwise.
 
 use std::io::{self, IoSlice};
 use std::time::Instant;
@@ -14,7 +14,8 @@ use crate::device;
 
 /// The device header and the parts of a super-packet.
 const PARTS: usize = 1 + MAX_PARTS;
-/// Every kernel takes a super-packet of so many UDP datagrams (`UDP_MAX_SEGMENTS`). Refusing a longer one is no fault.
+/// Every kernel accepts a super-packet of this many UDP datagrams (`UDP_MAX_SEGMENTS`). Refusing a longer one is not a
+/// fault.
 const SURE_DATAGRAMS: usize = 64;
 
 impl Worker {
@@ -66,7 +67,8 @@ impl Worker {
         queue.write(&parts[..=count])
     }
 
-    /// Some kernels offer to take super-packets and then call certain ones invalid. Nothing is lost there: the segments go one by one.
+    /// Some kernels advertise super-packets and then reject certain ones as invalid. Nothing is lost: the segments are
+    /// written one by one.
     #[cold]
     fn write_failed(&mut self, header: &VnetHeader, packet: &[IoSlice<'_>], error: &io::Error) {
         let segments = header.segments(packet.iter().map(|part| part.len()).sum());

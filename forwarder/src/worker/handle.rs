@@ -1,4 +1,4 @@
-//! The control side's way to the workers.
+//! The control side's interface to the workers.
 
 #![allow(unsafe_code)]
 
@@ -11,7 +11,7 @@ use overlay_wire::PeerIndex;
 
 use crate::shared::{WorkerCommand, WorkerReport};
 
-/// How long all workers may take to say what they did.
+/// How long the workers may take to report their counters.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// All workers of the daemon.
@@ -40,12 +40,12 @@ impl Workers {
         self.0.iter().for_each(|worker| _ = worker.send(WorkerCommand::LookAgain));
     }
 
-    /// Ends all; `remove_device` when the device goes with the daemon.
+    /// Stops all workers; set `remove_device` to remove the device with the daemon.
     pub fn stop(&self, remove_device: bool) {
         self.0.iter().for_each(|worker| _ = worker.send(WorkerCommand::Stop { remove_device }));
     }
 
-    /// What all did so far, added up; `None` when one does not answer within a second.
+    /// The sum of all workers' counters; `None` if one does not answer within a second.
     pub async fn report(&self) -> Option<WorkerReport> {
         let ask = |worker: &WorkerHandle| {
             let (answer, answered) = tokio::sync::oneshot::channel();

@@ -28,7 +28,7 @@ use crate::wireguard::{OpenError, message_kind, receiver_index};
 const UDP_MESSAGES: usize = 16;
 /// Messages received with one call from a raw socket.
 const RAW_MESSAGES: usize = 64;
-/// Packets of streams that fill queues are at least so long; acknowledgements and most answers are not.
+/// Packets of streams that fill queues are at least this long; acknowledgements and most replies are shorter.
 const BULK: usize = 512;
 /// Largest UDP message.
 const UDP_BUFFER: usize = 65_535;
@@ -37,7 +37,7 @@ const ARENA: usize = (RAW_MESSAGES + 1) * RAW_BUFFER;
 /// Largest message of a raw socket: the kernel's receive offload joins the TCP segments inside IPIP and GRE packets.
 const RAW_BUFFER: usize = 65_535;
 
-/// Which receiving sockets may have something, in the order of [`Inbound::descriptors`].
+/// Which receiving sockets may be readable, in the order of [`Inbound::descriptors`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Ready(u32);
 
@@ -45,7 +45,7 @@ impl Ready {
     pub(super) const ALL: Self = Self(u32::MAX);
     pub(super) const NONE: Self = Self(0);
 
-    /// Notes that a socket may have something.
+    /// Marks a socket as possibly readable.
     pub(super) fn set(&mut self, at: usize) {
         self.0 |= 1 << at;
     }
@@ -76,9 +76,9 @@ enum Carrier {
 /// What the kernel said about a packet of a raw socket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Joined {
-    /// It was joined from segments with so many bytes of payload.
+    /// It was joined from segments with this many bytes of payload.
     From(usize),
-    /// Nothing: it came as it is, or it is TCP that shows by its checksum field.
+    /// Nothing: either it was not joined, or it is TCP, whose checksum field shows that.
     NoNote,
     /// It cannot be asked.
     Unknown,
@@ -259,13 +259,14 @@ impl Inbound {
         let is_oversized = packet.len() > self.mtu;
         let segment = match (headers.transport, joined) {
             (Transport::Tcp(_), Joined::NoNote | Joined::Unknown) if !joined_by_kernel(packet, headers) => return None,
-            // TCP does not mind where it is cut.
+            // TCP can be segmented at any boundary.
             (Transport::Tcp(_), _) => self.mtu.saturating_sub(headers.payload_offset()),
             (Transport::Udp(_), Joined::From(segment)) => segment,
             (Transport::Udp(_), _)
                 if (is_oversized || joined_by_kernel(packet, headers)) && is_damaged(packet, headers) =>
             {
-                // Passed on, it would be answered "too big", and its sender would shrink datagrams that fit.
+                // If forwarded, it would be answered with "too big", and its sender would shrink datagrams that already
+                // fit.
                 self.shared.counters.add(PathDrop::UdpJoined, 1);
                 if joined == Joined::Unknown {
                     self.shared.offload_faults.inseparable.note(self.shared.millis(Instant::now()));

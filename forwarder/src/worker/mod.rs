@@ -215,7 +215,8 @@ impl Worker {
         loop {
             let now = Instant::now();
             let work = self.turn(now);
-            // The first turn after a sleep reads only what had something. Where it left nothing, another one would find nothing.
+            // The first turn after a sleep reads only the ready descriptors. If it drained them, another turn would
+            // find nothing.
             let is_done = work == 0 || busy == 0 && self.has_read_everything(now);
             if is_done && self.settling.is_none() && self.backlog.is_empty() || self.blocked {
                 self.turns.sleeps += 1;
@@ -287,7 +288,7 @@ impl Worker {
         self.has_read_all && self.inbound.ready == Ready::NONE && !self.deferred.is_due(now)
     }
 
-    /// Sleeps until a descriptor has something, and notes which. `now` is when the last turn began.
+    /// Sleeps until a descriptor is ready, and records which. `now` is when the last turn began.
     fn sleep(&mut self, now: Instant) {
         let longest = match (&self.queue, self.pending.is_empty()) {
             (None, _) => REOPEN_EVERY,

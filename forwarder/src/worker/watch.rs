@@ -1,5 +1,5 @@
-//! Waiting for a worker's descriptors: the kernel keeps the set (`epoll`), so that a sleep costs as much as has something
-//! and not as much as there is to watch.
+//! Waits for a worker's descriptors. The kernel keeps the set (`epoll`), so the cost of a sleep depends on how many are
+//! ready and not on how many are watched.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -16,14 +16,14 @@ const WAKE: u64 = 0;
 const DEVICE: u64 = 1;
 const FIRST_SOCKET: u64 = 2;
 
-/// What had something at the end of a sleep.
+/// What was ready at the end of a sleep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Woken {
     /// A command waits.
     pub(super) by_command: bool,
     /// The device has packets, or has vanished.
     pub(super) by_device: bool,
-    /// The receiving sockets that have something.
+    /// The receiving sockets that are readable.
     pub(super) sockets: Ready,
 }
 
@@ -76,12 +76,13 @@ impl Watch {
         self.device = device.filter(|fd| self.control(libc::EPOLL_CTL_ADD, *fd, DEVICE, libc::EPOLLIN).is_ok());
     }
 
-    /// Forgets the device's queue, which is closed next: the same number may name another one then.
+    /// Forgets the device's queue before it is closed, because its descriptor number may be reused.
     pub(super) fn forget_device(&mut self) {
         self.device = None;
     }
 
-    /// Sleeps until a descriptor has something, one of `outputs` has room, or the time is over. `fine` times are kept to the microsecond, others to the millisecond.
+    /// Sleeps until a descriptor is readable, one of `outputs` is writable, or the timeout expires. `fine` timeouts are
+    /// accurate to the microsecond, others to the millisecond.
     pub(super) fn sleep(
         &mut self,
         device: Option<RawFd>,
