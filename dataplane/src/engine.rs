@@ -69,13 +69,13 @@ pub struct Question<'a> {
     pub origin: Origin,
     /// Its headers.
     pub headers: &'a Headers,
-    /// The largest IP packet after segmentation; from a peer 0.
+    /// The largest IP packet after segmentation; 0 for a packet from a peer.
     pub segment_len: usize,
     /// How many packets there will be.
     pub segments: u32,
 }
 
-/// One packet with its circumstances.
+/// One packet with its context.
 struct Input<'a> {
     tables: &'a Tables,
     origin: Origin,
@@ -450,8 +450,8 @@ impl Engine {
     }
 }
 
-/// Decides a packet as an engine over `conntrack` would at `now`, by the same code, and changes nothing: no flow, no count, no
-/// bucket. Fragments are judged as if none of their datagram had been seen.
+/// Decides a packet as an engine over `conntrack` would at `now`, using the same code, but changes no flow, counter or
+/// bucket. A fragment is judged as if it were the first of its datagram to arrive.
 #[must_use]
 pub fn rehearse(
     conntrack: &Conntrack,

@@ -82,7 +82,7 @@ pub fn direct(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) -
     (ends.0 != ends.1).then_some(ends)
 }
 
-/// The way through the packet path: whether there is one, in words, and what its ends are.
+/// Looks up the path: whether there is one, a description of it, and what its ends are.
 fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, LabelUse)>) {
     let source = tables.owner(tuple.src);
     let target = tables.owner(tuple.dst);

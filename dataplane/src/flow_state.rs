@@ -19,7 +19,7 @@ pub enum FlowState {
     Closed,
     /// Other protocols: nothing came back yet.
     Unreplied,
-    /// Other protocols: both sides have spoken.
+    /// Other protocols: packets were seen in both directions.
     Replied,
 }
 

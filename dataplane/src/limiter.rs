@@ -1,4 +1,4 @@
-//! A token bucket for the answers the packet path sends by itself.
+//! A token bucket for the replies that the packet path generates.
 
 use overlay_wire::bucket::{Millis, Rate, TokenBucket};
 

@@ -83,7 +83,7 @@ impl Bucket {
         Self { tokens: SharedBucket::full(rate), delay_limit_ns }
     }
 
-    /// How long until any token is left, in nanoseconds; `None` when that is too long.
+    /// How long until a token is available, in nanoseconds; `None` if that is too long.
     #[inline]
     fn wait(&self, now_ns: u64) -> Option<u64> {
         let wait = self.tokens.delay_ns(now_ns);
@@ -132,7 +132,7 @@ impl Buckets {
     }
 }
 
-/// What a packet or super-packet weighs.
+/// The cost of a packet or super-packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     bytes: u64,
@@ -147,7 +147,7 @@ impl Load {
     }
 }
 
-/// A limit with its state, shared by the tables that follow each other and by all workers.
+/// A limit with its state, shared by all workers and kept when tables are replaced.
 #[derive(Debug)]
 pub struct Limit {
     name: String,

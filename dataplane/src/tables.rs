@@ -54,14 +54,14 @@ pub struct Tables {
     pub kept: Fib<()>,
     /// The packet filter.
     pub policy: CompiledPolicy,
-    /// Moves with every snapshot in which `policy`, `owners`, `kept`, `local` or a peer's place or membership changed: answers of
-    /// the filter and ways of packets hold for one revision.
+    /// Changes with every snapshot in which `policy`, `owners`, `kept`, `local` or a peer's index or membership
+    /// changed. The filter's decisions and the paths of packets are valid for one revision.
     pub revision: u64,
     /// The peers, by [`PeerIndex`].
     pub peers: Vec<PeerInfo>,
     /// This host's addresses.
     pub local: LocalAddresses,
-    /// Limits on rates. They are not part of what `revision` speaks of.
+    /// Rate limits. Changing them does not change `revision`.
     pub rates: RateTable,
 }
 

@@ -1,4 +1,4 @@
-//! The steps of one packet through this host in words, from what the packet path itself noted about it.
+//! Describes in words the steps of one packet through this host, from what the packet path recorded about it.
 
 use std::net::IpAddr;
 

@@ -73,7 +73,7 @@ pub struct Choice {
     pub peer: Option<PeerIndex>,
     /// Only those from or to one of these.
     pub addresses: Option<Vec<IpAddr>>,
-    /// Dropped ones, or ones that pass.
+    /// Selects either dropped or accepted packets.
     pub dropped: Option<bool>,
 }
 
@@ -107,7 +107,7 @@ pub fn peer_of(origin: Origin, notes: &Notes) -> Option<PeerIndex> {
 enum WhenFull {
     /// It is lost and counted.
     DropNewest,
-    /// The oldest make room, also those older than this.
+    /// The oldest packets are evicted, as are any older than this.
     DropOldest(Duration),
 }
 
@@ -189,7 +189,7 @@ impl Tap {
         self.arrived.notified().await;
     }
 
-    /// Takes packets of at most so many bytes, and how many were lost so far.
+    /// Takes packets up to this many bytes, and returns them with the number lost so far.
     pub fn take(&self, most: usize) -> (Vec<Packet>, u64) {
         let mut ring = self.ring.lock();
         let (mut taken, mut bytes) = (Vec::new(), 0);
@@ -219,7 +219,7 @@ pub struct Captures {
 }
 
 impl Captures {
-    /// Keeps the packets of this time, where it is not zero.
+    /// Keeps a history of this length, unless it is zero.
     #[must_use]
     pub fn new(back: Duration) -> Self {
         let choice = Choice::default();
@@ -253,7 +253,7 @@ impl Captures {
         self.history.is_some()
     }
 
-    /// Begins a capture, with what is kept of the last `back` in front; `None` when there are as many as may be.
+    /// Starts a capture, preceded by the last `back` of the history; `None` if the limit on captures is reached.
     pub fn begin(self: &Arc<Self>, choice: Choice, snaplen: usize, back: Option<Duration>) -> Option<Capture> {
         let _changing = self.changing.lock();
         let taps = self.taps.load();

@@ -147,7 +147,7 @@ impl PeerState {
         self.public_key.as_ref() == Some(public_key) && self.settings == *settings
     }
 
-    /// Queues a packet until there is a session; the number of packets dropped for it.
+    /// Queues a packet until there is a session. Returns how many packets were dropped to make room.
     pub fn hold(&mut self, packet: &[u8], now: Instant) -> u64 {
         let mut dropped = self.drop_aged(now);
         if self.pending.len() >= PENDING_PACKETS {
@@ -158,7 +158,7 @@ impl PeerState {
         dropped
     }
 
-    /// Drops the pending packets that waited too long; how many.
+    /// Drops the pending packets that waited too long, and returns how many.
     pub fn drop_aged(&mut self, now: Instant) -> u64 {
         let timeout = self.tunnel.as_ref().map(Tunnel::pace).unwrap_or_default().pending_timeout();
         let mut dropped = 0;

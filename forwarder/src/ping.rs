@@ -27,7 +27,7 @@ struct Ping {
 pub struct Pings(Mutex<State>);
 
 impl Pings {
-    /// Begins one; its number. `id` is the ICMP identifier its echoes carry.
+    /// Starts a ping and returns its number. `id` is the ICMP identifier that its echoes carry.
     pub fn begin(&self, progress: PingProgress, id: u16, count: u32) -> u64 {
         let mut state = self.0.lock();
         if state.pings.len() >= KEPT {
@@ -39,13 +39,13 @@ impl Pings {
         number
     }
 
-    /// How far a ping is.
+    /// The progress of a ping.
     #[must_use]
     pub fn progress(&self, number: u64) -> Option<PingProgress> {
         self.0.lock().pings.get(&number).map(|ping| ping.progress.clone())
     }
 
-    /// Takes note of an echo about to be sent, `sequence` from 1.
+    /// Records an echo that is about to be sent; `sequence` starts at 1.
     pub fn sent(&self, number: u64, sequence: u32, now: Instant) {
         if let Some(ping) = self.0.lock().pings.get_mut(&number)
             && let Some(slot) = ping.sent.get_mut(sequence as usize - 1)
@@ -55,7 +55,7 @@ impl Pings {
         }
     }
 
-    /// Takes note of an answer; whether it answers anything.
+    /// Records a reply, and returns whether it matches an echo.
     pub fn answered(&self, id: u16, sequence: u16, now: Instant) -> bool {
         let mut state = self.0.lock();
         let Some(ping) = state.pings.values_mut().rev().find(|ping| ping.id == id) else { return false };

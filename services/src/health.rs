@@ -16,7 +16,7 @@ const MAX_DAMPING: Duration = Duration::from_secs(120);
 /// The longest output that is kept from a check.
 pub const MAX_OUTPUT_BYTES: usize = 4096;
 
-/// What a result did.
+/// The effect of a result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Nothing that others need to know.

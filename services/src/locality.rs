@@ -1,4 +1,4 @@
-//! The share of new connections that each instance gets: by weight, health, and how near it is.
+//! The share of new connections that each instance gets, by weight, health and distance.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ const SCALE: f64 = 4096.0;
 /// Instances that may get new connections of a host, each with its share, from 1 on.
 #[must_use]
 pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec<(&'a Member, u16)> {
-    // Whole weights, twice as large so that a warning halves them.
+    // Weights are doubled so that they stay whole numbers when a warning halves them.
     let weight = |member: &Member| {
         let weight = u32::from(member.instance.weight.max(1));
         if member.health() == Health::Warning { weight } else { weight * 2 }

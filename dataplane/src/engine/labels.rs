@@ -1,4 +1,5 @@
-//! Rules about labels on the packet path: who is known, who has to be waited for, and whom no label speaks of.
+//! Tests of label rules on the packet path: addresses with known labels, with pending labels, and with none that a rule
+//! names.
 
 use super::*;
 use crate::policy::{DecidedBy, FlowEnd};
@@ -36,7 +37,7 @@ fn unknown_labels_wait_only_where_they_matter() {
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), denied, "no rule about it can match");
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.5", 81)), denied);
     assert!(world.flows().is_empty(), "nothing is remembered of what waits");
-    // Where the rule and what follows it say the same, nobody waits.
+    // No packet waits if the rule and what follows it have the same action.
     world.set_policy("allow tcp/80 from role=db to any\nallow tcp from any to 10.42.1.5\ndefault deny");
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.5", 80)), Verdict::Deliver);
     // With more rules in doubt than are looked at, it waits.

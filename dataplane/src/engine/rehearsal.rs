@@ -1,4 +1,4 @@
-//! A trace equals reality: what a rehearsal says of a packet is what the engine then does with it.
+//! Tests that a trace matches reality: the engine does with a packet what the rehearsal predicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -203,7 +203,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
     }
     let judged: usize = reasons.values().sum();
     assert!(judged >= 10_000, "{judged}");
-    // The dice reach every part of the path, so that agreement means something.
+    // The random packets reach every part of the path, so the agreement is meaningful.
     use DropReason as R;
     for reason in [
         R::SpoofedSource,

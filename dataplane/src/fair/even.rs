@@ -35,7 +35,7 @@ impl Default for EvenShares {
 }
 
 impl EvenShares {
-    /// Whether the source of a packet has had its share, while others sent too.
+    /// Whether a packet's source has used up its share while others were sending too.
     #[inline]
     #[must_use]
     pub fn is_used_up(&self, place: Place, now: Instant) -> bool {
@@ -49,7 +49,7 @@ impl EvenShares {
         self.even != u64::MAX && self.usual[usize::from(place.source)] < self.even
     }
 
-    /// Counts a packet or super-packet of so many bytes that passed.
+    /// Counts a packet or super-packet of this size that passed.
     #[inline]
     pub fn pass(&mut self, place: Place, bytes: usize, now: Instant) {
         if self.ends.is_none_or(|ends| now >= ends) {

@@ -103,7 +103,7 @@ impl<P> Default for FairQueue<P> {
 }
 
 impl<P> FairQueue<P> {
-    /// Puts a packet of so many bytes behind the others of its flow.
+    /// Queues a packet of this size behind the others of its flow.
     pub fn push(&mut self, place: Place, bytes: usize, packet: P) {
         let cost = PER_PACKET + bytes as u32;
         let node = Node { packet: Some(packet), cost, next: NONE };

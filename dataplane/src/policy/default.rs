@@ -14,7 +14,7 @@ pub enum Grounds {
     Open,
     /// Both ends are members.
     Members,
-    /// A member speaks to the outside.
+    /// A member connects to the outside.
     Egress,
     /// A member pings the host.
     HostEcho,

@@ -141,7 +141,7 @@ impl Decision {
     }
 }
 
-/// Something in a policy that is accepted and does not do what it seems to.
+/// A warning about a policy that is valid but does not do what it seems to.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Warning {
     /// No member has this name.
@@ -262,7 +262,7 @@ impl CompiledPolicy {
         !self.matcher.labels.is_empty()
     }
 
-    /// What was accepted and does not do what it seems to.
+    /// The parts of the policy that are valid but do not do what they seem to.
     #[must_use]
     pub fn warnings(&self) -> &[Warning] {
         &self.warnings
@@ -399,7 +399,7 @@ impl CompiledPolicy {
         self.set.rules.get(rule as usize).map_or(Action::Deny, |rule| rule.action)
     }
 
-    /// What a rule that matches for certain says, or the default where none does.
+    /// The decision of a rule that definitely matches, or of the default if none does.
     fn settled(&self, rule: Option<u32>, tuple: &Tuple, from: End, to: End) -> Decision {
         match rule {
             Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },

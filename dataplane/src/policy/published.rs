@@ -24,9 +24,9 @@ pub struct Published {
 }
 
 impl Published {
-    /// `targets` are what ports lead to on this host, each with whether others than the host reach the port; `host` the same
-    /// ports on the host's overlay addresses; `stand_ins` the addresses that stand for containers of this host which come
-    /// through the host's address, or by a service's.
+    /// `targets` are the destinations of ports on this host, each with whether others besides the host can reach the
+    /// port. `host` are the same ports on the host's overlay addresses. `stand_ins` are the addresses that replace
+    /// those of local containers which connect through the host's address or a service's.
     #[must_use]
     pub fn new(mut targets: Vec<(Opening, bool)>, mut host: Vec<Opening>, stand_ins: Vec<IpAddr>) -> Self {
         targets.sort_unstable();
@@ -35,7 +35,7 @@ impl Published {
         Self { targets: targets.into_iter().map(|(target, _)| target).collect(), behind, host, stand_ins }
     }
 
-    /// Whether an address stands for whoever comes to a container of this host through the host.
+    /// Whether an address stands in for clients that reach a local container through the host.
     pub(super) fn stands_in(&self, address: IpAddr) -> bool {
         self.stand_ins.contains(&address)
     }

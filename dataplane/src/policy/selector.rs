@@ -66,20 +66,20 @@ pub(super) fn resolve(
             }
         },
         Selector::Network(name) => match hosts.network(name) {
-            // A network without containers yet is nothing to warn of.
+            // A network that has no containers yet does not deserve a warning.
             Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),
             None => {
                 warnings.push(Warning::UnknownNetwork { rule, name: name.clone() });
                 None
             }
         },
-        // Of a host's own: who else carries the label is looked up for each packet.
+        // These are the local addresses; other holders of the label are looked up for each packet.
         Selector::Label { key, value } => {
             let carrying = hosts.identities().into_iter().flat_map(|identities| identities.carrying(key, value));
             Some(Addresses::Prefixes(carrying.map(Prefix::host).collect()))
         }
         Selector::Service(name) => match hosts.service(name) {
-            // One without instances is nothing to warn of.
+            // A service without instances does not deserve a warning.
             Some(prefixes) => (!prefixes.is_empty()).then_some(Addresses::Prefixes(prefixes)),
             None => {
                 warnings.push(Warning::UnknownService { rule, name: name.clone() });

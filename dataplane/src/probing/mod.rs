@@ -47,7 +47,7 @@ pub struct ProbedPath {
 /// What becomes of runs of datagrams on a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Runs {
-    /// No probe has told yet.
+    /// No probe has settled this yet.
     #[default]
     Untested,
     /// They arrive.
@@ -140,7 +140,7 @@ impl PathProber {
         self.stage != Stage::Resting
     }
 
-    /// Takes note of an answer. Late ones count, as long as their check is under way.
+    /// Records an answer. Late answers count as long as their check is still under way.
     pub fn handle_answer(&mut self, sequence: u16) {
         if let Some(sent) = self.sent.iter_mut().find(|sent| sent.probe.sequence == sequence) {
             sent.is_answered = true;

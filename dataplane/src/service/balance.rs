@@ -56,21 +56,21 @@ pub(crate) fn cumulative(weights: impl Iterator<Item = u16>) -> Vec<u32> {
         .collect()
 }
 
-/// What a choice is made from.
+/// The inputs to the choice of a backend.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Draw {
     /// A hash of the flow, or of the client alone where it keeps its backend; the same on every host.
     pub(crate) flow_hash: u64,
     /// A hash of the client's address.
     pub(crate) client_hash: u64,
-    /// A number nobody can guess.
+    /// An unpredictable number.
     pub(crate) random: u64,
     /// Now, in milliseconds of the flow table's clock.
     pub(crate) now_ms: u64,
 }
 
 impl Frontend {
-    /// Chooses a backend for a new flow that `may_have` accepts; ejected ones only where nothing else is left.
+    /// Chooses a backend for a new flow among those that `may_have` accepts; an ejected one only if no other is left.
     pub(crate) fn pick(&self, draw: &Draw, may_have: impl Fn(&Backend) -> bool) -> Option<&Backend> {
         let fits = |backend: &Backend| backend.share() > 0 && may_have(backend);
         if !self.slow_start.is_zero()
@@ -84,7 +84,8 @@ impl Frontend {
         self.choose(draw, &open).or_else(|| self.choose(draw, &fits))
     }
 
-    /// Whether a new backend takes this turn. The chance is the fraction of its ramp-up time that has passed.
+    /// Whether a new backend takes this turn. The chance is the fraction of its slow start that has passed, at least a
+    /// tenth.
     fn is_warm(&self, backend: &Backend, draw: &Draw) -> bool {
         let age = draw.now_ms.saturating_sub(backend.state.since_ms.load(Ordering::Relaxed));
         let whole = u64::try_from(self.slow_start.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -142,7 +143,7 @@ impl Frontend {
     /// A backend by its weight.
     fn weighted(&self, random: u64) -> Option<&Backend> {
         let sum = u64::from(*self.cumulative.last().filter(|sum| **sum > 0)?);
-        // The upper half times the sum: even to one in four thousand million.
+        // The upper half times the sum, which is uniform to one part in four billion.
         let point = (((random >> 32) * sum) >> 32) as u32;
         let at = self.cumulative.partition_point(|sum| *sum <= point);
         self.backends().get(at)

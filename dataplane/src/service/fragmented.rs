@@ -39,7 +39,7 @@ pub(super) struct Fragmented {
     /// The new ends, and until when they count.
     datagrams: HashMap<Datagram, (Ends, u64)>,
     per_source: HashMap<IpAddr, u32>,
-    /// When room was looked for last.
+    /// When the table was last scanned for room.
     searched_ms: u64,
 }
 
@@ -69,7 +69,7 @@ impl Fragmented {
         self.datagrams.len() < MAX_DATAGRAMS && held < MAX_PER_SOURCE
     }
 
-    /// What a later fragment gets; `None` if the first one is not known.
+    /// The translation for a later fragment; `None` if the first fragment is unknown.
     pub(super) fn ends_of(&mut self, headers: &Headers, now_ms: u64) -> Option<Ends> {
         let (ends, until) = self.datagrams.get_mut(&Datagram::of(headers)?)?;
         if *until <= now_ms {

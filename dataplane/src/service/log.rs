@@ -1,4 +1,4 @@
-//! Flows through virtual addresses that have ended, for those who want a line about each.
+//! A log of finished flows through virtual addresses, for consumers that want one line per flow.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -59,7 +59,7 @@ pub struct FlowLog {
 }
 
 impl FlowLog {
-    /// Keeps a flow if somebody wants it.
+    /// Logs a flow if there is a consumer.
     pub(crate) fn note(&self, flow: impl FnOnce() -> EndedFlow) {
         if !self.is_wanted.load(Ordering::Relaxed) {
             return;
@@ -72,7 +72,8 @@ impl FlowLog {
         }
     }
 
-    /// Takes what has ended since the last time, and how many there was no room for. From the first call on they are kept.
+    /// Takes the flows that ended since the last call, and the number that did not fit. The first call turns logging
+    /// on.
     pub fn take(&self) -> (Vec<EndedFlow>, u64) {
         self.is_wanted.store(true, Ordering::Relaxed);
         (std::mem::take(&mut self.ended.lock()), self.lost.swap(0, Ordering::Relaxed))

@@ -2,9 +2,8 @@
 //! This happens on the client's host, so that the backend sees the client's address and its own host's filter still
 //! applies.
 //!
-//! It stands before and behind the [`Engine`](crate::Engine), which sees the client and the backend and nothing else:
-//! [`Translator::forward`] before a packet from the TUN is decided, [`Translator::backward`] on what is about to be written
-//! to the TUN.
+//! Translation wraps the [`Engine`](crate::Engine), which sees only the client and the backend. [`Translator::forward`]
+//! runs before a packet from the TUN is decided, and [`Translator::backward`] before a packet is written to the TUN.
 
 mod balance;
 mod flows;

@@ -17,7 +17,7 @@ use crate::policy::{Decision, Tuple};
 use crate::reason::DropReason;
 use crate::tables::Route;
 
-/// Backends looked at for one flow, where the first ones already talk to the same client port.
+/// How many backends are tried for one flow when the first ones already have a flow from the same client port.
 const MAX_CLASHES: usize = 8;
 /// Ports looked at for the mask of a client.
 const MAX_PORTS: u16 = 2048;
@@ -164,7 +164,7 @@ fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> 
     Some(())
 }
 
-/// Counts a failed connect; too many in a row, and the backend is left out for a while.
+/// Counts a failed connect, and ejects the backend for a while after too many in a row.
 fn note_failure(frontend: &Frontend, address: SocketAddr, now_ms: u64) {
     let Some(backend) = frontend.backend(address) else { return };
     let (state, outlier) = (&backend.state, &frontend.outlier);
@@ -184,7 +184,7 @@ fn note_failure(frontend: &Frontend, address: SocketAddr, now_ms: u64) {
     state.ejected_until.store(now_ms + u64::try_from(pause.as_millis()).unwrap_or(u64::MAX / 2), Ordering::Relaxed);
 }
 
-/// The numbers a choice is made with. Those that hosts share are not keyed with a secret of this one.
+/// The inputs to the choice of a backend. Those that must agree across hosts are not keyed with this host's secret.
 fn draw(flows: &Flows, frontend: &Frontend, name: &Name, turn: u64, now_ms: u64) -> Draw {
     let words = |address: IpAddr| match address {
         IpAddr::V4(v4) => [0, u64::from(u32::from(v4))],
@@ -240,8 +240,7 @@ impl Scene<'_> {
             && (backend.bridged.is_some_and(|block| block.contains(from))
                 || from == address
                 || is_host(from)
-                // If the filter bars a client from the host, it must see the client's real address in order to refuse
-                // it.
+                // A client that the filter bars from the host keeps its address, so that the filter can refuse it.
                 || (is_served_here || is_host(address)) && ask(*self, protocol, client, backend.address).allows())
     }
 }

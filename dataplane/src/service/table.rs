@@ -64,7 +64,7 @@ impl BackendState {
     }
 }
 
-/// One place a service leads to.
+/// One backend of a service.
 #[derive(Clone, Debug)]
 pub struct Backend {
     /// Its name, unique in the service; the same on every host.
@@ -77,11 +77,11 @@ pub struct Backend {
     pub draining: bool,
     /// When its connections end at the latest, in milliseconds of the flow table's clock; 0: they may last.
     pub drained_at: u64,
-    /// The block whose containers it reaches past the packet path: its neighbours on a bridge of this host.
+    /// The block of containers that it reaches without the packet path: its neighbours on a bridge of this host.
     pub bridged: Option<Prefix>,
     /// Its host, which reports when nothing is at its address.
     pub host: Option<IpAddr>,
-    /// What is counted of it.
+    /// Its counters and state.
     pub state: Arc<BackendState>,
 }
 
@@ -145,7 +145,7 @@ pub struct FrontendState {
     pub(crate) volume: Bucket,
 }
 
-/// The times by which connects are counted, in microseconds.
+/// The bucket bounds of the connect-time histogram, in microseconds.
 pub const CONNECT_BOUNDS_US: [u32; 8] = [250, 500, 1000, 5000, 25_000, 100_000, 1_000_000, 5_000_000];
 
 impl ServiceCounts {
@@ -196,7 +196,7 @@ pub struct Frontend {
     pub retries: u8,
     /// When a backend is left out.
     pub outlier: Outlier,
-    /// How much it takes.
+    /// Its limits.
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
     pub slow_start: Duration,
@@ -221,7 +221,7 @@ pub struct FrontendOptions {
     pub retries: u8,
     /// When a backend is left out.
     pub outlier: Outlier,
-    /// How much it takes.
+    /// Its limits.
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
     pub slow_start: Duration,
@@ -282,7 +282,7 @@ impl Frontend {
             && self.backends.iter().zip(&other.backends).all(same)
     }
 
-    /// Everything it leads to, with those that are draining.
+    /// All its backends, including those that are draining.
     #[must_use]
     pub fn backends(&self) -> &[Backend] {
         &self.backends
@@ -321,8 +321,9 @@ pub struct ServiceTable {
 }
 
 impl ServiceTable {
-    /// Makes a table. `ranges` hold the virtual addresses, and nothing in them is ever forwarded as it is; `masks` are this
-    /// host's service addresses, one per family, that stand for clients whose backend would answer past the packet path.
+    /// Makes a table. `ranges` hold the virtual addresses, and no packet to them is ever forwarded untranslated.
+    /// `masks` are this host's service addresses, one per family; they replace a client's address when the backend's
+    /// reply would otherwise bypass the packet path.
     #[must_use]
     pub fn new(ranges: Vec<Prefix>, masks: Vec<IpAddr>, frontends: Vec<Arc<Frontend>>, revision: u64) -> Self {
         let frontends = frontends.into_iter().map(|frontend| ((frontend.vip, frontend.protocol), frontend)).collect();
@@ -358,7 +359,7 @@ impl ServiceTable {
         self.frontends.get(&(vip, protocol))
     }
 
-    /// What stands for a client, of its family.
+    /// The address that masks a client, in the client's family.
     #[must_use]
     pub fn mask(&self, client: IpAddr) -> Option<IpAddr> {
         self.masks.iter().copied().find(|mask| mask.is_ipv4() == client.is_ipv4())

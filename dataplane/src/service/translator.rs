@@ -29,7 +29,7 @@ const MAX_SYN: usize = 120;
 pub enum Way {
     /// It is not to a virtual address; nothing was changed.
     Direct,
-    /// It has other ends now and must be parsed again.
+    /// It was translated and must be parsed again.
     Translated,
     /// It cannot go anywhere: the sender is to be told.
     Refused(DropReason),
@@ -44,7 +44,7 @@ pub enum Back {
     Direct,
     /// It comes from the virtual address now.
     Translated,
-    /// It is dropped: the service takes no more bytes now, or the client may not have it any more.
+    /// It is dropped: the service is over its byte limit, or the client is no longer allowed to use it.
     Dropped(DropReason),
     /// The packet says that the backend refuses the flow, which has moved to another backend. Drop it, and handle the
     /// enclosed SYN to the virtual address as if the client had sent it again.
@@ -384,14 +384,14 @@ impl Translator {
             && !flow.is_detour()
             && is_its_own(headers, flow, scene.services)
         {
-            // The datagram is lost. Whoever sent it hears of it and may send it again.
+            // The datagram is lost. Its sender gets the error and may send it again.
             flow.enter(Phase::Closing);
             opening::leave(&self.flows, shard, scene, at, now);
         } else {
             drop(shard);
         }
         rewrite::quoted_ends(packet, headers, &quote, &Ends { src: client, dst: Some(vip) });
-        // What a router in between says stays the router's.
+        // An error from a router on the path keeps the router's address.
         let from = (headers.src == dst.ip()).then_some(vip);
         rewrite::ends(packet, headers, &Ends { src: from, dst: client }, Sums::Complete);
         Back::Translated
@@ -465,7 +465,7 @@ fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool 
     }
     match services.find(flow.vip, flow.protocol).and_then(|frontend| frontend.backend(flow.backend)) {
         Some(backend) => backend.drained_at == 0 || now_ms < backend.drained_at,
-        // Right after the start others have not been heard yet.
+        // Right after the start we have not heard from the other hosts yet.
         None => !services.is_settled,
     }
 }
@@ -582,8 +582,8 @@ impl Translator {
         all
     }
 
-    /// The backend that the next connection of a client gets, where that follows from its address or from what is
-    /// remembered of it.
+    /// The backend that a client's next connection will get, if that follows from its address or from its remembered
+    /// backend.
     #[must_use]
     pub fn foresee(&self, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
         opening::foresee(&self.flows, frontend, client, now_ms)
@@ -607,7 +607,7 @@ impl Translator {
         saved.iter().filter(fits).filter(|saved| add(saved)).count()
     }
 
-    /// What keys the table's hashes, to be kept with saved flows.
+    /// The key of the table's hashes, to be saved with the flows.
     #[must_use]
     pub fn seed(&self) -> [u8; 16] {
         self.flows.seed()

@@ -37,7 +37,7 @@ impl Credits {
         fast::set_filter(device, Some(self.program.as_fd()))
     }
 
-    /// From now on a source may put no more than so many bytes into the device.
+    /// Limits a source to writing this many more bytes to the device.
     pub fn grant(&self, source: u8, bytes: u32) {
         self.left.get(source.into()).store(bytes + 1, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! What the kernel gets wrong with joined packets, as found by trying. The workers go by it, and `status` shows it.
+//! Kernel faults with joined packets, as found by experiment. The workers avoid them, and `status` shows them.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};

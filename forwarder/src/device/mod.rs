@@ -22,7 +22,7 @@ use overlay_wire::offload::coalesce::Joining;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct QueueIndex(pub u16);
 
-/// What the device is to be.
+/// The settings of the device.
 #[derive(Clone, Debug)]
 pub struct DeviceConfig {
     /// Interface name, at most 15 bytes.
@@ -100,7 +100,7 @@ impl Queue {
     /// When the driver is missing, permission is missing, or another process holds the device.
     pub fn open(config: &DeviceConfig, index: QueueIndex) -> Result<Self, DeviceError> {
         let (fd, offload) = Self::open_device(config)?;
-        // A daemon before this one may have left its program there, with sources limited.
+        // An earlier daemon may have left its program attached, with sources still limited.
         let filtered = match &config.credits {
             Some(credits) => credits.attach(&fd),
             None => fast::set_filter(&fd, None),

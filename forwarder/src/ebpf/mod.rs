@@ -1,4 +1,4 @@
-//! Programs of ours that run in the kernel, where it allows that (bpf(2)).
+//! Our eBPF programs, which run in the kernel if it permits them (bpf(2)).
 //!
 //! Everything works without them too: a kernel may have no eBPF, a host may forbid it, and the service may lack `CAP_BPF`.
 
@@ -97,7 +97,7 @@ pub(crate) fn load(kind: Kind, name: &str, instructions: &[u64]) -> io::Result<O
     }
 }
 
-/// Numbers that programs read and this process writes, without a call.
+/// Numbers that programs read and this process writes, without a system call.
 #[derive(Debug)]
 pub(crate) struct Numbers {
     map: OwnedFd,

@@ -31,7 +31,8 @@ pub struct Received<'a> {
     pub truncated: bool,
 }
 
-/// Bytes after which a batch is full, as far as that can be told before: what comes next waits for it.
+/// The size at which a batch is full, as far as that can be predicted. It is limited because later packets wait for the
+/// batch.
 const ENOUGH_BYTES: usize = 128 * 1024;
 /// Messages asked for at first, and at least where they are small.
 const FEW: usize = 4;

@@ -1,7 +1,8 @@
 //! What Eureka knows of an instance beside address, port and metadata: the secure port, virtual host names and page URLs.
 //!
-//! They travel as metadata whose keys begin with `eureka.`, which hosts of every release pass on. Eureka's clients are shown the
-//! fields and not these pairs. Only what differs from the usual is kept, because a record has little room.
+//! They are carried as metadata whose keys begin with `eureka.`, which hosts of every release pass on. Eureka's clients
+//! see the fields and not these pairs. Only values that differ from the defaults are stored, because a record has
+//! little room.
 
 use std::collections::BTreeMap;
 

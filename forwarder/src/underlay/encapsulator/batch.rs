@@ -109,7 +109,7 @@ impl EncapsulatorBatch {
         true
     }
 
-    /// Hands everything to the kernel, as far as it takes it: how many packets it refused, where a super-packet counts as its
+    /// Sends as much as the kernel accepts. Returns how many packets it refused, counting a super-packet as its
     /// segments, and whether the socket is full.
     pub fn flush(&mut self) -> (u64, bool) {
         let (mut done, mut refused, mut blocked) = (0, 0, false);
@@ -138,7 +138,8 @@ impl EncapsulatorBatch {
                     blocked = true;
                     break;
                 }
-                // Also ENOBUFS: what the program drops is told so (`net_xmit_errno`), and would be dropped again.
+                // This includes ENOBUFS, which is how a drop by the program is reported (`net_xmit_errno`); a retry
+                // would be dropped again.
                 code => {
                     self.is_gone |= matches!(code, Some(libc::ENETDOWN | libc::ENXIO | libc::ENODEV));
                     refused += segments(&self.arena[self.frames[done].clone()]);
