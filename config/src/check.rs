@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use overlay_wire::Encapsulation;
 use overlay_wire::policy::PolicySet;
 
-use crate::endpoint::{Endpoint, HostName, Whose};
+use crate::endpoint::{Endpoint, EndpointOwner, HostName};
 use crate::membership::MembershipLayer;
 use crate::origin::{OriginLayer, Origins};
 use crate::problem::{Place, Problem, Problems};
@@ -152,7 +152,7 @@ struct Checker {
     problems: Vec<Problem>,
     origins: Origins,
     /// Endpoints that are written as names.
-    named: BTreeMap<Whose, HostName>,
+    named: BTreeMap<EndpointOwner, HostName>,
 }
 
 impl Checker {
@@ -175,7 +175,7 @@ impl Checker {
     }
 
     /// Takes an endpoint; one that is written as a name has no address yet.
-    fn endpoint(&mut self, key: &str, value: Option<Located<Endpoint>>, whose: Whose) -> Option<SocketAddr> {
+    fn endpoint(&mut self, key: &str, value: Option<Located<Endpoint>>, whose: EndpointOwner) -> Option<SocketAddr> {
         match self.optional(key, value)? {
             Endpoint::Address(address) => Some(address),
             Endpoint::Name(name) => {
@@ -362,7 +362,11 @@ impl Checker {
         self.origins.0.entry(path.clone()).or_insert((OriginLayer::File, raw.place));
         let member = Member {
             identity: self.optional(&format!("{path}.identity"), Some(identity))?,
-            endpoint: self.endpoint(&format!("{path}.endpoint"), raw.endpoint, Whose::Member(name.value.0.clone())),
+            endpoint: self.endpoint(
+                &format!("{path}.endpoint"),
+                raw.endpoint,
+                EndpointOwner::Member(name.value.0.clone()),
+            ),
             allow: self.list(&format!("{path}.allow"), raw.allow, |grant| grant),
             encapsulation: self.optional(&format!("{path}.encapsulation"), raw.encapsulation),
             name: name.value.0,
@@ -374,7 +378,7 @@ impl Checker {
     fn peer(&mut self, raw: RawPeer, layer: OriginLayer) -> Option<ForeignPeer> {
         let path = raw.path;
         let key = |name: &str| format!("{path}.{name}");
-        let whose = Whose::Peer(raw.name.as_ref()?.value.0.clone());
+        let whose = EndpointOwner::Peer(raw.name.as_ref()?.value.0.clone());
         let before: Vec<String> = self.origins.0.keys().cloned().collect();
         self.origins.0.entry(path.clone()).or_insert((layer, raw.place));
         let kind = match raw.kind {
@@ -493,7 +497,7 @@ impl Checker {
             return;
         }
         let place = endpoint.place.clone();
-        member.endpoint = self.endpoint(&key, Some(endpoint), Whose::Member(name.to_owned()));
+        member.endpoint = self.endpoint(&key, Some(endpoint), EndpointOwner::Member(name.to_owned()));
         self.origins.0.insert(key, (OriginLayer::Cli, place));
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::endpoint::Whose;
+use crate::endpoint::EndpointOwner;
 use crate::origin::Origin;
 use crate::reader::show_list;
 use crate::schema::Keys;
@@ -43,7 +43,7 @@ impl Config {
         for member in &self.members {
             let key = |name: &str| format!("member[{}].{name}", member.name);
             out.put(&key("identity"), member.identity);
-            match self.named.get(&Whose::Member(member.name.clone())) {
+            match self.named.get(&EndpointOwner::Member(member.name.clone())) {
                 Some(name) => out.put(&key("endpoint"), name),
                 None => out.optional(&key("endpoint"), member.endpoint),
             }
@@ -63,7 +63,7 @@ impl Config {
             match &peer.kind {
                 ForeignKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } => {
                     out.put(&key("public_key"), public_key);
-                    match self.named.get(&Whose::Peer(peer.name.clone())) {
+                    match self.named.get(&EndpointOwner::Peer(peer.name.clone())) {
                         Some(name) => out.put(&key("endpoint"), name),
                         None => out.optional(&key("endpoint"), *endpoint),
                     }

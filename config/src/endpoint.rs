@@ -1,7 +1,7 @@
 //! Endpoints as written in the configuration: an address and port, or a DNS name.
 //!
 //! The checked configuration holds only addresses. Names are stored separately, and the code that resolves them fills
-//! in the address with [`Config::settle_names`](crate::Config::settle_names). Until then, the entry behaves as if it
+//! in the address with [`Config::apply_resolved_names`](crate::Config::apply_resolved_names). Until then, the entry behaves as if it
 //! had no endpoint.
 
 use std::fmt;
@@ -36,7 +36,7 @@ pub struct HostName {
 
 /// The member or peer whose endpoint is written as a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Whose {
+pub enum EndpointOwner {
     /// A member's, by its name.
     Member(String),
     /// A foreign peer's, by its name.
@@ -190,7 +190,7 @@ mod tests {
         let before = shown(&config);
         assert_eq!(before.as_deref(), Some("h2.example.org:51821"));
         let find = |name: &HostName| Some(SocketAddr::from(([192, 0, 2, 7], name.port)));
-        assert!(config.settle_names(find) && !config.settle_names(find));
+        assert!(config.apply_resolved_names(find) && !config.apply_resolved_names(find));
         assert_eq!(config.members[0].endpoint, Some(SocketAddr::from(([192, 0, 2, 7], 51821))));
         assert_eq!(config.peers[0].kind.endpoint_ip(), Some(IpAddr::from([192, 0, 2, 7])));
         assert_eq!(shown(&config), before, "a reload compares what is written");

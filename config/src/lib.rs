@@ -29,7 +29,7 @@ pub mod types;
 
 pub use diff::{Change, diff};
 pub use effective::Setting;
-pub use endpoint::{Endpoint, HostName, Whose};
+pub use endpoint::{Endpoint, EndpointOwner, HostName};
 pub use key::PublicKey;
 pub use layer::Layer;
 pub use membership::MembershipLayer;

@@ -12,7 +12,7 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::{Encapsulation, Prefix};
 use serde::{Deserialize, Serialize};
 
-use crate::endpoint::{Endpoint, HostName, Whose};
+use crate::endpoint::{Endpoint, EndpointOwner, HostName};
 use crate::key::PublicKey;
 use crate::origin::Origins;
 use crate::reader::unicast;
@@ -47,7 +47,7 @@ pub struct Config {
     /// The endpoints set on the command line for individual certified members, by name.
     pub given: BTreeMap<String, Endpoint>,
     /// Endpoints of members and peers that are written as names.
-    pub named: BTreeMap<Whose, HostName>,
+    pub named: BTreeMap<EndpointOwner, HostName>,
     /// Peers that do not run this daemon, in configuration order (file first, then the CLI layer).
     pub peers: Vec<ForeignPeer>,
     /// The packet filter.
@@ -85,9 +85,9 @@ impl Config {
     }
 
     /// Every endpoint that is written as a name.
-    pub fn names(&self) -> impl Iterator<Item = (Whose, &HostName)> {
+    pub fn names(&self) -> impl Iterator<Item = (EndpointOwner, &HostName)> {
         let given = self.given.iter().filter_map(|(member, endpoint)| match endpoint {
-            Endpoint::Name(name) => Some((Whose::Member(member.clone()), name)),
+            Endpoint::Name(name) => Some((EndpointOwner::Member(member.clone()), name)),
             Endpoint::Address(_) => None,
         });
         self.named.iter().map(|(whose, name)| (whose.clone(), name)).chain(given)
@@ -95,14 +95,14 @@ impl Config {
 
     /// Sets each entry whose endpoint is a name to the address that `find` returns for it. Returns whether any address
     /// changed.
-    pub fn settle_names(&mut self, find: impl Fn(&HostName) -> Option<SocketAddr>) -> bool {
+    pub fn apply_resolved_names(&mut self, find: impl Fn(&HostName) -> Option<SocketAddr>) -> bool {
         let mut has_changed = false;
         for (whose, name) in &self.named {
             let endpoint = match whose {
-                Whose::Member(name) => {
+                EndpointOwner::Member(name) => {
                     self.members.iter_mut().find(|member| member.name == *name).map(|member| &mut member.endpoint)
                 }
-                Whose::Peer(name) => {
+                EndpointOwner::Peer(name) => {
                     self.peers.iter_mut().find(|peer| peer.name == *name).and_then(|peer| match &mut peer.kind {
                         ForeignKind::Wireguard { endpoint, .. } => Some(endpoint),
                         ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,

@@ -59,7 +59,7 @@ impl Listeners {
                 MemberAnswer::Reached { host: *host, round_trip: Some(*round_trip) }
             }
             GossipEvent::MemberUp { host } => MemberAnswer::Reached { host: *host, round_trip: None },
-            GossipEvent::ClockTold { host, unix_ms: theirs, round_trip } => {
+            GossipEvent::ClockAnswered { host, unix_ms: theirs, round_trip } => {
                 MemberAnswer::Clock { host: *host, ahead_ms: ahead_ms(*theirs, unix_ms(), *round_trip) }
             }
             _ => return,

@@ -338,7 +338,7 @@ impl Director {
             served |= services::concerns(&event);
             match &event {
                 GossipEvent::ClockAsked { host, nonce } => {
-                    self.gossip.tell_clock(*host, *nonce, unix_ms());
+                    self.gossip.answer_clock(*host, *nonce, unix_ms());
                     self.transmit();
                 }
                 GossipEvent::OwnIdentityElsewhere { .. } => {
@@ -444,7 +444,7 @@ impl Director {
         }
         parts.packet_path.shared.snapshot.store(Arc::new(rebuilt.snapshot));
         if parts.packet_path.shared.waits_for_labels.load(Relaxed) != 0 {
-            parts.packet_path.workers.look_again();
+            parts.packet_path.workers.notify_tables_changed();
         }
         let announced = announced_in_use(&rib);
         parts.gossip_view.view.store(Arc::new(View {

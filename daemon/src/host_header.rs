@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, Uri, header};
 
 /// Whom a request is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum RequestedHost {
     /// This host.
     ThisHost,
     /// A name or an address that is not this host's.
@@ -21,11 +21,11 @@ pub(crate) enum Asked {
 }
 
 /// Whom a request to a server at the address `local` is for.
-pub(crate) fn who_is_asked(uri: &Uri, headers: &HeaderMap, local: IpAddr) -> Asked {
+pub(crate) fn who_is_asked(uri: &Uri, headers: &HeaderMap, local: IpAddr) -> RequestedHost {
     match host(uri, headers) {
-        None => Asked::Unclear,
-        Some(host) if may_be_named(&host, local) => Asked::ThisHost,
-        Some(_) => Asked::SomebodyElse,
+        None => RequestedHost::Unclear,
+        Some(host) if may_be_named(&host, local) => RequestedHost::ThisHost,
+        Some(_) => RequestedHost::SomebodyElse,
     }
 }
 

@@ -54,7 +54,7 @@ pub struct Engine {
 }
 
 /// How the checks end, before the verdict is written.
-enum Fate {
+enum Outcome {
     Go(Path),
     Pending,
     Wait(IpAddr),
@@ -194,7 +194,7 @@ impl Engine {
         let headers = input.headers;
         self.delay = Duration::ZERO;
         match self.decide(recorder, input, packet) {
-            Fate::Go(path) => {
+            Outcome::Go(path) => {
                 recorder.note(|notes| {
                     notes.way(&path);
                     notes.reached = Stage::Size;
@@ -219,22 +219,22 @@ impl Engine {
                 }
                 self.accept(input, &path, mtu)
             }
-            Fate::Pending => Verdict::Held,
-            Fate::Wait(address) => Verdict::Wait(address),
-            Fate::Drop(reason) => {
+            Outcome::Pending => Verdict::Held,
+            Outcome::Wait(address) => Verdict::Wait(address),
+            Outcome::Drop(reason) => {
                 self.counters.count_drop(reason, input.segments);
                 Verdict::Drop(reason)
             }
-            Fate::Answer(reason, answer) => self.answer(input, packet, reason, answer, reply),
+            Outcome::Answer(reason, answer) => self.answer(input, packet, reason, answer, reply),
         }
     }
 
     /// Every check up to the MTU.
     #[inline]
-    fn decide<R: Recorder>(&mut self, recorder: &mut R, input: &Input<'_>, packet: &[u8]) -> Fate {
+    fn decide<R: Recorder>(&mut self, recorder: &mut R, input: &Input<'_>, packet: &[u8]) -> Outcome {
         let Input { tables, origin, headers, segments, now, .. } = *input;
         if let Err(reason) = early::check(headers) {
-            return Fate::Drop(reason);
+            return Outcome::Drop(reason);
         }
         recorder.note(|notes| {
             notes.reached = Stage::Path;
@@ -243,8 +243,8 @@ impl Engine {
         });
         let path = match self.paths.find(tables, origin, headers.src, headers.dst) {
             Ok(path) => path,
-            Err(DropReason::NoOwner) => return Fate::Answer(DropReason::NoOwner, Answer::Unreachable),
-            Err(reason) => return Fate::Drop(reason),
+            Err(DropReason::NoOwner) => return Outcome::Answer(DropReason::NoOwner, Answer::Unreachable),
+            Err(reason) => return Outcome::Drop(reason),
         };
         recorder.note(|notes| notes.way(&path));
         let peer = match (origin, path.exit) {
@@ -259,42 +259,48 @@ impl Engine {
     }
 
     #[inline]
-    fn admit<R: Recorder>(&mut self, recorder: &mut R, packet: &Packet<'_>, bytes: &[u8]) -> Fate {
+    fn admit<R: Recorder>(&mut self, recorder: &mut R, packet: &Packet<'_>, bytes: &[u8]) -> Outcome {
         let admission = match packet.headers.transport {
             Transport::Icmp(icmp) if icmp.is_error => self.conntrack.icmp_error(recorder, packet, bytes),
             _ => self.conntrack.packet(&mut self.cache, &mut self.log, recorder, packet),
         };
         match admission {
-            Admission::Pass => Fate::Go(*packet.path),
-            Admission::Drop(reason) => Fate::Drop(reason),
-            Admission::Wait(address) => Fate::Wait(address),
-            Admission::Reject(reason) => Fate::Answer(reason, Answer::Rejected),
+            Admission::Pass => Outcome::Go(*packet.path),
+            Admission::Drop(reason) => Outcome::Drop(reason),
+            Admission::Wait(address) => Outcome::Wait(address),
+            Admission::Reject(reason) => Outcome::Answer(reason, Answer::Rejected),
         }
     }
 
     #[cold]
-    fn fragment<R: Recorder>(&mut self, recorder: &mut R, packet: &Packet<'_>, origin: Origin, bytes: &[u8]) -> Fate {
+    fn fragment<R: Recorder>(
+        &mut self,
+        recorder: &mut R,
+        packet: &Packet<'_>,
+        origin: Origin,
+        bytes: &[u8],
+    ) -> Outcome {
         recorder.note(|notes| notes.reached = Stage::Fragment);
         let now_ms = self.now_ms(packet.now);
         let fate = if packet.headers.is_later_fragment() {
             match self.fragments.later(origin, bytes, packet.headers, now_ms) {
-                Later::Pass(path) => Fate::Go(path),
-                Later::Pending => Fate::Pending,
-                Later::Drop(reason) => Fate::Drop(reason),
+                Later::Pass(path) => Outcome::Go(path),
+                Later::Pending => Outcome::Pending,
+                Later::Drop(reason) => Outcome::Drop(reason),
             }
         } else {
             match self.fragments.first(origin, bytes, packet.headers, now_ms) {
                 Ok(()) => {
                     let fate = match self.admit(recorder, packet, bytes) {
                         // Fragmented datagrams do not wait for labels.
-                        Fate::Wait(_) => Fate::Drop(DropReason::IdentityUnknown),
+                        Outcome::Wait(_) => Outcome::Drop(DropReason::IdentityUnknown),
                         fate => fate,
                     };
-                    let passed = if let Fate::Go(path) = &fate { Some(*path) } else { None };
+                    let passed = if let Outcome::Go(path) = &fate { Some(*path) } else { None };
                     self.fragments.settle(origin, packet.headers, passed);
                     fate
                 }
-                Err(reason) => Fate::Drop(reason),
+                Err(reason) => Outcome::Drop(reason),
             }
         };
         self.count_lost_fragments();

@@ -51,10 +51,10 @@ pub struct Tables {
     /// Who claims each overlay address; [`Tables::owner`] says who has it.
     pub owners: Fib<Route>,
     /// The networks that this host reaches without the overlay. Outside the pool no peer owns an address in them.
-    pub kept: Fib<()>,
+    pub protected: Fib<()>,
     /// The packet filter.
     pub policy: CompiledPolicy,
-    /// Changes with every snapshot in which `policy`, `owners`, `kept`, `local` or a peer's index or membership
+    /// Changes with every snapshot in which `policy`, `owners`, `protected`, `local` or a peer's index or membership
     /// changed. The filter's decisions and the paths of packets are valid for one revision.
     pub revision: u64,
     /// The peers, by [`PeerIndex`].
@@ -70,14 +70,14 @@ impl Tables {
     #[inline]
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> Option<Route> {
-        self.owners.lookup(address).copied().filter(|route| *route == Route::Local || !self.is_kept(address))
+        self.owners.lookup(address).copied().filter(|route| *route == Route::Local || !self.is_protected(address))
     }
 
     /// Whether the host's own routes lead to an address, whichever peer claims it.
     #[inline]
     #[must_use]
-    pub fn is_kept(&self, address: IpAddr) -> bool {
-        !self.kept.is_empty() && !self.in_pool(address) && self.kept.lookup(address).is_some()
+    pub fn is_protected(&self, address: IpAddr) -> bool {
+        !self.protected.is_empty() && !self.in_pool(address) && self.protected.lookup(address).is_some()
     }
 
     /// Whether an address belongs to the overlay, owned or not.

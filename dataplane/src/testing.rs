@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_routing::fib::Fib;
-use overlay_routing::identities::{HostIdentities, Identities};
+use overlay_routing::identities::{HostLabels, Identities};
 use overlay_wire::gossip::Labels;
 use overlay_wire::packet::{Headers, TcpFlags};
 use overlay_wire::policy::PolicySet;
@@ -57,7 +57,7 @@ impl policy::HostResolver for FixedIdentities {
 
 /// Labels of addresses, as `role=web,tier=1`; those of H2 and H3 that are not listed are unknown.
 pub(crate) fn identities(list: &[(&str, &str)]) -> Identities {
-    let mut hosts: BTreeMap<Option<HostId>, HostIdentities> = BTreeMap::new();
+    let mut hosts: BTreeMap<Option<HostId>, HostLabels> = BTreeMap::new();
     for (address, labels) in list {
         let address = ip(address);
         let labels: Labels = labels
@@ -127,7 +127,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
             announced: vec![prefix("192.168.7.0/24")],
         },
         rates: RateTable::default(),
-        kept: Fib::default(),
+        protected: Fib::default(),
     }
 }
 

@@ -135,7 +135,7 @@ impl HandshakeThread {
         let Some(destination) = state.path else { return };
         self.drop_aged(state, now);
         let (mut packets, mut bytes) = (0, 0);
-        while let Some(mut packet) = state.next_held() {
+        while let Some(mut packet) = state.pop_pending() {
             let len = packet.len();
             let fits = len <= inner_mtu;
             let fragments = if fits { OuterFragments::Never } else { needs_fragments(packet.first().copied(), len) };
@@ -252,6 +252,6 @@ mod tests {
             let counted = shared.counters.all().find(|(reason, _)| *reason == PathDrop::NoSession);
             assert_eq!(counted, Some((PathDrop::NoSession, dropped)));
         }
-        assert_eq!(path.peer.state.lock().next_held(), None);
+        assert_eq!(path.peer.state.lock().pop_pending(), None);
     }
 }

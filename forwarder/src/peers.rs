@@ -178,7 +178,7 @@ impl PeerState {
     }
 
     /// The next pending packet. Those that waited too long go first by [`Self::drop_aged`].
-    pub fn next_held(&mut self) -> Option<Vec<u8>> {
+    pub fn pop_pending(&mut self) -> Option<Vec<u8>> {
         self.pending.pop_front().map(|next| next.bytes)
     }
 }
@@ -306,9 +306,9 @@ mod tests {
         }
         assert_eq!(state.pending.len(), PENDING_PACKETS);
         assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout()), 0);
-        assert_eq!(state.next_held(), Some(vec![10]));
+        assert_eq!(state.pop_pending(), Some(vec![10]));
         assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout() * 2), PENDING_PACKETS as u64 - 1);
-        assert_eq!(state.next_held(), None);
+        assert_eq!(state.pop_pending(), None);
     }
 
     #[test]

@@ -116,7 +116,7 @@ pub enum WorkerCommand {
     /// Send padded probes to a peer, each inner list as one run.
     Probe(PeerIndex, Vec<Vec<Vec<u8>>>),
     /// The tables changed: decide the pending packets again.
-    LookAgain,
+    TablesChanged,
     /// What it did so far.
     Counters(tokio::sync::oneshot::Sender<WorkerReport>),
     /// End the worker; remove the device's persistence when asked to.

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::kept::KeptNetworks;
+use super::protected::ProtectedNetworks;
 use super::{LearnedRoutes, PlumbingConfig};
 
 /// An address family.
@@ -206,7 +206,7 @@ pub fn exclude_host_networks(
     routes: &mut BTreeMap<RouteKey, RouteSpec>,
     config: &PlumbingConfig,
     learned: &LearnedRoutes,
-    protected: &KeptNetworks,
+    protected: &ProtectedNetworks,
 ) {
     let key = |destination: Prefix| RouteKey { table: config.tables.overlay, destination };
     let (lost, led): (Vec<Prefix>, Vec<Prefix>) =

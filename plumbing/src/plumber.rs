@@ -48,10 +48,10 @@ use self::shortcut::Shortcut;
 use crate::desired::Attachment;
 use crate::interfaces::{Interface, tunnels_in_the_way};
 use crate::ipam::Holder;
-use crate::kept::KeptNetworks;
 use crate::lease::{Lease, OwnLabels};
 use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
+use crate::protected::ProtectedNetworks;
 use crate::resident::Resident;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
@@ -301,7 +301,7 @@ impl Plumber {
 
     /// Returns the networks that no peer may take over.
     #[must_use]
-    pub fn protected(&self) -> &KeptNetworks {
+    pub fn protected(&self) -> &ProtectedNetworks {
         self.routing.protected()
     }
 

@@ -18,9 +18,9 @@ use overlay_wire::gossip::names::ContainerNames;
 use tokio::sync::{mpsc, oneshot, watch as watched};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use super::kept::KeptNetworks;
 use super::lease::{Lease, OwnLabels};
 use super::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
+use super::protected::ProtectedNetworks;
 use super::resident::Residents;
 use super::watch::{self, Change};
 use super::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
@@ -79,7 +79,7 @@ pub struct Openings {
     /// The ways in: published ports.
     pub published: Published,
     /// The ways out that no peer may take over: the host's own networks.
-    pub kept: KeptNetworks,
+    pub protected: ProtectedNetworks,
 }
 
 /// A handle to the plumbing thread; clones share it. Dropping all handles ends the thread and leaves the host as it is.
@@ -453,7 +453,10 @@ async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<De
 impl Outputs {
     /// Wakes the watchers of whatever has changed.
     fn publish(&self, plumber: &Plumber) {
-        send_if_changed(&self.openings, Openings { published: plumber.openings(), kept: plumber.protected().clone() });
+        send_if_changed(
+            &self.openings,
+            Openings { published: plumber.openings(), protected: plumber.protected().clone() },
+        );
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
         send_if_changed(&self.labels, plumber.labels());
         send_if_changed(&self.residents, Arc::new(plumber.residents()));

@@ -14,7 +14,7 @@ use overlay_wire::{HostId, Prefix};
 
 /// The known labels of one host's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostIdentities {
+pub struct HostLabels {
     /// Every address that is known, ascending.
     pub addresses: Vec<(IpAddr, Arc<Labels>)>,
 }
@@ -23,7 +23,7 @@ pub struct HostIdentities {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identities {
     /// By host; `None` is this one. No address is under two hosts.
-    hosts: BTreeMap<Option<HostId>, Arc<HostIdentities>>,
+    hosts: BTreeMap<Option<HostId>, Arc<HostLabels>>,
     /// Members' container ranges, and local addresses whose labels are pending, in ascending order.
     uncertain: Vec<Prefix>,
 }
@@ -31,7 +31,7 @@ pub struct Identities {
 impl Identities {
     /// Combines the labels of all hosts; `uncertain` lists the prefixes that hold members' containers.
     #[must_use]
-    pub fn new(hosts: BTreeMap<Option<HostId>, Arc<HostIdentities>>, mut uncertain: Vec<Prefix>) -> Self {
+    pub fn new(hosts: BTreeMap<Option<HostId>, Arc<HostLabels>>, mut uncertain: Vec<Prefix>) -> Self {
         uncertain.sort_unstable();
         uncertain.dedup();
         Self { hosts, uncertain }
@@ -51,7 +51,7 @@ impl Identities {
     /// The labels of an address; `None` when they are unknown.
     #[must_use]
     pub fn labels(&self, address: IpAddr) -> Option<Arc<Labels>> {
-        let of_host = |host: &Arc<HostIdentities>| {
+        let of_host = |host: &Arc<HostLabels>| {
             let at = host.addresses.binary_search_by_key(&address, |(address, _)| *address).ok()?;
             host.addresses.get(at).map(|(_, labels)| Arc::clone(labels))
         };
@@ -80,7 +80,7 @@ mod tests {
         let web = labels(&[("role", "web")]);
         let host = |list: &[(&str, &Arc<Labels>)]| {
             let addresses = list.iter().map(|(address, labels)| (ip(address), Arc::clone(labels))).collect();
-            Arc::new(HostIdentities { addresses })
+            Arc::new(HostLabels { addresses })
         };
         let hosts = BTreeMap::from([
             (None, host(&[("10.42.1.4", &web)])),

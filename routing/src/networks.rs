@@ -17,7 +17,7 @@ use crate::rib::Rib;
 
 /// One host's definition of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Said {
+pub struct NetworkClaim {
     /// The host; `None` is this one.
     pub host: Option<HostId>,
     /// The host's name.
@@ -38,11 +38,11 @@ pub struct Network {
     /// could close any network. A network that this host has closed stays closed here.
     pub options: NetworkOptions,
     /// The hosts that take part: this host first, then the others by name.
-    pub said: Vec<Said>,
+    pub said: Vec<NetworkClaim>,
 }
 
 impl Network {
-    fn new(mut said: Vec<Said>) -> Self {
+    fn new(mut said: Vec<NetworkClaim>) -> Self {
         said.sort_by(|a, b| (a.host.is_some(), &a.name, a.host).cmp(&(b.host.is_some(), &b.name, b.host)));
         let is_decided = said.iter().any(|said| said.decides);
         let wanted = || said.iter().filter(move |said| said.decides || !is_decided).map(|said| &said.options);
@@ -100,7 +100,7 @@ impl Networks {
         for claim in rib.best().filter(|claim| !matches!(claim.owner, Owner::Foreign(_))) {
             owned.entry(claim.owner).or_default().push(claim.prefix);
         }
-        let mut said: BTreeMap<String, Vec<Said>> = BTreeMap::new();
+        let mut said: BTreeMap<String, Vec<NetworkClaim>> = BTreeMap::new();
         let mut taken: Vec<Prefix> = Vec::new();
         for announcement in announcements {
             let owner = announcement.host.map_or(Owner::Local, Owner::Member);
@@ -112,7 +112,7 @@ impl Networks {
                 };
                 let blocks: Vec<Prefix> = network.blocks.iter().filter(is_free).copied().collect();
                 here.extend(&blocks);
-                said.entry(name.clone()).or_default().push(Said {
+                said.entry(name.clone()).or_default().push(NetworkClaim {
                     host: announcement.host,
                     name: announcement.name.clone(),
                     decides: announcement.decides,
@@ -210,9 +210,9 @@ mod tests {
         NetworkOptions { created_unix, mode, internal, pool: Vec::new() }
     }
 
-    fn said(host: u8, options: NetworkOptions) -> Said {
+    fn said(host: u8, options: NetworkOptions) -> NetworkClaim {
         let host_id = Some(HostId([host; 16]));
-        Said { host: host_id, name: format!("h{host}"), decides: true, options, blocks: Vec::new() }
+        NetworkClaim { host: host_id, name: format!("h{host}"), decides: true, options, blocks: Vec::new() }
     }
 
     #[test]

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::{MAX_SKEW, Place, Said, counts_in};
+use overlay_wire::gossip::services::{MAX_SKEW, Place, TimedDefinition, takes_effect_in};
 use overlay_wire::service::Instance;
 
-use crate::catalogue::{Catalogue, Cooldown, Presence, Voice};
+use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence};
 use crate::copies;
 use crate::guard::Guard;
 
@@ -30,7 +30,7 @@ pub struct HostServices {
     /// The instances that it has the right to publish.
     pub instances: Vec<Instance>,
     /// Its definitions, by service.
-    pub definitions: BTreeMap<String, Said>,
+    pub definitions: BTreeMap<String, TimedDefinition>,
     /// Which of the definitions are copies that it stores for another host.
     pub copies: BTreeSet<String>,
     /// Whether it has the right to define services.
@@ -71,7 +71,7 @@ pub struct Assembled {
     /// The new catalogue.
     pub catalogue: Catalogue,
     /// By service, the copy that this host is to store and publish from now on, or `None` for a definition that it is to remove.
-    pub copy_changes: BTreeMap<String, Option<Said>>,
+    pub copy_changes: BTreeMap<String, Option<TimedDefinition>>,
 }
 
 /// Builds each catalogue from the one before and from what the hosts publish now.
@@ -120,9 +120,9 @@ impl Assembler {
     }
 
     /// Leaves out definitions until their time has come. One from a clock that runs ahead would otherwise overrule all others for long.
-    fn remove_early(&mut self, definitions: &mut BTreeMap<String, Said>, unix_ms: u64, now: Instant) {
+    fn remove_early(&mut self, definitions: &mut BTreeMap<String, TimedDefinition>, unix_ms: u64, now: Instant) {
         definitions.retain(|_, said| {
-            let wait = counts_in(said.at_ms, unix_ms);
+            let wait = takes_effect_in(said.at_ms, unix_ms);
             if !wait.is_zero() {
                 // This host's clock may be the wrong one, and may be corrected in the meantime.
                 let deadline = now + wait.min(MAX_SKEW.duration());
@@ -134,9 +134,9 @@ impl Assembler {
 }
 
 impl HostServices {
-    fn into_report(self, presence: Presence) -> Voice {
+    fn into_report(self, presence: Presence) -> HostReport {
         let Self { name, id, addresses, place, instances, definitions, copies, may_define: _ } = self;
-        Voice { name, id, addresses, presence, place, instances, definitions, copies }
+        HostReport { name, id, addresses, presence, place, instances, definitions, copies }
     }
 }
 
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn defining(name: &str, at_ms: u64) -> HostServices {
-        let said = Said { at_ms, definition: Some(Definition::default()) };
+        let said = TimedDefinition { at_ms, definition: Some(Definition::default()) };
         HostServices { definitions: BTreeMap::from([("web".to_owned(), said)]), ..host(name) }
     }
 

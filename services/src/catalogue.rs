@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::{Place, Said};
+use overlay_wire::gossip::services::{Place, TimedDefinition};
 use overlay_wire::service::{Definition, Health, Instance, ServiceMode, ServicePort};
 
 mod vip;
@@ -29,7 +29,7 @@ pub enum Presence {
 
 /// What one host publishes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Voice {
+pub struct HostReport {
     /// The host's name.
     pub name: Arc<str>,
     /// Its identity, as text.
@@ -43,7 +43,7 @@ pub struct Voice {
     /// Its instances, limited to addresses that it has the right to publish.
     pub instances: Vec<Instance>,
     /// Its service definitions; empty if it has no right to define services.
-    pub definitions: BTreeMap<String, Said>,
+    pub definitions: BTreeMap<String, TimedDefinition>,
     /// The definitions that are copies stored for another host.
     pub copies: BTreeSet<String>,
 }
@@ -160,14 +160,14 @@ impl Catalogue {
     /// Merges what the hosts publish. Virtual addresses come from `ranges`; anything unchanged since `before` is
     /// shared.
     #[must_use]
-    pub fn new(reports: &[Voice], ranges: &[Prefix], before: &Self) -> Self {
+    pub fn new(reports: &[HostReport], ranges: &[Prefix], before: &Self) -> Self {
         Self::merge(reports, ranges, before, |_| BTreeSet::new())
     }
 
     /// The same, given that `before` was in force until `now`: addresses of removed services enter their cooldown.
     #[must_use]
     pub(crate) fn following(
-        reports: &[Voice],
+        reports: &[HostReport],
         ranges: &[Prefix],
         before: &Self,
         cooldown: &mut Cooldown,
@@ -177,16 +177,16 @@ impl Catalogue {
     }
 
     fn merge(
-        reports: &[Voice],
+        reports: &[HostReport],
         ranges: &[Prefix],
         before: &Self,
         cooldown: impl FnOnce(&BTreeMap<Arc<str>, Service>) -> BTreeSet<IpAddr>,
     ) -> Self {
         let mut nodes = BTreeMap::new();
-        let mut versions: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
+        let mut versions: BTreeMap<&str, Vec<(&HostReport, &TimedDefinition)>> = BTreeMap::new();
         let mut members: BTreeMap<&str, Vec<Member>> = BTreeMap::new();
         for report in reports {
-            let Voice { name, id, addresses, presence, place, .. } = report.clone();
+            let HostReport { name, id, addresses, presence, place, .. } = report.clone();
             let node = Node { name, id, addresses, presence, place };
             nodes.insert(Arc::clone(&report.name), shared(before.nodes.get(&report.name), node));
             for (name, said) in &report.definitions {
@@ -201,12 +201,15 @@ impl Catalogue {
         let mut removed = BTreeMap::new();
         for (name, mut versions) in versions {
             // The newest version counts, and the larger of two with the same time. Its author is the host that has the original.
-            let is_copy = |report: &Voice| report.copies.contains(name);
+            let is_copy = |report: &HostReport| report.copies.contains(name);
             versions.sort_by(|(a, x), (b, y)| {
                 (y.at_ms, &y.definition, is_copy(a), &b.id).cmp(&(x.at_ms, &x.definition, is_copy(b), &a.id))
             });
             let Some(((author, said), rest)) = versions.split_first() else { continue };
-            let by = |report: &Voice, said: &Said| Author { node: Arc::clone(&report.name), at_ms: said.at_ms };
+            let by = |report: &HostReport, said: &TimedDefinition| Author {
+                node: Arc::clone(&report.name),
+                at_ms: said.at_ms,
+            };
             let Some(definition) = &said.definition else {
                 removed.insert(name.into(), said.at_ms);
                 continue;
@@ -297,8 +300,8 @@ pub(crate) mod tests {
         Instance { health, id: format!("{service}-{address}"), ..registration.complete().unwrap().instance(|_| health) }
     }
 
-    pub(crate) fn report(name: &str, instances: Vec<Instance>) -> Voice {
-        Voice {
+    pub(crate) fn report(name: &str, instances: Vec<Instance>) -> HostReport {
+        HostReport {
             name: name.into(),
             id: format!("id-{name}").into(),
             addresses: Vec::new(),
@@ -310,10 +313,10 @@ pub(crate) mod tests {
         }
     }
 
-    fn says(mut report: Voice, at_ms: u64, service: &str, ports: &[&str]) -> Voice {
+    fn says(mut report: HostReport, at_ms: u64, service: &str, ports: &[&str]) -> HostReport {
         let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
         let definition = Some(Definition { ports, ..Definition::default() });
-        report.definitions.insert(service.to_owned(), Said { at_ms, definition });
+        report.definitions.insert(service.to_owned(), TimedDefinition { at_ms, definition });
         report
     }
 
@@ -335,7 +338,7 @@ pub(crate) mod tests {
         assert_eq!((web.members.len(), web.vips.len()), (2, 2));
         // The definition is removed later: only the instances are left.
         let mut gone = b;
-        gone.definitions.insert("web".into(), Said { at_ms: 8, definition: None });
+        gone.definitions.insert("web".into(), TimedDefinition { at_ms: 8, definition: None });
         let left = Catalogue::new(&[a, gone], &ranges(), &one);
         assert_eq!((left.services["web"].ports[0].port, left.services["web"].author.is_none()), (8080, true));
         // A new definition must be dated later than that.
@@ -346,7 +349,7 @@ pub(crate) mod tests {
     fn failed_host_hides_its_instances_and_keeps_them() {
         let up = report("a", vec![instance("web", "10.42.1.4", 80, Health::Passing)]);
         let mut down = report("b", vec![instance("web", "10.42.2.4", 80, Health::Passing)]);
-        let usable = |reports: &[Voice]| {
+        let usable = |reports: &[HostReport]| {
             let catalogue = Catalogue::new(reports, &ranges(), &Catalogue::default());
             let web = &catalogue.services["web"];
             (web.members.len(), web.usable().count())
@@ -367,7 +370,7 @@ pub(crate) mod tests {
         b.presence = Presence::Gone;
         for (panic_threshold, usable) in [(0, 1), (25, 1), (26, 3)] {
             let definition = Some(Definition { panic_threshold, ..Definition::default() });
-            a.definitions.insert("web".into(), Said { at_ms: 1, definition });
+            a.definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
             let catalogue = Catalogue::new(&[a.clone(), b.clone()], &ranges(), &Catalogue::default());
             assert_eq!(catalogue.services["web"].usable().count(), usable, "{panic_threshold}");
         }
@@ -382,7 +385,7 @@ pub(crate) mod tests {
         // One of two is healthy.
         for (panic_threshold, usable) in [(50, 1), (51, 2)] {
             let definition = Some(Definition { panic_threshold, ..Definition::default() });
-            a.definitions.insert("web".into(), Said { at_ms: 1, definition });
+            a.definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
             let catalogue = Catalogue::new(std::slice::from_ref(&a), &ranges(), &Catalogue::default());
             assert_eq!(catalogue.services["web"].usable().count(), usable, "{panic_threshold}");
         }
@@ -404,7 +407,7 @@ pub(crate) mod tests {
         let mut a = report("a", vec![instance("web", "10.42.1.4", 8080, Health::Passing)]);
         a.instances.push(instance("web", "10.42.1.5", 0, Health::Passing));
         a.instances.push(instance("web", "10.42.1.6", 9090, Health::Passing));
-        let targets = |report: &Voice, port: usize| {
+        let targets = |report: &HostReport, port: usize| {
             let catalogue = Catalogue::new(std::slice::from_ref(report), &ranges(), &Catalogue::default());
             let web = &catalogue.services["web"];
             web.members.iter().map(|member| web.target(&web.ports[port], &member.instance)).collect::<Vec<_>>()

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
 use std::sync::Arc;
 
-use overlay_wire::gossip::services::Said;
+use overlay_wire::gossip::services::TimedDefinition;
 use siphasher::sip::SipHasher13;
 
-use crate::catalogue::{Presence, Voice};
+use crate::catalogue::{HostReport, Presence};
 
 /// How many hosts publish a definition, including its author.
 const HOLDERS: usize = 3;
@@ -21,7 +21,11 @@ const ENDED_MS: u64 = 24 * 3600 * 1000;
 /// What this host has to change in what it publishes: by service, the copy that it stores from now on, or `None` for a definition that
 /// it removes. The first report is its own. `definers` are the identities of the hosts that are present and may define services.
 #[must_use]
-pub(crate) fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: u64) -> BTreeMap<String, Option<Said>> {
+pub(crate) fn changes(
+    reports: &[HostReport],
+    definers: &BTreeSet<Arc<str>>,
+    now_ms: u64,
+) -> BTreeMap<String, Option<TimedDefinition>> {
     let Some((here, others)) = reports.split_first() else { return BTreeMap::new() };
     if !definers.contains(&here.id) {
         return here.copies.iter().map(|name| (name.clone(), None)).collect();
@@ -29,7 +33,7 @@ pub(crate) fn changes(reports: &[Voice], definers: &BTreeSet<Arc<str>>, now_ms: 
     // If half or more do not answer, this host may be the one that is cut off. It would then copy everything, and bring
     // back services that were removed in the meantime.
     let is_cut_off = reports.iter().filter(|report| report.presence == Presence::Here).count() * 2 <= reports.len();
-    let mut versions: BTreeMap<&str, Vec<(&Voice, &Said)>> = BTreeMap::new();
+    let mut versions: BTreeMap<&str, Vec<(&HostReport, &TimedDefinition)>> = BTreeMap::new();
     for report in reports {
         for (name, said) in &report.definitions {
             versions.entry(name).or_default().push((report, said));
@@ -95,7 +99,7 @@ mod tests {
     use overlay_wire::service::Definition;
 
     /// Hosts that hear each other at once.
-    struct Hosts(Vec<Voice>);
+    struct Hosts(Vec<HostReport>);
 
     impl Hosts {
         fn new(count: usize) -> Self {
@@ -106,7 +110,7 @@ mod tests {
             let definition =
                 port.map(|port| Definition { ports: vec![port.to_string().parse().unwrap()], ..Definition::default() });
             self.0[host].copies.remove("web");
-            self.0[host].definitions.insert("web".into(), Said { at_ms, definition });
+            self.0[host].definitions.insert("web".into(), TimedDefinition { at_ms, definition });
         }
 
         /// Each host in turn does what it has to, until nobody has anything to do.

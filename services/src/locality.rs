@@ -78,13 +78,13 @@ pub(crate) fn distance(own: &str, here: &Place, node: &str, there: &Place) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::Voice;
+    use crate::catalogue::HostReport;
     use crate::catalogue::tests::{instance, report};
-    use overlay_wire::gossip::services::Said;
+    use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::{Definition, Locality};
 
     /// A host in a zone of region `r` with so many healthy and sick instances.
-    fn host(name: &str, zone: &str, healthy: u8, sick: u8) -> Voice {
+    fn host(name: &str, zone: &str, healthy: u8, sick: u8) -> HostReport {
         let health = |n: u8| if n < healthy { Health::Passing } else { Health::Critical };
         let address = |n: u8| format!("10.42.{}.{}", name.as_bytes()[0], n + 4);
         let instances = (0..healthy + sick).map(|n| instance("web", &address(n), 80, health(n)));
@@ -93,11 +93,11 @@ mod tests {
         report
     }
 
-    fn spread(mode: LocalityMode, mut reports: Vec<Voice>) -> Vec<(String, f64)> {
+    fn spread(mode: LocalityMode, mut reports: Vec<HostReport>) -> Vec<(String, f64)> {
         let prefer = vec![Nearness::Node, Nearness::Zone];
         let locality = Locality { mode, prefer, ..Locality::default() };
         let definition = Some(Definition { locality, ..Definition::default() });
-        reports[0].definitions.insert("web".into(), Said { at_ms: 1, definition });
+        reports[0].definitions.insert("web".into(), TimedDefinition { at_ms: 1, definition });
         let catalogue = Catalogue::new(&reports, &[], &Catalogue::default());
         let found = shares(&catalogue.services["web"], &catalogue, "a");
         let sum: f64 = found.iter().map(|(_, share)| f64::from(*share)).sum();

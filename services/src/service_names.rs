@@ -245,7 +245,7 @@ fn has_tag(instance: &Instance, tag: &str) -> bool {
 mod tests {
     use super::*;
     use crate::catalogue::tests::{instance, report};
-    use overlay_wire::gossip::services::Said;
+    use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::{Definition, Health, ServiceMode};
 
     pub(crate) fn names() -> ServiceNames {
@@ -257,7 +257,7 @@ mod tests {
         a.instances.push(instance("db", "fd42::5", 5432, Health::Passing));
         let define = |ports: &[&str], mode| {
             let ports = ports.iter().map(|port| port.parse().unwrap()).collect();
-            Said { at_ms: 1, definition: Some(Definition { ports, mode, ..Definition::default() }) }
+            TimedDefinition { at_ms: 1, definition: Some(Definition { ports, mode, ..Definition::default() }) }
         };
         a.definitions.insert("web".into(), define(&["http=80:8080"], ServiceMode::Vip));
         a.instances.push(instance("six", "fd42::6", 80, Health::Critical));

@@ -95,11 +95,11 @@ impl Watched {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::Voice;
+    use crate::catalogue::HostReport;
     use crate::catalogue::tests::{instance, report};
     use overlay_wire::service::Health;
 
-    fn step(watched: &Watched, reports: &[Voice]) -> Option<Watched> {
+    fn step(watched: &Watched, reports: &[HostReport]) -> Option<Watched> {
         watched.next(Arc::new(Catalogue::new(reports, &[], &watched.catalogue)))
     }
 

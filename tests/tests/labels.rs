@@ -419,7 +419,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     let web = Labels::from([("role".into(), "web".into())]);
     let forged = [victim.v4.into(), victim.v6.into(), lab.host("h1").unwrap().overlay_v4().into()];
     let forged = forged.into_iter().map(|address: IpAddr| (address, web.clone())).collect();
-    impostor.gossip.publish_identities(&forged, Instant::now());
+    impostor.gossip.publish_labels(&forged, Instant::now());
     let refused = |host: &str| lab.log(host).unwrap().contains("labels-refused");
     wait_for("the lie to be heard and refused", LIMIT, || {
         impostor.turn();

@@ -8,7 +8,7 @@ use overlay_wire::{Encapsulation, Prefix};
 
 use super::{Checker, Parts};
 use crate::defaults;
-use crate::endpoint::{Endpoint, Whose};
+use crate::endpoint::{Endpoint, EndpointOwner};
 use crate::key::PublicKey;
 use crate::types::{ForeignKind, Plumbing, Role};
 
@@ -195,7 +195,7 @@ impl Checker {
                     self.problem(&key, what, &expected);
                 }
                 // Its address is checked against the trusted underlay when the name is resolved.
-                None if self.named.contains_key(&Whose::Member(member.name.clone())) => {}
+                None if self.named.contains_key(&EndpointOwner::Member(member.name.clone())) => {}
                 None => {
                     let what = format!("{encapsulation} needs a known underlay address, and endpoint is missing");
                     self.problem(&key, what, "endpoint = \"ADDRESS:PORT\", or wireguard");

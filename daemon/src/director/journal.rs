@@ -46,7 +46,7 @@ impl Journal {
                 let reason = refused.claim.refusal_reason().unwrap_or_default();
                 (Warn, "route-refused", refused.owner, format!("{} claims it: {reason}", refused.claim.name))
             }
-            GossipEvent::IdentityRefused { host, address, count } => {
+            GossipEvent::LabelsRefused { host, address, count } => {
                 let cause = format!(
                     "it gives labels to {count} addresses that are not its containers', as {address}; they do not count"
                 );

@@ -14,8 +14,8 @@ impl Director {
     /// which policy of those that the plumbing was given has them, unless it could not be given.
     pub(super) fn publish_labels(&mut self) -> Option<u64> {
         self.labels_published = self.parts.plumbing.labels().borrow().clone();
-        self.gossip.await_identities(&self.labels_published.awaited);
-        let left_out = self.gossip.publish_identities(&self.labels_published.known, Instant::now());
+        self.gossip.await_labels(&self.labels_published.awaited);
+        let left_out = self.gossip.publish_labels(&self.labels_published.known, Instant::now());
         let before = std::mem::replace(&mut self.labels_left_out, left_out);
         if left_out > before {
             let message =
@@ -40,7 +40,7 @@ impl Director {
         let rib = self.gossip.rib();
         for address in addresses {
             if let Some(Owner::Member(host)) = rib.owner(*address) {
-                self.gossip.ask_identities(host, now);
+                self.gossip.ask_labels(host, now);
             }
         }
         self.transmit();
@@ -52,7 +52,7 @@ impl Director {
         for (address, peer) in pairs {
             let peer = peers.iter().find(|known| known.index == *peer);
             if let Some(PeerKind::Member(host)) = peer.map(|peer| &peer.kind) {
-                self.gossip.introduce_identity(*host, *address);
+                self.gossip.introduce_labels(*host, *address);
             }
         }
         self.transmit();

@@ -32,7 +32,7 @@ fn decode(records: &[Bytes]) -> impl Iterator<Item = Record> {
 /// The records to keep: those that gossip holds, and the HOST records kept `before` of members that have not sent theirs since the
 /// start. Gossip takes nothing but the addresses out of these, and the next start needs them too.
 fn records_to_save(gossip: &Gossip, before: &[Bytes]) -> Vec<Bytes> {
-    let held = gossip.records_to_keep();
+    let held = gossip.records_to_save();
     let mut keys: BTreeSet<RecordKey> = held.iter().map(|record| record.key).collect();
     let is_missed = |record: &Record| {
         let key = record.key;

@@ -16,12 +16,12 @@ use overlay_forwarder::snapshot::{GreOptions, PathPeer, Sending, Snapshot};
 use overlay_forwarder::underlay::Destination;
 use overlay_forwarder::underlay::route::{UnderlayRoute, interface_to, route_to};
 use overlay_forwarder::wireguard::{Tunnel, is_low_order};
-use overlay_plumbing::kept::KeptNetworks;
 use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_plumbing::{LearnedRoutes, Openings};
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
-use overlay_routing::identities::{HostIdentities, Identities};
+use overlay_routing::identities::{HostLabels, Identities};
 use overlay_routing::networks::{Announcement, Networks};
 use overlay_routing::ownership::Owner;
 use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
@@ -333,8 +333,8 @@ impl Builder<'_> {
             self.hosts.iter().map(|(address, _)| *address).chain(self.parts.host_facts.addresses.iter().copied());
         let learned =
             LearnedRoutes { remote, underlay: self.claimed_underlay(&owners, members), ..LearnedRoutes::default() };
-        let Openings { published, kept } = self.parts.plumbing.openings().borrow().clone();
-        let names = Names::new(self.config, known).without(&kept, self.config);
+        let Openings { published, protected } = self.parts.plumbing.openings().borrow().clone();
+        let names = Names::new(self.config, known).without(&protected, self.config);
         let in_force = self.parts.policy_state.in_force(&self.parts.settings);
         let served = Served::new(self.parts.service_state.catalogue.served(), &in_force, &names);
         let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served, networks);
@@ -347,7 +347,7 @@ impl Builder<'_> {
         let mut snapshot = Snapshot {
             tables: Tables {
                 owners,
-                kept: Fib::build(kept.all().iter().map(|network| (*network, ())).collect()),
+                protected: Fib::build(protected.all().iter().map(|network| (*network, ())).collect()),
                 policy,
                 revision: self.parts.packet_path.next_revision(),
                 peers: Vec::new(),
@@ -403,10 +403,10 @@ impl<'a> Names<'a> {
     }
 
     /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
-    fn without(mut self, kept: &KeptNetworks, config: &Config) -> Self {
+    fn without(mut self, protected: &ProtectedNetworks, config: &Config) -> Self {
         let rest = |prefix: &Prefix| {
             let is_in_pool = config.overlay.pool.iter().any(|pool| pool.covers(prefix));
-            if is_in_pool { vec![*prefix] } else { kept.rest_of(*prefix) }
+            if is_in_pool { vec![*prefix] } else { protected.rest_of(*prefix) }
         };
         for (_, prefixes) in self.members.iter_mut().filter(|(name, _)| **name != config.node.name) {
             *prefixes = prefixes.iter().flat_map(rest).collect();
@@ -471,7 +471,7 @@ pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
     let networks = Networks::new(&[announcement], &rib, Vec::new());
     let addresses = labels.known.into_iter().map(|(address, labels)| (address, Arc::new(labels))).collect();
-    let hosts = BTreeMap::from([(None, Arc::new(HostIdentities { addresses }))]);
+    let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
     let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
     host_policy(
         config,
@@ -570,7 +570,7 @@ mod tests {
         peer.state.lock().hold(&[0; 20], later);
         drop(gone(Arc::clone(&peer), Mtu::ETHERNET));
         assert!(!peer.probes.lock().is_late(later));
-        assert_eq!(peer.state.lock().next_held(), None);
+        assert_eq!(peer.state.lock().pop_pending(), None);
     }
 
     #[test]

@@ -273,7 +273,7 @@ impl Director {
         let (had_ranges, has_ranges) = (!before.is_empty(), !table.is_empty());
         if before.revision != table.revision || before.is_settled != table.is_settled || had_ranges != has_ranges {
             shared.services.store(Arc::new(table));
-            self.parts.packet_path.workers.look_again();
+            self.parts.packet_path.workers.notify_tables_changed();
         }
         had_ranges != has_ranges
     }
@@ -362,8 +362,8 @@ fn has_moved(policy: &PolicySet, before: &Catalogue, now: &Catalogue) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
-    use overlay_services::catalogue::{Presence, Voice};
-    use overlay_wire::gossip::services::Said;
+    use overlay_services::catalogue::{HostReport, Presence};
+    use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::Registration;
 
     use super::*;
@@ -385,14 +385,14 @@ mod tests {
         assert!(codes(&nothing, true, None).is_empty());
         // A host that may define it says the same.
         let definition = Some(Definition::default());
-        let voice = Voice {
+        let voice = HostReport {
             name: "h1".into(),
             id: "1".into(),
             addresses: Vec::new(),
             presence: Presence::Here,
             place: Place::default(),
             instances: Vec::new(),
-            definitions: BTreeMap::from([("web".to_owned(), Said { at_ms: 1, definition })]),
+            definitions: BTreeMap::from([("web".to_owned(), TimedDefinition { at_ms: 1, definition })]),
             copies: BTreeSet::new(),
         };
         assert!(codes(&Catalogue::new(&[voice], &[], &nothing), false, Some("db")).is_empty());

@@ -78,7 +78,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::PlainStatusHeard { .. }
         | GossipEvent::RoutesChanged
         | GossipEvent::NetworksChanged
-        | GossipEvent::IdentitiesChanged
+        | GossipEvent::LabelsChanged
         | GossipEvent::RouteRefused(_)
         | GossipEvent::VerdictsReceived { .. }
         | GossipEvent::MemberAdded { .. }
@@ -86,14 +86,14 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::StandingChanged { .. }
         | GossipEvent::TrustChanged => true,
         GossipEvent::Equivocation { .. }
-        | GossipEvent::IdentityRefused { .. }
+        | GossipEvent::LabelsRefused { .. }
         | GossipEvent::OwnIdentityElsewhere { .. }
         | GossipEvent::IdentityInUseTwice { .. }
         | GossipEvent::CheckAnswered { .. }
         | GossipEvent::ClockAsked { .. }
-        | GossipEvent::ClockTold { .. }
+        | GossipEvent::ClockAnswered { .. }
         | GossipEvent::TraceAsked { .. }
-        | GossipEvent::TraceTold { .. }
+        | GossipEvent::TraceAnswered { .. }
         | GossipEvent::ReflexiveAddress { .. }
         | GossipEvent::OwnIdentityRevoked
         | GossipEvent::JoinReceived { .. }
@@ -117,7 +117,7 @@ mod tests {
         let is_built = |kind| matters(&GossipEvent::RecordChanged { key: key(kind) });
         assert!(is_built(RecordKind::HOST) && is_built(RecordKind::CERTIFICATE));
         assert!(!is_built(RecordKind::IDENTITIES) && !is_built(RecordKind::POLICY_STATUS));
-        assert!(matters(&GossipEvent::IdentitiesChanged));
+        assert!(matters(&GossipEvent::LabelsChanged));
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Director {
                     drop(place);
                 });
             }
-            GossipEvent::TraceTold { nonce, answer } => {
+            GossipEvent::TraceAnswered { nonce, answer } => {
                 if let Some(at) = self.traces.asked.iter().position(|(asked, _)| asked == nonce) {
                     let (_, waiting) = self.traces.asked.swap_remove(at);
                     // Whoever asked may have given up.

@@ -30,7 +30,7 @@ use super::timely::Timely;
 use super::{MAX_WAITING, guest};
 use crate::discovery::names::Share;
 use crate::health::metrics::HttpFigures;
-use crate::host_header::{Asked, who_is_asked};
+use crate::host_header::{RequestedHost, who_is_asked};
 
 /// The largest body of a request.
 const MAX_BODY_BYTES: usize = 512 * 1024;
@@ -190,13 +190,13 @@ async fn guard(local: IpAddr, memory: Memory, request: Request, next: Next) -> R
 
 fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
     match who_is_asked(request.uri(), request.headers(), local) {
-        Asked::ThisHost => {}
-        Asked::SomebodyElse => {
+        RequestedHost::ThisHost => {}
+        RequestedHost::SomebodyElse => {
             let message = "this is another host: ask by its address or as localhost";
             return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
-        Asked::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
-        Asked::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request names one host")),
+        RequestedHost::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
+        RequestedHost::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request names one host")),
     }
     if !guest::is_read(request.method()) && is_of_a_page(request.headers()) {
         return Err(Refusal::new(StatusCode::FORBIDDEN, "pages of other servers may change nothing here"));

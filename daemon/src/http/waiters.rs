@@ -72,7 +72,7 @@ impl Waiters {
 mod tests {
     use super::*;
     use overlay_services::Catalogue;
-    use overlay_services::catalogue::{Presence, Voice};
+    use overlay_services::catalogue::{HostReport, Presence};
     use overlay_wire::service::{Health, Registration};
     use std::sync::Arc;
 
@@ -81,7 +81,7 @@ mod tests {
             let registration = Registration::new(name, [10, 42, 1, 4].into(), *port).complete().unwrap();
             registration.instance(|_| Health::Passing)
         };
-        let voice = Voice {
+        let voice = HostReport {
             name: "h1".into(),
             id: "id".into(),
             addresses: Vec::new(),

@@ -19,7 +19,7 @@ use super::no_path::OwnSide;
 use crate::asking::{MemberAnswer, Question};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
-use crate::health::doctor::{self, Asked, Carrier, Data, Sizes, Udp};
+use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
 use crate::host_facts::{HostFacts, host_address};
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
@@ -60,7 +60,7 @@ const PATHS_LIMIT: Duration = Duration::from_secs(8);
 
 /// What asking a peer gave.
 pub(super) struct Answers {
-    pub asked: Asked,
+    pub asked: PeerFindings,
     /// How far its clock is ahead, in seconds.
     pub clock: Option<i64>,
 }
@@ -121,7 +121,7 @@ impl Prober {
         let entry = config.members.iter().find(|own| own.name == status.name);
         let asked_of_it = entry.and_then(|own| own.encapsulation).unwrap_or(config.overlay.encapsulation);
         let configured = member.map(|_| asked_of_it);
-        let asked = Asked {
+        let asked = PeerFindings {
             peer: status.name.clone(),
             endpoint,
             no_path: view.as_ref().filter(|view| !view.state.is_reachable()).map(|view| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::ApiError;
-use overlay_control::api::{Flow, FlowSelector as Asked, Response};
+use overlay_control::api::{Flow, FlowSelector as RequestedSelector, Response};
 use overlay_dataplane::{FlowSelector, FlowSnapshot};
 use overlay_wire::packet::protocol;
 
@@ -19,7 +19,7 @@ pub(crate) struct FlowRequests {
 }
 
 impl FlowRequests {
-    fn selector(&self, asked: &Asked) -> Result<FlowSelector, ApiError> {
+    fn selector(&self, asked: &RequestedSelector) -> Result<FlowSelector, ApiError> {
         let peer = asked.peer.as_deref().map(|name| super::peer_named(&self.packet_path, name)).transpose()?;
         Ok(FlowSelector {
             protocol: asked.protocol,
@@ -31,7 +31,7 @@ impl FlowRequests {
         })
     }
 
-    pub(super) fn flow_list(&self, asked: &Asked, limit: u32) -> Result<Response, ApiError> {
+    pub(super) fn flow_list(&self, asked: &RequestedSelector, limit: u32) -> Result<Response, ApiError> {
         let selector = self.selector(asked)?;
         let limit = (limit as usize).min(MOST);
         let mut flows = self.packet_path.conntrack.flows(&selector, limit + 1, Instant::now());
@@ -43,7 +43,7 @@ impl FlowRequests {
         Ok(Response::Flows { flows: flows.iter().map(|flow| shown(flow, name(flow))).collect(), more })
     }
 
-    pub(super) fn flow_kill(&self, asked: &Asked) -> Result<Response, ApiError> {
+    pub(super) fn flow_kill(&self, asked: &RequestedSelector) -> Result<Response, ApiError> {
         let selector = self.selector(asked)?;
         Ok(Response::Killed { count: self.packet_path.conntrack.kill(&selector) as u64 })
     }

@@ -260,7 +260,7 @@ pub(super) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
 }
 
 fn hosts(network: &Network) -> Vec<NetworkHost> {
-    let host = |said: &overlay_routing::networks::Said| NetworkHost {
+    let host = |said: &overlay_routing::networks::NetworkClaim| NetworkHost {
         host: said.name.clone(),
         blocks: said.blocks.clone(),
         wants: words(&said.options),

@@ -12,7 +12,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::catalogue::{Author, Member, Presence, Service};
-use overlay_wire::gossip::services::{MAX_SKEW, said_after};
+use overlay_wire::gossip::services::{MAX_SKEW, next_definition_time};
 use overlay_wire::service::{Definition, Registration};
 
 use super::{done, not_found};
@@ -166,7 +166,7 @@ impl ServiceRequests {
         }
         let definition = definition.map(|definition| match known {
             Some(known) if known.definition == definition => definition,
-            _ => watched.catalogue.keeping_vips(name, definition, &self.settings.config.load().services.cidr),
+            _ => watched.catalogue.with_stable_vips(name, definition, &self.settings.config.load().services.cidr),
         });
         let is_same = known.map(|known| &known.definition) == definition.as_ref();
         let own = self.service_state.registry.definitions().0.remove(name);
@@ -176,7 +176,7 @@ impl ServiceRequests {
         // Said again, it is as old as it was: of two that want one address, the older has it.
         let at_ms = match known.and_then(|known| known.author.as_ref()) {
             Some(author) if is_same => author.at_ms,
-            _ => said_after(watched.catalogue.said_at(name), unix_ms()),
+            _ => next_definition_time(watched.catalogue.said_at(name), unix_ms()),
         };
         let name = name.to_owned();
         self.in_registry(move |registry| registry.define(&name, definition, at_ms)).await

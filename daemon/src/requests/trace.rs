@@ -213,8 +213,9 @@ impl Tracer {
 
     fn owner(&self, address: IpAddr) -> Option<Owner> {
         let claimed = self.gossip_view.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
-        claimed
-            .filter(|owner| *owner == Owner::Local || !self.packet_path.shared.snapshot.load().tables.is_kept(address))
+        claimed.filter(|owner| {
+            *owner == Owner::Local || !self.packet_path.shared.snapshot.load().tables.is_protected(address)
+        })
     }
 
     /// What this host does with a packet.
@@ -284,7 +285,7 @@ impl Tracer {
         let losers: Vec<String> = lost.chain(refused).take(4).collect();
         let losers = if losers.is_empty() { "no other claims it".to_owned() } else { losers.join("; ") };
         let text = match &why.best {
-            Some(claim) if claim.owner != Owner::Local && tables.is_kept(dst) => {
+            Some(claim) if claim.owner != Owner::Local && tables.is_protected(dst) => {
                 format!("{} of {} gives way to this host's own route", claim.prefix, shown(&claim.name))
             }
             Some(claim) => format!("{} of {}; {losers}", claim.prefix, shown(&claim.name)),

@@ -31,7 +31,7 @@ use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::parts::{Ingredients, assemble};
-use super::signals::{Asked, Signals, monotonic, notify};
+use super::signals::{SignalAction, Signals, monotonic, notify};
 use super::sockets::{Sockets, open_sockets};
 use super::tasks::{Starting, Tasks};
 use super::threads::{STOP_WITHIN, ThreadInputs, Threads, WorkerInbox};
@@ -554,8 +554,8 @@ fn director(
         tracing::error!(cause = %error, "the networks of this host cannot be announced");
     }
     let labels_published = parts.plumbing.labels().borrow().clone();
-    gossip.await_identities(&labels_published.awaited);
-    gossip.publish_identities(&labels_published.known, now);
+    gossip.await_labels(&labels_published.awaited);
+    gossip.publish_labels(&labels_published.known, now);
     let parts = Arc::new(DirectorParts {
         director: parts.director.clone(),
         events: parts.events.clone(),
@@ -610,7 +610,7 @@ fn director(
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
     /// A signal asked for it.
-    Asked,
+    Signal,
     /// This host left the cluster.
     Left,
     /// A part of the daemon ended on its own.
@@ -620,7 +620,7 @@ enum End {
 impl End {
     fn reason(&self) -> &str {
         match self {
-            Self::Asked => "asked to stop",
+            Self::Signal => "asked to stop",
             Self::Left => "this host leaves the cluster",
             Self::Failed(cause) => cause,
         }
@@ -628,7 +628,7 @@ impl End {
 
     fn next(self) -> Next {
         match self {
-            Self::Asked => Next::Stop,
+            Self::Signal => Next::Stop,
             Self::Left => Next::Standby(None),
             Self::Failed(cause) => Next::Failed(internal("a part of the daemon ended on its own", cause)),
         }
@@ -647,8 +647,8 @@ async fn supervise(
     loop {
         tokio::select! {
             asked = signals.next() => match asked {
-                Asked::Stop => return End::Asked,
-                Asked::Reload => {
+                SignalAction::Stop => return End::Signal,
+                SignalAction::Reload => {
                     notify(&[sd_notify::NotifyState::Reloading, monotonic()]);
                     let (done, outcome) = oneshot::channel();
                     if change.send(Change::Reload(done)).await.is_ok() {

@@ -24,7 +24,7 @@ use crate::errors::{config_error, on_one_line};
 use crate::health::events::EventLog;
 use crate::membership::{SavedMembership, Store, found, host_name, identity_or_new, join, leave};
 use crate::settings::load_text;
-use crate::start::signals::{Asked, notify};
+use crate::start::signals::{SignalAction, notify};
 use crate::start::{Next, Process};
 
 /// How often the watchdog is fed.
@@ -78,8 +78,8 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
     let next = loop {
         tokio::select! {
             asked = process.signals.next() => match asked {
-                Asked::Stop => break Next::Stop,
-                Asked::Reload => {
+                SignalAction::Stop => break Next::Stop,
+                SignalAction::Reload => {
                     if let Err(error) = standby.reload().await {
                         standby.events.warn("config-refused", None, format!("{}: {}", error.what, error.why));
                     }

@@ -71,7 +71,7 @@ impl Node {
             peers: vec![peer],
             local,
             rates: RateTable::default(),
-            kept: Fib::default(),
+            protected: Fib::default(),
         };
         let start = Instant::now();
         let engine = Engine::new(Limits::default(), [3; 16], start);

@@ -128,7 +128,7 @@ pub fn grow_receive_buffer<S: AsRawFd + AsFd>(socket: &S, bytes: usize) {
 
 /// Has the kernel choose among the first `count` sockets that share a port by the last 32 bits of the sender's address, as
 /// `SO_ATTACH_REUSEPORT_CBPF` in socket(7) says.
-pub fn lead_by_source(socket: &impl AsRawFd, ipv4: bool, count: u32) -> io::Result<()> {
+pub fn steer_by_source(socket: &impl AsRawFd, ipv4: bool, count: u32) -> io::Result<()> {
     // Where the address is, from the network header on (RFC 791, 3.1; RFC 8200, 3).
     let offset = if ipv4 { 12 } else { 8 + 12 };
     let step = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };

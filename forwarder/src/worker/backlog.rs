@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::{FairQueue, Place};
-use overlay_wire::offload::{GsoKind, MOST_SEGMENTS, VnetHeader};
+use overlay_wire::offload::{GsoKind, MAX_SUPER_PACKET_SEGMENTS, VnetHeader};
 use overlay_wire::packet::Headers;
 
 use super::buffers::{Buffers, PooledPacket};
@@ -142,7 +142,7 @@ fn weight(len: usize, vnet: &VnetHeader) -> usize {
         return len;
     }
     let segments = count_of(len, vnet) as usize;
-    if segments > MOST_SEGMENTS { len } else { len.max(segments * MIN_SEGMENT_WEIGHT) }
+    if segments > MAX_SUPER_PACKET_SEGMENTS { len } else { len.max(segments * MIN_SEGMENT_WEIGHT) }
 }
 
 impl Worker {

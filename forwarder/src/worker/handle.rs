@@ -36,8 +36,8 @@ impl Workers {
     }
 
     /// Wakes all workers after the tables or services changed, so that they decide pending packets again.
-    pub fn look_again(&self) {
-        self.0.iter().for_each(|worker| _ = worker.send(WorkerCommand::LookAgain));
+    pub fn notify_tables_changed(&self) {
+        self.0.iter().for_each(|worker| _ = worker.send(WorkerCommand::TablesChanged));
     }
 
     /// Stops all workers; set `remove_device` to remove the device with the daemon.

@@ -324,7 +324,7 @@ impl Worker {
                 self.blocked = self.transmitter.probe(&snapshot, peer, &runs);
             }
             // Waking up is enough: the next turn sees the new tables.
-            WorkerCommand::LookAgain => {}
+            WorkerCommand::TablesChanged => {}
             WorkerCommand::Counters(answer) => {
                 let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.turns });
             }

@@ -13,7 +13,7 @@ use overlay_dataplane::{
     RateTable, Reply, Route, SavedWhile, Tables, Verdict,
 };
 use overlay_routing::fib::Fib;
-use overlay_routing::identities::{HostIdentities, Identities};
+use overlay_routing::identities::{HostLabels, Identities};
 use overlay_wire::gossip::Labels;
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::PolicySet;
@@ -175,7 +175,7 @@ impl HostResolver for Labelled {
 fn identities() -> Identities {
     let host = |address: [u8; 4], role: &str| {
         let labels = Labels::from([("role".to_owned(), role.to_owned())]);
-        Arc::new(HostIdentities { addresses: vec![(IpAddr::from(address), Arc::new(labels))] })
+        Arc::new(HostLabels { addresses: vec![(IpAddr::from(address), Arc::new(labels))] })
     };
     let hosts = [
         (None, host([10, 42, 1, 5], "web")),
@@ -217,6 +217,6 @@ fn tables(revision: u64, policy: &str) -> Tables {
             announced: Vec::new(),
         },
         rates: RateTable::default(),
-        kept: Fib::default(),
+        protected: Fib::default(),
     }
 }

@@ -140,7 +140,7 @@ fn sent_after(node: &mut Gossip, call: impl FnOnce(&mut Gossip)) -> Vec<Transmit
 fn drain(node: &mut Gossip) -> Vec<Transmit> {
     while let Some(event) = node.poll_event() {
         if let GossipEvent::ClockAsked { host, nonce } = event {
-            node.tell_clock(host, nonce, nonce);
+            node.answer_clock(host, nonce, nonce);
         }
     }
     let mut sent = Vec::new();

@@ -29,12 +29,12 @@ impl Shuffle {
 
     /// Takes a frame that is put out of order; another one is left alone.
     pub(super) fn keep(&mut self, frame: &[u8], now: Instant) -> bool {
-        let is_kept = self.depth > 0 && is_data(frame);
-        if is_kept {
+        let is_protected = self.depth > 0 && is_data(frame);
+        if is_protected {
             self.block.push(frame.to_vec());
             self.last = Some(now);
         }
-        is_kept
+        is_protected
     }
 
     /// When something is to be taken at the latest.

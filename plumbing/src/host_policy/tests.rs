@@ -7,7 +7,7 @@ use std::path::Path;
 
 use overlay_dataplane::policy::HostResolver;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, End, Tuple};
-use overlay_routing::identities::{HostIdentities, Identities};
+use overlay_routing::identities::{HostLabels, Identities};
 use overlay_wire::HostId;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule, RuleOptions, Selector};
@@ -48,7 +48,7 @@ fn known() -> Known {
     let web = Arc::new(Labels::from([("app".to_owned(), "web".to_owned())]));
     let host = |list: &[&str]| {
         let addresses = list.iter().map(|text| (text.parse().unwrap(), Arc::clone(&web))).collect();
-        Arc::new(HostIdentities { addresses })
+        Arc::new(HostLabels { addresses })
     };
     let own = host(&["10.42.1.1", "10.42.1.4", "10.42.1.5", "fd42:0:0:1::4"]);
     let hosts = [(None, own), (Some(HostId([2; 16])), host(&["10.42.2.5"]))];

@@ -16,8 +16,8 @@ use super::outcome::Reconciled;
 use crate::desired::{self, Attachment, Family, RouteKey, RouteSpec, Target};
 use crate::error::problem;
 use crate::host_networks::HostNetworks;
-use crate::kept::KeptNetworks;
 use crate::netlink::Kernel;
+use crate::protected::ProtectedNetworks;
 use crate::{LearnedRoutes, PlumbingConfig};
 
 const CODE: &str = "HOST_NETWORK";
@@ -38,7 +38,7 @@ pub(super) struct Routing {
     /// All ranges of virtual addresses.
     virtuals: Vec<Prefix>,
     host_networks: HostNetworks,
-    protected: KeptNetworks,
+    protected: ProtectedNetworks,
 }
 
 impl Routing {
@@ -49,7 +49,7 @@ impl Routing {
             learned: LearnedRoutes::default(),
             virtuals: Vec::new(),
             host_networks: HostNetworks::default(),
-            protected: KeptNetworks::default(),
+            protected: ProtectedNetworks::default(),
         }
     }
 
@@ -64,7 +64,7 @@ impl Routing {
     }
 
     /// Returns the networks that no peer may take over.
-    pub(super) fn protected(&self) -> &KeptNetworks {
+    pub(super) fn protected(&self) -> &ProtectedNetworks {
         &self.protected
     }
 
@@ -239,7 +239,8 @@ impl Routing {
 
     /// Retains former underlay addresses while a prefix covers them: a peer that is down or uses its other address may return to them.
     fn retain_underlay(&mut self, former: Vec<IpAddr>) {
-        let routed: KeptNetworks = desired::learned_destinations(&self.config, &self.learned).into_iter().collect();
+        let routed: ProtectedNetworks =
+            desired::learned_destinations(&self.config, &self.learned).into_iter().collect();
         let mut known: BTreeSet<IpAddr> = self.learned.underlay.iter().copied().collect();
         let former =
             former.into_iter().filter(|address| routed.covers(&Prefix::host(*address)) && known.insert(*address));

@@ -121,14 +121,14 @@ impl Questions {
         now: Instant,
     ) {
         if self.answered(nonce, host, Subject::Trace, now).is_some() {
-            outbox.emit(GossipEvent::TraceTold { nonce, answer });
+            outbox.emit(GossipEvent::TraceAnswered { nonce, answer });
         }
     }
 
     /// Reports a clock that was asked for.
     pub(super) fn handle_clock(&mut self, outbox: &mut Outbox, host: HostId, nonce: u64, unix_ms: u64, now: Instant) {
         if let Some(round_trip) = self.answered(nonce, host, Subject::Clock, now) {
-            outbox.emit(GossipEvent::ClockTold { host, unix_ms, round_trip });
+            outbox.emit(GossipEvent::ClockAnswered { host, unix_ms, round_trip });
         }
     }
 }

@@ -25,7 +25,7 @@ use super::store::Store;
 use super::transport::Transport;
 use super::trust::Trust;
 use super::view::{GossipEvent, MemberState};
-use crate::identities::{HostIdentities, Identities};
+use crate::identities::{HostLabels, Identities};
 use crate::ownership::Owner;
 use crate::rib::{Claim, ClaimSource, Rib};
 
@@ -42,8 +42,8 @@ type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
 #[derive(Debug, Default)]
 pub(super) struct LabelTable {
     all: Arc<Identities>,
-    members: BTreeMap<HostId, (Stamp, Arc<HostIdentities>)>,
-    own: Arc<HostIdentities>,
+    members: BTreeMap<HostId, (Stamp, Arc<HostLabels>)>,
+    own: Arc<HostLabels>,
     /// The labels of this host's containers, as the driver gave them.
     published: Published,
     /// Local addresses whose labels are not known yet.
@@ -116,17 +116,17 @@ impl LabelTable {
             let labels = Identities::new(hosts, self.uncertain.iter().copied().chain(awaited).collect());
             if *self.all != labels {
                 self.all = Arc::new(labels);
-                outbox.emit(GossipEvent::IdentitiesChanged);
+                outbox.emit(GossipEvent::LabelsChanged);
             }
         }
 
         for (host, address, count) in refusals {
             outbox.counters.identities_refused += count as u64;
-            outbox.emit(GossipEvent::IdentityRefused { host, address, count });
+            outbox.emit(GossipEvent::LabelsRefused { host, address, count });
         }
     }
 
-    fn own_labels(&self, own_host: &OwnHost, trust: &Trust) -> HostIdentities {
+    fn own_labels(&self, own_host: &OwnHost, trust: &Trust) -> HostLabels {
         let mut found: BTreeMap<IpAddr, Arc<Labels>> = self
             .published
             .iter()
@@ -136,7 +136,7 @@ impl LabelTable {
         let certificate = trust.certificate();
         let of_host = Arc::new(certificate.map(|own| own.certificate.labels.clone()).unwrap_or_default());
         found.extend(host_addresses(&own_host.prefixes).map(|address| (address, Arc::clone(&of_host))));
-        HostIdentities { addresses: found.into_iter().collect() }
+        HostLabels { addresses: found.into_iter().collect() }
     }
 }
 
@@ -195,7 +195,7 @@ fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
 }
 
 /// The labels of a member's addresses, and the addresses that it does not own or may not label.
-fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostIdentities, Vec<IpAddr>) {
+fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostLabels, Vec<IpAddr>) {
     let owner = Some(Owner::Member(peer.host));
 
     let prefixes = store.host_body(peer.host).map(|body| body.prefixes).unwrap_or_default();
@@ -222,5 +222,5 @@ fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostIdentities, Vec<IpAd
     };
     found.extend(hosts.into_iter().map(|address| (address, (0, Arc::clone(&of_host)))));
     let addresses = found.into_iter().map(|(address, (_, labels))| (address, labels)).collect();
-    (HostIdentities { addresses }, refused)
+    (HostLabels { addresses }, refused)
 }

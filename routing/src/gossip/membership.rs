@@ -28,7 +28,7 @@ pub struct Membership {
     pub certificate: Option<SignedCertificate>,
     /// Members known by other means, such as the issuer after a join.
     pub introductions: Vec<Introduction>,
-    /// Records kept from an earlier run: [`super::Gossip::records_to_keep`].
+    /// Records kept from an earlier run: [`super::Gossip::records_to_save`].
     pub remembered: Vec<Record>,
     /// The cluster's policy kept from an earlier run.
     pub policy: Option<ClusterPolicy>,

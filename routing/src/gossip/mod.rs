@@ -59,7 +59,7 @@ pub use limiter::Shares;
 pub use membership::{Authority, Introduction, Membership, Standing};
 pub use paths::DataPath;
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
-pub use services::{DEFINING_RIGHT, HeardServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
+pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use view::{DownReason, GossipCounters, GossipEvent, MemberState, MemberView};
 
 use check::Questions;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::services::{Place, Said};
+use overlay_wire::gossip::services::{Place, TimedDefinition};
 use overlay_wire::gossip::{DefinitionsBody, Record, RecordKey, RecordKind, ServicesBody};
 use overlay_wire::membership::Rights;
 use overlay_wire::service::Instance;
@@ -25,13 +25,13 @@ pub const SERVICES_LABEL: &str = "services";
 
 /// What one member has published about services.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct HeardServices {
+pub struct ReceivedServices {
     /// Its location.
     pub place: Place,
     /// Its instances.
     pub instances: Vec<Instance>,
     /// Its service definitions.
-    pub definitions: BTreeMap<String, Said>,
+    pub definitions: BTreeMap<String, TimedDefinition>,
     /// The definitions that it keeps as copies for another host.
     pub copies: BTreeSet<String>,
 }
@@ -45,12 +45,12 @@ pub(super) struct ServiceCache(BTreeMap<HostId, CachedServices>);
 struct CachedServices {
     /// The records with their versions.
     versions: Vec<(RecordKey, u64)>,
-    services: Arc<HeardServices>,
+    services: Arc<ReceivedServices>,
     /// What the member published in its previous run, kept while some records still date from that run.
-    earlier: Option<Arc<HeardServices>>,
+    earlier: Option<Arc<ReceivedServices>>,
 }
 
-impl HeardServices {
+impl ReceivedServices {
     /// Reads a member's records on top of what it published earlier. If two describe the same thing, the newer one
     /// wins.
     fn read<'r>(records: impl Iterator<Item = &'r Record>, earlier: Option<&Self>) -> Self {
@@ -102,7 +102,7 @@ fn is_granted(patterns: Option<&str>, service: &str) -> bool {
 
 impl ServiceCache {
     /// The instances and definitions that each member has published.
-    pub(super) fn read(&mut self, sources: Sources<'_>, rib: &Rib) -> BTreeMap<HostId, Arc<HeardServices>> {
+    pub(super) fn read(&mut self, sources: Sources<'_>, rib: &Rib) -> BTreeMap<HostId, Arc<ReceivedServices>> {
         let Sources { peers, store, .. } = sources;
         let mut heard = BTreeMap::new();
         let mut cache = std::mem::take(&mut self.0);
@@ -121,7 +121,7 @@ impl ServiceCache {
                     let began = store.host_body(peer.host).map_or(0, |host| host.boot_epoch);
                     let are_mixed = records().any(|record| !record.is_withdrawal() && record.version < began);
                     let earlier = cached.filter(|_| are_mixed).map(|cached| cached.earlier.unwrap_or(cached.services));
-                    let services = Arc::new(HeardServices::read(records(), earlier.as_deref()));
+                    let services = Arc::new(ReceivedServices::read(records(), earlier.as_deref()));
                     CachedServices { versions, services, earlier }
                 }
             };
@@ -134,7 +134,7 @@ impl ServiceCache {
 }
 
 /// Removes the instances and definitions that a member has no right to publish.
-fn believed(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<HeardServices>) -> Arc<HeardServices> {
+fn believed(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<ReceivedServices>) -> Arc<ReceivedServices> {
     let is_own = |instance: &Instance| match rib.owner(instance.address) {
         Some(owner) => owner == Owner::Member(host),
         None => instance.external,
@@ -146,7 +146,7 @@ fn believed(sources: Sources<'_>, rib: &Rib, host: HostId, read: Arc<HeardServic
     if read.instances.iter().all(counts) && (may_define || read.definitions.is_empty()) {
         return read;
     }
-    let mut read = HeardServices::clone(&read);
+    let mut read = ReceivedServices::clone(&read);
     read.instances.retain(counts);
     if !may_define {
         read.definitions.clear();

@@ -134,9 +134,9 @@ pub enum GossipEvent {
     /// [`super::Gossip::networks`] changed.
     NetworksChanged,
     /// [`super::Gossip::identities`] changed.
-    IdentitiesChanged,
+    LabelsChanged,
     /// A member labelled addresses that it does not own, or its own host addresses. The labels are ignored.
-    IdentityRefused {
+    LabelsRefused {
         /// The member.
         host: HostId,
         /// One of the addresses.
@@ -195,7 +195,7 @@ pub enum GossipEvent {
         /// The certificate's new standing.
         standing: Standing,
     },
-    /// Authority records changed: store [`super::Gossip::records_to_keep`] and [`super::Gossip::trusted`].
+    /// Authority records changed: store [`super::Gossip::records_to_save`] and [`super::Gossip::trusted`].
     TrustChanged,
     /// A host asks to join; pass it to [`crate::membership::Issuer::handle_join`]. It has already passed the rate
     /// limit.
@@ -240,7 +240,7 @@ pub enum GossipEvent {
         /// How long the answer took.
         round_trip: Duration,
     },
-    /// A member asks for this host's wall clock; answer with [`super::Gossip::tell_clock`].
+    /// A member asks for this host's wall clock; answer with [`super::Gossip::answer_clock`].
     ClockAsked {
         /// The member.
         host: HostId,
@@ -248,7 +248,7 @@ pub enum GossipEvent {
         nonce: u64,
     },
     /// A member answered [`super::Gossip::ask_clock`].
-    ClockTold {
+    ClockAnswered {
         /// The member.
         host: HostId,
         /// Its wall clock when it answered, in milliseconds since 1970.
@@ -266,7 +266,7 @@ pub enum GossipEvent {
         packet: TracedPacket,
     },
     /// A member answered [`super::Gossip::ask_trace`].
-    TraceTold {
+    TraceAnswered {
         /// The request's nonce.
         nonce: u64,
         /// What it said.

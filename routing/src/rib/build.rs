@@ -215,7 +215,7 @@ fn member_claims(member: &MemberClaims) -> Vec<Claim> {
                 (MAX_PREFIXES_PER_OWNER.min(*max_prefixes), expired.as_ref())
             }
         };
-        let is_kept =
+        let is_protected =
             |grant: Grant, kept: &BTreeSet<Prefix>| grant.kind() == GrantKind::Explicit || kept.contains(&route.prefix);
         let refusal = if place >= most {
             Some(Refusal::TooMany)
@@ -224,7 +224,7 @@ fn member_claims(member: &MemberClaims) -> Vec<Claim> {
         } else if grant.is_none() {
             let covering = member.allow.iter().filter(|grant| grant.prefix().covers(&route.prefix)).min();
             Some(covering.map_or(Refusal::OutsideAllow, |grant| Refusal::TooLong { grant: *grant }))
-        } else if grant.zip(kept).is_some_and(|(grant, kept)| !is_kept(grant, kept)) {
+        } else if grant.zip(kept).is_some_and(|(grant, kept)| !is_protected(grant, kept)) {
             Some(Refusal::Expired)
         } else {
             None

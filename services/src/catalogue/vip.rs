@@ -85,7 +85,7 @@ impl Catalogue {
     /// What a service's new definition must say to keep its addresses. It requests them explicitly if, being the newest
     /// definition, it would lose them to another service whose name hashes to the same ones.
     #[must_use]
-    pub fn keeping_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
+    pub fn with_stable_vips(&self, name: &str, definition: Definition, ranges: &[Prefix]) -> Definition {
         let Some(known) = self.services.get(name).filter(|_| definition.vip.is_empty()) else { return definition };
         let if_said_at = |at_ms| {
             let all = self.services.iter().map(|(name, service)| (Arc::clone(name), Service::clone(service)));
@@ -124,15 +124,15 @@ fn free(name: &str, range: &Prefix, taken: &mut BTreeSet<IpAddr>, cooldown: &BTr
 mod tests {
     use super::Cooldown;
     use crate::catalogue::tests::{instance, report};
-    use crate::catalogue::{Catalogue, Voice};
+    use crate::catalogue::{Catalogue, HostReport};
     use overlay_wire::Prefix;
-    use overlay_wire::gossip::services::Said;
+    use overlay_wire::gossip::services::TimedDefinition;
     use overlay_wire::service::{Definition, Health};
     use std::collections::BTreeSet;
     use std::net::IpAddr;
     use std::time::{Duration, Instant};
 
-    fn catalogue(reports: &[Voice], ranges: &[&str]) -> Catalogue {
+    fn catalogue(reports: &[HostReport], ranges: &[&str]) -> Catalogue {
         let ranges: Vec<Prefix> = ranges.iter().map(|range| range.parse().unwrap()).collect();
         Catalogue::new(reports, &ranges, &Catalogue::default())
     }
@@ -155,7 +155,7 @@ mod tests {
         let mut a = report("a", Vec::new());
         for (name, at_ms) in [("new", 9), ("old", 3)] {
             let definition = Definition { vip: vec!["10.96.0.9".parse().unwrap()], ..Definition::default() };
-            a.definitions.insert(name.into(), Said { at_ms, definition: Some(definition) });
+            a.definitions.insert(name.into(), TimedDefinition { at_ms, definition: Some(definition) });
         }
         let both = catalogue(&[a], &["10.96.0.0/16"]);
         assert_eq!(both.services["old"].vips, ["10.96.0.9".parse::<IpAddr>().unwrap()]);
@@ -210,7 +210,7 @@ mod tests {
     fn address_that_was_asked_for_goes_with_its_range() {
         let mut a = report("a", Vec::new());
         let definition = Definition { vip: vec!["10.96.0.9".parse().unwrap()], ..Definition::default() };
-        a.definitions.insert("web".into(), Said { at_ms: 3, definition: Some(definition) });
+        a.definitions.insert("web".into(), TimedDefinition { at_ms: 3, definition: Some(definition) });
         let vips = |range: &str| catalogue(std::slice::from_ref(&a), &[range]).services["web"].vips.clone();
         assert_eq!(vips("10.96.0.0/16"), ["10.96.0.9".parse::<IpAddr>().unwrap()]);
         let (other, found) = ("10.97.0.0/16".parse::<Prefix>().unwrap(), vips("10.97.0.0/16"));
@@ -224,7 +224,7 @@ mod tests {
         let said = |definitions: &[(&str, u64, &Definition)]| {
             let mut report = report("a", Vec::new());
             for (name, at_ms, definition) in definitions {
-                let said = Said { at_ms: *at_ms, definition: Some(Definition::clone(definition)) };
+                let said = TimedDefinition { at_ms: *at_ms, definition: Some(Definition::clone(definition)) };
                 report.definitions.insert((*name).to_owned(), said);
             }
             catalogue(&[report], &[RANGE])
@@ -242,15 +242,15 @@ mod tests {
         let mut last = first.clone();
         for at_ms in [3, 4] {
             changed.connect_retries += 1;
-            let pinned = last.keeping_vips("web", changed.clone(), &ranges);
+            let pinned = last.with_stable_vips("web", changed.clone(), &ranges);
             last = said(&[("web", at_ms, &pinned), (other, 2, &plain)]);
             assert_eq!((vip(&last, "web"), vip(&last, other)), (own, vip(&first, other)));
         }
         // No address is requested needlessly, and an address that somebody chose is released when the choice is
         // withdrawn.
-        assert_eq!(first.keeping_vips(other, changed.clone(), &ranges), changed);
+        assert_eq!(first.with_stable_vips(other, changed.clone(), &ranges), changed);
         let chosen = (4..6).map(|n| IpAddr::from([10, 96, 0, n])).find(|ip| *ip != own).unwrap();
         let chosen = said(&[("web", 1, &Definition { vip: vec![chosen], ..Definition::default() })]);
-        assert_eq!(chosen.keeping_vips("web", changed.clone(), &ranges), changed);
+        assert_eq!(chosen.with_stable_vips("web", changed.clone(), &ranges), changed);
     }
 }

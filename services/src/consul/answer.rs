@@ -451,7 +451,7 @@ pub fn meta(node: &catalogue::Node) -> BTreeMap<&'static str, &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalogue::Voice;
+    use crate::catalogue::HostReport;
     use crate::catalogue::tests::{instance, report};
 
     fn catalogue() -> Catalogue {
@@ -463,7 +463,7 @@ mod tests {
         b.instances[0].tags.push("V2".to_owned());
         let mut c = report("c", vec![instance("web", "10.42.3.4", 8080, Health::Passing)]);
         c.presence = Presence::Gone;
-        let reports: [Voice; 3] = [a, b, c];
+        let reports: [HostReport; 3] = [a, b, c];
         Catalogue::new(&reports, &[], &Catalogue::default())
     }
 

@@ -20,7 +20,7 @@ use crate::{lab_name, resident_kib};
 const PORT: u16 = 51_821;
 
 /// One host without a daemon.
-struct Voice {
+struct HostReport {
     gossip: Gossip,
     socket: UdpSocket,
 }
@@ -41,8 +41,14 @@ fn instances(host: usize, count: usize) -> BTreeMap<String, Instance> {
     (0..count).map(one).collect()
 }
 
-impl Voice {
-    fn new(lab: &Lab, number: usize, identity: &IdentityKey, members: &[StaticMember], now: Instant) -> Result<Voice> {
+impl HostReport {
+    fn new(
+        lab: &Lab,
+        number: usize,
+        identity: &IdentityKey,
+        members: &[StaticMember],
+        now: Instant,
+    ) -> Result<HostReport> {
         let address = SocketAddr::new(underlay(number).into(), PORT);
         let namespace = lab.host("h2")?.view().namespace().to_owned();
         let socket = netns::within(&namespace, || UdpSocket::bind(address).with_context(|| format!("{address}")))?;
@@ -67,7 +73,7 @@ impl Voice {
             foreign: Vec::new(),
         };
         let epoch = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64;
-        Ok(Voice { gossip: Gossip::new(config, [number as u8; 32], now, epoch)?, socket })
+        Ok(HostReport { gossip: Gossip::new(config, [number as u8; 32], now, epoch)?, socket })
     }
 
     /// Does what is due; whether anything came.
@@ -96,11 +102,11 @@ impl Voice {
 
 /// Lets all speak until the condition gives a value, which is looked at so often: it may cost more than they do.
 fn speak<T>(
-    voices: &mut [Voice],
+    voices: &mut [HostReport],
     what: &str,
     limit: Duration,
     every: Duration,
-    mut condition: impl FnMut(&[Voice]) -> Option<T>,
+    mut condition: impl FnMut(&[HostReport]) -> Option<T>,
 ) -> Result<T> {
     let start = Instant::now();
     let mut next = start;
@@ -170,11 +176,11 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     lab.start_daemon("h1")?;
     let now = Instant::now();
-    let voices = identities.iter().map(|(number, _, key)| Voice::new(&lab, *number, key, &members, now));
+    let voices = identities.iter().map(|(number, _, key)| HostReport::new(&lab, *number, key, &members, now));
     let mut voices = voices.collect::<Result<Vec<_>>>()?;
     let second = Duration::from_secs(1);
     speak(&mut voices, "every host to know every other", 240 * second, second, |voices| {
-        voices.iter().all(Voice::knows_all).then_some(())
+        voices.iter().all(HostReport::knows_all).then_some(())
     })?;
     let pid = lab.daemon_pid("h1")?;
     let before = resident_kib(pid).context("the daemon is gone")?;

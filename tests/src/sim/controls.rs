@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_wire::gossip::services::Said;
+use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Definition;
 use overlay_wire::{Encapsulation, Prefix};
 
@@ -249,7 +249,7 @@ fn key_without_a_holder_breaks_s9() {
 #[test]
 fn different_catalogues_break_s10() {
     let mut world = deciding(|_| ());
-    let said = Said { at_ms: world.unix_ms(0), definition: Some(Definition::default()) };
+    let said = TimedDefinition { at_ms: world.unix_ms(0), definition: Some(Definition::default()) };
     world.configure(0, |config| _ = config.definitions.insert("web".to_owned(), said)).expect("nothing wrong yet");
     assert_eq!(world.check_agreement().expect_err("only one host knows the service").0, "S10");
     world.require_agreement().expect("now all do");

@@ -10,7 +10,7 @@ use overlay_routing::gossip::{DownReason, Gossip, MemberView};
 use overlay_routing::peering::{Choice, KeyHolders, Negotiation, PlainRules, Underlay, WireguardKey};
 use overlay_services::Catalogue;
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices};
-use overlay_wire::gossip::services::{Place, Said};
+use overlay_wire::gossip::services::{Place, TimedDefinition};
 use overlay_wire::service::Instance;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -28,7 +28,7 @@ pub(crate) struct HostConfig {
     /// The WireGuard key that it publishes.
     pub(crate) wireguard_key: WireguardKey,
     pub(crate) instances: BTreeMap<String, Instance>,
-    pub(crate) definitions: BTreeMap<String, Said>,
+    pub(crate) definitions: BTreeMap<String, TimedDefinition>,
     /// Which of the definitions it stores for other hosts.
     pub(crate) copies: BTreeSet<String>,
 }

@@ -35,25 +35,17 @@ const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
 /// One host's definition of a service, with its time. The newest one is in force.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Said {
+pub struct TimedDefinition {
     /// When it was written, Unix time in milliseconds.
     pub at_ms: u64,
     /// The definition; `None` if the service was removed.
     pub definition: Option<Definition>,
 }
 
-impl Said {
+impl TimedDefinition {
     /// Whether the service keeps the connections of failed instances, which only format 3 can express.
     fn keeps_connections(&self) -> bool {
         self.definition.as_ref().is_some_and(|definition| definition.on_fail == OnFail::Keep)
-    }
-
-    /// The same without `on_fail`, for hosts that lack [`FEATURE_ON_FAIL`](crate::gossip::body::FEATURE_ON_FAIL).
-    #[must_use]
-    pub fn for_all(&self) -> Self {
-        let definition = self.definition.clone();
-        let definition = definition.map(|definition| Definition { on_fail: OnFail::default(), ..definition });
-        Self { at_ms: self.at_ms, definition }
     }
 }
 
@@ -73,7 +65,7 @@ pub struct DefinitionsBody {
     /// Where the host is; in the first piece only.
     pub place: Place,
     /// Services by name.
-    pub services: BTreeMap<String, Said>,
+    pub services: BTreeMap<String, TimedDefinition>,
     /// The definitions that originated on another host. Copies are kept here so that they outlive that host.
     #[serde(skip)]
     pub copies: BTreeSet<String>,
@@ -165,7 +157,7 @@ impl DefinitionsBody {
     /// The lowest format that can express the body.
     fn version(&self) -> u8 {
         match () {
-            () if self.services.values().any(Said::keeps_connections) => WITH_ON_FAIL,
+            () if self.services.values().any(TimedDefinition::keeps_connections) => WITH_ON_FAIL,
             () if !self.copies.is_empty() => WITH_COPIES,
             () => VERSION,
         }
@@ -192,7 +184,7 @@ impl DefinitionsBody {
         if bytes.first() != Some(&body.version()) || body.copies.iter().any(|name| !body.services.contains_key(name)) {
             return Err(DecodeError::Value { field: "copies" });
         }
-        let is_fine = |(name, said): (&String, &Said)| {
+        let is_fine = |(name, said): (&String, &TimedDefinition)| {
             is_service_name(name) && said.definition.as_ref().is_none_or(|definition| definition.check().is_ok())
         };
         let is_place = |text: &str| text.is_empty() || is_service_name(text);
@@ -208,17 +200,18 @@ impl DefinitionsBody {
     pub fn place(
         previous: Vec<Self>,
         place: &Place,
-        wanted: &BTreeMap<String, Said>,
+        wanted: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
     ) -> (Vec<Self>, usize) {
         let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: MAX_DEFINITION_SHARDS };
         let previous = previous.into_iter().map(|piece| piece.services);
         // The name is stored again for a copy, and again for a service that keeps connections.
-        let times =
-            |name: &str, said: &Said| 1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections());
-        let len = |name: &String, said: &Said| times(name, said) * len_of(name) + len_of(said);
+        let times = |name: &str, said: &TimedDefinition| {
+            1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections())
+        };
+        let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
         let (pieces, left_out) = pieces::place(previous, wanted, room, len);
-        let whole = |services: BTreeMap<String, Said>| Self {
+        let whole = |services: BTreeMap<String, TimedDefinition>| Self {
             place: Place::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),
             services,
@@ -245,14 +238,14 @@ pub const MAX_SKEW: Span = Span::from_secs(60);
 
 /// How long until a definition dated too far in the future takes effect; zero means immediately.
 #[must_use]
-pub fn counts_in(at_ms: u64, now_ms: u64) -> Duration {
+pub fn takes_effect_in(at_ms: u64, now_ms: u64) -> Duration {
     Duration::from_millis(at_ms.saturating_sub(now_ms.saturating_add(MAX_SKEW.as_millis().into())))
 }
 
 /// The timestamp for a definition that replaces one dated `newest_ms`, which may come from a fast clock. It is never so
 /// far ahead that other hosts would ignore it.
 #[must_use]
-pub fn said_after(newest_ms: u64, now_ms: u64) -> u64 {
+pub fn next_definition_time(newest_ms: u64, now_ms: u64) -> u64 {
     newest_ms.saturating_add(1).clamp(now_ms, now_ms.saturating_add(MAX_SKEW.as_millis().into()))
 }
 
@@ -266,9 +259,9 @@ mod tests {
         (1..=count).map(|n| test_instance("web", n)).map(|instance| (instance.id.clone(), instance)).collect()
     }
 
-    fn said(at_ms: u64) -> Said {
+    fn said(at_ms: u64) -> TimedDefinition {
         let definition = Definition { ports: vec!["http=80:8080".parse().unwrap()], ..Definition::default() };
-        Said { at_ms, definition: Some(definition) }
+        TimedDefinition { at_ms, definition: Some(definition) }
     }
 
     #[test]
@@ -287,7 +280,7 @@ mod tests {
 
     #[test]
     fn definitions_come_back_and_the_place_stands_in_the_first_piece() {
-        let services: BTreeMap<String, Said> = (0..100).map(|n| (format!("s{n}"), said(n))).collect();
+        let services: BTreeMap<String, TimedDefinition> = (0..100).map(|n| (format!("s{n}"), said(n))).collect();
         let place = Place { zone: "a".into(), region: "west".into() };
         let copies = (0..50).map(|n| format!("s{n}")).collect();
         let (pieces, left_out) = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
@@ -305,13 +298,13 @@ mod tests {
 
     #[test]
     fn service_that_keeps_connections_is_named_behind_the_definitions() {
-        let keeping = |said: &Said| {
+        let keeping = |said: &TimedDefinition| {
             let definition = said.definition.clone().map(|it| Definition { on_fail: OnFail::Keep, ..it });
-            Said { definition, ..said.clone() }
+            TimedDefinition { definition, ..said.clone() }
         };
         let (plain, kept) = (said(1), keeping(&said(1)));
-        let body = |names: &[(&str, &Said)], copies: &[&str]| DefinitionsBody {
-            services: names.iter().map(|(name, it)| ((*name).to_owned(), Said::clone(it))).collect(),
+        let body = |names: &[(&str, &TimedDefinition)], copies: &[&str]| DefinitionsBody {
+            services: names.iter().map(|(name, it)| ((*name).to_owned(), TimedDefinition::clone(it))).collect(),
             copies: copies.iter().map(|name| (*name).to_owned()).collect(),
             ..DefinitionsBody::default()
         };
@@ -320,7 +313,6 @@ mod tests {
             let bytes = body.encode().unwrap();
             assert_eq!((bytes[0], DefinitionsBody::decode(&bytes).unwrap()), (WITH_ON_FAIL, body), "{copies:?}");
         }
-        assert_eq!(kept.for_all(), plain);
         // The definition itself has the same bytes either way.
         assert_eq!(postcard::to_extend(&kept, Vec::new()).unwrap(), postcard::to_extend(&plain, Vec::new()).unwrap());
         let named = |names: &[&str]| {
@@ -341,14 +333,14 @@ mod tests {
     fn new_word_is_above_the_newest_and_never_further_ahead_than_others_believe() {
         let now = 1_000_000;
         assert_eq!(
-            [5, now, now + 7, now + 90_000].map(|newest| said_after(newest, now)),
+            [5, now, now + 7, now + 90_000].map(|newest| next_definition_time(newest, now)),
             [0, 1, 8, 60_000].map(|ms| now + ms)
         );
         // Nor does one from a clock that is further ahead count before its time.
         let waits =
-            [0, now, now + 60_000, now + 60_001, now + 3_600_000].map(|at_ms| counts_in(at_ms, now).as_millis());
+            [0, now, now + 60_000, now + 60_001, now + 3_600_000].map(|at_ms| takes_effect_in(at_ms, now).as_millis());
         assert_eq!(waits, [0, 0, 0, 1, 3_540_000]);
-        assert!(counts_in(u64::MAX, now) > counts_in(u64::MAX, u64::MAX));
+        assert!(takes_effect_in(u64::MAX, now) > takes_effect_in(u64::MAX, u64::MAX));
     }
 
     #[test]

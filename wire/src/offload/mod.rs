@@ -9,7 +9,7 @@ pub mod segment;
 pub mod vnet;
 
 pub use coalesce::{Coalescer, Entry};
-pub use segment::{MOST_SEGMENTS, Segments, complete_checksum};
+pub use segment::{MAX_SUPER_PACKET_SEGMENTS, Segments, complete_checksum};
 pub use vnet::{GsoKind, VnetHeader};
 
 /// Why a super-packet was refused.
@@ -30,7 +30,7 @@ pub enum OffloadError {
     /// The segment size is zero.
     #[error("segment size is zero")]
     ZeroSegment,
-    /// There would be more segments than [`MOST_SEGMENTS`].
+    /// There would be more segments than [`MAX_SUPER_PACKET_SEGMENTS`].
     #[error("super-packet of {0} segments")]
     TooManySegments(usize),
     /// The checksum range lies outside the packet.

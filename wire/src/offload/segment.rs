@@ -7,7 +7,7 @@ use crate::packet::{Headers, TcpFlags, Transport};
 /// The maximum number of segments in a super-packet. Linux splits 64 KiB into about 1,820 at its smallest MSS
 /// (`TCP_MIN_SND_MSS`, 48 with options). A container with a packet socket could ask for 60,000, each of which would
 /// cost us a datagram.
-pub const MOST_SEGMENTS: usize = 2048;
+pub const MAX_SUPER_PACKET_SEGMENTS: usize = 2048;
 const TCP_FIN: u8 = 0x01;
 const TCP_PSH: u8 = 0x08;
 const TCP_CWR: u8 = 0x80;
@@ -32,7 +32,7 @@ impl<'a> Segments<'a> {
     ///
     /// # Errors
     /// When the segment size is zero, the kind does not fit the protocol, lengths contradict each other, or there are more than
-    /// [`MOST_SEGMENTS`].
+    /// [`MAX_SUPER_PACKET_SEGMENTS`].
     pub fn new(packet: &'a [u8], headers: &Headers, vnet: &VnetHeader) -> Result<Self, OffloadError> {
         if vnet.gso_size == 0 {
             return Err(OffloadError::ZeroSegment);
@@ -53,7 +53,7 @@ impl<'a> Segments<'a> {
         let header_len = headers.payload_offset();
         let gso_size = usize::from(vnet.gso_size);
         let count = headers.payload_len().div_ceil(gso_size).max(1);
-        if count > MOST_SEGMENTS {
+        if count > MAX_SUPER_PACKET_SEGMENTS {
             return Err(OffloadError::TooManySegments(count));
         }
         let l4 = usize::from(headers.l4_offset);

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_config::{Config, HostName, Whose};
+use overlay_config::{Config, EndpointOwner, HostName};
 use overlay_forwarder::peers::PeerKind;
 use tokio::sync::{Notify, mpsc};
 
@@ -43,12 +43,12 @@ enum Standing {
 /// What is known of names.
 #[derive(Debug, Default)]
 pub(in crate::director) struct Lookups {
-    names: BTreeMap<HostName, Known>,
+    names: BTreeMap<HostName, Resolution>,
     answers: Option<(mpsc::Sender<Found>, mpsc::Receiver<Found>)>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct Resolution {
     standing: Standing,
     address: Option<SocketAddr>,
     is_asked: bool,
@@ -74,7 +74,7 @@ impl Lookups {
     fn due(&mut self, wanted: &BTreeMap<HostName, Standing>, now: Instant) -> Vec<HostName> {
         self.names.retain(|name, known| wanted.contains_key(name) || known.is_asked);
         for (name, standing) in wanted {
-            let known = self.names.entry(name.clone()).or_insert(Known {
+            let known = self.names.entry(name.clone()).or_insert(Resolution {
                 standing: *standing,
                 address: None,
                 is_asked: false,
@@ -88,7 +88,7 @@ impl Lookups {
             }
         }
         let under_way = self.names.values().filter(|known| known.is_asked).count();
-        let is_due = |known: &Known| {
+        let is_due = |known: &Resolution| {
             !known.is_asked && known.next <= now && (known.standing != Standing::Answers || known.address.is_none())
         };
         let due = self.names.iter_mut().filter(|(_, known)| is_due(known)).take(AT_ONCE.saturating_sub(under_way));
@@ -147,7 +147,7 @@ impl Director {
             ask(name, answer.clone(), Arc::clone(&self.parts.director.underlay_changed));
         }
         let mut settled = (*config).clone();
-        if self.settle_names(&mut settled) {
+        if self.apply_resolved_names(&mut settled) {
             if let Err(error) = self.gossip.set_members(static_members(&settled), now) {
                 tracing::warn!(cause = %error, "members keep the addresses they had");
             }
@@ -156,8 +156,8 @@ impl Director {
     }
 
     /// Gives entries whose endpoint is a name the address it has; whether that changes anything.
-    pub(in crate::director) fn settle_names(&self, config: &mut Config) -> bool {
-        config.settle_names(|name| self.underlay.lookups.address(name))
+    pub(in crate::director) fn apply_resolved_names(&self, config: &mut Config) -> bool {
+        config.apply_resolved_names(|name| self.underlay.lookups.address(name))
     }
 
     /// Tells gossip where the command line says that members by certificate are reached.
@@ -185,11 +185,11 @@ fn standings(
     let mut wanted = BTreeMap::new();
     for (whose, name) in config.names() {
         let standing = match whose {
-            Whose::Member(member) => {
+            EndpointOwner::Member(member) => {
                 let is_reached = view.members.iter().any(|view| view.name == member && view.state.is_reachable());
                 if is_reached { Standing::Answers } else { Standing::Silent }
             }
-            Whose::Peer(peer) => {
+            EndpointOwner::Peer(peer) => {
                 let kind =
                     config.peers.iter().find(|other| other.name == peer).map(|peer| PeerKind::foreign(&peer.kind));
                 let peer = kind.and_then(|kind| peer_table.find_peer(&kind));

@@ -103,7 +103,7 @@ fn count(counter: &AtomicU64) {
 }
 
 /// What is to be done with a query.
-enum Fate {
+enum Disposition {
     Reply(Vec<u8>),
     Forward,
     /// It would be denied, and it is too early for that.
@@ -116,41 +116,48 @@ impl State {
         client.is_loopback() || self.parts.addresses.contains(&client)
     }
 
-    fn judge(&self, query: &[u8], client: IpAddr, transport: Transport) -> Fate {
+    fn judge(&self, query: &[u8], client: IpAddr, transport: Transport) -> Disposition {
         let counters = &self.parts.counters;
         match answer(&self.parts.zone.load(), query, Asker { address: client, transport }, self.beginnings.draw()) {
-            Answered::Denial(_) if !self.settling.is_over() => Fate::Later,
+            Answered::Denial(_) if !self.settling.is_over() => Disposition::Later,
             Answered::Reply(bytes) | Answered::Denial(bytes) => {
                 count(&counters.answered);
-                Fate::Reply(bytes)
+                Disposition::Reply(bytes)
             }
             Answered::Nothing => {
                 count(&counters.malformed);
-                Fate::Nothing
+                Disposition::Nothing
             }
             Answered::Elsewhere => {
                 // A server that asks us what we would ask it: a circle.
                 let circle = self.parts.upstreams.servers().iter().any(|server| server.ip() == client);
                 if !circle && !self.parts.internal_clients.contains(client) {
-                    return Fate::Forward;
+                    return Disposition::Forward;
                 }
                 count(&counters.refused);
-                failure(query, REFUSED).map_or(Fate::Nothing, Fate::Reply)
+                failure(query, REFUSED).map_or(Disposition::Nothing, Disposition::Reply)
             }
         }
     }
 
     /// What goes back in the end; `None`: nothing.
-    async fn finish(&self, mut fate: Fate, query: &[u8], client: IpAddr, transport: Transport) -> Option<Vec<u8>> {
-        if let Fate::Later = fate {
-            let again = || Some(self.judge(query, client, transport)).filter(|fate| !matches!(fate, Fate::Later));
+    async fn finish(
+        &self,
+        mut fate: Disposition,
+        query: &[u8],
+        client: IpAddr,
+        transport: Transport,
+    ) -> Option<Vec<u8>> {
+        if let Disposition::Later = fate {
+            let again =
+                || Some(self.judge(query, client, transport)).filter(|fate| !matches!(fate, Disposition::Later));
             fate = self.settling.until(again).await?;
         }
         let way = if transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
         match fate {
-            Fate::Reply(bytes) => Some(bytes),
-            Fate::Forward => forward::ask(self, query, client, way).await,
-            Fate::Later | Fate::Nothing => None,
+            Disposition::Reply(bytes) => Some(bytes),
+            Disposition::Forward => forward::ask(self, query, client, way).await,
+            Disposition::Later | Disposition::Nothing => None,
         }
     }
 }
@@ -169,9 +176,9 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
             let transport = Transport::Udp { ceiling };
             match state.judge(&buffer[..length], client.ip(), transport) {
                 // A client whose buffer is full asks again.
-                Fate::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
-                Fate::Nothing => {}
-                fate @ (Fate::Forward | Fate::Later) => {
+                Disposition::Reply(bytes) => drop(socket.try_send_to(&bytes, client)),
+                Disposition::Nothing => {}
+                fate @ (Disposition::Forward | Disposition::Later) => {
                     let (state, socket, query) = (Rc::clone(&state), Rc::clone(&socket), buffer[..length].to_vec());
                     tokio::task::spawn_local(async move {
                         if let Some(bytes) = state.finish(fate, &query, client.ip(), transport).await {

@@ -103,7 +103,7 @@ fn lanes(ip: IpAddr) -> io::Result<Vec<UdpSocket>> {
         underlay::socket::grow_receive_buffer(lane, RECEIVE_BUFFER);
         lane.set_nonblocking(true)?;
     }
-    underlay::socket::lead_by_source(&lanes[0], ip.is_ipv4(), LANES)?;
+    underlay::socket::steer_by_source(&lanes[0], ip.is_ipv4(), LANES)?;
     Ok(lanes)
 }
 

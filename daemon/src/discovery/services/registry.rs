@@ -18,7 +18,7 @@ use overlay_control::api::CheckInfo;
 use overlay_services::Catalogue;
 use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::Change;
-use overlay_wire::gossip::services::{Said, said_after};
+use overlay_wire::gossip::services::{TimedDefinition, next_definition_time};
 use overlay_wire::service::{CheckSpec, Definition, Health, Instance, Probe, Registration, SpecError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -99,7 +99,7 @@ struct Saved {
     host: Option<SavedEntry>,
     /// The host's addresses on the overlay.
     addresses: Vec<IpAddr>,
-    definitions: BTreeMap<String, Said>,
+    definitions: BTreeMap<String, TimedDefinition>,
     /// Definitions that are kept here for other hosts.
     copies: BTreeSet<String>,
     /// Definitions that came from the file when it was read last.
@@ -115,7 +115,7 @@ struct State {
     addresses: Vec<IpAddr>,
     /// What the change that waits for the disk has replaced or removed. These end with their containers too.
     displaced: BTreeMap<String, Entry>,
-    definitions: BTreeMap<String, Said>,
+    definitions: BTreeMap<String, TimedDefinition>,
     copies: BTreeSet<String>,
     of_file: BTreeSet<String>,
     maintenance: Option<String>,
@@ -386,14 +386,14 @@ impl Registry {
             if state.of_file.contains(name) {
                 return Err(RegistryError::OfFile { what: "service", name: name.to_owned() });
             }
-            state.say(name, Said { at_ms, definition });
+            state.say(name, TimedDefinition { at_ms, definition });
             Ok(())
         })
     }
 
     /// Changes what is kept here for other hosts: by service the word, or `None` for one that nobody needs here any more. It may reach the
     /// disk a moment later: what is lost is heard again.
-    pub(crate) fn keep_copies(&self, changes: BTreeMap<String, Option<Said>>) {
+    pub(crate) fn keep_copies(&self, changes: BTreeMap<String, Option<TimedDefinition>>) {
         let mut state = self.state.lock();
         for (name, word) in changes {
             // Somebody may have said something here meanwhile.
@@ -454,7 +454,7 @@ impl Registry {
 
     /// What this host says services are, and which of them it keeps for other hosts.
     #[must_use]
-    pub fn definitions(&self) -> (BTreeMap<String, Said>, BTreeSet<String>) {
+    pub fn definitions(&self) -> (BTreeMap<String, TimedDefinition>, BTreeSet<String>) {
         let state = self.state.lock();
         (state.definitions.clone(), state.copies.clone())
     }
@@ -542,14 +542,14 @@ impl State {
             std::mem::take(&mut self.of_file).into_iter().filter(|name| !services.definitions.contains_key(name));
         for name in gone {
             let at_ms = self.next_word(&name, heard, now_ms);
-            self.say(&name, Said { at_ms, definition: None });
+            self.say(&name, TimedDefinition { at_ms, definition: None });
         }
         for (name, definition) in &services.definitions {
             let known = self.definitions.get(name).and_then(|said| said.definition.as_ref());
             // What did not change keeps its time, so that a restart overrules nobody.
             if known != Some(definition) {
                 let at_ms = self.next_word(name, heard, now_ms);
-                self.say(name, Said { at_ms, definition: Some(definition.clone()) });
+                self.say(name, TimedDefinition { at_ms, definition: Some(definition.clone()) });
             }
             self.copies.remove(name);
             self.of_file.insert(name.clone());
@@ -557,7 +557,7 @@ impl State {
     }
 
     /// Says something about a service here, in the place of what was kept for others.
-    fn say(&mut self, name: &str, said: Said) {
+    fn say(&mut self, name: &str, said: TimedDefinition) {
         self.copies.remove(name);
         self.definitions.insert(name.to_owned(), said);
     }
@@ -565,7 +565,7 @@ impl State {
     /// The time of a new word about a service, above what was heard and what is kept here: at the start nobody was heard yet.
     fn next_word(&self, name: &str, heard: &Catalogue, now_ms: u64) -> u64 {
         let local = self.definitions.get(name).map_or(0, |said| said.at_ms);
-        said_after(local.max(heard.said_at(name)), now_ms)
+        next_definition_time(local.max(heard.said_at(name)), now_ms)
     }
 }
 

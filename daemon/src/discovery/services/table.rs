@@ -206,14 +206,14 @@ fn stays(member: &Member) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use overlay_services::catalogue::Voice;
+    use overlay_services::catalogue::HostReport;
     use overlay_wire::service::Registration;
 
     /// A service with one instance on a host that is there or not; none without.
     fn catalogue(presence: Option<Presence>) -> Catalogue {
         let voice = |presence| {
             let registration = Registration::new("web", [10, 42, 2, 4].into(), 80).complete().expect("a registration");
-            Voice {
+            HostReport {
                 name: "h2".into(),
                 id: "h2".into(),
                 addresses: Vec::new(),
@@ -224,7 +224,7 @@ mod tests {
                 copies: Default::default(),
             }
         };
-        let voices: Vec<Voice> = presence.into_iter().map(voice).collect();
+        let voices: Vec<HostReport> = presence.into_iter().map(voice).collect();
         Catalogue::new(&voices, &["10.96.0.0/16".parse().expect("a prefix")], &Catalogue::default())
     }
 

@@ -9,7 +9,7 @@ use super::checks::Check;
 
 /// What one peer answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
+pub struct PeerFindings {
     /// Its name.
     pub peer: String,
     /// Its underlay address.
@@ -130,7 +130,7 @@ pub struct Sizes {
 
 /// The checks of a peer that was asked.
 #[must_use]
-pub fn checks(asked: &Asked) -> Vec<Check> {
+pub fn checks(asked: &PeerFindings) -> Vec<Check> {
     let mut checks = vec![udp(asked)];
     checks.extend(asked.data.iter().map(|data| carried(asked, data)));
     if asked.data.is_empty() {
@@ -157,11 +157,11 @@ pub fn checks(asked: &Asked) -> Vec<Check> {
     checks
 }
 
-fn place(asked: &Asked) -> String {
+fn place(asked: &PeerFindings) -> String {
     asked.endpoint.map_or_else(|| asked.peer.clone(), |endpoint| format!("{} ({endpoint})", asked.peer))
 }
 
-fn udp(asked: &Asked) -> Check {
+fn udp(asked: &PeerFindings) -> Check {
     let name = "peer-udp";
     let peer = &asked.peer;
     let port = asked.endpoint.map_or(0, |endpoint| endpoint.port());
@@ -218,7 +218,7 @@ fn open_port(peer: &str, port: u16) -> String {
     )
 }
 
-fn carried(asked: &Asked, data: &Data) -> Check {
+fn carried(asked: &PeerFindings, data: &Data) -> Check {
     let name = "peer-data";
     let (peer, carrier) = (&asked.peer, data.carrier.name());
     if data.answered > 0 {
@@ -248,7 +248,7 @@ fn carried(asked: &Asked, data: &Data) -> Check {
     )
 }
 
-fn no_data(asked: &Asked) -> String {
+fn no_data(asked: &PeerFindings) -> String {
     let peer = &asked.peer;
     match asked.udp {
         None => {

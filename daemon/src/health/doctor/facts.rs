@@ -18,7 +18,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use serde::{Deserialize, Serialize};
 
-use super::asked::{Asked, Sizes};
+use super::asked::{PeerFindings, Sizes};
 use super::networkd::Networkd;
 use crate::clock::unix_now;
 
@@ -38,7 +38,7 @@ pub struct Inputs {
     /// How large packets to members may be, by name, when no peer is named.
     pub paths: Vec<(String, Sizes)>,
     /// What the peer answered that `--peer` names.
-    pub asked: Option<Asked>,
+    pub asked: Option<PeerFindings>,
     /// Where another host speaks with this host's identity, if one was seen.
     pub duplicate_identity: Option<String>,
     /// This host's identity.

@@ -16,7 +16,7 @@ use std::path::Path;
 use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
-pub use asked::{Asked, Carrier, Cause, Data, NoPath, Sizes, Udp};
+pub use asked::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
 pub use checks::{Check, Outcome};
 pub use facts::{Facts, Inputs, Reach, gather, route_words};
 pub use remedy::{Action, Remedies};

@@ -51,8 +51,8 @@ fn sizes(largest: u16) -> Sizes {
 }
 
 /// A peer that answered everything, but for what is changed.
-fn ask(facts: &mut Facts, change: impl FnOnce(&mut Asked)) {
-    let mut asked = Asked {
+fn ask(facts: &mut Facts, change: impl FnOnce(&mut PeerFindings)) {
+    let mut asked = PeerFindings {
         peer: "h2".into(),
         endpoint: Some("192.0.2.2:51821".parse().unwrap()),
         no_path: None,
@@ -66,7 +66,7 @@ fn ask(facts: &mut Facts, change: impl FnOnce(&mut Asked)) {
     facts.inputs.asked = Some(asked);
 }
 
-fn found(name: &str, change: impl FnOnce(&mut Asked)) -> Check {
+fn found(name: &str, change: impl FnOnce(&mut PeerFindings)) -> Check {
     let mut facts = healthy();
     ask(&mut facts, change);
     let checks = all(&config(Path::new("/nowhere")), &facts);
@@ -174,7 +174,7 @@ fn what_a_peer_did_not_answer_names_protocol_place_and_direction() {
 
 #[test]
 fn what_follows_from_another_fault_or_cannot_be_asked_is_skipped() {
-    let skipped = |name: &str, change: fn(&mut Asked)| {
+    let skipped = |name: &str, change: fn(&mut PeerFindings)| {
         let check = found(name, change);
         assert_eq!(check.outcome, Outcome::Skipped, "{check:?}");
     };

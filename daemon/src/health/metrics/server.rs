@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::page::CONTENT_TYPE;
-use crate::host_header::{Asked, who_is_asked};
+use crate::host_header::{RequestedHost, who_is_asked};
 
 /// Where the page is.
 const PATH: &str = "/metrics";
@@ -155,12 +155,12 @@ async fn answer<S: Source>(State(source): State<Arc<S>>) -> Response {
 /// Lets only such requests through as a collector on this host makes.
 async fn guard(local: IpAddr, request: Request, next: Next) -> Response {
     let mut response = match who_is_asked(request.uri(), request.headers(), local) {
-        Asked::Unclear => StatusCode::BAD_REQUEST.into_response(),
-        Asked::SomebodyElse => StatusCode::MISDIRECTED_REQUEST.into_response(),
-        Asked::ThisHost if request.method() != Method::GET => {
+        RequestedHost::Unclear => StatusCode::BAD_REQUEST.into_response(),
+        RequestedHost::SomebodyElse => StatusCode::MISDIRECTED_REQUEST.into_response(),
+        RequestedHost::ThisHost if request.method() != Method::GET => {
             (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET")]).into_response()
         }
-        Asked::ThisHost => next.run(request).await,
+        RequestedHost::ThisHost => next.run(request).await,
     };
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));

@@ -126,13 +126,13 @@ pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<S
 }
 
 /// What only this host knows of its checks, as far as the caller may know it.
-struct Known {
+struct LocalChecks {
     checks: BTreeMap<String, CheckInfo>,
     /// Reasons for maintenance, by the id of its check.
     reasons: BTreeMap<String, String>,
 }
 
-impl Known {
+impl LocalChecks {
     fn new(http: &HttpState, by: &By) -> Self {
         let registry = &http.parts.service_state.registry;
         let checks = registry.checks_for(by.actor()).into_iter().map(|check| (check.id.clone(), check)).collect();
@@ -161,7 +161,7 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, question:
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &Reader<'_>| {
         let registry = &http.parts.service_state.registry;
-        let (own, of_host, known) = (registry.instances(), registry.host_checks(), Known::new(&http, &by));
+        let (own, of_host, known) = (registry.instances(), registry.host_checks(), LocalChecks::new(&http, &by));
         // The host has its checks even without an instance.
         let of_host = of_host.iter().map(|check| {
             let id = check.id.strip_prefix(HOST_CHECK).unwrap_or(&check.id).to_owned();
@@ -201,7 +201,7 @@ async fn health_of(
 ) -> Answer {
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &Reader<'_>| {
-        let (own, known) = (http.parts.service_state.registry.instances(), Known::new(http, by));
+        let (own, known) = (http.parts.service_state.registry.instances(), LocalChecks::new(http, by));
         let asked: Vec<&Instance> = own.values().filter(|instance| is_asked(instance)).collect();
         let worst = asked.iter().map(|instance| instance.health).max();
         let status = match worst {

@@ -38,7 +38,7 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         member: true,
     };
     let tables = Tables {
-        kept: Fib::default(),
+        protected: Fib::default(),
         owners: Fib::build(vec![
             (prefix("10.42.1.0/24"), Route::Local),
             (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0))),

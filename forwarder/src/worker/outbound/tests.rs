@@ -41,7 +41,7 @@ fn sent(mut packet: Vec<u8>, vnet: VnetHeader) -> Result<Vec<u8>, &'static str> 
     let mut worker = worker(ServiceTable::default(), now);
     worker.outbound(&mut Turn::new(&snapshot, now), &mut packet, vnet);
     // Without a session it waits.
-    let left = snapshot.peers[0].peer.state.lock().next_held();
+    let left = snapshot.peers[0].peer.state.lock().pop_pending();
     let judged = DropReason::ALL.iter().filter(|reason| worker.engine.counters().dropped(**reason) > 0);
     let others = worker.shared.counters.all().filter(|(_, count)| *count > 0);
     let mut why = judged.map(|reason| reason.name()).chain(others.map(|(reason, _)| reason.name()));

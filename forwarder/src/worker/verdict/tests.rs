@@ -49,7 +49,7 @@ fn reply_to_a_peer_goes_to_that_peer_and_leaves_it_unlocked() {
     let (mut worker, _device, _handle) = worker(now);
     let mut turn = Turn::new(&snapshot, now);
     assert_eq!(receive_joined(&mut worker, &mut turn), Verdict::DropWithReply(DropReason::PolicyReject));
-    let reply = snapshot.peers[0].peer.state.try_lock().expect("unlocked").next_held().expect("a reply");
+    let reply = snapshot.peers[0].peer.state.try_lock().expect("unlocked").pop_pending().expect("a reply");
     assert_eq!(Headers::parse(&reply).expect("a valid packet").dst, std::net::IpAddr::from(REMOTE));
 }
 
@@ -72,5 +72,5 @@ fn padding_is_not_forwarded() {
     let (mut worker, _device, _handle) = worker(now);
     let packet = datagram(LOCAL, REMOTE, b"x");
     worker.inject(&snapshot, &mut [&packet[..], &[0; 9]].concat(), now);
-    assert_eq!(snapshot.peers[0].peer.state.lock().next_held(), Some(packet));
+    assert_eq!(snapshot.peers[0].peer.state.lock().pop_pending(), Some(packet));
 }

@@ -141,7 +141,7 @@ impl Gossip {
     /// The records to save for the next start: HOST records and those about authorities, issuers, certificates and the
     /// policy.
     #[must_use]
-    pub fn records_to_keep(&self) -> Vec<Record> {
+    pub fn records_to_save(&self) -> Vec<Record> {
         let kept = [
             RecordKind::HOST,
             RecordKind::CERTIFICATE,

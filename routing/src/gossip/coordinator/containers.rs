@@ -10,14 +10,14 @@ use overlay_wire::gossip::identities::Identities as Published;
 use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
 use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_SHARDS};
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
-use overlay_wire::gossip::services::{MAX_DEFINITION_SHARDS, MAX_SERVICE_SHARDS, Place, Said};
+use overlay_wire::gossip::services::{MAX_DEFINITION_SHARDS, MAX_SERVICE_SHARDS, Place, TimedDefinition};
 use overlay_wire::gossip::{
     DefinitionsBody, IdentitiesBody, NamesBody, NetworkEntry, NetworksBody, RecordKey, RecordKind, ServicesBody,
 };
 use overlay_wire::service::Instance;
 
 use crate::gossip::config::GossipError;
-use crate::gossip::services::HeardServices;
+use crate::gossip::services::ReceivedServices;
 use crate::gossip::sources::Sources;
 use crate::gossip::{Gossip, labels, names, services};
 use crate::identities::Identities;
@@ -47,13 +47,13 @@ impl Gossip {
 
     /// Sets the addresses of local containers whose labels are still pending. This takes effect when labels are next
     /// published. The addresses are in no record, so every host treats them as unknown.
-    pub fn await_identities(&mut self, awaited: &BTreeSet<IpAddr>) {
+    pub fn await_labels(&mut self, awaited: &BTreeSet<IpAddr>) {
         self.tables.labels.set_awaited(awaited);
     }
 
     /// Publishes the labels of this host's containers, including those that have none. Returns how many addresses did
     /// not fit.
-    pub fn publish_identities(&mut self, identities: &Published, now: Instant) -> usize {
+    pub fn publish_labels(&mut self, identities: &Published, now: Instant) -> usize {
         let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
         let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
         // Encoding cannot fail: the labels are valid and the piece is within its size limit.
@@ -69,12 +69,12 @@ impl Gossip {
 
     /// Sends a member the record with a local container's labels, unless it was sent before. Call it when a flow from
     /// that container to the member begins.
-    pub fn introduce_identity(&mut self, member: HostId, address: IpAddr) {
+    pub fn introduce_labels(&mut self, member: HostId, address: IpAddr) {
         labels::send_for_address(&mut self.transport, &self.store, member, address);
     }
 
     /// Asks a member for the labels of its containers, at most once a second.
-    pub fn ask_identities(&mut self, member: HostId, now: Instant) {
+    pub fn ask_labels(&mut self, member: HostId, now: Instant) {
         labels::request(&mut self.transport, member, now);
     }
 
@@ -121,7 +121,7 @@ impl Gossip {
     pub fn publish_definitions(
         &mut self,
         place: &Place,
-        services: &BTreeMap<String, Said>,
+        services: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
         now: Instant,
     ) -> usize {
@@ -141,7 +141,7 @@ impl Gossip {
     }
 
     /// The instances and definitions that each member has published.
-    pub fn services(&mut self) -> BTreeMap<HostId, Arc<HeardServices>> {
+    pub fn services(&mut self) -> BTreeMap<HostId, Arc<ReceivedServices>> {
         let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
         self.service_cache.read(sources, self.tables.rib())
     }

@@ -51,17 +51,17 @@ impl Gossip {
         self.questions.check(&mut self.transport, member, now);
     }
 
-    /// Asks a member for its time. Returns false if it is unreachable; otherwise [`GossipEvent::ClockTold`] follows.
+    /// Asks a member for its time. Returns false if it is unreachable; otherwise [`GossipEvent::ClockAnswered`] follows.
     ///
-    /// [`GossipEvent::ClockTold`]: crate::gossip::GossipEvent::ClockTold
+    /// [`GossipEvent::ClockAnswered`]: crate::gossip::GossipEvent::ClockAnswered
     pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
         self.questions.ask_clock(&mut self.transport, member, now)
     }
 
-    /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceTold`]
+    /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceAnswered`]
     /// with the same nonce follows.
     ///
-    /// [`GossipEvent::TraceTold`]: crate::gossip::GossipEvent::TraceTold
+    /// [`GossipEvent::TraceAnswered`]: crate::gossip::GossipEvent::TraceAnswered
     pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
         self.questions.ask_trace(&mut self.transport, member, packet, now)
     }
@@ -76,7 +76,7 @@ impl Gossip {
     /// Answers [`GossipEvent::ClockAsked`] with this host's wall clock, in milliseconds since 1970.
     ///
     /// [`GossipEvent::ClockAsked`]: crate::gossip::GossipEvent::ClockAsked
-    pub fn tell_clock(&mut self, member: HostId, nonce: u64, unix_ms: u64) {
+    pub fn answer_clock(&mut self, member: HostId, nonce: u64, unix_ms: u64) {
         self.transport.send(member, &Message::Clock { nonce, unix_ms });
     }
 

@@ -201,7 +201,7 @@ fn revoked_host_is_gone_everywhere_and_for_ever() {
     sim.run_for(SECOND * 20);
     assert!(gone(&sim));
     // Neither does restarting a host that knew of it: its saved records are restored.
-    let kept = sim.nodes[1].gossip.records_to_keep();
+    let kept = sim.nodes[1].gossip.records_to_save();
     let mut again = bare(1, 77, sim.now, 2000);
     let entered = Membership { remembered: kept, ..membership(1, certify(&ca(1), said(1)), &[5]) };
     again.set_membership(entered, sim.now).expect("valid");
@@ -511,7 +511,7 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
     }
     sim.run_until(SECOND * 5, |sim| sim.converged());
     assert!(sim.all_up());
-    let before: Vec<_> = sim.nodes[1].gossip.records_to_keep();
+    let before: Vec<_> = sim.nodes[1].gossip.records_to_save();
     let pending = issuer.finish_rotation(&[]).expect("under way");
     let records = issuer.commit(pending).expect("fresh");
     let now = sim.now;
@@ -529,7 +529,7 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
         sim.now,
     )
     .expect("valid");
-    late.publish_authority(sim.nodes[0].gossip.records_to_keep(), sim.now);
+    late.publish_authority(sim.nodes[0].gossip.records_to_save(), sim.now);
     assert!(only_new(&late));
     assert!(late.member(key(0).host_id()).is_some() && late.member(key(3).host_id()).is_none());
 }

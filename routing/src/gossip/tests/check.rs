@@ -23,7 +23,9 @@ fn pair() -> Sim {
 fn told(sim: &Sim) -> Vec<u64> {
     let events = sim.nodes[0].events.iter();
     events
-        .filter_map(|(_, event)| if let GossipEvent::ClockTold { unix_ms, .. } = event { Some(*unix_ms) } else { None })
+        .filter_map(
+            |(_, event)| if let GossipEvent::ClockAnswered { unix_ms, .. } = event { Some(*unix_ms) } else { None },
+        )
         .collect()
 }
 
@@ -99,7 +101,7 @@ fn clock_is_told_once_per_question_and_only_by_whom_was_asked() {
     assert_eq!(told(&sim), [], "nothing is told before the driver answers");
     // An answer to another question, the answer, and the same again.
     for nonce in [asked[0] ^ 1, asked[0], asked[0]] {
-        sim.nodes[1].gossip.tell_clock(first, nonce, CLOCK);
+        sim.nodes[1].gossip.answer_clock(first, nonce, CLOCK);
     }
     sim.run_for(Duration::from_millis(20));
     assert_eq!(told(&sim), [CLOCK]);
@@ -115,7 +117,7 @@ fn clock_that_comes_too_late_is_not_believed() {
         GossipEvent::ClockAsked { nonce, .. } => Some(*nonce),
         _ => None,
     });
-    sim.nodes[1].gossip.tell_clock(first, asked.expect("it was asked"), CLOCK);
+    sim.nodes[1].gossip.answer_clock(first, asked.expect("it was asked"), CLOCK);
     sim.run_for(SECOND);
     assert_eq!(told(&sim), []);
 }
@@ -146,7 +148,8 @@ fn trace_is_asked_of_reachable_members_and_told_once() {
         sim.nodes[1].gossip.tell_trace(first, nonce, answer.clone());
     }
     sim.run_for(Duration::from_millis(20));
-    let told: Vec<_> = sim.nodes[0].events.iter().filter(|(_, e)| matches!(e, GossipEvent::TraceTold { .. })).collect();
+    let told: Vec<_> =
+        sim.nodes[0].events.iter().filter(|(_, e)| matches!(e, GossipEvent::TraceAnswered { .. })).collect();
     assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!(told[0].1, GossipEvent::TraceTold { nonce, answer });
+    assert_eq!(told[0].1, GossipEvent::TraceAnswered { nonce, answer });
 }

@@ -24,7 +24,7 @@ fn publish(sim: &mut Sim, at: usize, list: &[(&str, &str)]) -> usize {
     let labels = |text: &str| if text.is_empty() { Labels::new() } else { role(text) };
     let identities: Identities = list.iter().map(|(address, text)| (ip(address), labels(text))).collect();
     let now = sim.now;
-    sim.nodes[at].gossip.publish_identities(&identities, now)
+    sim.nodes[at].gossip.publish_labels(&identities, now)
 }
 
 /// The role that a node knows for an address; `None` if it is unknown.
@@ -42,7 +42,7 @@ fn met(count: usize, seed: u64) -> Sim {
 fn refusals(sim: &mut Sim, at: usize) -> Vec<(IpAddr, usize)> {
     let events = std::mem::take(&mut sim.nodes[at].events);
     let refusal = |(_, event): (Duration, GossipEvent)| match event {
-        GossipEvent::IdentityRefused { address, count, .. } => Some((address, count)),
+        GossipEvent::LabelsRefused { address, count, .. } => Some((address, count)),
         _ => None,
     };
     events.into_iter().filter_map(refusal).collect()
@@ -76,13 +76,13 @@ fn record_that_was_lost_comes_when_it_is_asked_for() {
     assert_eq!(known(&sim, 1, "10.42.1.9"), None);
     sim.cut.clear();
     let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[1].gossip.ask_identities(host, now);
+    sim.nodes[1].gossip.ask_labels(host, now);
     let took = sim.run_until(SECOND, |sim| known(sim, 1, "10.42.1.9").as_deref() == Some("web"));
     assert!(took < Duration::from_millis(50), "{took:?}");
     // An immediate second call sends no second request.
     let (sent, now, host) = (sim.nodes[1].gossip.counters().sent, sim.now, sim.id(0));
     for _ in 0..100 {
-        sim.nodes[1].gossip.ask_identities(host, now);
+        sim.nodes[1].gossip.ask_labels(host, now);
     }
     sim.run_for(Duration::from_millis(1));
     assert!(sim.nodes[1].gossip.counters().sent - sent < 10);
@@ -102,12 +102,12 @@ fn member_that_a_flow_begins_towards_gets_the_labels_at_once() {
     sim.run_for(Duration::from_millis(5));
     assert_eq!(known(&sim, at, "10.42.1.9"), None, "by itself it takes longer");
     let host = sim.id(at);
-    sim.nodes[0].gossip.introduce_identity(host, ip("10.42.1.9"));
+    sim.nodes[0].gossip.introduce_labels(host, ip("10.42.1.9"));
     let took = sim.run_until(SECOND, |sim| known(sim, at, "10.42.1.9").is_some());
     assert!(took < Duration::from_millis(5), "{took:?}");
     // It has that now.
     let sent = sim.nodes[0].gossip.counters().sent;
-    sim.nodes[0].gossip.introduce_identity(host, ip("10.42.1.9"));
+    sim.nodes[0].gossip.introduce_labels(host, ip("10.42.1.9"));
     sim.run_for(Duration::from_micros(1));
     assert_eq!(sim.nodes[0].gossip.counters().sent, sent);
 }
@@ -178,6 +178,6 @@ fn thousands_of_containers_fit_and_the_rest_is_told() {
         .map(|n| (IpAddr::from((0xfd42_0000_0000_0001u128 << 64 | n).to_be_bytes()), role(&format!("r{n}"))))
         .collect();
     let now = sim.now;
-    let left_out = sim.nodes[0].gossip.publish_identities(&wide, now);
+    let left_out = sim.nodes[0].gossip.publish_labels(&wide, now);
     assert!((1..9000).contains(&left_out), "{left_out}");
 }

@@ -167,7 +167,7 @@ fn member_that_asks_for_certificates_all_the_time_gets_few() {
 
 #[test]
 fn issuer_restored_to_before_any_member_hears_them_before_it_acts() {
-    let snapshot = cluster(1, 307).nodes[0].gossip.records_to_keep();
+    let snapshot = cluster(1, 307).nodes[0].gossip.records_to_save();
     let mut sim = settled(3, 307);
     let body = issuer(&sim).said().1;
     sim.nodes[0].gossip.publish_issuer(7, &body, sim.now);

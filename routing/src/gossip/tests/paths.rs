@@ -265,7 +265,7 @@ fn addresses_of_an_earlier_run_are_tried_last() {
     };
     let mut earlier = bare(1, 2, now, 500);
     let old = publish(&mut earlier, 100);
-    let kept = Membership { remembered: earlier.records_to_keep(), ..Membership::default() };
+    let kept = Membership { remembered: earlier.records_to_save(), ..Membership::default() };
     sim.nodes[0].gossip.set_membership(kept, now).expect("valid");
     let candidates = |sim: &Sim| sim.nodes[0].gossip.member(second).expect("a member").candidates;
     assert_eq!(candidates(&sim), [vec![address(1)], old.clone()].concat());
@@ -285,7 +285,7 @@ fn addresses_of_the_time_of_joining_give_way_to_those_kept_since() {
     member.set_own_host(OwnHost { endpoints: at(101, 2), ..own_host(1) }, now).expect("a valid record");
     let mut kept = membership(2, certify(&ca(1), said(2)), &[1]);
     kept.introductions[0].endpoints = at(100, 8);
-    kept.remembered = member.records_to_keep();
+    kept.remembered = member.records_to_save();
     let mut gossip = bare(2, 9, now, 2000);
     gossip.set_membership(kept, now).expect("valid");
     let candidates = gossip.member(member.host_id()).expect("a member").candidates;
@@ -297,7 +297,7 @@ fn restarted_host_looks_for_members_where_they_were() {
     let mut sim = cluster(3, 43);
     sim.run_until(SECOND * 10, all_know_all);
     let kept = Membership {
-        remembered: sim.nodes[2].gossip.records_to_keep(),
+        remembered: sim.nodes[2].gossip.records_to_save(),
         ..membership(2, certify(&ca(1), said(2)), &[])
     };
     let mut again = bare(2, 9, sim.now, 2000);
@@ -602,7 +602,7 @@ fn hosts_that_all_moved_while_they_were_down_meet_where_the_command_line_says() 
     for (index, node) in sim.nodes.iter().enumerate() {
         let own = OwnHost { endpoints: vec![address(index + 100)], ..own_host(index) };
         let mut again = bare(index, index as u8 + 50, sim.now, 2000);
-        let remembered = node.gossip.records_to_keep();
+        let remembered = node.gossip.records_to_save();
         let kept = Membership { remembered, ..membership(index, certify(&ca(1), said(index)), &[]) };
         again.set_membership(kept, sim.now).expect("valid");
         again.set_own_host(own, sim.now).expect("a valid record");

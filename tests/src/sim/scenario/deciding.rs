@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use overlay_wire::gossip::services::Said;
+use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::{Definition, Health, Registration};
 use overlay_wire::{Encapsulation, Prefix};
 use rand_chacha::ChaCha8Rng;
@@ -154,7 +154,7 @@ fn change_services(
     let address = cast::subnet(host).nth(4).expect("a /24 has this address");
     let registration = Registration { id: "i".to_owned(), ..Registration::new(&served, address, 8080) };
     let definition = Definition { panic_threshold: below(rng, 100) as u8, ..Definition::default() };
-    let said = Said { at_ms: world.unix_ms(host), definition: (below(rng, 4) > 0).then_some(definition) };
+    let said = TimedDefinition { at_ms: world.unix_ms(host), definition: (below(rng, 4) > 0).then_some(definition) };
     newest.insert(defined.clone(), said.definition.clone());
     world.configure(host, |config| {
         config.instances.insert(registration.id.clone(), registration.instance(|_| Health::Passing));

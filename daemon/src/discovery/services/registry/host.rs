@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_routing::gossip::ungranted_name;
 use overlay_services::Catalogue;
-use overlay_services::catalogue::{Presence, Voice};
+use overlay_services::catalogue::{HostReport, Presence};
 use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE, named_ports};
 use overlay_services::eureka::secure_port;
 use overlay_services::registrant::{split_url, url_host};
@@ -101,7 +101,7 @@ impl Registry {
             state.entries.get(id).is_some_and(|entry| entry.home.is_none())
                 && ungranted_name(granted, &instance.service, &instance.meta).is_none()
         });
-        let voice = Voice {
+        let voice = HostReport {
             name: own.into(),
             id: own.into(),
             addresses: state.addresses.clone(),

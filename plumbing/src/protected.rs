@@ -8,9 +8,9 @@ use overlay_wire::Prefix;
 
 /// The networks that a host reaches without the overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeptNetworks(Vec<Prefix>);
+pub struct ProtectedNetworks(Vec<Prefix>);
 
-impl FromIterator<Prefix> for KeptNetworks {
+impl FromIterator<Prefix> for ProtectedNetworks {
     fn from_iter<I: IntoIterator<Item = Prefix>>(networks: I) -> Self {
         let mut networks: Vec<Prefix> = networks.into_iter().collect();
         networks.sort_unstable_by_key(|network| (network.addr(), network.len()));
@@ -19,7 +19,7 @@ impl FromIterator<Prefix> for KeptNetworks {
     }
 }
 
-impl KeptNetworks {
+impl ProtectedNetworks {
     /// Lists all of them.
     #[must_use]
     pub fn all(&self) -> &[Prefix] {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn prefix_loses_what_the_host_keeps_and_nothing_else() {
-        let protected: KeptNetworks =
+        let protected: ProtectedNetworks =
             list("fd07::/64 10.0.7.2/32 10.0.7.0/24 10.0.4.0/24 10.0.7.0/25").into_iter().collect();
         assert_eq!(protected.all(), list("10.0.4.0/24 10.0.7.0/24 fd07::/64"));
         for (prefix, rest) in [
