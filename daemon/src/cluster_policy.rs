@@ -17,7 +17,7 @@ use crate::clock::unix_now;
 use crate::settings::Settings;
 
 /// What each host made of the newest policies, and when that was heard first.
-pub(crate) type Heard = BTreeMap<HostId, (PolicyStatus, Instant)>;
+pub(crate) type PolicyStatuses = BTreeMap<HostId, (PolicyStatus, Instant)>;
 
 /// What the director last published.
 #[derive(Debug, Clone, Default)]
@@ -91,7 +91,7 @@ pub(crate) struct ClusterPolicy {
     /// The policy of the whole cluster, and what this host made of it.
     pub(crate) state: ArcSwap<PolicyState>,
     /// What members, this host included, made of it, and when that was heard first.
-    pub(crate) heard: ArcSwap<Heard>,
+    pub(crate) heard: ArcSwap<PolicyStatuses>,
 }
 
 impl ClusterPolicy {

@@ -64,7 +64,7 @@ pub enum MembershipChange {
     /// Ask an issuer for a new certificate now.
     RenewNow,
     /// Say what members hold that an issuer has to go by. Changes nothing.
-    Hear(oneshot::Sender<overlay_routing::membership::Heard>),
+    Hear(oneshot::Sender<overlay_routing::membership::ClusterState>),
     /// Publish the version and state of this host's ledger.
     PublishIssuer(u64, IssuerBody),
     /// Put a member's changed certificate in force.

@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 /// Limits signals to one every 2.5 ms: the interval divided by the square root of this. The RFC has no limit, but the
 /// queue may be full of datagrams from strangers who never slow down, and peers' packets would pay for that.
-const MOST: u32 = 64;
+const MAX_SIGNALS: u32 = 64;
 
 /// The delay of one queue.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +69,7 @@ impl QueueDelay {
         match self.next {
             Some(next) if now < next => return false,
             Some(next) => {
-                self.count = (self.count + 1).min(MOST);
+                self.count = (self.count + 1).min(MAX_SIGNALS);
                 self.next = Some(next + self.pause());
             }
             None => {

@@ -57,7 +57,7 @@ pub struct Engine {
 enum Outcome {
     Go(Path),
     Pending,
-    Wait(IpAddr),
+    PendingLabels(IpAddr),
     Drop(DropReason),
     Answer(DropReason, Answer),
 }
@@ -219,8 +219,8 @@ impl Engine {
                 }
                 self.accept(input, &path, mtu)
             }
-            Outcome::Pending => Verdict::Held,
-            Outcome::Wait(address) => Verdict::Wait(address),
+            Outcome::Pending => Verdict::PendingFragment,
+            Outcome::PendingLabels(address) => Verdict::PendingLabels(address),
             Outcome::Drop(reason) => {
                 self.counters.count_drop(reason, input.segments);
                 Verdict::Drop(reason)
@@ -267,7 +267,7 @@ impl Engine {
         match admission {
             Admission::Pass => Outcome::Go(*packet.path),
             Admission::Drop(reason) => Outcome::Drop(reason),
-            Admission::Wait(address) => Outcome::Wait(address),
+            Admission::PendingLabels(address) => Outcome::PendingLabels(address),
             Admission::Reject(reason) => Outcome::Answer(reason, Answer::Rejected),
         }
     }
@@ -293,7 +293,7 @@ impl Engine {
                 Ok(()) => {
                     let fate = match self.admit(recorder, packet, bytes) {
                         // Fragmented datagrams do not wait for labels.
-                        Outcome::Wait(_) => Outcome::Drop(DropReason::IdentityUnknown),
+                        Outcome::PendingLabels(_) => Outcome::Drop(DropReason::IdentityUnknown),
                         fate => fate,
                     };
                     let passed = if let Outcome::Go(path) = &fate { Some(*path) } else { None };

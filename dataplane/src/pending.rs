@@ -1,6 +1,6 @@
 //! The queue of packets that wait for the labels of an address, and are denied when the labels do not come in time.
 //!
-//! A worker inserts a packet on [`Verdict::Wait`](crate::Verdict::Wait), requests the labels from the address's host, and decides all
+//! A worker inserts a packet on [`Verdict::PendingLabels`](crate::Verdict::PendingLabels), requests the labels from the address's host, and decides all
 //! pending packets again when the tables change. Everything is bounded: addresses, packets per address, total bytes and time. After
 //! an address times out, its packets are denied at once for a while, so that a silent host cannot fill the queue again and again.
 

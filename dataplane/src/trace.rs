@@ -79,8 +79,10 @@ pub fn steps(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, verd
     let last = match verdict {
         Verdict::Drop(reason) => Outcome::Drop(reason),
         Verdict::DropWithReply(reason) => Outcome::Reject(reason),
-        Verdict::Wait(_) => Outcome::Drop(DropReason::IdentityUnknown),
-        Verdict::Forward(_) | Verdict::ForwardFragmented(..) | Verdict::Deliver | Verdict::Held => Outcome::Pass,
+        Verdict::PendingLabels(_) => Outcome::Drop(DropReason::IdentityUnknown),
+        Verdict::Forward(_) | Verdict::ForwardFragmented(..) | Verdict::Deliver | Verdict::PendingFragment => {
+            Outcome::Pass
+        }
     };
     let stages = [Stage::Early, Stage::Path, Stage::Policy, Stage::Flow, Stage::Table, Stage::Size, Stage::Rate];
     let mut steps = Vec::with_capacity(stages.len());

@@ -25,10 +25,10 @@ pub enum Verdict {
     /// Write to the TUN.
     Deliver,
     /// The engine keeps a copy of the fragment until the first one decides; see [`crate::Engine::take_released`].
-    Held,
+    PendingFragment,
     /// A rule needs the labels of this address, which are not known yet. The caller queues the packet in [`crate::pending`] and has
     /// it decided again when the tables change, or counts it with [`crate::Engine::count_unknown_labels`].
-    Wait(IpAddr),
+    PendingLabels(IpAddr),
     /// Drop silently.
     Drop(DropReason),
     /// Drop, and send the IP packet in the [`Reply`] back where this packet came from: to the TUN or to the peer.
@@ -41,7 +41,11 @@ impl Verdict {
     pub fn drop_reason(self) -> Option<DropReason> {
         match self {
             Self::Drop(reason) | Self::DropWithReply(reason) => Some(reason),
-            Self::Forward(_) | Self::ForwardFragmented(..) | Self::Deliver | Self::Held | Self::Wait(_) => None,
+            Self::Forward(_)
+            | Self::ForwardFragmented(..)
+            | Self::Deliver
+            | Self::PendingFragment
+            | Self::PendingLabels(_) => None,
         }
     }
 }

@@ -246,7 +246,7 @@ mod tests {
         // Neither its key nor its address is known.
         let peer = Peer::new(PeerIndex(0), PeerKind::ForeignWireguard([2; 32]), "h2".to_owned(), 1);
         let (path, snapshot) = (PathPeer::of(peer), Snapshot::default());
-        assert_eq!(path.peer.state.lock().hold(&[0; 20], now), 0);
+        assert_eq!(path.peer.state.lock().queue_pending(&[0; 20], now), 0);
         for (seconds, dropped) in [(1, 0), (2, 1), (3, 1)] {
             thread.tick(&snapshot, &path, now + Duration::from_secs(seconds));
             let counted = shared.counters.all().find(|(reason, _)| *reason == PathDrop::NoSession);

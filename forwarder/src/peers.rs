@@ -148,7 +148,7 @@ impl PeerState {
     }
 
     /// Queues a packet until there is a session. Returns how many packets were dropped to make room.
-    pub fn hold(&mut self, packet: &[u8], now: Instant) -> u64 {
+    pub fn queue_pending(&mut self, packet: &[u8], now: Instant) -> u64 {
         let mut dropped = self.drop_aged(now);
         if self.pending.len() >= PENDING_PACKETS {
             self.pending.pop_front();
@@ -302,7 +302,7 @@ mod tests {
         let mut state = PeerState::default();
         let start = Instant::now();
         for i in 0..PENDING_PACKETS + 10 {
-            assert_eq!(state.hold(&[i as u8], start), u64::from(i >= PENDING_PACKETS));
+            assert_eq!(state.queue_pending(&[i as u8], start), u64::from(i >= PENDING_PACKETS));
         }
         assert_eq!(state.pending.len(), PENDING_PACKETS);
         assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout()), 0);
@@ -317,7 +317,7 @@ mod tests {
         let tunnel = Tunnel::new(&Keys::from_secret([1; 32]), &key, None, None, 0);
         let tunnel = Some(tunnel.with_pace(PeerKind::ForeignWireguard(key).pace()));
         let (mut state, start) = (PeerState { tunnel, ..PeerState::default() }, Instant::now());
-        state.hold(&[1], start);
+        state.queue_pending(&[1], start);
         assert_eq!([7, 11].map(|seconds| state.drop_aged(start + Duration::from_secs(seconds))), [0, 1]);
     }
 

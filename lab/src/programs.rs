@@ -28,7 +28,7 @@ const ALONE: [&str; 10] = [
     "streams",
 ];
 /// System tests that take longest begin first, so that no lane waits long for the other.
-const LONGEST: [&str; 9] =
+const SLOWEST: [&str; 9] =
     ["docker", LAB, "podman", "offloads", "cluster_policy", "endpoints", "containerd", "host_policy", "mtu"];
 /// The program whose own tests install packages and start whole hosts: they wait most of the time, as system tests do.
 const LAB: &str = "overlay-lab";
@@ -132,7 +132,7 @@ impl Built {
     pub(crate) fn system(&self, mut report: impl FnMut(TestRun)) -> Result<()> {
         let system = self.programs.iter().filter(|program| program.is_system() || program.name == LAB).cloned();
         let (alone, mut shared): (Vec<_>, Vec<_>) = system.partition(|program| ALONE.contains(&program.name.as_str()));
-        let rank = |program: &Program| LONGEST.iter().position(|name| *name == program.name).unwrap_or(LONGEST.len());
+        let rank = |program: &Program| SLOWEST.iter().position(|name| *name == program.name).unwrap_or(SLOWEST.len());
         shared.sort_by_key(rank);
         self.in_lanes(shared, LANES, &mut report)?;
         self.in_lanes(alone, 1, report)

@@ -22,7 +22,7 @@ const TIME: Duration = Duration::from_secs(8);
 /// Bytes of the saved file around the flows, and of one flow.
 const FILE: [u64; 2] = [84, 133];
 /// The lowest ratio that still counts as no cost, given the machine's noise in the median of all rounds.
-const LEAST: f64 = 0.95;
+const MIN_RATIO: f64 = 0.95;
 
 struct Rig {
     lab: Lab,
@@ -129,7 +129,7 @@ pub(crate) fn run(binaries: &overlay_netns_harness::Binaries, size: u64) -> Resu
     ratios.sort_by(f64::total_cmp);
     all.push(measured("with / without, median of rounds".to_owned(), "", || {
         let ratio = *ratios.get(ratios.len() / 2).context("no round was complete")?;
-        ensure!(ratio >= LEAST, "saving costs throughput: {ratio:.3} of it is left, {LEAST} is the least");
+        ensure!(ratio >= MIN_RATIO, "saving costs throughput: {ratio:.3} of it is left, {MIN_RATIO} is the least");
         Ok(ratio)
     }));
     Ok(all)

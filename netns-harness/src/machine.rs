@@ -21,7 +21,7 @@ const SUITE: &str = "trixie";
 const PACKAGES: &str =
     "podman,netavark,aardvark-dns,crun,catatonit,uidmap,passt,nftables,iproute2,systemd,dbus,procps,busybox-static";
 /// How long a machine may take to start or to stop.
-const PATIENCE: Duration = Duration::from_secs(90);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Makes the tree. Arguments: SUITE PACKAGES MIRROR.
 const BOOTSTRAP: &str = r#"
@@ -133,7 +133,7 @@ impl Machine {
         // The machine may be gone before the command returns.
         self.output("systemctl poweroff")?;
         if let Some((shell, _)) = &mut self.running {
-            wait_for("the machine to stop", PATIENCE, || shell.try_wait().ok().flatten())?;
+            wait_for("the machine to stop", BOOT_TIMEOUT, || shell.try_wait().ok().flatten())?;
         }
         self.running = None;
         self.power_on()
@@ -181,13 +181,14 @@ impl Machine {
         command.args([BOOT, "sh"]).args([directory, &self.tree, &self.programs, Path::new(&self.name)]);
         let output = File::create(&log)?;
         let shell = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
-        let first = wait_for("the machine's first process", PATIENCE, || child_of(child_of(shell.id().cast_signed())?));
+        let first =
+            wait_for("the machine's first process", BOOT_TIMEOUT, || child_of(child_of(shell.id().cast_signed())?));
         self.running = Some((shell, first.with_context(|| tail(&log, 20))?.0));
         // Until the root is changed, a script would run on the real host.
         let first = self.running.as_ref().map_or(0, |(_, first)| *first);
         let is_systemd = || fs::read_to_string(format!("/proc/{first}/comm")).is_ok_and(|name| name == "systemd\n");
         let is_up = || self.sh("systemctl --quiet is-active multi-user.target").is_ok();
-        wait_for("the machine to start", PATIENCE, || (is_systemd() && is_up()).then_some(()))
+        wait_for("the machine to start", BOOT_TIMEOUT, || (is_systemd() && is_up()).then_some(()))
             .with_context(|| tail(&log, 20))?;
         Ok(())
     }

@@ -48,7 +48,7 @@ pub fn ping(view: &View, options: &str, to: &str) -> Result<PingReport> {
 }
 
 /// How long a ping runs at most.
-const LONGEST: Duration = Duration::from_secs(300);
+const MAX_DURATION: Duration = Duration::from_secs(300);
 
 /// A `ping` that runs beside other work, for five minutes at most.
 #[derive(Debug)]
@@ -108,7 +108,7 @@ impl Pings {
     pub fn finish(mut self) -> Result<PingReport> {
         let Some(count) = self.options.count else { bail!("a ping without a count has no end") };
         let Options { interval, timeout, .. } = self.options;
-        let limit = if count == 1 { LONGEST } else { interval * count * 2 + timeout };
+        let limit = if count == 1 { MAX_DURATION } else { interval * count * 2 + timeout };
         self.decide(count, self.started + limit)
     }
 

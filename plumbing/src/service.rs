@@ -32,7 +32,7 @@ const FULL_CHECK: Duration = Duration::from_secs(30);
 const GATHER: Duration = Duration::from_millis(50);
 
 /// Least time between two reconciles caused by notifications.
-const LEAST_GAP: Duration = Duration::from_secs(1);
+const MIN_GAP: Duration = Duration::from_secs(1);
 
 /// Least time between two reconciles caused by rules of a firewall that is in the way. Some programs change theirs all the time.
 const FOREIGN_GAP: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ const QUIET: Duration = Duration::from_millis(200);
 const SETTLING: Duration = Duration::from_millis(150);
 
 /// Endpoints that are made together at most.
-const MOST_TOGETHER: usize = 16;
+const MAX_TOGETHER: usize = 16;
 
 type Reply<T> = oneshot::Sender<T>;
 
@@ -313,7 +313,7 @@ async fn serve(
     let mut pending: Option<(Instant, Scope)> = None;
     // So long after a reconcile the next one is due while links wait for their tables: `nft` may fail just at the start. It doubles
     // until the full check is sooner.
-    let mut retry_after = LEAST_GAP;
+    let mut retry_after = MIN_GAP;
     // When to see whether changed rules of another firewall have ended a problem.
     let mut recheck: Option<Instant> = None;
     loop {
@@ -335,7 +335,7 @@ async fn serve(
                     // Those that wait meanwhile are made together: most of the time goes to the tables, which hold all of them.
                     let mut waiting = vec![(request, reply)];
                     let mut next = None;
-                    while waiting.len() < MOST_TOGETHER {
+                    while waiting.len() < MAX_TOGETHER {
                         match inbox.try_recv() {
                             Ok(Command::Prepare(request, reply)) => waiting.push((request, reply)),
                             Ok(other) => {
@@ -370,7 +370,7 @@ async fn serve(
                 pending = Some(match pending {
                     Some((at, Scope::Routing)) => (at, scope),
                     Some(already) => already,
-                    None => ((Instant::now() + GATHER).max(last + LEAST_GAP), scope),
+                    None => ((Instant::now() + GATHER).max(last + MIN_GAP), scope),
                 });
             }
             () = sleep_until(asked + QUIET), if plumber.has_idle_work() => plumber.do_idle_work(),

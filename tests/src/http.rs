@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Where every host serves.
 pub const SERVER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
 /// How long an answer may take; those that wait for a change are told how long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a host answered.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ pub fn connect(lab: &Lab, host: &str) -> Result<TcpStream> {
     let stream = netns::within(lab.host(host)?.view().namespace(), || {
         TcpStream::connect_timeout(&SERVER, Duration::from_secs(5)).context("connecting to the HTTP server")
     })?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     Ok(stream)
 }
 

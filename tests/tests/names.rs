@@ -332,7 +332,7 @@ struct Seen {
 
 /// How long an answer is held back once everybody has asked, and in all: the daemon waits 1.2 s for it.
 const HELD: Duration = Duration::from_millis(200);
-const HELD_AT_MOST: Duration = Duration::from_secs(1);
+const MAX_HELD: Duration = Duration::from_secs(1);
 
 /// A server that takes its time, until `all_asked` and a moment longer, while somebody who knows port and id, but not how the name
 /// was spelled, answers at once. With `spelled` he knows that too.
@@ -362,7 +362,7 @@ fn slow(view: &View, spelled: bool, all_asked: Arc<AtomicBool>, stop: Arc<Atomic
             // Whoever else is asked now is asked beside this question.
             let began = Instant::now();
             let mut last_asked = began;
-            while last_asked.elapsed() < HELD && began.elapsed() < HELD_AT_MOST {
+            while last_asked.elapsed() < HELD && began.elapsed() < MAX_HELD {
                 if !all_asked.load(Ordering::Relaxed) {
                     last_asked = Instant::now();
                 }

@@ -29,7 +29,7 @@ use lookup::Lookups;
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;
 /// How long word of changes is gathered before a look, and the least pause between two looks.
 const GATHER: Duration = Duration::from_millis(100);
-const LEAST_GAP: Duration = Duration::from_secs(1);
+const MIN_GAP: Duration = Duration::from_secs(1);
 
 /// What is known of this host's underlay.
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ impl Underlay {
 
     /// When to look after word of a change.
     pub(super) fn next_scan(&self, now: Instant) -> Instant {
-        self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + LEAST_GAP))
+        self.last_scan.map_or(now + GATHER, |last| (now + GATHER).max(last + MIN_GAP))
     }
 }
 

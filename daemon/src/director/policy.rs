@@ -12,7 +12,7 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade};
 
 use super::Director;
 use crate::clock::unix_now;
-use crate::cluster_policy::{Heard, PolicyChange, PolicyState};
+use crate::cluster_policy::{PolicyChange, PolicyState, PolicyStatuses};
 use crate::director::DirectorParts;
 use crate::director::rebuild::{Known, host_policy};
 use crate::director_handle::Change;
@@ -76,7 +76,7 @@ impl Director {
         let before = self.parts.policy_state.heard.load_full();
         let now = Instant::now();
         let statuses = self.gossip.policy_statuses().into_iter();
-        let heard: Heard = statuses
+        let heard: PolicyStatuses = statuses
             .map(|(host, status)| {
                 let since = before.get(&host).filter(|(old, _)| *old == status).map_or(now, |(_, since)| *since);
                 (host, (status, since))

@@ -14,7 +14,7 @@ use super::refusal::Refusal;
 
 /// How long a change is waited for when nothing else is said, and at most.
 const USUAL_WAIT: Duration = Duration::from_secs(5 * 60);
-const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
+const MAX_WAIT: Duration = Duration::from_secs(10 * 60);
 /// Filters that are not there: an answer without them would be a wrong one.
 const FILTERS: [&str; 5] = ["filter", "ns", "partition", "peer", "sg"];
 
@@ -92,7 +92,7 @@ impl Question {
             Some(text) => duration(text).ok_or_else(|| bad("Invalid wait time: write 10s or 5m".to_owned()))?,
             None => USUAL_WAIT,
         };
-        let wait = if wait.is_zero() { USUAL_WAIT } else { wait.min(LONGEST_WAIT) };
+        let wait = if wait.is_zero() { USUAL_WAIT } else { wait.min(MAX_WAIT) };
         // Those who began together do not all come back at once.
         let jitter = (wait / 16).mul_f64(f64::from(rand_core::OsRng.next_u32()) / f64::from(u32::MAX));
         let meta = pairs.all("node-meta").into_iter();
@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(question("index=0&wait=2s").unwrap().index, None);
         assert!(question("passing").unwrap().filter.passing && question("passing=True").unwrap().filter.passing);
         assert!(!question("passing=false").unwrap().filter.passing);
-        assert!(question("wait=100h").unwrap().wait <= LONGEST_WAIT + LONGEST_WAIT / 16);
+        assert!(question("wait=100h").unwrap().wait <= MAX_WAIT + MAX_WAIT / 16);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::http::HttpParts;
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
 /// A failure that took this long may be the resolver's own timeout, which can be set as low as 1 s (resolv.conf(5)).
-const SHORTEST_TIMEOUT: Duration = Duration::from_millis(950);
+const MIN_TIMEOUT: Duration = Duration::from_millis(950);
 
 /// This host, for the time of one request. Its methods block.
 struct ThisHost {
@@ -59,7 +59,7 @@ impl Machine for ThisHost {
             let began = Instant::now();
             match tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host((name, 0))).await.ok()? {
                 Ok(found) => Some(found.map(|found| found.ip()).collect()),
-                Err(_) => (began.elapsed() < SHORTEST_TIMEOUT).then(Vec::new),
+                Err(_) => (began.elapsed() < MIN_TIMEOUT).then(Vec::new),
             }
         };
         self.resolved.borrow_mut().entry(name.to_owned()).or_insert_with(|| Handle::current().block_on(look_up)).clone()

@@ -44,7 +44,7 @@ const SIZES: u16 = 8;
 const EACH_SIZE: u32 = 2;
 const SIZE_ROUND: Duration = Duration::from_millis(500);
 /// A round trip longer than this is not waited for.
-const LONGEST_TRIP: Duration = Duration::from_millis(500);
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// The smallest size tried: what every IPv4 host takes (RFC 791).
 const SMALLEST: u16 = 576;
 /// A member that is not reachable is called every 6 s at the latest: heard within this time means that it still gets
@@ -292,7 +292,7 @@ impl Prober {
     async fn find_size(&self, member: Option<HostId>, target: Target) -> Option<Sizes> {
         let peer = self.peer_table.find_peer(&PeerKind::Member(member?))?;
         let (advertised, outside, overhead) = advertised_size(&self.packet_path, peer.index)?;
-        let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(LONGEST_TRIP);
+        let wait = SIZE_ROUND + peer.probes.lock().round_trip().unwrap_or_default().min(MAX_ROUND_TRIP);
         let mut sizes = Sizes { advertised, largest: advertised.min(SMALLEST), overhead, route: None };
         if self.largest_of(target, &[advertised], wait).await.is_some() {
             return Some(Sizes { largest: advertised, ..sizes });

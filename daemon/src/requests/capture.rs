@@ -121,8 +121,8 @@ fn shown(shared: &SharedRef, packet: &Packet) -> CapturedPacket {
         Verdict::Forward(peer) => format!("forwarded to {}", name(peer)),
         Verdict::ForwardFragmented(peer, mtu) => format!("forwarded to {} in fragments of {mtu}", name(peer)),
         Verdict::Deliver => "delivered".to_owned(),
-        Verdict::Held => "held until its first fragment comes".to_owned(),
-        Verdict::Wait(address) => format!("waits for the labels of {address}"),
+        Verdict::PendingFragment => "held until its first fragment comes".to_owned(),
+        Verdict::PendingLabels(address) => format!("waits for the labels of {address}"),
         Verdict::Drop(reason) => format!("dropped: {reason}"),
         Verdict::DropWithReply(reason) => format!("dropped, and the sender told: {reason}"),
     };

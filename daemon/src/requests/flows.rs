@@ -33,7 +33,7 @@ impl FlowRequests {
 
     pub(super) fn flow_list(&self, asked: &RequestedSelector, limit: u32) -> Result<Response, ApiError> {
         let selector = self.selector(asked)?;
-        let limit = (limit as usize).min(MOST);
+        let limit = (limit as usize).min(MAX_LISTED);
         let mut flows = self.packet_path.conntrack.flows(&selector, limit + 1, Instant::now());
         let more = flows.len() > limit;
         flows.truncate(limit);
@@ -50,7 +50,7 @@ impl FlowRequests {
 }
 
 /// Flows listed at most with one request; an answer stays far below one frame.
-const MOST: usize = 2000;
+const MAX_LISTED: usize = 2000;
 
 fn shown(flow: &FlowSnapshot, peer: Option<String>) -> Flow {
     let tuple = &flow.tuple;

@@ -20,8 +20,8 @@ use crate::settings::Settings;
 /// How long the last echo is waited for.
 const LAST_ANSWER: Duration = Duration::from_secs(1);
 /// Echoes sent at most, and the shortest time between two.
-const MOST: u32 = 1000;
-const SHORTEST: Duration = Duration::from_millis(10);
+const MAX_ECHOES: u32 = 1000;
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Answers requests about pings.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl PingRequests {
                 },
             )?;
         let id = (rand_core::OsRng.next_u32() >> 16) as u16;
-        let count = count.clamp(1, MOST);
+        let count = count.clamp(1, MAX_ECHOES);
         let progress = PingProgress {
             peer: claim.name.clone(),
             address: Some(address),
@@ -96,7 +96,7 @@ impl PingRequests {
         let number = self.packet_path.shared.pings.begin(progress, id, count);
         let headers = if address.is_ipv4() { 28 } else { 48 };
         let payload = usize::from(size).saturating_sub(headers);
-        let interval = Duration::from_millis(u64::from(interval_ms)).max(SHORTEST);
+        let interval = Duration::from_millis(u64::from(interval_ms)).max(MIN_INTERVAL);
         let packet_path = Arc::clone(&self.packet_path);
         tokio::spawn(async move {
             let mut timer = tokio::time::interval(interval);

@@ -107,9 +107,12 @@ fn no_descriptor(error: std::io::Error) -> ApiError {
 /// How many workers carry packets: what the file says, else one for each core, at most four.
 fn worker_count(config: &Config) -> u16 {
     /// More gain little: a peer's packets all come to one.
-    const MOST: u16 = 4;
+    const MAX_DEFAULT_WORKERS: u16 = 4;
     let cores = || std::thread::available_parallelism().map_or(1, usize::from);
-    let count = config.overlay.workers.unwrap_or_else(|| u16::try_from(cores()).unwrap_or(MOST).min(MOST));
+    let count = config
+        .overlay
+        .workers
+        .unwrap_or_else(|| u16::try_from(cores()).unwrap_or(MAX_DEFAULT_WORKERS).min(MAX_DEFAULT_WORKERS));
     if config.overlay.offload { count } else { 1 }
 }
 

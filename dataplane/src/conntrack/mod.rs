@@ -92,7 +92,7 @@ pub(crate) enum Admission {
     /// Drop and tell the sender.
     Reject(DropReason),
     /// Labels of this address must be known first.
-    Wait(IpAddr),
+    PendingLabels(IpAddr),
 }
 
 /// Where the last flows were found, so that the packets of one flow cost one comparison each.
@@ -271,7 +271,7 @@ impl Conntrack {
             && let Err(admission) = recheck(entry, direction, recorder, packet, now)
         {
             // A flow whose labels must be requested again has not ended.
-            if !matches!(admission, Admission::Wait(_)) {
+            if !matches!(admission, Admission::PendingLabels(_)) {
                 self.end_denied(shard, handle, now);
             }
             return Some(admission);
@@ -373,7 +373,7 @@ impl Conntrack {
                     let missing = missing(forward, key.tuple()).or(missing(backward, key.reversed().tuple()));
                     if let Some(address) = missing {
                         recorder.note(|notes| notes.reached = Stage::Policy);
-                        return Admission::Wait(address);
+                        return Admission::PendingLabels(address);
                     }
                     return Admission::Drop(DropReason::TcpNoFlow);
                 }
@@ -392,7 +392,7 @@ impl Conntrack {
                 tables.policy.record(&tuple, decision, log);
             }
             if let Some(of) = decision.missing() {
-                return Admission::Wait(of.of(&tuple));
+                return Admission::PendingLabels(of.of(&tuple));
             }
             let by_rule = matches!(decision.by, DecidedBy::Rule(_));
             match decision.action {
@@ -475,7 +475,7 @@ impl Conntrack {
             // The error travels against the packet it quotes.
             match recheck(entry, direction.opposite(), recorder, packet, now) {
                 Ok(()) => {}
-                Err(Admission::Wait(_)) => return Admission::Drop(DropReason::IdentityUnknown),
+                Err(Admission::PendingLabels(_)) => return Admission::Drop(DropReason::IdentityUnknown),
                 Err(admission) => {
                     self.end_denied(&mut shard, handle, now);
                     return admission;
@@ -534,7 +534,7 @@ fn recheck<R: Recorder>(
     let decision = ask(packet, &tuple, direction);
     recorder.note(|notes| (notes.reached, notes.decision) = (Stage::Policy, Some(decision)));
     if let Some(of) = decision.missing() {
-        return Err(Admission::Wait(of.of(&tuple)));
+        return Err(Admission::PendingLabels(of.of(&tuple)));
     }
     match decision.action {
         Action::Allow => entry.revision = packet.tables.revision,

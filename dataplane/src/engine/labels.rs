@@ -31,8 +31,8 @@ fn rules_match_by_the_labels_of_both_ends() {
 fn unknown_labels_wait_only_where_they_matter() {
     let mut world = World::new(RULES);
     let stranger = "10.42.2.9";
-    assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.5", 80)), Verdict::Wait(ip(stranger)));
-    assert_eq!(world.out(&mut syn("10.42.1.5", stranger, 5432)), Verdict::Wait(ip(stranger)));
+    assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.5", 80)), Verdict::PendingLabels(ip(stranger)));
+    assert_eq!(world.out(&mut syn("10.42.1.5", stranger, 5432)), Verdict::PendingLabels(ip(stranger)));
     let denied = Verdict::Drop(DropReason::PolicyDefault);
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), denied, "no rule about it can match");
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.5", 81)), denied);
@@ -43,9 +43,9 @@ fn unknown_labels_wait_only_where_they_matter() {
     // With more rules in doubt than are looked at, it waits.
     let many: String = (0..100).map(|n| format!("allow tcp/80 from role=r{n} to any\n")).collect();
     world.set_policy(&format!("{many}allow tcp from any to 10.42.1.6\ndefault deny"));
-    assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), Verdict::Wait(ip(stranger)));
+    assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), Verdict::PendingLabels(ip(stranger)));
     world.set_policy("reject tcp/80 from role=db to any\nallow tcp from any to 10.42.1.5\ndefault deny");
-    assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), Verdict::Wait(ip(stranger)));
+    assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), Verdict::PendingLabels(ip(stranger)));
     // A rule before them decides.
     world.set_policy(&format!("allow tcp/80 from 10.42.2.0/24 to any\n{RULES}"));
     assert_eq!(world.from(H2, &mut syn(stranger, "10.42.1.6", 80)), Verdict::Deliver);
@@ -55,7 +55,7 @@ fn unknown_labels_wait_only_where_they_matter() {
 fn labels_that_come_let_pass_and_labels_that_change_cut() {
     let mut world = World::new(RULES);
     let mut first = syn("10.42.2.9", "10.42.1.5", 80);
-    assert_eq!(world.from(H2, &mut first), Verdict::Wait(ip("10.42.2.9")));
+    assert_eq!(world.from(H2, &mut first), Verdict::PendingLabels(ip("10.42.2.9")));
     let tell = |world: &mut World, labels: &str| {
         let known = [&LABELS[..], &[("10.42.2.9", labels)]].concat();
         world.tables.policy = policy_with(RULES, identities(&known));
@@ -68,7 +68,7 @@ fn labels_that_come_let_pass_and_labels_that_change_cut() {
     // While they are unknown again the flow waits and is not forgotten.
     world.set_policy(RULES);
     let mut next = segment("10.42.2.9", 1000, "10.42.1.5", 80, ACK, 1001, 5001, 0);
-    assert_eq!(world.from(H2, &mut next), Verdict::Wait(ip("10.42.2.9")));
+    assert_eq!(world.from(H2, &mut next), Verdict::PendingLabels(ip("10.42.2.9")));
     tell(&mut world, "role=db,zone=a");
     assert_eq!(world.from(H2, &mut next), Verdict::Deliver);
     tell(&mut world, "role=web");

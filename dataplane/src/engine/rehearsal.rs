@@ -191,7 +191,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             assert_eq!(told.0, verdict, "{context}");
             match verdict.drop_reason() {
                 Some(reason) => assert_eq!(told.1.reached, stage_of(reason), "{context}"),
-                None if matches!(verdict, Verdict::Wait(_)) => {
+                None if matches!(verdict, Verdict::PendingLabels(_)) => {
                     waited += 1;
                     assert_eq!(told.1.reached, Stage::Policy, "{context}");
                 }

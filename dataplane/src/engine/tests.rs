@@ -130,7 +130,7 @@ fn every_reason_is_reached_and_counted() {
             "",
             Box::new(|w| {
                 for index in 0..64 {
-                    assert_eq!(w.out(&mut fragment_v4(1, 8 + 16 * index, true, 17, &[0; 8])), Verdict::Held);
+                    assert_eq!(w.out(&mut fragment_v4(1, 8 + 16 * index, true, 17, &[0; 8])), Verdict::PendingFragment);
                 }
                 w.out(&mut fragment_v4(1, 8 + 16 * 64, true, 17, &[0; 8]))
             }),
@@ -139,7 +139,7 @@ fn every_reason_is_reached_and_counted() {
             R::FragmentTimeout,
             "",
             Box::new(|w| {
-                assert_eq!(w.out(&mut fragment_v4(1, 8, true, 17, &[0; 8])), Verdict::Held);
+                assert_eq!(w.out(&mut fragment_v4(1, 8, true, 17, &[0; 8])), Verdict::PendingFragment);
                 w.advance(5);
                 w.engine.expire(w.now);
                 Verdict::Drop(R::FragmentTimeout)

@@ -51,7 +51,7 @@ fn reverse_order_is_held_and_released_by_the_first() {
         let mut world = World::new("");
         let bytes = datagram(80, 64);
         for start in [48, 32, 16] {
-            assert_eq!(world.out(&mut piece(family, 1, &bytes, start, start + 16)), Verdict::Held);
+            assert_eq!(world.out(&mut piece(family, 1, &bytes, start, start + 16)), Verdict::PendingFragment);
         }
         assert!(released(&mut world).is_empty());
         assert_eq!(world.out(&mut piece(family, 1, &bytes, 0, 16)), Verdict::Forward(H2));
@@ -66,7 +66,7 @@ fn refused_first_fragment_refuses_the_rest() {
     for family in BOTH {
         let mut world = World::new("deny udp/81 from any to any");
         let bytes = datagram(81, 64);
-        assert_eq!(world.out(&mut piece(family, 1, &bytes, 48, 64)), Verdict::Held);
+        assert_eq!(world.out(&mut piece(family, 1, &bytes, 48, 64)), Verdict::PendingFragment);
         assert_eq!(world.out(&mut piece(family, 1, &bytes, 0, 16)), Verdict::Drop(DropReason::PolicyDeny));
         let refused = Verdict::Drop(DropReason::FragmentRefused);
         assert_eq!(world.out(&mut piece(family, 1, &bytes, 16, 32)), refused);
@@ -185,8 +185,8 @@ fn fragment_from_h2(id: u16) -> Vec<u8> {
 #[test]
 fn same_identification_from_another_peer_is_another_datagram() {
     let mut world = World::new("");
-    assert_eq!(world.out(&mut fragment_v4(5, 1480, false, 17, &[0; 1400])), Verdict::Held);
-    assert_eq!(world.from(H2, &mut fragment_from_h2(5)), Verdict::Held);
+    assert_eq!(world.out(&mut fragment_v4(5, 1480, false, 17, &[0; 1400])), Verdict::PendingFragment);
+    assert_eq!(world.from(H2, &mut fragment_from_h2(5)), Verdict::PendingFragment);
     assert_eq!(world.engine.counters().dropped(DropReason::FragmentOverlap), 0);
 }
 
@@ -235,7 +235,7 @@ proptest! {
         for &(start, end) in &pieces {
             match world.out(&mut piece(family, 3, &bytes, start, end)) {
                 Verdict::Forward(_) => through.push((start, end)),
-                Verdict::Held => held.push((start, end)),
+                Verdict::PendingFragment => held.push((start, end)),
                 _ => {}
             }
             let mut out = Vec::new();

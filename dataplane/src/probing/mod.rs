@@ -19,13 +19,13 @@ use overlay_wire::Encapsulation;
 /// fault in fewer than one check of 100,000.
 const PROOFS: usize = 8;
 /// Rounds after which a check is given up.
-const MOST_ROUNDS: u8 = 40;
+const MAX_ROUNDS: u8 = 40;
 /// The shortest time between two rounds.
 const ROUND: Duration = Duration::from_millis(200);
 /// Runs that work are probed again at every sixth check.
 const RUNS_EVERY: u8 = 6;
 /// A path that corrupts runs is probed again after one check, then after two, four, and so on up to this many.
-const LONGEST_BACKOFF: u8 = 32;
+const MAX_BACKOFF: u8 = 32;
 
 /// The path to a member as the kernel describes it. Any change starts a new check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -188,7 +188,7 @@ impl PathProber {
     fn judge_size(&mut self, path: &ProbedPath) {
         match size::verdict(&self.sent, path.ceiling, self.known_size(path)) {
             Some(size) => self.findings.path_mtu = (size < path.ceiling).then(|| size.saturating_add(path.overhead)),
-            None if self.rounds < MOST_ROUNDS => return,
+            None if self.rounds < MAX_ROUNDS => return,
             None => {}
         }
         self.skip_runs = self.skip_runs.saturating_sub(1);
@@ -197,11 +197,11 @@ impl PathProber {
 
     fn judge_runs(&mut self) {
         match runs::verdict(&self.sent, self.findings.runs) {
-            Runs::Untested if self.rounds < MOST_ROUNDS => return,
+            Runs::Untested if self.rounds < MAX_ROUNDS => return,
             Runs::Untested => self.skip_runs = self.backoff.max(RUNS_EVERY),
             Runs::Intact => (self.findings.runs, self.skip_runs, self.backoff) = (Runs::Intact, RUNS_EVERY, 0),
             Runs::Spoiled => {
-                self.backoff = (self.backoff * 2).clamp(1, LONGEST_BACKOFF);
+                self.backoff = (self.backoff * 2).clamp(1, MAX_BACKOFF);
                 (self.findings.runs, self.skip_runs) = (Runs::Spoiled, self.backoff);
             }
         }

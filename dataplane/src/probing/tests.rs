@@ -89,7 +89,7 @@ fn silent_member_changes_no_finding() {
     let found = bench.run(10, |run, place| run.len() == 1 && up_to(1400)(run, place));
     assert_eq!(found, Findings { path_mtu: Some(1400), runs: Runs::Spoiled });
     assert_eq!(bench.run(300, |_, _| false), found);
-    assert!(bench.prober.sent.len() <= 12 * usize::from(MOST_ROUNDS));
+    assert!(bench.prober.sent.len() <= 12 * usize::from(MAX_ROUNDS));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 /// Flows kept until somebody takes them; more are counted.
-const MOST: usize = 4096;
+const MAX_FLOWS: usize = 4096;
 
 /// How a flow ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -65,7 +65,7 @@ impl FlowLog {
             return;
         }
         let mut ended = self.ended.lock();
-        if ended.len() < MOST {
+        if ended.len() < MAX_FLOWS {
             ended.push(flow());
         } else {
             self.lost.fetch_add(1, Ordering::Relaxed);

@@ -90,7 +90,7 @@ impl Node {
 
     /// Parses and decides each packet.
     pub fn forward(&mut self, packets: &mut [Vec<u8>]) -> Verdict {
-        let mut verdict = Verdict::Held;
+        let mut verdict = Verdict::PendingFragment;
         for packet in packets {
             verdict = self.out(packet);
         }

@@ -30,7 +30,7 @@ const READ_AHEAD: usize = 64;
 /// Notes kept at most; the oldest goes first.
 const KEPT: usize = 4 * READ_AHEAD;
 /// Calls for notes on behalf of one packet at most.
-const MOST_READS: usize = 4096;
+const MAX_READS: usize = 4096;
 /// A note that is this much older than the packet in hand has lost its own packet.
 const STALE: Duration = Duration::from_millis(100);
 /// No packet waits this long, so a note that is further ahead was made before the clock was set back.
@@ -106,7 +106,7 @@ impl SegmentSizes {
     fn search(&mut self, packet: &Received<'_>) -> Option<usize> {
         let arrived = packet.arrived?;
         // The socket holds a few thousand notes at most; the bound is for a flood that never lets it run empty.
-        for _ in 0..MOST_READS {
+        for _ in 0..MAX_READS {
             self.notes.retain(|note| note.arrived + STALE > arrived && note.arrived < arrived + FUTURE);
             if let Some(at) = self.notes.iter().position(|note| note.is_about(packet)) {
                 return self.notes.remove(at).map(|note| note.segment);

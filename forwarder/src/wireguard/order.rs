@@ -11,11 +11,11 @@ use parking_lot::{Condvar, Mutex};
 
 /// How far a counter may be ahead of an unsent one. `boringtun` accepts 1,024, the smallest window in use; the rest is left for what
 /// the handshake thread seals.
-const MOST_AHEAD: u64 = 896;
+const MAX_AHEAD: u64 = 896;
 /// A worker flushes early when its own oldest datagram is this far behind, so that others seldom have to wait for it.
 const FLUSH_BEHIND: u64 = 256;
 /// The longest wait for another worker. After it, that worker's batch is left to its fate.
-const LONGEST_WAIT: Duration = Duration::from_millis(200);
+const MAX_WAIT: Duration = Duration::from_millis(200);
 
 /// How often a worker has flushed.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl Batch {
     /// never wait for each other.
     pub fn wait(&self) {
         let mut count = self.flushes.count.lock();
-        self.flushes.changed.wait_while_for(&mut count, |count| *count == self.number, LONGEST_WAIT);
+        self.flushes.changed.wait_while_for(&mut count, |count| *count == self.number, MAX_WAIT);
     }
 
     fn is_of(&self, sender: &Sender) -> bool {
@@ -97,7 +97,7 @@ impl Order {
         for batch in &mut self.batches {
             if batch.is_of(sender) {
                 own = Some(batch);
-            } else if batch.first.is_some_and(|first| end - first > MOST_AHEAD) {
+            } else if batch.first.is_some_and(|first| end - first > MAX_AHEAD) {
                 if *batch.flushes.count.lock() == batch.number {
                     return Err(Hindrance::Other(batch.clone()));
                 }
@@ -150,7 +150,7 @@ mod tests {
         let (mut order, mut slow, mut quick) = (Order::default(), Sender::default(), Sender::default());
         order.reserve(&mut slow, 10).expect("nobody else sends");
         let (sent, batch) = run(&mut order, &mut quick);
-        assert_eq!(10 + sent, MOST_AHEAD);
+        assert_eq!(10 + sent, MAX_AHEAD);
         slow.handle_flush();
         batch.expect("one in the way").wait();
         assert_eq!(run(&mut order, &mut quick).0, 5000);
@@ -173,6 +173,6 @@ mod tests {
         assert!(matches!(order.reserve(&mut sender, 1), Err(Hindrance::Own)));
         sender.handle_flush();
         order.reserve(&mut Sender::default(), 1).expect("another worker");
-        order.reserve(&mut sender, 2 * MOST_AHEAD).expect("an empty batch");
+        order.reserve(&mut sender, 2 * MAX_AHEAD).expect("an empty batch");
     }
 }

@@ -82,7 +82,7 @@ impl Worker {
         let mut packet = pending.as_super_packet();
         match self.decide(turn, &mut packet) {
             // The packet is a copy already and need not be copied again.
-            Verdict::Wait(address) => self.insert_pending(turn, pending, address),
+            Verdict::PendingLabels(address) => self.insert_pending(turn, pending, address),
             verdict => self.carry_out(turn, &mut packet, verdict),
         }
     }

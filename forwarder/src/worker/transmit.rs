@@ -27,7 +27,7 @@ const RAW_BATCH_BYTES: usize = 1 << 20;
 /// Largest inner packet and its padding.
 const SCRATCH: usize = 65_535 + 16;
 /// Most bytes of headers in front of a plain packet: IPv6, and GRE with a key.
-const MOST_IN_FRONT: usize = 40 + 8;
+const MAX_IN_FRONT: usize = 40 + 8;
 
 /// What is to be sent: one packet, or the segments of a super-packet.
 #[derive(Clone, Copy, Debug)]
@@ -270,7 +270,7 @@ impl Transmitter {
         let mut dropped = 0;
         for i in 0..outgoing.count() {
             let len = outgoing.emit(i, &mut self.scratch);
-            dropped += locked.state.hold(&self.scratch[..len], now);
+            dropped += locked.state.queue_pending(&self.scratch[..len], now);
         }
         if dropped > 0 {
             self.shared.counters.add(PathDrop::NoSession, dropped);
@@ -378,7 +378,7 @@ impl Transmitter {
         let count = outgoing.count();
         if let Outgoing::Segments(segments) = outgoing {
             let (whole, vnet) = segments.whole();
-            if vnet.gso != GsoKind::Udp && whole.len() + MOST_IN_FRONT <= usize::from(u16::MAX) {
+            if vnet.gso != GsoKind::Udp && whole.len() + MAX_IN_FRONT <= usize::from(u16::MAX) {
                 if push(&vnet, whole) {
                     return (count as u64, whole.len() as u64);
                 }

@@ -81,12 +81,12 @@ impl Worker {
                 self.report_drop_to_services(turn, packet, reason);
                 None
             }
-            Verdict::Wait(address) => {
+            Verdict::PendingLabels(address) => {
                 self.wait_for_labels(turn, packet, address);
                 None
             }
             // The engine has a copy of the fragment.
-            Verdict::Held => None,
+            Verdict::PendingFragment => None,
         }
     }
 

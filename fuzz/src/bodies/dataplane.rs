@@ -111,7 +111,7 @@ fn play(bytes: &[u8]) -> (Engine, Instant) {
         for fragment in released.drain(..) {
             assert!(Headers::parse(&fragment.packet).is_ok());
             assert_eq!(fragment.verdict.drop_reason(), None);
-            assert!(!matches!(fragment.verdict, Verdict::Held | Verdict::Wait(_)));
+            assert!(!matches!(fragment.verdict, Verdict::PendingFragment | Verdict::PendingLabels(_)));
         }
         assert!(engine.conntrack().len() <= 64);
     }
@@ -134,14 +134,14 @@ fn check(tables: &Tables, origin: Option<PeerIndex>, headers: &Headers, verdict:
                 _ => assert!(headers.total_len <= mtu.get()),
             }
         }
-        Verdict::Deliver | Verdict::Held => {
+        Verdict::Deliver | Verdict::PendingFragment => {
             assert!(!headers.has_source_route);
             if let Some(peer) = origin {
                 assert_eq!(owner(headers.src), Some(Route::Peer(peer)), "the source belongs to the sending peer");
                 assert_eq!(owner(headers.dst), Some(Route::Local));
             }
         }
-        Verdict::Wait(address) => {
+        Verdict::PendingLabels(address) => {
             assert!([headers.src, headers.dst].contains(&address), "it waits for one of its ends");
             assert!(matches!(owner(address), Some(Route::Peer(_))), "of its own containers a host knows the labels");
         }

@@ -24,7 +24,7 @@ const METRICS: &str = "127.0.0.1:9821";
 /// Streams in all.
 const STREAMS: usize = 4;
 /// The least throughput of two workers relative to one, on two processors that one worker already saturates.
-const LEAST: f64 = 0.95;
+const MIN_RATIO: f64 = 0.95;
 
 /// A cluster with so many workers in each daemon.
 struct Site {
@@ -83,9 +83,9 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
         median(&pair[1].turns.iter().zip(&pair[0].turns).map(ratio).collect::<Vec<_>>())
     });
     let two_against_one: Vec<f64> = pairs.collect();
-    let held = two_against_one.iter().all(|ratio| *ratio >= LEAST);
+    let held = two_against_one.iter().all(|ratio| *ratio >= MIN_RATIO);
     let rows = sites.iter().map(Site::row).collect();
-    let report = Report { machine: Machine::here(), rows, two_against_one, at_least: LEAST, held };
+    let report = Report { machine: Machine::here(), rows, two_against_one, at_least: MIN_RATIO, held };
     println!("\n{report}");
     if let Some(path) = &options.json {
         record::write(path, &report)?;

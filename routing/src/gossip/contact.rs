@@ -92,7 +92,7 @@ impl Contacts {
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         let hurried = peer.contact.sought.is_some_and(|at| now.saturating_duration_since(at) < reunion::GAP);
         let pause = peer.next_contact_pause(&mut transport.rng);
-        let (pause, crowd) = if hurried { (pause.min(reunion::LONGEST_PAUSE), 0) } else { (pause, self.crowd) };
+        let (pause, crowd) = if hurried { (pause.min(reunion::MAX_PAUSE), 0) } else { (pause, self.crowd) };
         // The retry interval grows when many members are down, to keep retries cheap. If a channel exists, a sealed
         // probe is far cheaper than a first contact and is enough to find a member that was only cut off.
         let turn = peer.contact.turn;

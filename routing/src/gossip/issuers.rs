@@ -18,7 +18,7 @@ use super::sources::Sources;
 use super::store::Store;
 use super::trust::Trust;
 use super::view::GossipEvent;
-use crate::membership::Heard;
+use crate::membership::ClusterState;
 
 /// Members notice a restart within some 5 s and retry every 5 s, so by then all that can reach this host have tried.
 const ALONE_AFTER: Duration = Duration::from_secs(10);
@@ -152,12 +152,12 @@ impl IssuerRole {
 }
 
 /// Collects what an issuer on this host needs to know from gossip.
-pub(super) fn heard(sources: Sources<'_>) -> Heard {
+pub(super) fn heard(sources: Sources<'_>) -> ClusterState {
     let Sources { host, peers, store, trust, .. } = sources;
     let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));
     let own = trust.certificate().map(|held| (host, held));
     let of_authorities = trust.authorities().flat_map(|owner| store.of_kind(owner, RecordKind::AUTHORITY));
-    Heard {
+    ClusterState {
         host: Some(host),
         certificates: of_peers.chain(own).map(|(host, held)| (host, held.clone())).collect(),
         outdated: trust.outdated_certificates(store).collect(),

@@ -37,7 +37,7 @@ pub(super) const HELP_RATE: Rate = Rate { per_second: 32, burst: 128 };
 /// The first retry of a first contact.
 const CONTACT_FIRST: Duration = Duration::from_millis(100);
 /// The longest pause between first contacts.
-const CONTACT_LONGEST: Duration = Duration::from_secs(5);
+const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 /// First contacts whose answers are still awaited, per member.
 pub(super) const MAX_PENDING_CONTACTS: usize = 4;
 /// Outcomes remembered.
@@ -335,7 +335,7 @@ impl Peer {
     /// The pause before the next first contact: doubled each time, with up to a quarter of jitter.
     pub(super) fn next_contact_pause(&mut self, rng: &mut ChaCha20Rng) -> Duration {
         let pause = self.contact.pause;
-        self.contact.pause = (pause * 2).min(CONTACT_LONGEST);
+        self.contact.pause = (pause * 2).min(MAX_CONTACT_INTERVAL);
         let jitter = pause / 4 * (rng.next_u32() % 1000) / 1000;
         pause + jitter
     }

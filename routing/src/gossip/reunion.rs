@@ -24,7 +24,7 @@ const SPREAD: Duration = Duration::from_millis(100);
 pub(super) const GAP: Duration = Duration::from_secs(15);
 /// The longest of these intervals. It allows nine attempts, so at 10 % loss hardly any of a million pairs loses them
 /// all.
-pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Goes through the members that are down, a few at a time.
 pub(super) struct Reunion {

@@ -26,7 +26,7 @@ use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
 pub use authority::Forgotten;
-pub use heard::{Heard, Noticed};
+pub use heard::{ClusterState, Noticed};
 pub use join::{JoinContext, JoinDecision, JoinSilence};
 
 use super::slice::Family;
@@ -159,7 +159,7 @@ pub struct Issuer {
     previous: Option<CaKey>,
     cluster: [u8; 32],
     /// The latest report of what the members hold, and the generation at that time.
-    heard: Heard,
+    heard: ClusterState,
     heard_at: u64,
     /// Whether the members know a later state of this ledger. The next change catches up and clears it.
     is_behind: bool,
@@ -220,7 +220,7 @@ impl Issuer {
             ca: CaKey::from_bytes(&state.ca),
             previous: state.previous.as_ref().map(|seed| CaKey::from_bytes(seed)),
             cluster: cluster_id(&state.config.settings.name),
-            heard: Heard::default(),
+            heard: ClusterState::default(),
             heard_at: state.generation,
             is_behind: false,
             state: Box::new(state),

@@ -46,7 +46,7 @@ pub enum JoinerError {
 /// The first pause before a JOIN is sent again.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The longest pause.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// The joining side of the exchange; sans-IO like the gossip machine.
 ///
@@ -155,7 +155,7 @@ impl Joiner {
             self.event = Some(JoinEvent::NoAnswer);
         } else if now >= next {
             self.next = Some((now + self.pause).min(self.deadline));
-            self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+            self.pause = (self.pause * 2).min(MAX_PAUSE);
             self.transmits.clear();
             let datagrams =
                 self.token.endpoints.iter().map(|to| Transmit { to: *to, source: None, bytes: self.datagram.clone() });

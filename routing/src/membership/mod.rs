@@ -22,8 +22,8 @@ pub(crate) use ca::{is_older, supersedes};
 pub use export::{ExportError, KdfCost};
 pub use grants::{GrantRefusal, Taken, grants_after};
 pub use issuer::{
-    Forgotten, Heard, Issuer, IssuerConfig, IssuerError, JoinContext, JoinDecision, JoinSilence, Noticed, Pending,
-    StaleError, TokenRequest, TokenView,
+    ClusterState, Forgotten, Issuer, IssuerConfig, IssuerError, JoinContext, JoinDecision, JoinSilence, Noticed,
+    Pending, StaleError, TokenRequest, TokenView,
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
 pub use slice::{Family, Slice};

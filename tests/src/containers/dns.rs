@@ -14,7 +14,7 @@ use crate::processors::pin;
 use crate::{Overlay, resident_kib, udp_socket};
 
 /// Answers per second that one processor must give.
-const LEAST: f64 = 30_000.0;
+const MIN_RATE: f64 = 30_000.0;
 /// Questions of one client under way.
 const WINDOW: usize = 64;
 /// Questions per second at which the time of each is measured.
@@ -111,7 +111,7 @@ fn capacity(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec
             "answers in a second of the server's processor time",
             per_second,
             "per second",
-            Bound::AtLeast(LEAST),
+            Bound::AtLeast(MIN_RATE),
         ),
     ])
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Bound, Figure, LIMIT, Run, pair, percentile};
 
 /// How many times WireGuard the neighbours must be.
-const LEAST: f64 = 1.5;
+const MIN_RATIO: f64 = 1.5;
 /// The rule that shows that the filter is on, and a port that it closes.
 const RULE: &str = "deny tcp/9 from any to any\n";
 
@@ -54,7 +54,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         Figure::new("one host, routed, filter on, median", near, "Mbit/s", Bound::Told),
         Figure::new("one host, bridge, median", bridge, "Mbit/s", Bound::Told),
         Figure::new("two hosts, WireGuard, median", far, "Mbit/s", Bound::Told),
-        Figure::new("routed / WireGuard, median of rounds", ratio, "times", Bound::AtLeast(LEAST)),
+        Figure::new("routed / WireGuard, median of rounds", ratio, "times", Bound::AtLeast(MIN_RATIO)),
     ])
 }
 

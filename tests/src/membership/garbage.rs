@@ -13,7 +13,7 @@ use crate::{Overlay, lab_name, raw_sender, resident_kib, udp_socket};
 
 const PORT: u16 = 51821;
 const STRANGER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
-const LONGEST: usize = 65_507;
+const MAX_DATAGRAM: usize = 65_507;
 const LIMIT: Duration = Duration::from_secs(30);
 /// Sent between two looks at the socket of the daemon, which must be empty before more is sent.
 const BURST: u64 = 32;
@@ -48,7 +48,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // The control: one echo request to the same address is counted.
     ping(rig.overlay.lab.host("h1")?.view(), "-c 1 -W 1", &STRANGER.to_string())?;
     ensure!(rig.answers()? > answers, "the counter of answers counts nothing");
-    let what = format!("datagrams of garbage, 0 to {LONGEST} bytes");
+    let what = format!("datagrams of garbage, 0 to {MAX_DATAGRAM} bytes");
     Ok(vec![
         Figure::new(format!("{what}, read by the daemon"), read as f64, "datagrams", Bound::AtLeast(full as f64)),
         Figure::new(format!("{what}: answers"), answers as f64, "packets", Bound::AtMost(0.0)),
@@ -65,7 +65,7 @@ impl Rig {
         let socket = udp_socket(&namespace, SocketAddr::new(STRANGER.into(), 4444))?;
         let raw = raw_sender(&namespace)?;
         let to = SocketAddr::new(victim.into(), PORT);
-        let mut bytes = vec![0; LONGEST];
+        let mut bytes = vec![0; MAX_DATAGRAM];
         random.fill_bytes(&mut bytes);
         let before = self.read()?;
         let mut number = 0_u64;
@@ -73,7 +73,7 @@ impl Rig {
             for _ in 0..BURST {
                 number += 1;
                 // Half of the datagrams are of any length, the others short enough for one frame.
-                let longest = if number.is_multiple_of(2) { LONGEST } else { 1472 };
+                let longest = if number.is_multiple_of(2) { MAX_DATAGRAM } else { 1472 };
                 let length = random.next_u64() as usize % (longest + 1);
                 let head = length.min(64);
                 random.fill_bytes(&mut bytes[..head]);

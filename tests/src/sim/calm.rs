@@ -6,7 +6,7 @@ use super::referee::Violation;
 use super::world::World;
 
 /// A cluster has settled so long after the faults.
-pub(crate) const LONGEST: Duration = Duration::from_secs(60);
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A quiet cluster of up to a few hundred hosts sends no more than this per host and second.
 pub(crate) const QUIET_RATE: f64 = 30.0;
 /// How long is listened whether it is quiet.
@@ -22,10 +22,10 @@ impl World {
             world.nodes.iter().filter_map(|node| node.engine()).all(|engine| engine.members_answering() + 1 >= honest)
         };
         let step = Duration::from_millis(100);
-        let settled = self.run_to(LONGEST, step, |world| all_up(world) && world.same_records())?;
+        let settled = self.run_to(SETTLE_TIMEOUT, step, |world| all_up(world) && world.same_records())?;
         settled.ok_or_else(|| {
             let equal = self.same_records();
-            self.violation(("S4", format!("not settled after {LONGEST:?} of calm; same records: {equal}")))
+            self.violation(("S4", format!("not settled after {SETTLE_TIMEOUT:?} of calm; same records: {equal}")))
         })
     }
 

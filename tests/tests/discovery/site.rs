@@ -13,7 +13,7 @@ use crate::{LIMIT, get};
 
 static SITE: SharedLab<Overlay> = SharedLab::new();
 /// Java and Nomad start slowly on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(180);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// The names that `h1` knows. Its name server is on its own loopback, where none listens.
 const HOSTS: &str = "127.0.0.1 localhost\n192.0.2.1 shop.example\n192.0.2.2 h2.example\n";
 /// Runs a program with those names. Each program of a lab has mounts of its own.
@@ -71,14 +71,14 @@ impl Running {
             assert_eq!(self.child.try_wait().unwrap(), None, "it ended before {what}");
             condition()
         };
-        wait_for(what, PATIENCE, while_running).unwrap().0
+        wait_for(what, START_TIMEOUT, while_running).unwrap().0
     }
 
     /// Asks it to end, and waits for that.
     pub(crate) fn stop(&mut self) {
         // SAFETY: the child has not been waited for, so the number is still its own.
         unsafe { libc::kill(self.child.id().cast_signed(), libc::SIGTERM) };
-        wait_for("the program to end", PATIENCE, || self.child.try_wait().unwrap()).unwrap();
+        wait_for("the program to end", START_TIMEOUT, || self.child.try_wait().unwrap()).unwrap();
     }
 }
 

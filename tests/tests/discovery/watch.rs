@@ -106,13 +106,13 @@ fn numbers_grow_over_restarts_and_registrations_stay() {
 
 #[test]
 fn one_more_than_may_wait_is_refused_and_others_are_served() {
-    const MOST: usize = 16_384;
+    const MAX_COUNT: usize = 16_384;
     // Both ends are on this machine.
     let files = std::fs::read_to_string("/proc/self/limits").unwrap();
     let files = files.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let files: usize = files.split_whitespace().next().unwrap().parse().unwrap_or(usize::MAX);
     let enough =
-        if files > MOST * 8 / 7 + 100 { Ok(()) } else { Err(anyhow::anyhow!("only {files} files may be open")) };
+        if files > MAX_COUNT * 8 / 7 + 100 { Ok(()) } else { Err(anyhow::anyhow!("only {files} files may be open")) };
     if can_have("discovery", enough).is_none() {
         return;
     }
@@ -122,17 +122,17 @@ fn one_more_than_may_wait_is_refused_and_others_are_served() {
     let path = "/v1/kv/none?index=1&wait=10m";
     let mut watchers = Vec::new();
     // A few at a time: the server closes a connection that stays silent while thousands of others are opened.
-    while watchers.len() < MOST {
+    while watchers.len() < MAX_COUNT {
         for mut stream in connect_many(lab, "h1", 64).unwrap() {
             write!(stream, "GET {path} HTTP/1.1\r\nHost: {SERVER}\r\n\r\n").unwrap();
             watchers.push(stream);
         }
     }
-    wait_for("all to wait", LIMIT * 2, || (waiting(lab, "h1").unwrap() == MOST).then_some(())).unwrap();
+    wait_for("all to wait", LIMIT * 2, || (waiting(lab, "h1").unwrap() == MAX_COUNT).then_some(())).unwrap();
     assert_eq!(get(lab, "h1", path).status, 429);
     assert_eq!(get(lab, "h1", "/v1/catalog/nodes").status, 200);
     watchers.pop();
-    wait_for("a place", LIMIT, || (waiting(lab, "h1").unwrap() == MOST - 1).then_some(())).unwrap();
+    wait_for("a place", LIMIT, || (waiting(lab, "h1").unwrap() == MAX_COUNT - 1).then_some(())).unwrap();
     assert_eq!(get(lab, "h1", "/v1/kv/none?index=1&wait=1ms").status, 404);
     drop(watchers);
     wait_for("the places to be free", LIMIT, || (waiting(lab, "h1").unwrap() == 0).then_some(())).unwrap();

@@ -22,7 +22,7 @@ const AT_ONCE: usize = 8;
 /// The first and the longest pause between two questions about one name.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// Addresses of one name that are tried.
-const MOST: usize = 8;
+const MAX_ADDRESSES: usize = 8;
 /// A foreign peer from which nothing came for so long may have moved: WireGuard's sessions live for three minutes.
 const FOREIGN_SILENCE: Duration = Duration::from_secs(180);
 
@@ -115,7 +115,7 @@ impl Lookups {
             }
         };
         addresses.retain(|address| is_fit(*address));
-        addresses.truncate(MOST);
+        addresses.truncate(MAX_ADDRESSES);
         let at = addresses.iter().position(|address| Some(*address) == known.address);
         let next = match (at, known.standing) {
             (Some(at), Standing::Silent) => addresses.get((at + 1) % addresses.len()),

@@ -14,7 +14,7 @@ const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 /// How often there is a look at what was heard.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Questions kept at once. Who asks one more gets no answer, and asks again.
-const MOST: usize = 1000;
+const MAX_QUESTIONS: usize = 1000;
 
 /// Whether what this host does not know now is not there, as the packet path has it, or after a while in any case.
 pub(crate) fn has_settled(shared: &Shared) -> bool {
@@ -52,7 +52,7 @@ impl Settling {
 
     /// Asks again with everything that is heard until there is an answer; `None`: too many wait for theirs.
     pub(super) async fn until<T>(&self, answer: impl Fn() -> Option<T>) -> Option<T> {
-        if self.heard.receiver_count() >= MOST {
+        if self.heard.receiver_count() >= MAX_QUESTIONS {
             return None;
         }
         let mut heard = self.heard.subscribe();
@@ -96,7 +96,7 @@ mod tests {
     #[tokio::test]
     async fn no_more_than_so_many_questions_are_kept() {
         let settling = Settling::default();
-        let pending: Vec<_> = (0..MOST).map(|_| settling.heard.subscribe()).collect();
+        let pending: Vec<_> = (0..MAX_QUESTIONS).map(|_| settling.heard.subscribe()).collect();
         assert_eq!(settling.until(|| Some(())).await, None);
         drop(pending);
         assert_eq!(settling.until(|| Some(())).await, Some(()));

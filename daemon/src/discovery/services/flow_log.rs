@@ -15,7 +15,7 @@ use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
 
 /// The most lines in a second; how many more there were is told in a line of its own.
-const MOST: usize = 1000;
+const MAX_LINES_PER_SECOND: usize = 1000;
 
 /// One line.
 #[derive(Debug, Serialize)]
@@ -39,7 +39,7 @@ struct Line<'a> {
 pub(super) fn write(gossip_view: &GossipView, packet_path: &PacketPath, path: &Path) {
     let table = packet_path.shared.services.load();
     let identities = Arc::clone(&gossip_view.view.load().identities);
-    let (mut text, mut left, mut lost) = (Vec::new(), MOST, 0);
+    let (mut text, mut left, mut lost) = (Vec::new(), MAX_LINES_PER_SECOND, 0);
     for frontend in table.frontends() {
         let (ended, dropped) = frontend.state.log.take();
         lost += dropped + ended.len().saturating_sub(left) as u64;

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use super::registry::Due;
 
 /// Checks under way at once.
-const MOST: usize = 256;
+const MAX_RUNNING: usize = 256;
 /// Checks of one container under way at once: as many as one instance can have.
 const SHARE: usize = overlay_wire::service::MAX_CHECKS;
 
@@ -23,7 +23,7 @@ pub(super) struct Places {
 
 impl Places {
     pub(super) fn new() -> Self {
-        Self { all: Semaphore::new(MOST), shares: Mutex::default() }
+        Self { all: Semaphore::new(MAX_RUNNING), shares: Mutex::default() }
     }
 
     /// Runs `probe` once there is a place. Gives up with `None` as soon as the check is replaced or removed.

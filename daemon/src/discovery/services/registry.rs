@@ -70,7 +70,7 @@ pub enum RegistryError {
     #[error("instance `{0}` is not in your container")]
     NotOwn(String),
     /// A container has registered as many as it may.
-    #[error("a container has {} instances at most", guests::MOST)]
+    #[error("a container has {} instances at most", guests::MAX_PER_CONTAINER)]
     ShareUsed,
     /// It waits for nobody.
     #[error("check `{0}` runs by itself: only one with a TTL can be told how it is")]

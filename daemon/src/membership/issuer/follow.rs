@@ -3,7 +3,7 @@
 use overlay_control::ApiError;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_routing::membership::{Heard, Issuer, ca_id};
+use overlay_routing::membership::{ClusterState, Issuer, ca_id};
 use overlay_wire::membership::CaId;
 use tokio::sync::oneshot;
 
@@ -13,7 +13,7 @@ use crate::director_handle::MembershipChange;
 
 impl IssuerTask {
     /// Asks gossip what members hold. Everything that the director was told before is in force by then.
-    pub(super) async fn heard(&self) -> Heard {
+    pub(super) async fn heard(&self) -> ClusterState {
         let (answer, answered) = oneshot::channel();
         self.send_to_director(MembershipChange::Hear(answer)).await;
         answered.await.unwrap_or_default()

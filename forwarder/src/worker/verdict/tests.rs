@@ -58,7 +58,7 @@ fn joined_packet_is_delivered_whole_at_once_or_after_waiting_for_labels() {
     let now = Instant::now();
     let (mut worker, device, _handle) = worker(now);
     let (unknown, open) = (with_peer(1, "allow udp from role=db to any\ndefault deny"), with_peer(2, "default open"));
-    assert!(matches!(receive_joined(&mut worker, &mut Turn::new(&unknown, now)), Verdict::Wait(_)));
+    assert!(matches!(receive_joined(&mut worker, &mut Turn::new(&unknown, now)), Verdict::PendingLabels(_)));
     worker.retry_pending(&unknown, now);
     worker.retry_pending(&open, now);
     assert_eq!([written(&device), written(&device)], [1, 2]);

@@ -30,7 +30,7 @@ const QUICK: u32 = 10_000;
 /// How long daemons may take to be ready.
 const READY: Duration = Duration::from_secs(60);
 /// The part of the datagrams that must arrive for a turn to count, and how often one is tried.
-const LEAST: f64 = 0.98;
+const MIN_ARRIVED: f64 = 0.98;
 const TRIES: u32 = 5;
 /// The daemons have settled when together they use at most this share of one processor for this long.
 const IDLE: (f64, Duration) = (0.1, Duration::from_secs(1));
@@ -155,7 +155,7 @@ impl Site {
             let before = self.cpu_time()?;
             let (sent, arrived) = self.traffic.run(TURN)?;
             let cost = per_packet(before, self.cpu_time()?, arrived);
-            if arrived as f64 >= sent as f64 * LEAST {
+            if arrived as f64 >= sent as f64 * MIN_ARRIVED {
                 let turns = &mut self.turns;
                 (turns.sent, turns.arrived) = (turns.sent + sent, turns.arrived + arrived);
                 turns.ns.push(cost.all);

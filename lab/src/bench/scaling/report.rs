@@ -11,7 +11,7 @@ use crate::machine::Machine;
 use crate::table::Table;
 
 /// The most that the largest size may cost, as a multiple of the smallest.
-const MOST: f64 = 1.3;
+const MAX_RATIO: f64 = 1.3;
 
 /// What one packet costs the daemons of both hosts at one size.
 #[derive(Debug, Serialize)]
@@ -66,7 +66,7 @@ impl Curve {
             _ => Vec::new(),
         };
         let ratio = median(&ratios);
-        Curve { what: dimension.name(), points: points.collect(), ratio, at_most: MOST, held: ratio <= MOST }
+        Curve { what: dimension.name(), points: points.collect(), ratio, at_most: MAX_RATIO, held: ratio <= MAX_RATIO }
     }
 }
 

@@ -15,7 +15,7 @@ use crate::gossip::trust::Reissued;
 use crate::gossip::view::GossipEvent;
 use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
-use crate::membership::Heard;
+use crate::membership::ClusterState;
 
 impl Gossip {
     /// Enables membership by certificate, or replaces what was known about the authorities.
@@ -175,7 +175,7 @@ impl Gossip {
 
     /// Collects what an issuer on this host needs to know from gossip.
     #[must_use]
-    pub fn heard(&self) -> Heard {
+    pub fn heard(&self) -> ClusterState {
         issuers::heard(self.sources())
     }
 

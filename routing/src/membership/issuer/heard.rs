@@ -17,7 +17,7 @@ use crate::membership::state::State;
 
 /// The cluster state that an issuer must take into account. Gossip has verified all of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Heard {
+pub struct ClusterState {
     /// This host, once it is known to be an issuer among others.
     pub host: Option<HostId>,
     /// The current certificates of the members and of this host.
@@ -41,7 +41,7 @@ pub struct Noticed {
     pub withdrawn: usize,
 }
 
-impl Heard {
+impl ClusterState {
     /// What an authority says about revoked hosts.
     fn said_by(&self, authority: CaId) -> impl Iterator<Item = &Record> {
         let key = (authority.as_owner(), RecordKind::AUTHORITY);
@@ -69,7 +69,7 @@ fn is_of_slot(record: &Record, slot: u8) -> bool {
 
 impl Issuer {
     /// Tells the issuer what the members currently hold. All later changes take it into account.
-    pub fn hear(&mut self, heard: Heard) {
+    pub fn hear(&mut self, heard: ClusterState) {
         if let Some((version, body)) = &heard.own
             && *version > self.state.generation
         {

@@ -43,7 +43,7 @@ impl Members {
 
     fn tell(&self, host: HostId, issuer: &mut Issuer) {
         let others = self.issuers.iter().filter(|(other, _)| **other != host);
-        issuer.hear(Heard {
+        issuer.hear(ClusterState {
             host: Some(host),
             certificates: self.certificates.clone(),
             outdated: Vec::new(),

@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
 use super::Request;
-use crate::sim::calm::{LONGEST, QUIET_RATE};
+use crate::sim::calm::{QUIET_RATE, SETTLE_TIMEOUT};
 use crate::sim::errors::EQUIVOCATION;
 use crate::sim::fault::{Fault, Swarm};
 use crate::sim::outcome::{Outcome, Row};
@@ -44,7 +44,12 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         Row::limited("false deaths", world.referee.false_deaths as f64, "", 0.0),
         Row::shown("true verdicts", (world.referee.deaths - world.referee.false_deaths) as f64, ""),
         Row::shown("claims refused", world.referee.refused_claims as f64, ""),
-        Row::limited(format!("settled after the faults ({})", swarm.names()), settled, "s", LONGEST.as_secs_f64()),
+        Row::limited(
+            format!("settled after the faults ({})", swarm.names()),
+            settled,
+            "s",
+            SETTLE_TIMEOUT.as_secs_f64(),
+        ),
         Row::limited("datagrams per host when quiet", rate, "1/s", QUIET_RATE),
     ];
     Ok(request.outcome("chaos", &world, rows))

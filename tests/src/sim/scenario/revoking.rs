@@ -18,7 +18,7 @@ use crate::sim::world::{Members, Settings, Start, World};
 /// Every host knows by then.
 const LIMIT: f64 = 5.0;
 /// How long a host is waited for.
-const LONGEST: Duration = Duration::from_secs(30);
+const HOST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     let settings = Settings { members: Members::Certified, ..request.settings(Start::Introduced, 0) };
@@ -40,11 +40,11 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         let watch = world.watch(Wanted::Out(cast::subnet(out).addr(), cast::identity(out).host_id()), out);
         world.apply(Fault::Revoke(out))?;
         let step = Duration::from_millis(20);
-        let done = world.run_to(LONGEST, step, |world| world.referee.watches[watch].is_complete())?;
+        let done = world.run_to(HOST_TIMEOUT, step, |world| world.referee.watches[watch].is_complete())?;
         let watch = &world.referee.watches[watch];
         every.extend_from_slice(&watch.took);
         // A host that never learned is as slow as the run was long.
-        slowest.push(if done.is_some() { watch.slowest().unwrap_or_default() } else { LONGEST });
+        slowest.push(if done.is_some() { watch.slowest().unwrap_or_default() } else { HOST_TIMEOUT });
         world.referee.watches.clear();
     }
     world.run_for(Duration::from_secs(5))?;

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The most instances that a container registers: the host has room for 4,096 in all.
-pub(super) const MOST: usize = 16;
+pub(super) const MAX_PER_CONTAINER: usize = 16;
 
 /// Who asks for a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +96,9 @@ impl Registry {
             let is_its = |entry: &&Entry| entry.is_of_guest() && entry.attachment.as_ref() == Some(&attachment);
             match state.entries.get(&registration.id) {
                 Some(holder) => by.may_change(holder)?,
-                None if state.entries.values().filter(is_its).count() >= MOST => return Err(RegistryError::ShareUsed),
+                None if state.entries.values().filter(is_its).count() >= MAX_PER_CONTAINER => {
+                    return Err(RegistryError::ShareUsed);
+                }
                 None => {}
             }
             let whole = with_staying_checks(state, &registration, unnamed)?;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::{Origin, Registry};
 
 /// The longest that a run holds its place, whatever its check says: six times the default of Consul's clients.
-const LONGEST_RUN: Duration = Duration::from_secs(60);
+const MAX_RUN: Duration = Duration::from_secs(60);
 
 /// A check whose turn it is.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ impl Registry {
                                 wanted: check.run.insert(watch::Sender::new(())).subscribe(),
                                 service: entry.registration.service.clone(),
                                 probe: check.spec.probe.clone(),
-                                timeout: check.spec.timeout.duration().min(LONGEST_RUN),
+                                timeout: check.spec.timeout.duration().min(MAX_RUN),
                             });
                         }
                     }
