@@ -21,6 +21,8 @@ pub(crate) struct ErrorWatch(Mutex<State>);
 struct State {
     logs: Vec<Log>,
     expected: Vec<String>,
+    /// Errors from other places than the log files, with their hosts.
+    reported: Vec<(String, String)>,
 }
 
 /// The log of one host. Every run of its daemon appends to the same file.
@@ -35,7 +37,7 @@ impl ErrorWatch {
     /// Watches the logs of these hosts; the files need not exist yet.
     pub(crate) fn new(logs: impl Iterator<Item = (String, PathBuf)>) -> ErrorWatch {
         let logs = logs.map(|(host, path)| Log { host, path, checked_bytes: 0 }).collect();
-        ErrorWatch(Mutex::new(State { logs, expected: Vec::new() }))
+        ErrorWatch(Mutex::new(State { logs, expected: Vec::new(), reported: Vec::new() }))
     }
 
     /// Allows ERROR lines that contain this text.
@@ -43,18 +45,21 @@ impl ErrorWatch {
         self.state().expected.push(text.to_owned());
     }
 
+    /// Adds errors of a daemon that logs elsewhere, such as to a journal; one on each line.
+    pub(crate) fn report(&self, host: &str, errors: &str) {
+        self.state().reported.extend(errors.lines().map(|line| (host.to_owned(), line.to_owned())));
+    }
+
     /// A message about the unexpected ERROR lines written since the last call, if there are any.
     pub(crate) fn take_unexpected(&self) -> Option<String> {
-        let State { logs, expected } = &mut *self.state();
-        let mut found = String::new();
+        let State { logs, expected, reported } = &mut *self.state();
         for log in logs {
             let lines = log.new_lines();
-            for line in lines.lines().filter(|line| is_error(line)) {
-                if !expected.iter().any(|text| line.contains(text)) {
-                    found += &format!("\n{}: {line}", log.host);
-                }
-            }
+            reported
+                .extend(lines.lines().filter(|line| is_error(line)).map(|line| (log.host.clone(), line.to_owned())));
         }
+        let unexpected = reported.drain(..).filter(|(_, line)| !expected.iter().any(|text| line.contains(text)));
+        let found: String = unexpected.map(|(host, line)| format!("\n{host}: {line}")).collect();
         (!found.is_empty()).then(|| {
             format!("a daemon logged an ERROR; a test that provokes one says so with `Lab::expect_error`:{found}")
         })
@@ -112,5 +117,7 @@ mod tests {
         let message = watch.take_unexpected().expect("two errors");
         assert!(message.ends_with(":\nh1: 12:00:02Z ERROR half a line\nh1: <3>for journald"), "{message}");
         assert_eq!(watch.take_unexpected(), None);
+        watch.report("h2", "this host is revoked\nfrom the journal\n");
+        assert!(watch.take_unexpected().expect("an error").ends_with(":\nh2: from the journal"));
     }
 }

@@ -123,7 +123,7 @@ pub struct Lab {
     pub(crate) binaries: Binaries,
     /// Helper processes besides the daemons: userspace wires and entry points into the lab.
     pub(crate) children: Mutex<Vec<Child>>,
-    errors: Arc<ErrorWatch>,
+    pub(crate) errors: Arc<ErrorWatch>,
     owned: bool,
 }
 

@@ -8,10 +8,12 @@ use anyhow::{Context as _, Result, bail};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::binaries::{target_directory, workspace};
 use crate::command::{run, run_in};
+use crate::errors::ErrorWatch;
 use crate::lab::{Lab, tail};
 use crate::netns::{self, View};
 use crate::state::PREFIX;
@@ -111,6 +113,7 @@ pub struct Machine {
     tree: PathBuf,
     programs: PathBuf,
     directory: tempfile::TempDir,
+    errors: Arc<ErrorWatch>,
     /// The shell that waits for the machine's end, and the machine's first process as this namespace numbers it.
     running: Option<(Child, i32)>,
 }
@@ -122,14 +125,22 @@ impl Machine {
         let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
         run(Command::new("sh").args(["-ec", PREPARE, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
         let programs = PathBuf::from(lab.binaries.path(""));
-        let mut machine =
-            Machine { name: host.to_owned(), view: lab.view(host)?, tree: tree()?, programs, directory, running: None };
+        let mut machine = Machine {
+            name: host.to_owned(),
+            view: lab.view(host)?,
+            tree: tree()?,
+            programs,
+            directory,
+            errors: Arc::clone(&lab.errors),
+            running: None,
+        };
         machine.power_on()?;
         Ok(machine)
     }
 
     /// Shuts down cleanly and boots again.
     pub fn reboot(&mut self) -> Result<()> {
+        self.report_errors();
         // The machine may be gone before the command returns.
         self.output("systemctl poweroff")?;
         if let Some((shell, _)) = &mut self.running {
@@ -193,7 +204,16 @@ impl Machine {
         Ok(())
     }
 
+    /// Hands the errors that overlayd has written to the journal since the boot to the lab, which fails the test on them.
+    fn report_errors(&self) {
+        if self.running.is_some() {
+            let errors = self.sh("journalctl --boot --quiet --output cat --priority err SYSLOG_IDENTIFIER=overlayd");
+            self.errors.report(&self.name, &errors.unwrap_or_default());
+        }
+    }
+
     fn cut_power(&mut self) {
+        self.report_errors();
         if let Some((mut shell, first)) = self.running.take()
             && shell.try_wait().is_ok_and(|ended| ended.is_none())
         {
