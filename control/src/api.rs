@@ -5,6 +5,7 @@ mod capture;
 mod dns;
 mod endpoint;
 mod error;
+mod kubernetes;
 mod limit;
 mod membership;
 mod nat;
@@ -25,6 +26,7 @@ pub use endpoint::{
     cni_container, link_alias,
 };
 pub use error::{ApiError, Problem};
+pub use kubernetes::{KubernetesRequest, KubernetesStatus};
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{
     CertificateInfo, Export, InitRequest, Invitation, InviteRequest, Joined, MembershipRequest, MembershipResponse,

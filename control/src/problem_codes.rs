@@ -119,6 +119,24 @@ problem_codes! {
     IssuerTwice "ISSUER_TWICE" Host
         "Yes. Two issuers share one part of the pool."
         "`overlayctl node forget` the one that is gone, or invite on only one of them.";
+    KubernetesApi "KUBERNETES_API" Host
+        "Yes, by the Services and endpoints that were last known."
+        "The problem says whether the API server is unreachable or refuses the node. It ends by itself once the API server answers ([kubernetes-troubleshooting.md](kubernetes-troubleshooting.md)).";
+    KubernetesJoin "KUBERNETES_JOIN" Host
+        "No: the node is not admitted to the overlay, or only as an earlier Node."
+        "The problem says why. `kubectl -n overlay-system logs deployment/overlay-issuer` has the issuer's side.";
+    KubernetesObject "KUBERNETES_OBJECT" Host
+        "Yes, except to the Service or endpoint that is named."
+        "Correct or delete the object that is named.";
+    KubernetesPolicy "KUBERNETES_POLICY" Host
+        "Yes, also those that a NetworkPolicy forbids."
+        "NetworkPolicy objects are not enforced. Write the restrictions as [rules](policy.md), which can name namespaces and pods.";
+    KubernetesRange "KUBERNETES_RANGE" Host
+        "Yes, but the overlay's own services have no address in that family."
+        "Set `services.cidr` to a range that Kubernetes does not use, the same on all hosts.";
+    KubernetesSilent "KUBERNETES_SILENT" Host
+        "Yes, by the Services and endpoints that were last known."
+        "`kubectl -n overlay-system logs POD -c agent` says why `overlay-kubernetes` does not run on this node.";
     MetricsListen "METRICS_LISTEN" Host
         "Yes. There is no page of metrics."
         "Free the address, or change `metrics.listen`, and restart the daemon.";

@@ -20,6 +20,7 @@ pub mod gre;
 pub mod icmp;
 pub mod id;
 pub mod ipip;
+pub mod kubernetes;
 pub mod membership;
 pub mod mss;
 pub mod offload;

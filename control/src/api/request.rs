@@ -11,6 +11,7 @@ use super::address::{AddressBook, AddressHold, HeldAddress};
 use super::capture::{CaptureRequest, Captured};
 use super::dns::{DnsRequest, DnsStatus};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
+use super::kubernetes::{KubernetesRequest, KubernetesStatus};
 use super::limit::{LimitInfo, LimitRequest};
 use super::membership::{MembershipRequest, MembershipResponse};
 use super::nat::{NatRequest, PublishedPort};
@@ -175,6 +176,8 @@ requests! {
         Dns(request: DnsRequest) => changes: request.is_change(),
         /// Services. Answer: `Service`, or `Done`.
         Service(request: ServiceRequest) => changes: request.is_change(),
+        /// The tables of a Kubernetes cluster.
+        Kubernetes(request: KubernetesRequest) => changes: request.is_change(),
         /// Networks of the cluster. Answer: `Networks`, or `Done`.
         Network(request: NetworkRequest) => changes: request.is_change(),
         /// Addresses of this host. Answer: `Ipam`, or `Done`.
@@ -291,6 +294,8 @@ pub enum Response {
     Dns(DnsStatus),
     /// Services, checks, choices.
     Service(Box<ServiceResponse>),
+    /// The Kubernetes tables in force.
+    Kubernetes(KubernetesStatus),
     /// Networks.
     Networks(Vec<NetworkInfo>),
     /// Addresses of this host.
@@ -354,6 +359,7 @@ impl Response {
             Self::PublishedPorts(_) => "published_ports",
             Self::Dns(_) => "dns",
             Self::Service(_) => "service",
+            Self::Kubernetes(_) => "kubernetes",
             Self::Networks(_) => "networks",
             Self::Ipam(_) => "ipam",
             Self::Settings(_) => "settings",

@@ -163,6 +163,7 @@ impl Backend for Api {
             Request::Nat(request) => self.ports.nat(request).await,
             Request::Dns(request) => self.name_requests.dns(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
+            Request::Kubernetes(_) => Err(not_found("table", "kubernetes", "overlayctl status")),
             Request::Network(request) => self.network_requests.network(request).await,
             Request::Ipam(request) => self.endpoint_requests.ipam(request).await,
             Request::ConfigCheck { text } => self.configuration.config_check(text),

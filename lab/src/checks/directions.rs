@@ -25,6 +25,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("plumbing", &[BASE]),
     ("daemon", &[BASE, &["forwarder", "plumbing"]]),
     ("plugins", &[BASE]),
+    ("kubernetes", &[BASE, &["plugins"]]),
     ("cli", &[BASE, &["plugins"]]),
 ];
 

@@ -1,0 +1,62 @@
+//! Kubernetes: the tables that `overlay-kubernetes` hands to the daemon of its node, and what it has to report.
+//!
+//! The tables come whole, as pieces numbered from 0, and are put in force by the last piece. Differences continue the
+//! numbering. A message out of sequence is refused with `CONFLICT`, as is any difference after a restart of the daemon. The
+//! sender then begins a new session. Until its last piece arrives, the tables from before stay in force.
+
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::{Position, TableChanges};
+use serde::{Deserialize, Serialize};
+
+use super::Problem;
+use super::request_table::requests;
+use crate::time::Timestamp;
+
+requests! {
+    /// What can be asked about Kubernetes.
+    #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum KubernetesRequest {
+        /// A piece of the whole tables. Answer: `Done`; for the last piece, once the tables are in force.
+        Piece {
+            /// Its place in the sequence.
+            position: Position,
+            /// What it adds.
+            changes: TableChanges,
+            /// Whether it completes the tables.
+            is_last: bool,
+        } => changes: true,
+        /// A change to the tables in force. Answer: `Done`, once it is in force.
+        Difference {
+            /// Its place in the sequence.
+            position: Position,
+            /// What has changed.
+            changes: TableChanges,
+        } => changes: true,
+        /// Replaces the problems that `status` shows for the sender. It is sent every few seconds, also when there are none,
+        /// and the daemon reports a sender that has been silent for 30 seconds. Answer: `Kubernetes`.
+        Report {
+            /// What is wrong now.
+            problems: Vec<Problem>,
+        } => changes: true,
+        /// The tables in force. Answer: `Kubernetes`.
+        Status => changes: false,
+    }
+}
+
+/// The Kubernetes tables that are in force on a host. On a host that is not a node they are empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KubernetesStatus {
+    /// The last message that was put in force; absent if there was none since the daemon started.
+    pub position: Option<Position>,
+    /// When the tables last changed.
+    pub changed: Option<Timestamp>,
+    /// The ranges that ClusterIPs come from.
+    pub service_ranges: Vec<Prefix>,
+    /// How many Services there are.
+    pub services: u64,
+    /// How many endpoints they have.
+    pub endpoints: u64,
+    /// The names of the nodes that translate Service addresses for members outside the cluster.
+    pub gateways: Vec<String>,
+}

@@ -1,0 +1,3 @@
+//! `overlay-kubernetes`.
+
+fn main() {}

@@ -1,0 +1,127 @@
+//! What overlayd knows of a Kubernetes cluster: the tables that `overlay-kubernetes` makes from the API's objects, and the
+//! certificate labels that mark nodes and gateways.
+//!
+//! Objects are keyed `NAMESPACE/NAME`. The types are JSON on the control socket and in the state directory, so fields are
+//! only ever added, with a default.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Prefix;
+use crate::service::PortProtocol;
+
+/// The certificate label of a member that is a node. Its value is derived from the UID of the Node object.
+pub const NODE_LABEL: &str = "k8s-node";
+/// The certificate label of a gateway: a node that translates Service addresses for members outside the cluster. Its value
+/// is the cluster's DNS domain, and the certificate's grants include the Service ranges.
+pub const GATEWAY_LABEL: &str = "k8s-gateway";
+/// The certificate label of a gateway that holds the address of the cluster's DNS Service, if there is one.
+pub const DNS_LABEL: &str = "k8s-dns";
+
+/// What holds for the whole cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    /// The ranges that ClusterIPs come from.
+    pub service_ranges: Vec<Prefix>,
+}
+
+/// A port of a Service, or the port of an EndpointSlice that it leads to. The two are matched by name and protocol.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Port {
+    /// Its name; empty for the only port of a Service.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// TCP or UDP.
+    pub protocol: PortProtocol,
+    /// Its number.
+    pub port: u16,
+}
+
+/// Which endpoints a Service's clients are sent to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrafficPolicy {
+    /// Any endpoint.
+    #[default]
+    Cluster,
+    /// Only endpoints on the client's node.
+    Local,
+}
+
+/// A Service that has a ClusterIP.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// Its ClusterIPs, at most one of each family.
+    pub addresses: Vec<IpAddr>,
+    /// Its ports.
+    pub ports: Vec<Port>,
+    /// For how many seconds a client keeps its endpoint; absent without session affinity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity_s: Option<u32>,
+    /// Its `internalTrafficPolicy`.
+    #[serde(default)]
+    pub internal_traffic: TrafficPolicy,
+}
+
+/// Whether an endpoint gets new connections. TCP connections that exist stay in every state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EndpointState {
+    /// It is ready.
+    Ready,
+    /// It is terminating and still serving, so it gets new connections while no endpoint is ready.
+    Terminating,
+    /// It gets none.
+    NotReady,
+}
+
+/// One address behind a Service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The address of a pod, a node or a machine elsewhere.
+    pub address: IpAddr,
+    /// Its conditions.
+    pub state: EndpointState,
+    /// Whether it is on the node that has this table.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_local: bool,
+    /// The name of its pod, in the Service's namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
+}
+
+/// An EndpointSlice.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointSlice {
+    /// The key of its Service, which need not be in the tables.
+    pub service: String,
+    /// The ports that its endpoints listen on.
+    pub ports: Vec<Port>,
+    /// Its endpoints.
+    pub endpoints: Vec<Endpoint>,
+}
+
+/// Changes to the tables. An entry replaces the one with its key, and `None` removes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableChanges {
+    /// The facts about the cluster, if they have changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Cluster>,
+    /// Services.
+    #[serde(default)]
+    pub services: BTreeMap<String, Option<Service>>,
+    /// EndpointSlices.
+    #[serde(default)]
+    pub slices: BTreeMap<String, Option<EndpointSlice>>,
+}
+
+/// The place of a message in the sequence that `overlay-kubernetes` sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// Chosen at random whenever the tables are sent whole.
+    pub session: u64,
+    /// 0 for the first piece, and one more for each piece or difference after it.
+    pub number: u64,
+}
