@@ -1,3 +1,105 @@
-//! `overlay-kubernetes`.
+//! `overlay-kubernetes`: the only program of the overlay that talks to the Kubernetes API.
+//!
+//! It has the cluster's credentials and no capabilities, while overlayd has the capabilities and no credentials. The two
+//! talk over the control socket.
 
-fn main() {}
+#![forbid(unsafe_code)]
+
+mod api;
+mod daemon;
+mod events;
+mod logging;
+mod problems;
+mod settings;
+
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use clap::{Parser, Subcommand};
+use overlay_control::ApiError;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::settings::Settings;
+
+/// Connects overlayd to a Kubernetes cluster. Its settings are environment variables.
+#[derive(Debug, Parser)]
+#[command(name = "overlay-kubernetes", version)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Clone, Copy, Subcommand)]
+enum Command {
+    /// Join this node to the overlay and keep its overlayd supplied with the cluster's Services.
+    Agent,
+    /// Admit nodes to the overlay. One runs in each cluster.
+    Issuer,
+    /// Copy the CNI plugin to the node and find the API server's address.
+    Install,
+    /// Find the API server's address in the kubelet's configuration.
+    FindApiServer,
+    /// Remove the overlay from the node.
+    Remove,
+    /// Exit with 0 if the agent has made this node ready for pods, and say why not otherwise.
+    Ready,
+}
+
+fn main() -> ExitCode {
+    let Arguments { command } = Arguments::parse();
+    logging::start();
+    let Err(error) = run_until_stopped(command) else { return ExitCode::SUCCESS };
+    if let Some(error) = error.downcast_ref::<ApiError>() {
+        eprintln!("{error}");
+        return ExitCode::from(error.exit());
+    }
+    eprintln!("error: {error:#}");
+    ExitCode::FAILURE
+}
+
+/// Runs a command until it ends or a signal stops it. Process 1 of a container ignores the signals that it does not handle.
+fn run_until_stopped(command: Command) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    let outcome = runtime.block_on(async {
+        let mut terminate = signal(SignalKind::terminate()).context("cannot handle SIGTERM")?;
+        let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle SIGINT")?;
+        tokio::select! {
+            outcome = run(command) => return outcome,
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        match command {
+            Command::Agent | Command::Issuer => Ok(()),
+            _ => Err(anyhow::anyhow!("stopped by a signal before it had finished")),
+        }
+    });
+    // Dropping the runtime would wait for a blocking call, such as a name lookup.
+    runtime.shutdown_background();
+    outcome
+}
+
+async fn run(command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Agent => missing(Settings::from_environment()?),
+
+        Command::Issuer => missing(Settings::from_environment()?),
+
+        Command::Install => blocking(|| missing(())).await,
+        Command::FindApiServer => blocking(|| missing(())).await,
+        Command::Remove => blocking(|| missing(())).await,
+
+        Command::Ready => missing(()),
+    }
+}
+
+/// Runs blocking work on a thread of its own, so that a signal still ends the program.
+async fn blocking<E>(work: impl FnOnce() -> Result<(), E> + Send + 'static) -> anyhow::Result<()>
+where
+    E: Into<anyhow::Error> + Send + 'static,
+{
+    tokio::task::spawn_blocking(work).await?.map_err(Into::into)
+}
+
+fn missing<T>(_: T) -> anyhow::Result<()> {
+    anyhow::bail!("this build does not have that command")
+}

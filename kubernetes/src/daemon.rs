@@ -1,0 +1,160 @@
+//! The asynchronous client of overlayd's control socket.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use overlay_control::client::DEFAULT_TIMEOUT;
+use overlay_control::frame::{
+    self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
+    RequestFrame,
+};
+use overlay_control::{ApiError, Code, ControlError, Request, Response};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+
+/// How long an unused connection is kept: half of the time after which the daemon closes it.
+const IDLE_LIMIT: Duration = Duration::from_secs(30);
+
+/// The overlayd of this node. It connects when it needs to, and a clone has a connection of its own.
+#[derive(Debug)]
+pub(crate) struct Daemon {
+    socket: PathBuf,
+    /// The connection and when it was last used. A call takes it out, so a cancelled call leaves no half-read answer.
+    idle: Mutex<Option<(UnixStream, Instant)>>,
+}
+
+impl Clone for Daemon {
+    fn clone(&self) -> Self {
+        Self::new(&self.socket)
+    }
+}
+
+impl Daemon {
+    /// A client of the daemon at this socket.
+    pub(crate) fn new(socket: &Path) -> Self {
+        Self { socket: socket.to_owned(), idle: Mutex::new(None) }
+    }
+
+    /// Sends a request and waits up to 10 s for the answer. A request that may have arrived is never sent twice.
+    ///
+    /// # Errors
+    /// The daemon's refusal; `NOT_RUNNING` or `TIMEOUT` if it does not answer.
+    pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
+        self.call_within(request, DEFAULT_TIMEOUT).await
+    }
+
+    /// As [`Daemon::call`], with another timeout.
+    ///
+    /// # Errors
+    /// As [`Daemon::call`].
+    pub(crate) async fn call_within(&self, request: Request, timeout: Duration) -> Result<Response, ApiError> {
+        let reply = match tokio::time::timeout(timeout, self.exchange(request)).await {
+            Ok(reply) => reply.map_err(|error| self.explain(error))?,
+            Err(_) => return Err(in_a_pod(&ControlError::Timeout(timeout))),
+        };
+        match reply {
+            Reply::Ok(response) => Ok(*response),
+            Reply::Error(error) => Err(error),
+        }
+    }
+
+    async fn exchange(&self, request: Request) -> Result<Reply, FrameError> {
+        let bytes = frame::encode(&RequestFrame { version: PROTOCOL_VERSION, request }, MAX_REQUEST_BYTES)?;
+        let mut idle = self.idle.lock().await;
+        let mut stream = self.send(idle.take(), &bytes).await?;
+        let mut header = [0; HEADER_BYTES];
+        stream.read_exact(&mut header).await?;
+        let mut body = vec![0; frame::body_len(header, MAX_REPLY_BYTES)?];
+        stream.read_exact(&mut body).await?;
+        let ReplyFrame { reply, .. } = frame::decode(&body)?;
+        *idle = Some((stream, Instant::now()));
+        Ok(reply)
+    }
+
+    async fn send(&self, idle: Option<(UnixStream, Instant)>, bytes: &[u8]) -> io::Result<UnixStream> {
+        // Writing to a Unix socket fails at once if the other end is closed, as it is after a restart of the daemon.
+        if let Some((mut stream, used)) = idle
+            && used.elapsed() < IDLE_LIMIT
+            && stream.write_all(bytes).await.is_ok()
+        {
+            return Ok(stream);
+        }
+        let mut stream = UnixStream::connect(&self.socket).await?;
+        stream.write_all(bytes).await?;
+        Ok(stream)
+    }
+
+    fn explain(&self, error: FrameError) -> ApiError {
+        let path = self.socket.clone();
+        in_a_pod(&match error {
+            FrameError::Io(error) => match error.kind() {
+                io::ErrorKind::PermissionDenied => ControlError::Permission { path },
+                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ControlError::NotRunning { path, error },
+                _ => ControlError::Closed,
+            },
+            FrameError::Version { theirs } => ControlError::VersionSkew { theirs },
+            other => ControlError::Frame(other),
+        })
+    }
+}
+
+/// The error for an answer of the wrong kind.
+pub(crate) fn unexpected(response: &Response) -> ApiError {
+    in_a_pod(&ControlError::Unexpected(response.name()))
+}
+
+/// Replaces the advice of an error, which is written for a daemon that systemd runs.
+fn in_a_pod(error: &ControlError) -> ApiError {
+    let mut error = error.to_api();
+    let next = match Code::from_name(&error.code) {
+        Some(Code::Permission) => "run this container as user 0, as overlayd.yaml does",
+        Some(Code::VersionSkew | Code::BadFrame) => "use the same image for all containers of overlayd.yaml",
+        _ => "see `kubectl -n overlay-system logs POD -c overlayd` for the overlayd pod of this node",
+    };
+    next.clone_into(&mut error.next);
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+    use std::thread;
+
+    use super::*;
+
+    /// Answers one request and stops.
+    fn serve_once(socket: &Path) -> thread::JoinHandle<()> {
+        let _ = std::fs::remove_file(socket);
+        let listener = UnixListener::bind(socket).unwrap();
+        thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            frame::read(&mut stream, MAX_REQUEST_BYTES).unwrap();
+            let reply = ReplyFrame { version: PROTOCOL_VERSION, reply: Reply::Ok(Box::new(Response::Done)) };
+            frame::write(&mut stream, &reply, MAX_REPLY_BYTES).unwrap();
+        })
+    }
+
+    #[tokio::test]
+    async fn first_call_after_a_restart_succeeds() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
+        let daemon = Daemon::new(&socket);
+        assert_eq!(daemon.call(Request::Status).await.unwrap_err().code, "NOT_RUNNING");
+        for _ in 0..2 {
+            let server = serve_once(&socket);
+            assert_eq!(daemon.call(Request::Status).await, Ok(Response::Done));
+            server.join().unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn silent_daemon_times_out() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
+        let _listener = UnixListener::bind(&socket).unwrap();
+        let outcome = Daemon::new(&socket).call_within(Request::Status, Duration::from_millis(20)).await;
+        assert_eq!(outcome.unwrap_err().code, "TIMEOUT");
+    }
+}

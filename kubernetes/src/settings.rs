@@ -1,0 +1,209 @@
+//! The settings: environment variables from the ConfigMap `overlay-settings` and from the downward API.
+//!
+//! An empty variable counts as absent. Checking reports every mistake at once.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use overlay_control::{ApiError, Code};
+use overlay_wire::Prefix;
+
+/// The namespace of the manifest.
+const NAMESPACE: &str = "overlay-system";
+/// The DNS domain that Kubernetes uses unless it is told otherwise.
+const CLUSTER_DOMAIN: &str = "cluster.local";
+
+/// The checked settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Settings {
+    /// `NODE_NAME`: the name of this node's Node object.
+    pub(crate) node_name: String,
+    /// `NODE_IP`: the node's primary address.
+    pub(crate) node_ip: Option<IpAddr>,
+    /// `POD_NAME`: the name of this pod.
+    pub(crate) pod_name: Option<String>,
+    /// `POD_NAMESPACE`: the namespace of the overlay's own objects.
+    pub(crate) namespace: String,
+    /// `OVERLAY_API_SERVER`: the API server's URL.
+    pub(crate) api_server: Option<String>,
+    /// `OVERLAY_POD_RANGES`: the ranges that podCIDRs come from; empty if they are to be found out.
+    pub(crate) pod_ranges: Vec<Prefix>,
+    /// `OVERLAY_SERVICE_RANGES`: the ranges that ClusterIPs come from; empty if they are to be found out.
+    pub(crate) service_ranges: Vec<Prefix>,
+    /// `OVERLAY_OUTSIDE_POOL`: the ranges for members outside the cluster; empty for the issuer's default.
+    pub(crate) outside_pool: Vec<Prefix>,
+    /// `OVERLAY_CLUSTER_DOMAIN`: the cluster's DNS domain, in lower case and without a final dot.
+    pub(crate) cluster_domain: String,
+    /// `OVERLAY_SOCKET`: overlayd's control socket.
+    pub(crate) socket: PathBuf,
+}
+
+impl Settings {
+    /// Reads the settings from the environment.
+    ///
+    /// # Errors
+    /// When `NODE_NAME` is missing, a value is malformed, or ranges overlap.
+    pub(crate) fn from_environment() -> Result<Self, ApiError> {
+        Self::parse(|name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()))
+    }
+
+    /// Reads the settings from a function that gives each variable's value.
+    ///
+    /// # Errors
+    /// As [`Settings::from_environment`].
+    pub(crate) fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, ApiError> {
+        let mut reader = Reader { variable, mistakes: Vec::new() };
+        if reader.text("NODE_NAME").is_none() {
+            reader.mistakes.push("NODE_NAME is not set; the manifest takes it from spec.nodeName".to_owned());
+        }
+        let settings = Self {
+            node_name: reader.checked("NODE_NAME", parse_domain).unwrap_or_default(),
+            node_ip: reader.checked("NODE_IP", |text| text.parse().map_err(|_| "it is not an address".to_owned())),
+            pod_name: reader.text("POD_NAME"),
+            namespace: reader.checked("POD_NAMESPACE", parse_domain).unwrap_or_else(|| NAMESPACE.to_owned()),
+            api_server: reader.checked("OVERLAY_API_SERVER", parse_server),
+            pod_ranges: reader.checked("OVERLAY_POD_RANGES", parse_ranges).unwrap_or_default(),
+            service_ranges: reader.checked("OVERLAY_SERVICE_RANGES", parse_ranges).unwrap_or_default(),
+            outside_pool: reader.checked("OVERLAY_OUTSIDE_POOL", parse_ranges).unwrap_or_default(),
+            cluster_domain: (reader.checked("OVERLAY_CLUSTER_DOMAIN", parse_domain))
+                .unwrap_or_else(|| CLUSTER_DOMAIN.to_owned()),
+            socket: reader.text("OVERLAY_SOCKET").unwrap_or_else(|| overlay_config::defaults::SOCKET.to_owned()).into(),
+        };
+        let mistakes = [reader.mistakes, settings.overlaps()].concat();
+        if mistakes.is_empty() {
+            return Ok(settings);
+        }
+        let next = format!(
+            "correct them with `kubectl -n {0} edit configmap overlay-settings`, then run `kubectl -n {0} rollout restart \
+             daemonset/overlayd deployment/overlay-issuer`",
+            settings.namespace
+        );
+        Err(ApiError::new(Code::Config, "the settings cannot be used", mistakes.join("; "), next))
+    }
+
+    fn overlaps(&self) -> Vec<String> {
+        let named = [
+            ("OVERLAY_POD_RANGES", &self.pod_ranges),
+            ("OVERLAY_SERVICE_RANGES", &self.service_ranges),
+            ("OVERLAY_OUTSIDE_POOL", &self.outside_pool),
+        ];
+        let all: Vec<_> =
+            named.iter().flat_map(|(name, ranges)| ranges.iter().map(move |range| (name, range))).collect();
+        let mut found = Vec::new();
+        for (index, (name, range)) in all.iter().enumerate() {
+            for (other_name, other) in all.iter().take(index).filter(|(_, other)| other.overlaps(range)) {
+                found.push(format!("{range} of {name} overlaps {other} of {other_name}"));
+            }
+        }
+        found
+    }
+}
+
+/// Reads variables and collects their mistakes.
+struct Reader<F> {
+    variable: F,
+    mistakes: Vec<String>,
+}
+
+impl<F: Fn(&str) -> Option<String>> Reader<F> {
+    fn text(&self, name: &str) -> Option<String> {
+        (self.variable)(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+    }
+
+    fn checked<T>(&mut self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+        let text = self.text(name)?;
+        parse(&text).map_err(|why| self.mistakes.push(format!("{name} is {text:?}, but {why}"))).ok()
+    }
+}
+
+/// Parses ranges that are separated by commas or spaces.
+///
+/// # Errors
+/// With the reason, when one is not a prefix or cannot be given out.
+pub(crate) fn parse_ranges(text: &str) -> Result<Vec<Prefix>, String> {
+    let parse = |word: &str| match word.parse::<Prefix>() {
+        Ok(range) if range.is_reserved() || range.is_default_route() => {
+            Err(format!("{range} includes reserved addresses"))
+        }
+        Ok(range) => Ok(range),
+        Err(error) => Err(format!("{word} is not a range like 10.96.0.0/12 ({error})")),
+    };
+    text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty()).map(parse).collect()
+}
+
+/// Parses the API server's URL. `HOST:PORT` stands for `https://HOST:PORT`.
+///
+/// # Errors
+/// With the reason, when it is malformed or would send the account's token unencrypted.
+pub(crate) fn parse_server(text: &str) -> Result<String, String> {
+    let rest = match text.split_once("://") {
+        Some(("https", rest)) => rest,
+        Some(_) => return Err("it must begin with https://".to_owned()),
+        None => text,
+    };
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:[]/".contains(c);
+    if rest.is_empty() || rest.starts_with([':', '/']) || !rest.chars().all(is_allowed) {
+        return Err("it is not a URL like https://192.0.2.1:6443".to_owned());
+    }
+    Ok(format!("https://{}", rest.trim_end_matches('/')))
+}
+
+/// Parses a DNS name (RFC 1123, section 2.1).
+fn parse_domain(text: &str) -> Result<String, String> {
+    let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
+    let is_label = |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    if name.len() <= 253 && name.split('.').all(is_label) { Ok(name) } else { Err("it is not a DNS name".to_owned()) }
+}
+
+#[cfg(test)]
+impl Settings {
+    /// The default settings of a node with this name.
+    pub(crate) fn of_node(node_name: &str) -> Self {
+        Self::parse(|name| (name == "NODE_NAME").then(|| node_name.to_owned())).unwrap()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(variables: &[(&str, &str)]) -> Result<Settings, ApiError> {
+        Settings::parse(|name| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+    }
+
+    #[test]
+    fn empty_variables_give_the_defaults() {
+        let settings = parse(&[("NODE_NAME", "n1"), ("OVERLAY_POD_RANGES", ""), ("OVERLAY_API_SERVER", " ")]).unwrap();
+        assert_eq!(settings, Settings::of_node("n1"));
+        assert_eq!((&*settings.namespace, &*settings.cluster_domain), ("overlay-system", "cluster.local"));
+    }
+
+    #[test]
+    fn values_are_normalised() {
+        let settings = parse(&[
+            ("NODE_NAME", "n1"),
+            ("OVERLAY_API_SERVER", "[2001:db8::1]:6443/"),
+            ("OVERLAY_SERVICE_RANGES", "10.96.0.0/12, fd00:96::/108"),
+            ("OVERLAY_CLUSTER_DOMAIN", "Shop.Example."),
+        ])
+        .unwrap();
+        assert_eq!(settings.api_server.as_deref(), Some("https://[2001:db8::1]:6443"));
+        assert_eq!(settings.service_ranges.len(), 2);
+        assert_eq!(settings.cluster_domain, "shop.example");
+    }
+
+    #[test]
+    fn several_mistakes_are_all_named() {
+        let error = parse(&[
+            ("OVERLAY_API_SERVER", "http://192.0.2.1"),
+            ("OVERLAY_SERVICE_RANGES", "0.0.0.0/0"),
+            ("OVERLAY_POD_RANGES", "10.42.0.0/16"),
+            ("OVERLAY_OUTSIDE_POOL", "10.42.128.0/17"),
+        ])
+        .unwrap_err();
+        for words in ["NODE_NAME is not set", "https://", "reserved", "10.42.128.0/17 of OVERLAY_OUTSIDE_POOL overlaps"]
+        {
+            assert!(error.why.contains(words), "{words} is not in {}", error.why);
+        }
+    }
+}
