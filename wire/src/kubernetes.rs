@@ -125,3 +125,26 @@ pub struct Position {
     /// 0 for the first piece, and one more for each piece or difference after it.
     pub number: u64,
 }
+
+/// The label of a pod's endpoint that holds the pod's namespace.
+pub const POD_NAMESPACE_LABEL: &str = "K8S_POD_NAMESPACE";
+/// The label of a pod's endpoint that holds [`pod_name_label`] of the pod's name.
+pub const POD_NAME_LABEL: &str = "K8S_POD_NAME";
+
+/// The label value for a pod's name. A name may have 253 characters and a label 63, so the middle of a longer name is
+/// replaced by `_HASH_`. No pod has `_` in its name, so the result is never another pod's name.
+#[must_use]
+pub fn pod_name_label(name: &str) -> String {
+    const HEAD: usize = 32;
+    const TAIL: usize = 21;
+    let is_long = name.len() > crate::policy::MAX_NAME_BYTES;
+    match (name.get(..HEAD), name.get(name.len().saturating_sub(TAIL)..)) {
+        (Some(head), Some(tail)) if is_long => {
+            // FNV-1a.
+            let hash =
+                name.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+            format!("{head}_{hash:08x}_{tail}")
+        }
+        _ => name.to_owned(),
+    }
+}
