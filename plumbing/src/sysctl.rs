@@ -26,6 +26,12 @@ struct Undo {
     old: BTreeMap<String, String>,
 }
 
+/// Where the kernel's settings are. A container has a read-only `/proc/sys`, and names a writable one in `OVERLAY_SYSCTL_DIR`.
+#[must_use]
+pub fn root() -> PathBuf {
+    std::env::var_os("OVERLAY_SYSCTL_DIR").map_or_else(|| "/proc/sys".into(), PathBuf::from)
+}
+
 /// The settings under one `/proc/sys`.
 #[derive(Debug)]
 pub struct Sysctl {
@@ -40,7 +46,7 @@ impl Sysctl {
     /// # Errors
     /// When the file of old values is unreadable or of a newer release.
     pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
-        Self::under(Path::new("/proc/sys"), state_dir)
+        Self::under(&root(), state_dir)
     }
 
     /// The same under another root, for tests.

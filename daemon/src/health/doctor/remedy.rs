@@ -131,7 +131,7 @@ impl Action {
 }
 
 fn write_sysctl(key: &str, value: &str) -> Result<(), String> {
-    let path = Path::new("/proc/sys").join(key.replace('.', "/"));
+    let path = overlay_plumbing::sysctl::root().join(key.replace('.', "/"));
     fs::write(&path, value).map_err(|error| format!("{}: {error}", path.display()))
 }
 
