@@ -4,6 +4,7 @@ mod bench;
 mod checks;
 mod demo;
 mod dist;
+mod image;
 mod machine;
 mod manage;
 mod measurement;
@@ -64,6 +65,8 @@ enum Action {
     Bench(bench::Options),
     /// Write the tarball and the Debian package.
     Dist(dist::Options),
+    /// Write the container image for Kubernetes, and a manifest that runs it.
+    Image(image::Options),
     /// Simulate a cluster of up to 1,024 hosts under virtual time.
     Sim(sim::Options),
     /// Run the full form of one measurement and write its result.
@@ -137,6 +140,7 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Stages(options) => stages::run(&options).map(success),
         Action::Bench(options) => bench::run_bench(&options),
         Action::Dist(options) => dist::run(&options).map(success),
+        Action::Image(options) => image::run(&options).map(success),
         Action::Sim(options) => sim::run(&options),
         Action::Soak(options) => soak::run(&options),
         Action::Wire { left, right, faults } => {

@@ -17,6 +17,7 @@ mod debian;
 pub mod engine;
 mod errors;
 mod http;
+pub mod image;
 mod impair;
 mod journal;
 mod lab;

@@ -15,6 +15,7 @@ mod result;
 mod services;
 
 use std::io::Read;
+use std::process::ExitCode;
 
 pub use command::SUPPORTED;
 pub use error::CniError;
@@ -25,6 +26,16 @@ use environment::Environment;
 
 /// The longest network configuration read, in bytes.
 const MAX_INPUT_BYTES: u64 = 1 << 20;
+
+/// The whole program: carries out the call in this process's environment and standard input.
+#[must_use]
+pub fn main() -> ExitCode {
+    if std::env::args().any(|word| word == "--version" || word == "-V") {
+        println!("overlay-cni {}", env!("CARGO_PKG_VERSION"));
+        return ExitCode::SUCCESS;
+    }
+    answer(&|name| std::env::var(name).ok(), &mut std::io::stdin().lock()).print()
+}
 
 /// Carries out one call. `variable` looks up the environment.
 pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -> Answer {

@@ -1,0 +1,354 @@
+# The overlay as the network of a Kubernetes cluster:
+#
+#     kubectl apply -f overlayd.yaml
+#
+# Every node needs the image that `cargo lab image` builds. `overlayctl kubernetes check` looks at the cluster beforehand, and
+# `overlayctl kubernetes remove` takes everything off again.
+#
+# A cluster made by kubeadm needs no settings. Others go into the optional ConfigMap `overlay-settings`, which this file leaves
+# alone: OVERLAY_API_SERVER, OVERLAY_POD_RANGES, OVERLAY_SERVICE_RANGES, OVERLAY_OUTSIDE_POOL, OVERLAY_CLUSTER_DOMAIN.
+#
+# On k3s, replace both `path: /etc/kubernetes` with `path: /var/lib/rancher/k3s/agent`.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: overlay-system
+  labels:
+    # The pods use the node's network and directories.
+    pod-security.kubernetes.io/enforce: privileged
+    pod-security.kubernetes.io/audit: privileged
+    pod-security.kubernetes.io/warn: privileged
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: overlayd, namespace: overlay-system }
+data:
+  # After a change: kubectl -n overlay-system rollout restart daemonset/overlayd
+  overlayd.toml: |
+    [services]
+    # Kubernetes gives Services their addresses.
+    cidr = []
+    # These would take the ports 8500 and 8600 on every node.
+    http = "off"
+    consul_dns = "off"
+
+    [metrics]
+    # "0.0.0.0:9821" serves them to Prometheus, and to anybody else who can reach the node.
+    listen = "off"
+---
+# The issuer's state, with the key of the cluster's authority. The issuer fills it in. It has no `data` here, so applying this
+# file again keeps what is in it.
+apiVersion: v1
+kind: Secret
+metadata: { name: overlay-authority, namespace: overlay-system }
+type: Opaque
+---
+# Where nodes find the issuer. It is filled in and kept in the same way.
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: overlay-issuer, namespace: overlay-system }
+---
+# The account of the agent on each node. It can change nothing but events.
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: overlayd, namespace: overlay-system }
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: overlayd }
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [servicecidrs, networkpolicies], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [events], verbs: [create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: overlayd }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlayd }
+subjects: [{ kind: ServiceAccount, name: overlayd, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlayd, namespace: overlay-system }
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, list, watch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlayd, namespace: overlay-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlayd }
+subjects: [{ kind: ServiceAccount, name: overlayd, namespace: overlay-system }]
+---
+# The issuer's account. No other account of this file can read the Secret.
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: overlay-issuer, namespace: overlay-system }
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: overlay-issuer }
+rules:
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [events], verbs: [create] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: overlay-issuer }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlay-issuer }
+subjects: [{ kind: ServiceAccount, name: overlay-issuer, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlay-issuer, namespace: overlay-system }
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-authority], verbs: [get, update, patch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, update, patch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlay-issuer, namespace: overlay-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay-issuer }
+subjects: [{ kind: ServiceAccount, name: overlay-issuer, namespace: overlay-system }]
+---
+# The pod range, and the address of the cluster's DNS.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlay-issuer, namespace: kube-system }
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [kubeadm-config], verbs: [get] }
+  - { apiGroups: [""], resources: [services], resourceNames: [kube-dns], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlay-issuer, namespace: kube-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay-issuer }
+subjects: [{ kind: ServiceAccount, name: overlay-issuer, namespace: overlay-system }]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: { name: overlayd, namespace: overlay-system, labels: { app: overlayd } }
+spec:
+  selector: { matchLabels: { app: overlayd } }
+  # A node runs one overlayd, so the old pod ends before the new one starts.
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 1, maxSurge: 0 } }
+  template:
+    metadata:
+      labels: { app: overlayd }
+      annotations: { kubectl.kubernetes.io/default-container: overlayd }
+    spec:
+      serviceAccountName: overlayd
+      # Only the agent gets credentials, from the volume `credentials`.
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      nodeSelector: { kubernetes.io/os: linux }
+      tolerations: [{ operator: Exists }]
+      terminationGracePeriodSeconds: 20
+      securityContext:
+        # The node's directories and the control socket belong to root.
+        runAsUser: 0
+        seccompProfile: { type: RuntimeDefault }
+        # With SELinux, ordinary containers may not use the node's directories.
+        seLinuxOptions: { type: spc_t }
+      initContainers:
+        - name: install
+          image: localhost/overlayd:0.1.0
+          imagePullPolicy: IfNotPresent
+          command: [overlay-kubernetes, install]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: { requests: { cpu: 100m, memory: 16Mi } }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            # Some installers give /opt/cni/bin to another user than root.
+            capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
+          volumeMounts:
+            - { name: cni-plugins, mountPath: /host/opt/cni/bin }
+            - { name: kubelet-config, mountPath: /host/etc/kubernetes, readOnly: true }
+            - { name: api-server, mountPath: /run/overlay-api }
+      containers:
+        # Carries the packets. It has capabilities and no credentials.
+        - name: overlayd
+          image: localhost/overlayd:0.1.0
+          imagePullPolicy: IfNotPresent
+          command: [overlayd]
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            # /proc/sys is read-only in a container that is not privileged.
+            - { name: OVERLAY_SYSCTL_DIR, value: /host/proc/sys }
+          # No limits: all traffic of the node's pods would wait for a throttled overlayd.
+          resources: { requests: { cpu: 100m, memory: 32Mi } }
+          securityContext:
+            # runc 1.2.0 to 1.2.3 denies /dev/net/tun to such a container. Update runc, or replace this block with
+            # `securityContext: { privileged: true }`.
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            # Links, routes and nft; raw sockets for GRE and IPIP; the program that holds back pods which flood the overlay.
+            capabilities: { drop: [ALL], add: [NET_ADMIN, NET_RAW, BPF] }
+          # overlayd answers this by itself, also before it has joined and while the API server is away.
+          livenessProbe:
+            exec: { command: [overlayctl, config, show] }
+            initialDelaySeconds: 30
+            periodSeconds: 30
+            timeoutSeconds: 15
+            failureThreshold: 3
+          volumeMounts:
+            - { name: config, mountPath: /etc/overlay, readOnly: true }
+            - { name: scratch, mountPath: /run }
+            - { name: socket, mountPath: /run/overlay }
+            - { name: state, mountPath: /var/lib/overlay }
+            - { name: sysctl, mountPath: /host/proc/sys/net }
+            - { name: tun, mountPath: /dev/net/tun }
+        # Reads the API for overlayd. It has credentials and no capabilities.
+        - name: agent
+          image: localhost/overlayd:0.1.0
+          imagePullPolicy: IfNotPresent
+          command: [overlay-kubernetes, agent]
+          terminationMessagePolicy: FallbackToLogsOnError
+          envFrom: [{ configMapRef: { name: overlay-settings, optional: true } }]
+          env:
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+          resources: { requests: { cpu: 20m, memory: 32Mi } }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          # Each probe starts a process, so it is frequent only until the node's network works. The threshold is never reached,
+          # because a restart would not help an agent that waits for the API server or the issuer.
+          startupProbe:
+            exec: { command: [overlay-kubernetes, ready] }
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 1000000
+          readinessProbe:
+            exec: { command: [overlay-kubernetes, ready] }
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 2
+          volumeMounts:
+            - { name: socket, mountPath: /run/overlay }
+            - { name: api-server, mountPath: /run/overlay-api, readOnly: true }
+            - { name: cni-networks, mountPath: /host/etc/cni/net.d }
+            - { name: credentials, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+            - { name: issuer-token, mountPath: /var/run/secrets/overlay, readOnly: true }
+      volumes:
+        - { name: config, configMap: { name: overlayd } }
+        - { name: scratch, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
+        - { name: api-server, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
+        - { name: socket, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
+        - { name: state, hostPath: { path: /var/lib/overlay, type: DirectoryOrCreate } }
+        - { name: sysctl, hostPath: { path: /proc/sys/net, type: Directory } }
+        - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
+        - { name: cni-plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
+        - { name: cni-networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
+        - { name: kubelet-config, hostPath: { path: /etc/kubernetes, type: DirectoryOrCreate } }
+        - name: credentials
+          projected:
+            sources:
+              - serviceAccountToken: { path: token, expirationSeconds: 3607 }
+              - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
+              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+        # Proves to the issuer which node this pod is on. The API server accepts it for nothing else.
+        - name: issuer-token
+          projected:
+            sources:
+              - serviceAccountToken: { path: token, audience: overlay-issuer, expirationSeconds: 3600 }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: { name: overlay-issuer, namespace: overlay-system, labels: { app: overlay-issuer } }
+spec:
+  replicas: 1
+  selector: { matchLabels: { app: overlay-issuer } }
+  # Unlike Recreate, this does not wait for an old pod whose node is lost.
+  strategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 1, maxSurge: 0 } }
+  template:
+    metadata:
+      labels: { app: overlay-issuer }
+      annotations: { kubectl.kubernetes.io/default-container: issuer }
+    spec:
+      serviceAccountName: overlay-issuer
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-cluster-critical
+      nodeSelector: { kubernetes.io/os: linux }
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }]
+      tolerations:
+        - { key: node-role.kubernetes.io/control-plane, operator: Exists }
+        - { key: node-role.kubernetes.io/master, operator: Exists }
+        - { key: node-role.kubernetes.io/etcd, operator: Exists }
+        - { key: CriticalAddonsOnly, operator: Exists }
+        # No node is Ready before the issuer has run.
+        - { key: node.kubernetes.io/not-ready, operator: Exists }
+        - { key: node.kubernetes.io/network-unavailable, operator: Exists }
+        - { key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists }
+        # Move soon after the node is declared lost, instead of five minutes later.
+        - { key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 5 }
+      terminationGracePeriodSeconds: 10
+      securityContext:
+        runAsUser: 0
+        seccompProfile: { type: RuntimeDefault }
+        seLinuxOptions: { type: spc_t }
+      initContainers:
+        - name: find-api-server
+          image: localhost/overlayd:0.1.0
+          imagePullPolicy: IfNotPresent
+          command: [overlay-kubernetes, find-api-server]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: { requests: { cpu: 20m, memory: 16Mi } }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: kubelet-config, mountPath: /host/etc/kubernetes, readOnly: true }
+            - { name: api-server, mountPath: /run/overlay-api }
+      containers:
+        - name: issuer
+          image: localhost/overlayd:0.1.0
+          imagePullPolicy: IfNotPresent
+          command: [overlay-kubernetes, issuer]
+          terminationMessagePolicy: FallbackToLogsOnError
+          ports: [{ name: admission, containerPort: 51821, hostPort: 51821, protocol: TCP }]
+          envFrom: [{ configMapRef: { name: overlay-settings, optional: true } }]
+          env:
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+          resources: { requests: { cpu: 20m, memory: 32Mi } }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: socket, mountPath: /run/overlay }
+            - { name: api-server, mountPath: /run/overlay-api, readOnly: true }
+            - { name: credentials, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+      volumes:
+        - { name: api-server, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
+        - { name: socket, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
+        - { name: kubelet-config, hostPath: { path: /etc/kubernetes, type: DirectoryOrCreate } }
+        - name: credentials
+          projected:
+            sources:
+              - serviceAccountToken: { path: token, expirationSeconds: 3607 }
+              - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
+              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }

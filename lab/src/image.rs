@@ -1,0 +1,45 @@
+//! `cargo lab image`: the container image that `dist/kubernetes/overlayd.yaml` runs.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use overlay_netns_harness::image::{OVERLAYD_IMAGE, build_programs, overlayd_image};
+use overlay_netns_harness::{Profile, target_directory, workspace};
+
+use crate::packages::{self, Need};
+
+/// What the image is copied from and made with.
+const NEEDS: &[Need] =
+    &[("nft", "nftables"), ("ip", "iproute2"), ("iptables", "iptables"), ("netbase", "netbase"), ("strip", "binutils")];
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Where to write; default `target/dist`.
+    #[arg(long)]
+    out: Option<PathBuf>,
+    /// The image's name, such as `registry.example/overlayd:1`. The manifest beside the archive names it too.
+    #[arg(long, default_value = OVERLAYD_IMAGE)]
+    name: String,
+    /// Use the development build, which is quick to compile and slow to run.
+    #[arg(long)]
+    dev: bool,
+}
+
+/// Writes the archive and a manifest that runs it, and prints their paths.
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let out = match &options.out {
+        Some(out) => out.clone(),
+        None => target_directory()?.join("dist"),
+    };
+    packages::provide(NEEDS)?;
+    let binaries = build_programs(if options.dev { Profile::Dev } else { Profile::Release })?;
+    let (archive, manifest) = (out.join("overlayd-image.tar"), out.join("overlayd.yaml"));
+    overlayd_image(&binaries, &options.name, &archive)?;
+    let text = fs::read_to_string(workspace().join("dist/kubernetes/overlayd.yaml"))?;
+    fs::write(&manifest, text.replace(OVERLAYD_IMAGE, &options.name))
+        .with_context(|| format!("cannot write {}", manifest.display()))?;
+    println!("{}\n{}", archive.display(), manifest.display());
+    Ok(())
+}

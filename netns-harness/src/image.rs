@@ -1,0 +1,239 @@
+//! Container images, made without an engine.
+//!
+//! An image is written in the format of `docker save`, which `ctr`, `podman` and `docker` all load under the name inside it.
+//! The same files give the same bytes: names are sorted, and owners, modes and times are fixed.
+
+mod licences;
+mod system;
+
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::json;
+
+use crate::binaries::{Binaries, Profile, target_directory, workspace};
+use crate::process::run;
+
+/// The name of overlayd's image in `dist/kubernetes/overlayd.yaml`.
+pub const OVERLAYD_IMAGE: &str = concat!("localhost/overlayd:", env!("CARGO_PKG_VERSION"));
+
+/// The time of every file, and of the image itself.
+const CREATED: &str = "2024-01-01T00:00:00Z";
+/// Our programs: the name that cargo builds, and the name in the image.
+const PROGRAMS: [(&str, &str); 4] = [
+    ("overlayd", "overlayd"),
+    ("overlayctl", "overlayctl"),
+    ("overlay-kubernetes", "overlay-kubernetes"),
+    (STATIC_PLUGIN, "overlay-cni"),
+];
+/// The CNI plugin that needs no library on the node.
+const STATIC_PLUGIN: &str = "overlay-cni-static";
+/// Where the image has its licence texts.
+const DOCUMENTS: &str = "usr/share/doc";
+/// The code that decides what is in the image. A change to it makes earlier archives stale.
+const RECIPE: [&str; 3] =
+    [include_str!("image.rs"), include_str!("image/system.rs"), include_str!("image/licences.rs")];
+
+/// Builds the programs of overlayd's image and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
+///
+/// # Errors
+/// When they do not compile.
+pub fn build_programs(profile: Profile) -> Result<Binaries> {
+    if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
+        return Ok(Binaries::at(directory.into()));
+    }
+    let target = target_directory()?;
+    let mut command = cargo();
+    command.args(["build", "--workspace", "--target-dir"]).arg(&target);
+    command.args(PROGRAMS.iter().flat_map(|(program, _)| ["--bin", program]));
+    command.args((profile == Profile::Release).then_some("--release"));
+    let status = command.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
+    ensure!(status.success(), "building the image's programs failed ({status}); the compiler's messages are above");
+    Ok(Binaries::at(target.join(if profile == Profile::Release { "release" } else { "debug" })))
+}
+
+/// Writes overlayd's image to `archive` under `name`, usually [`OVERLAYD_IMAGE`]. An archive that was made from the same
+/// files is left as it is. Several processes may call this at once.
+///
+/// # Errors
+/// When a program is missing, the plugin is not static, or the machine lacks a Debian package that the image copies from.
+pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result<()> {
+    check_name(name)?;
+    let programs = PROGRAMS.map(|(built, _)| PathBuf::from(binaries.path(built)));
+    for (path, (built, _)) in programs.iter().zip(PROGRAMS) {
+        ensure!(path.is_file(), "{} is missing; `cargo build --workspace --bin {built}` builds it", path.display());
+    }
+    let directory = parent(archive)?;
+    let lock = File::open(&directory)?;
+    lock.lock()?;
+    let system = system::Files::find(&programs)?;
+    let inputs = fingerprint(name, programs.iter().chain(system.paths()))?;
+    let stamp = directory.join(format!(".{}.inputs", archive.file_name().unwrap_or_default().display()));
+    let state = || fingerprint(&inputs, [&archive.to_owned()]);
+    if state().is_ok_and(|state| fs::read_to_string(&stamp).is_ok_and(|saved| saved == state)) {
+        return Ok(());
+    }
+    let plugin = PathBuf::from(binaries.path(STATIC_PLUGIN));
+    ensure!(
+        system::libraries([&plugin])?.is_empty(),
+        "{} is not static, because libc.a was missing when it was built; install libc6-dev, run `cargo clean -p \
+         overlay-plugins`, and try again",
+        plugin.display()
+    );
+    let tree = tempfile::tempdir_in(&directory)?;
+    fill(tree.path(), &programs, &system)?;
+    write_archive(tree.path(), name, &["/usr/bin/overlayd"], archive)?;
+    Ok(fs::write(&stamp, state()?)?)
+}
+
+/// Packs a directory as an image of one layer, which runs `command` unless it is given another.
+///
+/// # Errors
+/// When `name` is not a full image name, or a file cannot be read or written.
+pub fn write_archive(tree: &Path, name: &str, command: &[&str], archive: &Path) -> Result<()> {
+    check_name(name)?;
+    let stage = tempfile::tempdir_in(parent(archive)?)?;
+    let parts = stage.path().join("parts");
+    fs::create_dir(&parts)?;
+    tar(tree, &parts.join("layer.tar"), &["."])?;
+    let layer = sha256(&parts.join("layer.tar"))?;
+    let architecture = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let config = json!({
+        "architecture": architecture,
+        "os": "linux",
+        "created": CREATED,
+        "config": { "Cmd": command, "Env": ["PATH=/usr/sbin:/usr/bin:/sbin:/bin"] },
+        "history": [{ "created": CREATED, "created_by": "overlay-lab" }],
+        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer}")] },
+    });
+    fs::write(parts.join("config.json"), config.to_string())?;
+    let manifest = json!([{ "Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"] }]);
+    fs::write(parts.join("manifest.json"), manifest.to_string())?;
+    let finished = stage.path().join("image.tar");
+    tar(&parts, &finished, &["manifest.json", "config.json", "layer.tar"])?;
+    fs::rename(&finished, archive).with_context(|| format!("cannot write {}", archive.display()))
+}
+
+/// Refuses a name that engines would complete in different ways, or not accept.
+fn check_name(name: &str) -> Result<()> {
+    let is_made_of = |text: &str, others: &str| {
+        text.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+    };
+    if let Some((registry, rest)) = name.split_once('/')
+        && let Some((path, tag)) = rest.split_once(':')
+        && (registry == "localhost" || registry.contains(['.', ':']))
+        && is_made_of(registry, ".-:")
+        && path.split('/').all(|part| is_made_of(part, "._-") && part == part.to_ascii_lowercase())
+        && is_made_of(tag, "._-")
+    {
+        return Ok(());
+    }
+    bail!("{name:?} is not a full image name; write REGISTRY/NAME:TAG in lower case, as in {OVERLAYD_IMAGE}")
+}
+
+/// Puts the content of overlayd's image into a directory.
+fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files) -> Result<()> {
+    for directory in ["usr/bin", "etc/overlay", "run", "tmp", "var/lib", "usr/share/doc/overlayd"] {
+        fs::create_dir_all(tree.join(directory))?;
+    }
+    for (path, (_, name)) in programs.iter().zip(PROGRAMS) {
+        let target = tree.join("usr/bin").join(name);
+        run(Command::new("strip").arg("-o").arg(&target).arg(path)).context("`strip` is in the package binutils")?;
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o755))?;
+    }
+    system.copy_to(tree)?;
+    symlink("../run", tree.join("var/run"))?;
+    fs::write(tree.join("etc/passwd"), "root:x:0:0:root:/:/usr/sbin/nologin\n")?;
+    fs::write(tree.join("etc/group"), "root:x:0:\n")?;
+    let own = tree.join(DOCUMENTS).join("overlayd");
+    for licence in ["LICENSE-APACHE", "LICENSE-MIT"] {
+        fs::copy(workspace().join(licence), own.join(licence))?;
+    }
+    fs::write(own.join("CRATES"), licences::of_crates(cargo())?)?;
+    licences::copy_of_packages(system.paths(), &tree.join(DOCUMENTS), &tree.join("usr/share/common-licenses"))
+}
+
+/// Sums up a text, this recipe, and the names, sizes and times of files.
+fn fingerprint<'a>(text: &str, files: impl IntoIterator<Item = &'a PathBuf>) -> Result<String> {
+    let mut seen = String::new();
+    for file in files {
+        let found = file.metadata().with_context(|| format!("cannot read {}", file.display()))?;
+        writeln!(seen, "{} {} {}.{}", file.display(), found.len(), found.mtime(), found.mtime_nsec())?;
+    }
+    let mut hasher = DefaultHasher::new();
+    (text, RECIPE, seen).hash(&mut hasher);
+    Ok(format!("{:016x}", hasher.finish()))
+}
+
+/// The directory of an archive, which is created if need be.
+fn parent(archive: &Path) -> Result<PathBuf> {
+    let directory = std::path::absolute(archive)?.parent().context("an archive needs a file name")?.to_owned();
+    fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    Ok(directory)
+}
+
+fn tar(directory: &Path, target: &Path, names: &[&str]) -> Result<()> {
+    let mut command = Command::new("tar");
+    command.arg("-C").arg(directory).arg("-cf").arg(target);
+    command.args(["--format=gnu", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--mtime", CREATED]);
+    run(command.arg("--mode=u=rwX,go=rX,a-st").args(names)).map(drop)
+}
+
+fn sha256(file: &Path) -> Result<String> {
+    let printed = Command::new("sha256sum").stdin(File::open(file)?).output().context("sha256sum did not start")?;
+    let sum = String::from_utf8_lossy(&printed.stdout).split_whitespace().next().map(str::to_owned);
+    sum.with_context(|| format!("sha256sum cannot read {}", file.display()))
+}
+
+fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.current_dir(workspace());
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn same_files_give_the_same_bytes_whatever_their_modes_and_order() {
+        let archive = |names: [&str; 2], mode: u32, text: &str| {
+            let (tree, out) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            for name in names {
+                fs::write(tree.path().join(name), text).unwrap();
+                fs::set_permissions(tree.path().join(name), fs::Permissions::from_mode(mode)).unwrap();
+            }
+            write_archive(tree.path(), "localhost/a:1", &["/a"], &out.path().join("a.tar")).unwrap();
+            fs::read(out.path().join("a.tar")).unwrap()
+        };
+        assert!(archive(["a", "b"], 0o600, "one") == archive(["b", "a"], 0o664, "one"));
+        assert!(archive(["a", "b"], 0o600, "one") != archive(["a", "b"], 0o600, "two"));
+    }
+
+    #[test]
+    fn name_without_registry_or_tag_is_refused() {
+        for name in [OVERLAYD_IMAGE, "registry.example:5000/net/overlayd:v1.2-RC"] {
+            check_name(name).unwrap();
+        }
+        for name in ["", "overlayd:1", "team/overlayd:1", "localhost/overlayd", "localhost/Big:1", "localhost//a:1"] {
+            assert!(check_name(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn manifest_names_the_image_of_this_version() {
+        let manifest = fs::read_to_string(workspace().join("dist/kubernetes/overlayd.yaml")).unwrap();
+        let images: Vec<&str> = manifest.lines().filter_map(|line| line.trim().strip_prefix("image: ")).collect();
+        assert_eq!(images, [OVERLAYD_IMAGE; 5]);
+    }
+}
