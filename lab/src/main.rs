@@ -5,6 +5,7 @@ mod checks;
 mod demo;
 mod dist;
 mod image;
+mod kubernetes;
 mod machine;
 mod manage;
 mod measurement;
@@ -55,6 +56,8 @@ enum Action {
     Down(manage::Named),
     /// Remove what is left of labs whose process is gone, and labs made by `up`.
     Clean(manage::CleanOptions),
+    /// Make, use and remove a real Kubernetes cluster with this network.
+    Kubernetes(kubernetes::Options),
     /// Run every check and test.
     Test(suite::Options),
     /// The checks of `test` that need no cluster.
@@ -135,6 +138,7 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Heal(options) => manage::heal(&options).map(success),
         Action::Down(options) => manage::down(&options).map(success),
         Action::Clean(options) => manage::clean(&options).map(success),
+        Action::Kubernetes(options) => kubernetes::run(&options),
         Action::Test(options) => suite::run(&options),
         Action::Check => suite::check(),
         Action::Stages(options) => stages::run(&options).map(success),

@@ -223,13 +223,15 @@ pub(crate) fn heal(options: &LinkOptions) -> Result<()> {
 }
 
 pub(crate) fn down(options: &Named) -> Result<()> {
-    if let Some((_, true)) = clean::labs().into_iter().find(|(name, _)| *name == options.name()) {
-        bail!(
-            "the lab {} is in use by the process that made it; `cargo lab clean {0}` removes it all the same",
-            options.name()
-        );
+    remove_unless_owned(options.name())
+}
+
+/// Removes a lab, unless the process that made it is still running.
+pub(crate) fn remove_unless_owned(name: &str) -> Result<()> {
+    if clean::labs().contains(&(name.to_owned(), true)) {
+        bail!("the lab {name} is in use by the process that made it; `cargo lab clean {name}` removes it all the same");
     }
-    clean::lab(options.name())
+    clean::lab(name)
 }
 
 pub(crate) fn clean(options: &CleanOptions) -> Result<()> {

@@ -27,6 +27,7 @@ pub(crate) const TEST: &[Need] = &[
     ("iptables", "iptables"),
     ("busybox-static", "busybox-static"),
     ("containerd", "containerd"),
+    ("runc", "runc"),
     ("podman", "podman"),
     ("crun", "crun"),
     ("containernetworking-plugins", "containernetworking-plugins"),

@@ -1,4 +1,4 @@
-//! The machine's cgroup2 hierarchy: mounting it again without changing it, and removing the groups that a lab left in it.
+//! The machine's cgroup hierarchies: mounting them again without changing them, and making and removing the groups of a lab.
 
 use anyhow::{Context as _, Result};
 use std::fs;
@@ -19,7 +19,9 @@ pub(crate) fn mount_options() -> String {
 
 /// Removes every group whose name starts with a prefix, with the groups below it. Their processes must have been killed.
 pub(crate) fn remove(prefix: &str) -> Vec<anyhow::Error> {
-    let groups = hierarchy(&mounts()).map(|(root, _)| find(Path::new(root), prefix)).unwrap_or_default();
+    let mounts = mounts();
+    let roots = hierarchy(&mounts).into_iter().chain(v1_hierarchies(&mounts));
+    let groups: Vec<PathBuf> = roots.flat_map(|(root, _)| find(Path::new(root), prefix)).collect();
     let remove = |group: &PathBuf| -> Result<()> {
         let is_done = || {
             let outcome = remove_depth_first(group);
@@ -29,6 +31,60 @@ pub(crate) fn remove(prefix: &str) -> Vec<anyhow::Error> {
     };
     let failure = |group| remove(group).with_context(|| format!("removing the cgroup {}", group.display())).err();
     groups.iter().filter_map(failure).collect()
+}
+
+/// A group that can be the root of a cgroup namespace.
+#[derive(Debug)]
+pub(crate) struct Group {
+    /// Its directory on this machine.
+    pub(crate) path: PathBuf,
+    /// The arguments of `mount` that show its hierarchy at the usual place, as `TYPE OPTIONS PLACE`.
+    pub(crate) mount: String,
+}
+
+/// Makes a group with this name in each hierarchy that has controllers.
+///
+/// With cgroup v1 it lies below the caller's group, whose limits then hold for it too. With v2 it lies at the root, because
+/// a group that has processes cannot pass controllers on.
+pub(crate) fn create(name: &str) -> Result<Vec<Group>> {
+    let (mounts, own) = (mounts(), fs::read_to_string("/proc/self/cgroup").unwrap_or_default());
+    let below_own = |(root, options): (&str, &str)| {
+        let own = own_group(&own, options).map(|own| PathBuf::from(format!("{root}{own}")));
+        let parent = own.filter(|own| own.is_dir()).unwrap_or_else(|| root.into());
+        Group { path: parent.join(name), mount: format!("cgroup {} {root}", repeated(options)) }
+    };
+    let mut groups: Vec<Group> = v1_hierarchies(&mounts).map(below_own).collect();
+    if !groups.iter().any(|group| group.mount.contains("memory")) {
+        let (root, options) = hierarchy(&mounts).context("this machine has no cgroup hierarchy mounted")?;
+        let mount = format!("cgroup2 {} /sys/fs/cgroup", repeated(options));
+        groups = vec![Group { path: Path::new(root).join(name), mount }];
+    }
+    for Group { path, mount } in &groups {
+        fs::create_dir_all(path).with_context(|| format!("making the cgroup {}", path.display()))?;
+        if mount.starts_with("cgroup ") && mount.contains("cpuset") {
+            // A new set of v1 is empty and takes no process.
+            for file in ["cpuset.cpus", "cpuset.mems"] {
+                fs::write(path.join(file), fs::read(path.with_file_name(file))?)?;
+            }
+        }
+    }
+    Ok(groups)
+}
+
+/// The caller's group in the v1 hierarchy with these mount options, from the text of `/proc/self/cgroup`.
+fn own_group<'a>(groups: &'a str, options: &str) -> Option<&'a str> {
+    groups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        options.split(',').any(|option| controllers.split(',').next() == Some(option)).then_some(path)
+    })
+}
+
+/// The mount point and the options of each hierarchy of cgroup v1.
+fn v1_hierarchies(mounts: &str) -> impl Iterator<Item = (&str, &str)> {
+    mounts.lines().filter_map(|line| match line.split(' ').collect::<Vec<_>>()[..] {
+        [_, root, "cgroup", options, ..] if root.starts_with("/sys/fs/cgroup/") => Some((root, options)),
+        _ => None,
+    })
 }
 
 fn mounts() -> String {
@@ -44,9 +100,12 @@ fn hierarchy(mounts: &str) -> Option<(&str, &str)> {
 }
 
 fn options_in(mounts: &str) -> String {
-    let options = hierarchy(mounts).into_iter().flat_map(|(_, options)| options.split(','));
+    repeated(hierarchy(mounts).map_or("rw", |(_, options)| options))
+}
+
+fn repeated(options: &str) -> String {
     // The kernel shows `seclabel` but is not given it.
-    let repeated = options.filter(|option| !["ro", "rw", "seclabel"].contains(option));
+    let repeated = options.split(',').filter(|option| !["ro", "rw", "seclabel"].contains(option));
     ["rw"].into_iter().chain(repeated).collect::<Vec<_>>().join(",")
 }
 
@@ -77,6 +136,14 @@ mod tests {
             "cgroup /a cgroup rw,cpu 0 0\ncgroup2 /b cgroup2 ro,seclabel,nsdelegate,memory_recursiveprot 0 0\n";
         assert_eq!(options_in(mounts), "rw,nsdelegate,memory_recursiveprot");
         assert_eq!(options_in(""), "rw");
+    }
+
+    #[test]
+    fn own_group_is_found_by_the_controllers_of_a_mount() {
+        let groups = "5:cpuset:/a\n4:cpu,cpuacct:/b\n1:name=systemd:/c\n0::/d\n";
+        assert_eq!(own_group(groups, "rw,cpu,cpuacct"), Some("/b"));
+        assert_eq!(own_group(groups, "rw,xattr,name=systemd"), Some("/c"));
+        assert_eq!(own_group(groups, "rw,memory"), None);
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl Log {
 }
 
 /// The level follows the time. A daemon that inherits `JOURNAL_STREAM` writes journald's priority instead of both.
-fn is_error(line: &str) -> bool {
+pub(crate) fn is_error(line: &str) -> bool {
     line.split_whitespace().nth(1) == Some("ERROR") || line.starts_with("<3>")
 }
 

@@ -298,6 +298,21 @@ impl Lab {
         nat::forward(&underlay::router(host.view.namespace()), host.number(), port)
     }
 
+    /// Gives a host a new network namespace with nothing but its underlay link, as a boot does. Its processes are killed.
+    pub(crate) fn reset_network(&self, host: &str) -> Result<()> {
+        let (host, switch) = (self.host(host)?, self.namespace("sw"));
+        let spec = self.state().hosts[host.index].clone();
+        command::ip(&format!("-n {switch} link del {}", host.name))?;
+        clean::namespace_with_processes(host.view.namespace())?;
+        netns::create(host.view.namespace())?;
+        underlay::routed(&switch, host.index, &spec, host.view.namespace())
+    }
+
+    /// The directory of the lab's small files.
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
     /// Cuts one host off from all others.
     pub fn cut(&self, host: &str) -> Result<()> {
         self.host(host)?;

@@ -90,7 +90,8 @@ pub fn sysctl(key: &str, value: &str) -> Result<()> {
     std::fs::write(&path, value).with_context(|| format!("writing {value} to {}", path.display()))
 }
 
-/// Runs a closure on a thread of its own inside the namespace; sockets it makes stay in that namespace.
+/// Runs a closure on a thread of its own inside the namespace; sockets it makes stay in that namespace. The name may
+/// also be an absolute path, such as `/proc/PID/ns/net`.
 pub fn within<T: Send>(name: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let handle = open(name)?;
     std::thread::scope(|scope| {
@@ -118,10 +119,7 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
     unsafe {
         command.pre_exec(move || {
             libc::setsid();
-            // A mask with SIGTERM in it, as `overlay-lab` has while it may be interrupted, would be inherited.
-            let mut none_blocked: libc::sigset_t = std::mem::zeroed();
-            libc::sigemptyset(&mut none_blocked);
-            check(libc::pthread_sigmask(libc::SIG_SETMASK, &none_blocked, std::ptr::null_mut()))?;
+            unblock_signals()?;
             check(libc::setns(handle.as_raw_fd(), libc::CLONE_NEWNET))?;
             check(libc::unshare(libc::CLONE_NEWNS))?;
             let none = std::ptr::null();
@@ -137,6 +135,17 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
         });
     }
     Ok(command)
+}
+
+/// Clears the signal mask of a child before it starts its program. A mask with SIGTERM in it, as `overlay-lab` has while it
+/// may be interrupted, would be inherited.
+pub(crate) fn unblock_signals() -> io::Result<()> {
+    // SAFETY: the set is made by sigemptyset before use.
+    unsafe {
+        let mut none_blocked: libc::sigset_t = std::mem::zeroed();
+        libc::sigemptyset(&mut none_blocked);
+        check(libc::pthread_sigmask(libc::SIG_SETMASK, &none_blocked, std::ptr::null_mut()))
+    }
 }
 
 fn open(name: &str) -> Result<File> {

@@ -96,7 +96,7 @@ fn lock_file() -> Result<(File, PathBuf)> {
 }
 
 /// Waits until no other thread or process is installing a tool, and keeps them waiting while the file is open.
-fn lock_tool(name: &str) -> Result<File> {
+pub(crate) fn lock_tool(name: &str) -> Result<File> {
     let tools = target_directory()?.join("tools");
     std::fs::create_dir_all(&tools).with_context(|| format!("making {}", tools.display()))?;
     let path = tools.join(format!("{name}.lock"));

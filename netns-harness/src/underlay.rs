@@ -95,7 +95,8 @@ fn behind_router(switch: &str, index: usize, host: &HostSpec, namespace: &str, k
     nat::build(&router, namespace, number(index), mtu, kind)
 }
 
-fn routed(switch: &str, index: usize, host: &HostSpec, namespace: &str) -> Result<()> {
+/// Joins one host to the switch.
+pub(crate) fn routed(switch: &str, index: usize, host: &HostSpec, namespace: &str) -> Result<()> {
     if let Some(kind) = host.nat {
         return behind_router(switch, index, host, namespace, kind);
     }

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 /// How long one poll waits before it asks again.
 const POLL: Duration = Duration::from_millis(15);
+/// The same where asking takes processor time from what is waited for.
+const SLOW_POLL: Duration = Duration::from_millis(200);
 
 /// The condition did not come true in time.
 #[derive(Debug)]
@@ -24,6 +26,24 @@ impl std::error::Error for WaitError {}
 pub fn wait_for<T>(
     what: &str,
     timeout: Duration,
+    condition: impl FnMut() -> Option<T>,
+) -> Result<(T, Duration), WaitError> {
+    poll(what, timeout, POLL, condition)
+}
+
+/// Does what [`wait_for`] does with longer pauses, for a condition that is expensive to check.
+pub fn wait_slowly<T>(
+    what: &str,
+    timeout: Duration,
+    condition: impl FnMut() -> Option<T>,
+) -> Result<(T, Duration), WaitError> {
+    poll(what, timeout, SLOW_POLL, condition)
+}
+
+fn poll<T>(
+    what: &str,
+    timeout: Duration,
+    pause: Duration,
     mut condition: impl FnMut() -> Option<T>,
 ) -> Result<(T, Duration), WaitError> {
     let start = Instant::now();
@@ -34,7 +54,7 @@ pub fn wait_for<T>(
         if start.elapsed() >= timeout {
             return Err(WaitError { what: what.to_owned(), waited: start.elapsed() });
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(pause);
     }
 }
 

@@ -1,0 +1,88 @@
+//! `who PORT`: the server in the test image of the Kubernetes lab. It says who it is and whom it sees.
+//!
+//! It answers HTTP on the TCP port and any datagram on the UDP port with `POD NODE sees ADDRESS`; `NODE` comes from the
+//! environment. A datagram that starts with `!` is printed instead of answered. `/bytes/N` is answered with N bytes.
+//! `/healthz` fails while the file `/sick` exists. Connections are kept open until the file `/closing` exists.
+//!
+//! The lab compiles this file by itself into a static program, so it uses only the standard library.
+
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::path::Path;
+use std::sync::LazyLock;
+
+const SIGTERM: i32 = 15;
+
+static NAME: LazyLock<String> = LazyLock::new(|| {
+    let pod = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    format!("{} {}", pod.trim(), std::env::var("NODE").unwrap_or_else(|_| "-".to_owned()))
+});
+
+unsafe extern "C" {
+    fn signal(number: i32, handler: extern "C" fn(i32)) -> usize;
+    safe fn _exit(code: i32) -> !;
+}
+
+extern "C" fn end(_: i32) {
+    _exit(0)
+}
+
+fn main() -> io::Result<()> {
+    // SAFETY: the handler only exits. The first process of a container ignores a signal that has no handler.
+    unsafe { signal(SIGTERM, end) };
+    let port = std::env::args().nth(1).and_then(|port| port.parse().ok()).unwrap_or(8080);
+    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let (listener, socket) = (TcpListener::bind(everywhere)?, UdpSocket::bind(everywhere)?);
+    std::thread::spawn(move || answer_datagrams(&socket));
+    println!("listening on port {port}");
+    for stream in listener.incoming().flatten() {
+        std::thread::spawn(move || answer_requests(&stream));
+    }
+    Ok(())
+}
+
+fn answer(client: SocketAddr) -> String {
+    format!("{} sees {}\n", *NAME, client.ip().to_canonical())
+}
+
+fn answer_datagrams(socket: &UdpSocket) {
+    let mut buffer = [0; 2048];
+    loop {
+        match socket.recv_from(&mut buffer) {
+            Ok((length, _)) if buffer[..length].starts_with(b"!") => {
+                println!("{}", String::from_utf8_lossy(&buffer[..length]));
+            }
+            Ok((_, client)) => drop(socket.send_to(answer(client).as_bytes(), client)),
+            Err(_) => {}
+        }
+    }
+}
+
+fn answer_requests(mut stream: &TcpStream) -> io::Result<()> {
+    let mut lines = BufReader::new(stream).lines();
+    while let Some(request) = lines.next().transpose()? {
+        let mut closes = request.ends_with("HTTP/1.0") || Path::new("/closing").exists();
+        while let Some(header) = lines.next().transpose()?.filter(|header| !header.is_empty()) {
+            closes |= header.eq_ignore_ascii_case("connection: close");
+        }
+        let path = request.split(' ').nth(1).unwrap_or_default();
+        let status = if path == "/healthz" && Path::new("/sick").exists() { "500 Sick" } else { "200 OK" };
+        let connection = if closes { "close" } else { "keep-alive" };
+        let head =
+            |length| format!("HTTP/1.1 {status}\r\nConnection: {connection}\r\nContent-Length: {length}\r\n\r\n");
+        if let Some(mut left) = path.strip_prefix("/bytes/").and_then(|count| count.parse::<usize>().ok()) {
+            stream.write_all(head(left).as_bytes())?;
+            let chunk = vec![0; 1 << 17];
+            while left > 0 {
+                left -= stream.write(&chunk[..left.min(chunk.len())])?;
+            }
+        } else {
+            let body = answer(stream.peer_addr()?);
+            stream.write_all((head(body.len()) + &body).as_bytes())?;
+        }
+        if closes {
+            break;
+        }
+    }
+    Ok(())
+}

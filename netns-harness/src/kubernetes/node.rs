@@ -1,0 +1,145 @@
+//! A node: containerd, the kubelet and perhaps kube-proxy, with their files where kubeadm puts them.
+
+use anyhow::{Context as _, Result};
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::control_plane::ControlPlane;
+use super::host::Host;
+use super::images::PAUSE_IMAGE;
+use super::programs::REFERENCE_PLUGINS;
+use super::spec::{DNS_ADDRESS, KubeProxy, POD_RANGES, Spec};
+use crate::wait_for;
+
+const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// One node of a cluster.
+#[derive(Debug)]
+pub struct Node<'a> {
+    pub(super) host: Host<'a>,
+    /// Its addresses, as the kubelet's `--node-ip` takes them.
+    pub(super) addresses: String,
+    pub(super) spec: Spec,
+}
+
+impl Node<'_> {
+    /// Writes what an administrator and `kubeadm join` would.
+    pub(super) fn install(&self, control_plane: &ControlPlane<'_>) -> Result<()> {
+        let host = &self.host;
+        let user = format!("system:node:{}", host.name());
+        host.write("/etc/kubernetes/kubelet.conf", control_plane.kubeconfig(&user, Some("system:nodes"))?)?;
+        host.write("/etc/kubernetes/pki/ca.crt", control_plane.ca_certificate()?)?;
+        host.write("/var/lib/kubelet/config.yaml", kubelet_config())?;
+        host.write("/etc/containerd/config.toml", containerd_config())?;
+        fs::create_dir_all(host.on_disk("/opt/cni/bin"))?;
+        // containerd calls it for every pod, whatever the network list says.
+        fs::copy(Path::new(REFERENCE_PLUGINS).join("loopback"), host.on_disk("/opt/cni/bin/loopback"))?;
+        let mode = match self.spec.kube_proxy {
+            KubeProxy::None => return Ok(()),
+            KubeProxy::Iptables => "iptables",
+            KubeProxy::Nftables => "nftables",
+        };
+        host.write("/var/lib/kube-proxy/kubeconfig.conf", control_plane.kubeconfig("system:kube-proxy", None)?)?;
+        host.write("/var/lib/kube-proxy/config.conf", kube_proxy_config(mode, &self.spec.per_family(POD_RANGES)))
+    }
+
+    /// Switches the host on and starts containerd.
+    pub(super) fn power_on(&self) -> Result<()> {
+        self.host.power_on()?;
+        self.host.start("containerd", &["containerd"])?;
+        let socket = self.host.path("/run/containerd/containerd.sock")?;
+        wait_for("containerd to listen", CONTAINERD_TIMEOUT, || socket.exists().then_some(()))
+            .with_context(|| self.host.log_tail("containerd"))?;
+        Ok(())
+    }
+
+    /// Imports an image archive. An image with the same name is replaced.
+    pub fn import(&self, archive: &Path) -> Result<()> {
+        let words = ["ctr", "--connect-timeout", "60s", "--namespace", "k8s.io", "images", "import"];
+        self.host.run(&[&words[..], &[&archive.to_string_lossy()]].concat()).map(drop)
+    }
+
+    /// Starts the kubelet and, if the cluster has it, kube-proxy.
+    pub(super) fn start(&self) -> Result<()> {
+        self.start_kubelet()?;
+        if self.spec.kube_proxy != KubeProxy::None {
+            let words = ["kube-proxy", "--config", "/var/lib/kube-proxy/config.conf"];
+            self.host.start("kube-proxy", &words)?;
+        }
+        Ok(())
+    }
+
+    /// Kills the kubelet and starts it again, which registers the node anew if its Node object was deleted.
+    pub fn restart_kubelet(&self) -> Result<()> {
+        self.host.kill("kubelet")?;
+        self.start_kubelet()
+    }
+
+    /// Pulls the plug. Processes, links, rules and `/run` are gone, and the disk stays.
+    pub fn crash(&self) -> Result<()> {
+        self.host.cut_power()
+    }
+
+    /// Starts the node after a crash.
+    pub fn boot(&self) -> Result<()> {
+        self.power_on()?;
+        self.start()
+    }
+
+    fn start_kubelet(&self) -> Result<()> {
+        let words = "kubelet --config /var/lib/kubelet/config.yaml --kubeconfig /etc/kubernetes/kubelet.conf --node-ip";
+        self.host.start("kubelet", &words.split(' ').chain([self.addresses.as_str()]).collect::<Vec<_>>())
+    }
+}
+
+fn containerd_config() -> String {
+    format!(
+        r#"version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{PAUSE_IMAGE}"
+# Without it no pod starts on a machine that lacks CAP_SYS_RESOURCE.
+restrict_oom_score_adj = true
+# Loading a profile would change the real machine.
+disable_apparmor = true
+[plugins."io.containerd.grpc.v1.cri".cni]
+bin_dir = "/opt/cni/bin"
+conf_dir = "/etc/cni/net.d"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+"#
+    )
+}
+
+/// The disk is the real machine's and may be nearly full, which must neither evict pods nor remove images.
+fn kubelet_config() -> String {
+    format!(
+        "apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {{ x509: {{ clientCAFile: /etc/kubernetes/pki/ca.crt }} }}
+cgroupDriver: cgroupfs
+failCgroupV1: false
+failSwapOn: false
+clusterDomain: cluster.local
+clusterDNS: [{DNS_ADDRESS}]
+evictionHard: {{ memory.available: 100Mi }}
+imageGCHighThresholdPercent: 100
+localStorageCapacityIsolation: false
+nodeStatusUpdateFrequency: 4s
+volumePluginDir: /var/lib/volume-plugins
+"
+    )
+}
+
+/// The size of the conntrack table is the whole machine's, so kube-proxy leaves it alone.
+fn kube_proxy_config(mode: &str, pod_ranges: &str) -> String {
+    format!(
+        "apiVersion: kubeproxy.config.k8s.io/v1alpha1
+kind: KubeProxyConfiguration
+mode: {mode}
+clusterCIDR: '{pod_ranges}'
+clientConnection: {{ kubeconfig: /var/lib/kube-proxy/kubeconfig.conf }}
+conntrack: {{ maxPerCore: 0, min: 0 }}
+"
+    )
+}

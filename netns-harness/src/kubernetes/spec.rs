@@ -1,0 +1,62 @@
+//! The description of a Kubernetes cluster, and the names and addresses that every one has.
+
+use serde::{Deserialize, Serialize};
+
+/// The host that runs etcd, the API server, the controller manager and the scheduler. It is not a node.
+pub const API_HOST: &str = "api";
+/// A plain host on the same underlay, for a machine outside the cluster.
+pub const OUTSIDE_HOST: &str = "out";
+/// The ranges that nodes get their podCIDRs from.
+pub const POD_RANGES: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
+/// The ranges of ClusterIPs.
+pub const SERVICE_RANGES: [&str; 2] = ["10.96.0.0/12", "fd00:10:96::/112"];
+/// The ClusterIP of the Service `kube-dns`.
+pub const DNS_ADDRESS: &str = "10.96.0.10";
+/// The namespace of our pods.
+pub const NAMESPACE: &str = "overlay-system";
+
+/// A cluster to be made.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Spec {
+    /// How many nodes it has. They are named n1, n2, …, and node N has the addresses 192.0.2.N and 2001:db8::N.
+    pub nodes: usize,
+    /// The address families of pods and Services.
+    pub families: Families,
+    /// How kube-proxy runs on the nodes.
+    pub kube_proxy: KubeProxy,
+}
+
+/// The address families of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Families {
+    /// IPv4 only.
+    Ipv4,
+    /// IPv4 and IPv6.
+    DualStack,
+}
+
+/// The mode of kube-proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KubeProxy {
+    /// It does not run.
+    None,
+    /// It writes iptables rules.
+    Iptables,
+    /// It writes nftables rules.
+    Nftables,
+}
+
+impl Spec {
+    /// The names of the nodes.
+    pub fn node_names(&self) -> Vec<String> {
+        (1..=self.nodes).map(|number| format!("n{number}")).collect()
+    }
+
+    /// The IPv4 value, and in a dual-stack cluster the IPv6 one after a comma.
+    pub(super) fn per_family(&self, [v4, v6]: [&str; 2]) -> String {
+        match self.families {
+            Families::Ipv4 => v4.to_owned(),
+            Families::DualStack => format!("{v4},{v6}"),
+        }
+    }
+}
