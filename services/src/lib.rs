@@ -17,6 +17,7 @@ pub mod eureka;
 mod forward;
 mod guard;
 pub mod health;
+pub mod kubernetes;
 pub mod locality;
 mod networks;
 pub mod prometheus;

@@ -1,0 +1,108 @@
+//! Receives the tables in numbered pieces and differences. The tables in force are always ones that the sender had: a gap in the
+//! numbers is refused, and pieces are collected apart until the last one arrives.
+
+use std::collections::BTreeSet;
+
+use overlay_wire::kubernetes::{Position, TableChanges};
+
+use super::tables::{MAX_ENTRIES, Tables};
+
+/// Why a message is refused. The tables in force have not changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ReceiveError {
+    /// The message does not follow the one before it.
+    #[error("message {} of session {:016x} does not follow the last one received", .0.number, .0.session)]
+    OutOfSequence(Position),
+    /// The tables would grow too large.
+    #[error("the tables would hold more than {MAX_ENTRIES} objects, ports and endpoints")]
+    TooLarge,
+}
+
+/// The tables in force, and those that are arriving.
+#[derive(Debug, Default)]
+pub struct Receiver {
+    tables: Tables,
+    position: Option<Position>,
+    arriving: Option<(Position, Tables)>,
+    /// The keys of the Services that have changed since [`Self::poll_changed`].
+    changed: BTreeSet<String>,
+}
+
+impl Receiver {
+    /// Starts with the tables of an earlier run. They take no differences, since they may be behind the sender's.
+    #[must_use]
+    pub fn restored(tables: Tables) -> Self {
+        Self { changed: tables.keys().map(str::to_owned).collect(), tables, ..Self::default() }
+    }
+
+    /// The tables in force.
+    #[must_use]
+    pub fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    /// The last message that was put in force.
+    #[must_use]
+    pub fn position(&self) -> Option<Position> {
+        self.position
+    }
+
+    /// Collects a piece of the whole tables. Number 0 starts over.
+    ///
+    /// # Errors
+    /// When the piece is out of sequence or the tables grow too large. The pieces before it are discarded.
+    pub fn handle_piece(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
+        let tables = self.collect(position, changes)?;
+        self.arriving = Some((position, tables));
+        Ok(())
+    }
+
+    /// Collects the last piece and puts the tables in force.
+    ///
+    /// # Errors
+    /// As [`Self::handle_piece`].
+    pub fn handle_last_piece(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
+        let tables = self.collect(position, changes)?;
+        self.changed.extend(self.tables.keys().chain(tables.keys()).map(str::to_owned));
+        (self.tables, self.position) = (tables, Some(position));
+        Ok(())
+    }
+
+    /// Applies a difference to the tables in force.
+    ///
+    /// # Errors
+    /// When it is out of sequence or the tables would grow too large.
+    pub fn handle_difference(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
+        if !self.position.is_some_and(|last| follows(last, position)) {
+            return Err(ReceiveError::OutOfSequence(position));
+        }
+        if !self.tables.has_room_for(&changes) {
+            return Err(ReceiveError::TooLarge);
+        }
+        self.changed.extend(self.tables.apply(changes));
+        self.position = Some(position);
+        Ok(())
+    }
+
+    /// Takes the keys of the Services that may have changed or gone since the last call.
+    pub fn poll_changed(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.changed)
+    }
+
+    fn collect(&mut self, position: Position, changes: TableChanges) -> Result<Tables, ReceiveError> {
+        let mut tables = match self.arriving.take() {
+            _ if position.number == 0 => Tables::default(),
+            Some((last, tables)) if follows(last, position) => tables,
+            _ => return Err(ReceiveError::OutOfSequence(position)),
+        };
+        if !tables.has_room_for(&changes) {
+            return Err(ReceiveError::TooLarge);
+        }
+        tables.apply(changes);
+        Ok(tables)
+    }
+}
+
+fn follows(last: Position, next: Position) -> bool {
+    last.session == next.session && last.number.checked_add(1) == Some(next.number)
+}

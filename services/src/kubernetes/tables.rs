@@ -1,0 +1,118 @@
+//! Services and their EndpointSlices, by key. Copies share their entries, so a copy is cheap enough to save in the background.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
+
+/// The most objects, ports and endpoints that the tables hold together. Kubernetes is tested with 10,000 Services and 150,000 pods.
+pub const MAX_ENTRIES: usize = 1_000_000;
+
+/// Everything that a node knows of the cluster's Services.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tables {
+    cluster: Cluster,
+    services: BTreeMap<String, Arc<Service>>,
+    slices: BTreeMap<String, Arc<EndpointSlice>>,
+    /// The keys of the slices, by the key of their Service.
+    slices_of: BTreeMap<String, BTreeSet<String>>,
+    entries: usize,
+}
+
+impl Tables {
+    /// The ranges that ClusterIPs come from.
+    #[must_use]
+    pub fn service_ranges(&self) -> &[Prefix] {
+        &self.cluster.service_ranges
+    }
+
+    /// The Service with this key.
+    #[must_use]
+    pub fn service(&self, key: &str) -> Option<&Service> {
+        self.services.get(key).map(Arc::as_ref)
+    }
+
+    /// The keys of all Services.
+    pub fn keys(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.services.keys().map(String::as_str)
+    }
+
+    /// The slices of the Service with this key.
+    pub fn slices(&self, service: &str) -> impl Iterator<Item = &EndpointSlice> {
+        self.slices_of.get(service).into_iter().flatten().filter_map(|key| self.slices.get(key)).map(Arc::as_ref)
+    }
+
+    /// How many endpoints the Services have.
+    #[must_use]
+    pub fn endpoint_count(&self) -> usize {
+        self.keys().flat_map(|key| self.slices(key)).map(|slice| slice.endpoints.len()).sum()
+    }
+
+    /// The changes that turn empty tables into these.
+    #[must_use]
+    pub fn to_changes(&self) -> TableChanges {
+        TableChanges {
+            cluster: Some(self.cluster.clone()),
+            services: self.services.iter().map(|(key, it)| (key.clone(), Some(Service::clone(it)))).collect(),
+            slices: self.slices.iter().map(|(key, it)| (key.clone(), Some(EndpointSlice::clone(it)))).collect(),
+        }
+    }
+
+    /// Whether the tables stay within [`MAX_ENTRIES`] after these changes.
+    #[must_use]
+    pub fn has_room_for(&self, changes: &TableChanges) -> bool {
+        let added = changes.services.values().flatten().map(service_entries).sum::<usize>()
+            + changes.slices.values().flatten().map(slice_entries).sum::<usize>();
+        let removed = changes.services.keys().filter_map(|key| self.service(key)).map(service_entries).sum::<usize>()
+            + changes.slices.keys().filter_map(|key| self.slices.get(key)).map(|it| slice_entries(it)).sum::<usize>();
+        self.entries + added - removed <= MAX_ENTRIES
+    }
+
+    /// Applies changes, and returns the keys of the Services that they concern.
+    pub fn apply(&mut self, changes: TableChanges) -> BTreeSet<String> {
+        let mut concerned = BTreeSet::new();
+        if let Some(cluster) = changes.cluster {
+            self.cluster = cluster;
+        }
+        for (key, service) in changes.services {
+            self.entries -= self.services.remove(&key).map_or(0, |old| service_entries(&old));
+            if let Some(service) = service {
+                self.entries += service_entries(&service);
+                self.services.insert(key.clone(), Arc::new(service));
+            }
+            concerned.insert(key);
+        }
+        for (key, slice) in changes.slices {
+            concerned.extend(self.remove_slice(&key));
+            if let Some(slice) = slice {
+                self.entries += slice_entries(&slice);
+                self.slices_of.entry(slice.service.clone()).or_default().insert(key.clone());
+                concerned.insert(slice.service.clone());
+                self.slices.insert(key, Arc::new(slice));
+            }
+        }
+        concerned
+    }
+
+    /// Removes a slice, and returns the key of its Service.
+    fn remove_slice(&mut self, key: &str) -> Option<String> {
+        let old = self.slices.remove(key)?;
+        self.entries -= slice_entries(&old);
+        let siblings = self.slices_of.get_mut(&old.service)?;
+        siblings.remove(key);
+        if siblings.is_empty() {
+            self.slices_of.remove(&old.service);
+        }
+        Some(old.service.clone())
+    }
+}
+
+/// The packet path has an entry for each pair of address and port.
+fn service_entries(service: &Service) -> usize {
+    1 + service.addresses.len() * service.ports.len()
+}
+
+fn slice_entries(slice: &EndpointSlice) -> usize {
+    1 + slice.ports.len() + slice.endpoints.len()
+}

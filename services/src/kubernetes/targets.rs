@@ -1,0 +1,65 @@
+//! Which endpoints a port of a Service leads to from this node, by the rules of the Kubernetes API reference for the conditions of
+//! endpoints and for `internalTrafficPolicy`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_wire::kubernetes::{Endpoint, EndpointState, Port, TrafficPolicy};
+use overlay_wire::service::PortProtocol;
+
+use super::tables::Tables;
+
+/// Which flows an endpoint gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Share {
+    /// New ones too.
+    New,
+    /// Only those that it has.
+    Existing,
+}
+
+/// An endpoint behind one port of a Service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Target<'a> {
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// The name of its pod.
+    pub pod: Option<&'a str>,
+    /// Which flows it gets.
+    pub share: Share,
+}
+
+impl Tables {
+    /// The endpoints behind a port at one of a Service's addresses, sorted by address.
+    ///
+    /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its TCP connections. UDP
+    /// has nothing that would end a flow, so an endpoint that no longer serves is left out, and its flows move on.
+    #[must_use]
+    pub fn targets(&self, key: &str, address: IpAddr, port: &Port) -> Vec<Target<'_>> {
+        let Some(service) = self.service(key) else { return Vec::new() };
+        let mut endpoints: Vec<(SocketAddr, &Endpoint)> = Vec::new();
+        for slice in self.slices(key) {
+            let is_meant = |it: &&Port| it.name == port.name && it.protocol == port.protocol;
+            let Some(target) = slice.ports.iter().find(is_meant) else { continue };
+            let usable = slice.endpoints.iter().filter(|it| self.can_serve(it.address, address));
+            endpoints.extend(usable.map(|it| (SocketAddr::new(it.address, target.port), it)));
+        }
+        // An endpoint is in two slices while it moves, and an ended pod's address may already be a new one's. The better state counts.
+        endpoints.sort_by_key(|(address, endpoint)| (*address, endpoint.state));
+        endpoints.dedup_by_key(|(address, _)| *address);
+        let is_eligible = |it: &Endpoint| service.internal_traffic == TrafficPolicy::Cluster || it.is_local;
+        let serves = |it: &Endpoint| is_eligible(it) && it.state != EndpointState::NotReady;
+        let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
+        let listed = endpoints.into_iter().filter(|(_, it)| port.protocol == PortProtocol::Tcp || serves(it));
+        listed
+            .map(|(address, it)| {
+                let share = if serves(it) && Some(it.state) == best { Share::New } else { Share::Existing };
+                Target { address, pod: it.pod.as_deref(), share }
+            })
+            .collect()
+    }
+
+    /// Whether an address can be an endpoint behind a ClusterIP. Another ClusterIP cannot, because packets are translated once.
+    fn can_serve(&self, endpoint: IpAddr, cluster_ip: IpAddr) -> bool {
+        endpoint.is_ipv4() == cluster_ip.is_ipv4() && !self.service_ranges().iter().any(|it| it.contains(endpoint))
+    }
+}

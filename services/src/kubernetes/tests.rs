@@ -1,0 +1,145 @@
+//! Tests of the tables, their transfer and the choice of endpoints.
+
+use overlay_wire::kubernetes::EndpointState::{NotReady, Ready, Terminating};
+use overlay_wire::kubernetes::{
+    Cluster, Endpoint, EndpointSlice, EndpointState, Port, Position, Service, TableChanges, TrafficPolicy,
+};
+use overlay_wire::service::PortProtocol::{self, Tcp, Udp};
+use proptest::prelude::*;
+
+use super::*;
+
+const WEB: &str = "shop/web";
+
+fn port(protocol: PortProtocol, port: u16) -> Port {
+    Port { name: protocol.name().to_owned(), protocol, port }
+}
+
+fn service(internal_traffic: TrafficPolicy) -> Service {
+    let addresses = vec![[10, 96, 0, 7].into()];
+    Service { addresses, ports: vec![port(Tcp, 80), port(Udp, 80)], affinity_s: None, internal_traffic }
+}
+
+/// Endpoints are 10.42.0.N; those below 10 are on this node.
+fn slice(service: &str, endpoints: &[(u8, EndpointState)]) -> EndpointSlice {
+    let endpoint =
+        |&(last, state)| Endpoint { address: [10, 42, 0, last].into(), state, is_local: last < 10, pod: None };
+    let ports = vec![port(Tcp, 8080), port(Udp, 8053)];
+    EndpointSlice { service: service.to_owned(), ports, endpoints: endpoints.iter().map(endpoint).collect() }
+}
+
+fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
+    TableChanges {
+        cluster: Some(Cluster { service_ranges: vec!["10.96.0.0/12".parse().unwrap()] }),
+        services: [(WEB.to_owned(), Some(service(policy)))].into(),
+        slices: slices.into_iter().enumerate().map(|(at, slice)| (format!("shop/web-{at}"), Some(slice))).collect(),
+    }
+}
+
+/// The targets as text; those that only keep their flows are in brackets.
+fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: PortProtocol) -> String {
+    let mut tables = Tables::default();
+    tables.apply(changes(policy, slices));
+    let shown = tables.targets(WEB, [10, 96, 0, 7].into(), &port(protocol, 80)).into_iter().map(|target| {
+        let address = target.address.to_string().replace("10.42.0.", "");
+        if target.share == Share::New { address } else { format!("({address})") }
+    });
+    shown.collect::<Vec<_>>().join(" ")
+}
+
+fn at(session: u64, number: u64) -> Position {
+    Position { session, number }
+}
+
+#[test]
+fn terminating_endpoints_get_new_flows_only_while_none_is_ready() {
+    let of = |endpoints, protocol| targets(TrafficPolicy::Cluster, vec![slice(WEB, endpoints)], protocol);
+    let (all, none_ready) = ([(1, Ready), (2, Terminating), (3, NotReady)], [(2, Terminating), (3, NotReady)]);
+    assert_eq!(of(&all, Tcp), "1:8080 (2:8080) (3:8080)");
+    assert_eq!(of(&all, Udp), "1:8053 (2:8053)");
+    assert_eq!(of(&none_ready, Tcp), "2:8080 (3:8080)");
+    assert_eq!(of(&none_ready[1..], Tcp), "(3:8080)");
+    assert_eq!(of(&none_ready[1..], Udp), "");
+}
+
+#[test]
+fn local_policy_prefers_a_terminating_endpoint_here_to_a_ready_one_elsewhere() {
+    let of = |endpoints, protocol| targets(TrafficPolicy::Local, vec![slice(WEB, endpoints)], protocol);
+    let endpoints = [(1, Terminating), (11, Ready)];
+    assert_eq!(of(&endpoints, Tcp), "1:8080 (11:8080)");
+    assert_eq!(of(&endpoints[1..], Udp), "");
+}
+
+#[test]
+fn endpoint_in_two_slices_counts_once_in_its_better_state() {
+    let slices = vec![slice(WEB, &[(1, NotReady)]), slice(WEB, &[(1, Ready)])];
+    assert_eq!(targets(TrafficPolicy::Cluster, slices, Tcp), "1:8080");
+}
+
+#[test]
+fn endpoints_that_cannot_serve_the_port_are_left_out() {
+    let mut odd = slice(WEB, &[(1, Ready), (2, Ready), (3, Ready)]);
+    (odd.endpoints[0].address, odd.endpoints[1].address) = ([10, 96, 0, 9].into(), "fd42::2".parse().unwrap());
+    let other_port = EndpointSlice { ports: vec![port(Udp, 53)], ..slice(WEB, &[(4, Ready)]) };
+    let slices = vec![odd, other_port, slice("shop/db", &[(5, Ready)])];
+    assert_eq!(targets(TrafficPolicy::Cluster, slices, Tcp), "3:8080");
+}
+
+#[test]
+fn tables_in_force_stay_until_the_last_piece() {
+    let mut before = Tables::default();
+    before.apply(changes(TrafficPolicy::Cluster, Vec::new()));
+    let mut receiver = Receiver::restored(before.clone());
+    assert_eq!(receiver.poll_changed(), [WEB.to_owned()].into());
+    let db = TableChanges { services: [("shop/db".to_owned(), Some(Service::default()))].into(), ..Default::default() };
+    receiver.handle_piece(at(1, 0), db).unwrap();
+    assert_eq!((receiver.tables(), receiver.position()), (&before, None));
+    receiver.handle_last_piece(at(1, 1), TableChanges::default()).unwrap();
+    assert_eq!(receiver.tables().keys().collect::<Vec<_>>(), ["shop/db"]);
+    assert_eq!(receiver.poll_changed(), ["shop/db".to_owned(), WEB.to_owned()].into());
+}
+
+#[test]
+fn message_out_of_sequence_is_refused() {
+    let (mut receiver, none) = (Receiver::default(), TableChanges::default);
+    assert!(receiver.handle_difference(at(1, 0), none()).is_err(), "nothing came whole yet");
+    receiver.handle_piece(at(1, 0), none()).unwrap();
+    assert!(receiver.handle_last_piece(at(1, 2), none()).is_err(), "a piece is missing");
+    receiver.handle_last_piece(at(2, 0), none()).unwrap();
+    for position in [at(2, 0), at(2, 2), at(1, 1), at(2, u64::MAX)] {
+        assert_eq!(receiver.handle_difference(position, none()), Err(ReceiveError::OutOfSequence(position)));
+    }
+    receiver.handle_difference(at(2, 1), none()).unwrap();
+}
+
+#[test]
+fn difference_that_is_too_large_changes_nothing() {
+    let mut receiver = Receiver::default();
+    receiver.handle_last_piece(at(1, 0), changes(TrafficPolicy::Cluster, Vec::new())).unwrap();
+    let before = receiver.tables().clone();
+    let wide = Service {
+        addresses: vec![[10, 96, 0, 8].into(); 1000],
+        ports: vec![port(Tcp, 80); 1000],
+        ..Service::default()
+    };
+    let changes = TableChanges { services: [(WEB.to_owned(), Some(wide))].into(), ..Default::default() };
+    assert_eq!(receiver.handle_difference(at(1, 1), changes), Err(ReceiveError::TooLarge));
+    assert_eq!(receiver.tables(), &before);
+}
+
+proptest! {
+    #[test]
+    fn differences_lead_to_the_tables_that_a_whole_transfer_gives(steps in prop::collection::vec((0..4u8, prop::option::of(0..3u8)), 0..40)) {
+        let mut tables = Tables::default();
+        for (key, owner) in steps {
+            let key = format!("shop/slice-{key}");
+            let former = tables.to_changes().slices.remove(&key).flatten().map(|slice| slice.service);
+            let slice = owner.map(|owner| slice(&format!("shop/{owner}"), &[(owner, Ready)]));
+            let expected = former.into_iter().chain(slice.iter().map(|slice| slice.service.clone())).collect();
+            prop_assert_eq!(tables.apply(TableChanges { slices: [(key, slice)].into(), ..Default::default() }), expected);
+        }
+        let mut whole = Tables::default();
+        whole.apply(tables.to_changes());
+        prop_assert_eq!(whole, tables);
+    }
+}
