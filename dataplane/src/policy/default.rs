@@ -36,6 +36,10 @@ pub enum Grounds {
     Apart,
     /// One end is in an internal network and the other outside; no rule can allow it.
     Internal,
+    /// A Kubernetes node connects to one of its own pods, or through a Service to the outside; no rule can forbid it.
+    Node,
+    /// A pod connects to its own node, and no rule says otherwise.
+    OwnNode,
 }
 
 impl fmt::Display for Grounds {
@@ -54,6 +58,8 @@ impl fmt::Display for Grounds {
             Self::Served => "a program of this host has registered an instance at the port",
             Self::Apart => "the two ends are in different networks, and no rule lets them talk",
             Self::Internal => "an internal network has no way to the outside, whatever the rules say",
+            Self::Node => "a Kubernetes node always reaches its own pods, and endpoints outside the overlay",
+            Self::OwnNode => "pods may connect to their own node",
         })
     }
 }

@@ -53,6 +53,8 @@ pub struct HostPolicy {
     default: DefaultPolicy,
     /// The number behind that of the policy's last rule.
     next_number: u32,
+    /// Whether the host is a Kubernetes node.
+    is_node: bool,
 }
 
 impl HostPolicy {
@@ -142,6 +144,12 @@ impl HostPolicy {
         self
     }
 
+    /// The policy on a Kubernetes node, as [`Node`](super::Node) describes it.
+    #[must_use]
+    pub fn on_node(self) -> Self {
+        Self { to_container: Vec::new(), is_node: true, ..self }
+    }
+
     /// A policy that lets nothing pass.
     #[must_use]
     pub fn closed() -> Self {
@@ -160,6 +168,9 @@ impl HostPolicy {
     /// What happens to a flow that no rule matches. ICMP stands for echo, as everywhere in the filter.
     #[must_use]
     pub fn default_action(&self, way: HostWay, protocol: u8) -> Action {
+        if self.is_node && (way == HostWay::ToContainer || default::admits(self.default, End::Member)) {
+            return Action::Allow;
+        }
         let (from, to) = match way {
             HostWay::ToHost => (End::Member, End::Host),
             HostWay::ToContainer => (End::Host, End::Member),

@@ -11,6 +11,7 @@ mod host;
 mod labels;
 mod matcher;
 mod networks;
+mod node;
 mod published;
 mod record;
 mod selector;
@@ -31,6 +32,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector};
 pub use default::Grounds;
 pub use host::{HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
+pub use node::Node;
 pub use published::{Opening, Published};
 pub use selector::Addresses;
 pub use served::Served;
@@ -224,6 +226,7 @@ pub struct CompiledPolicy {
     published: Published,
     served: Served,
     hosts: HashSet<IpAddr>,
+    node: Option<Node>,
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
 }
@@ -245,6 +248,7 @@ impl CompiledPolicy {
             published: Published::default(),
             served: Served::default(),
             hosts: HashSet::new(),
+            node: None,
             named_allows: named_allows.map(|(number, _)| number).collect(),
         }
     }
@@ -315,9 +319,16 @@ impl CompiledPolicy {
         Self { served, ..self }
     }
 
-    /// Whether a program of this host has registered an instance at a port. The address may be that of a network card.
+    /// The policy with what Kubernetes promises on a node, if this host is one.
+    #[must_use]
+    pub fn with_node(self, node: Option<Node>) -> Self {
+        Self { node, ..self }
+    }
+
+    /// Whether a backend is a program of this host: a registered instance, or on a node anything at its addresses. The address may be
+    /// that of a network card.
     pub(crate) fn is_served_here(&self, at: std::net::SocketAddr) -> bool {
-        self.served.is_registered(at)
+        self.served.is_registered(at) || self.node.as_ref().is_some_and(|node| node.addresses.contains(&at.ip()))
     }
 
     /// The policy with the overlay addresses of the cluster's hosts. Hosts may always ping each other, because that is
@@ -368,6 +379,9 @@ impl CompiledPolicy {
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
             return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Hosts) };
         }
+        if self.node.as_ref().is_some_and(|node| node.always_allows(tuple, from, to)) {
+            return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Node) };
+        }
         if let Some(grounds) = self.networks.forbids(tuple, from, to) {
             return Decision { action: Action::Reject, by: DecidedBy::Default(grounds) };
         }
@@ -412,6 +426,12 @@ impl CompiledPolicy {
                 && !self.networks.is_from_internal(tuple, from) =>
             {
                 Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Served) }
+            }
+            None if to == End::Host
+                && self.node.as_ref().is_some_and(|node| node.is_pod(tuple.src))
+                && default::admits(self.set.default, from) =>
+            {
+                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::OwnNode) }
             }
             None => {
                 let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);

@@ -236,7 +236,12 @@ impl Scene<'_> {
         let (from, address) = (client.ip(), backend.address.ip());
         let is_host = |address: IpAddr| self.tables.local.host.contains(&address);
         let is_served_here = self.tables.policy.is_served_here(backend.address);
-        (is_served_here || self.tables.owners.lookup(address) == Some(&Route::Local))
+        let owner = self.tables.owner(address);
+        // The kernel would not forward a packet from the TUN that has one of its own addresses as source.
+        if owner.is_none() && is_host(from) {
+            return true;
+        }
+        (is_served_here || owner == Some(Route::Local))
             && (backend.bridged.is_some_and(|block| block.contains(from))
                 || from == address
                 || is_host(from)

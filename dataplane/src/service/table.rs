@@ -14,7 +14,7 @@ use super::balance;
 use super::log::FlowLog;
 use super::maglev::Maglev;
 
-/// Most backends of one port of a service.
+/// The default limit on the backends of one port of a service.
 pub const MAX_BACKENDS: usize = 1024;
 
 /// For each such period since the last answer, in milliseconds, the next answer takes another eighth off a higher
@@ -225,18 +225,28 @@ pub struct FrontendOptions {
     pub limits: ServiceLimits,
     /// How long a new backend takes to get its whole share.
     pub slow_start: Duration,
+    /// The most backends that are kept. Only [`Algorithm::Random`] and the two that compare backends suit more than [`MAX_BACKENDS`].
+    pub max_backends: usize,
 }
 
 impl Default for FrontendOptions {
     fn default() -> Self {
         let outlier = Outlier::default();
         let (limits, slow_start) = (ServiceLimits::default(), Duration::ZERO);
-        Self { algorithm: Algorithm::Maglev, affinity: None, retries: 2, outlier, limits, slow_start }
+        Self {
+            algorithm: Algorithm::Maglev,
+            affinity: None,
+            retries: 2,
+            outlier,
+            limits,
+            slow_start,
+            max_backends: MAX_BACKENDS,
+        }
     }
 }
 
 impl Frontend {
-    /// Makes one; backends beyond [`MAX_BACKENDS`] and of the other family are left out.
+    /// Makes one; backends beyond the limit and of the other family are left out.
     #[must_use]
     pub fn new(
         service: Arc<str>,
@@ -247,9 +257,11 @@ impl Frontend {
         state: Arc<FrontendState>,
     ) -> Self {
         backends.retain(|backend| backend.address.is_ipv4() == vip.is_ipv4());
-        backends.truncate(MAX_BACKENDS);
+        backends.truncate(options.max_backends);
         let weights = || backends.iter().map(Backend::share);
-        let (round, cumulative) = (balance::round(weights()), balance::cumulative(weights()));
+        // A round takes quadratic time to build.
+        let round = if options.algorithm == Algorithm::RoundRobin { balance::round(weights()) } else { Vec::new() };
+        let cumulative = balance::cumulative(weights());
         Self {
             service,
             vip,
@@ -335,6 +347,26 @@ impl ServiceTable {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
+    }
+
+    /// The ranges of the virtual addresses.
+    #[must_use]
+    pub fn ranges(&self) -> &[Prefix] {
+        &self.ranges
+    }
+
+    /// This table with further ranges and frontends, under another revision.
+    #[must_use]
+    pub fn joined<'a>(
+        &self,
+        ranges: &[Prefix],
+        frontends: impl Iterator<Item = &'a Arc<Frontend>>,
+        revision: u64,
+    ) -> Self {
+        let mut table = Self { revision, ..self.clone() };
+        table.ranges.extend(ranges);
+        table.frontends.extend(frontends.map(|frontend| ((frontend.vip, frontend.protocol), Arc::clone(frontend))));
+        table
     }
 
     /// Whether an address is a virtual one, used or not.

@@ -185,6 +185,7 @@ impl TableBuilder {
             },
             limits: definition.limits,
             slow_start: definition.slow_start.duration(),
+            ..FrontendOptions::default()
         };
         // An address may have been another service's.
         let before = self.frontends.get(&key).filter(|before| before.service == service.name);
