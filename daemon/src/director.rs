@@ -3,6 +3,7 @@
 
 mod endpoints;
 mod journal;
+mod kubernetes;
 mod labels;
 mod membership;
 mod names;
@@ -47,9 +48,10 @@ use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::gossip_sockets::GossipSockets;
-use crate::gossip_view::{GossipView, View, announced_in_use};
+use crate::gossip_view::{GossipView, HostKind, View, announced_in_use};
 use crate::health::events::EventLog;
 use crate::host_facts::HostFacts;
+use crate::kubernetes::KubernetesState;
 use crate::limits::Limits;
 use crate::membership::{MembershipState, SavedMembership, Work};
 use crate::packet_path::PacketPath;
@@ -60,6 +62,7 @@ use path_mtus::PathMtus;
 use path_probes::{PathProbes, echo_ends};
 
 pub(crate) use journal::Journal;
+pub(crate) use kubernetes::KubernetesDriver;
 pub(crate) use services::ServiceDriver;
 pub(crate) use stale::Stale;
 pub(crate) use traces::{AnswerTrace, Traces};
@@ -102,6 +105,8 @@ pub(crate) struct DirectorParts {
     pub(crate) gossip_view: Arc<GossipView>,
     /// This host.
     pub(crate) host_facts: Arc<HostFacts>,
+    /// The tables of Kubernetes.
+    pub(crate) kubernetes: Arc<KubernetesState>,
     /// Limits on rates.
     pub(crate) limits: Arc<Limits>,
     /// The membership.
@@ -176,6 +181,8 @@ pub struct Director {
     pub(crate) answer_trace: AnswerTrace,
     /// Services.
     pub(crate) services: ServiceDriver,
+    /// Kubernetes.
+    pub(crate) kubernetes: KubernetesDriver,
 }
 
 impl Director {
@@ -185,6 +192,7 @@ impl Director {
         self.publish_names();
         self.end_services();
         self.publish_services();
+        self.update_frontends();
         // First, because the routes of services go where there are none.
         self.rebuild_services();
         self.drain(true);
@@ -437,7 +445,9 @@ impl Director {
             .collect();
         let (networks, identities) = (self.gossip.networks(), self.gossip.identities());
         let services = &parts.service_state.catalogue.load().catalogue;
-        let known = Known { rib: &rib, networks: &networks, identities: &identities, services };
+        let (kind, gateways) = (HostKind::in_gossip(&self.gossip), self.kubernetes.gateways.clone());
+        let known =
+            Known { rib: &rib, networks: &networks, identities: &identities, services, kind, gateways: &gateways };
         let rebuilt = rebuild(&parts, &config, &inputs, known);
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
@@ -459,11 +469,12 @@ impl Director {
             identities,
             unaware: self.gossip.unaware_members(),
             shadowed: self.gossip.shadowed_members(),
+            kind,
+            gateways,
         }));
         let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
         // The kernel leads to virtual addresses only while there are some.
-        let virtuals =
-            if parts.packet_path.shared.services.load().is_empty() { Vec::new() } else { config.services.cidr.clone() };
+        let virtuals = parts.packet_path.shared.services.load().ranges().to_vec();
         let routes = LearnedRoutes { announced, networks: options, virtuals, ..rebuilt.learned };
         self.apply_to_host(routes, rebuilt.host_policy);
     }
@@ -506,6 +517,10 @@ impl Director {
                 self.publish_services();
                 self.rebuild_services();
                 self.drain(false);
+                let _ = done.send(());
+            }
+            Change::Kubernetes(done) => {
+                self.apply_kubernetes();
                 let _ = done.send(());
             }
             Change::Networks(done) => {

@@ -39,6 +39,8 @@ pub enum Change {
     Networks(oneshot::Sender<Result<(), ApiError>>),
     /// Publish the services registered here, and reply once this host uses them.
     Services(oneshot::Sender<()>),
+    /// Put the Kubernetes tables in force, and reply once the packet path has them.
+    Kubernetes(oneshot::Sender<()>),
     /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
     Labels(oneshot::Sender<Option<u64>>),
 }

@@ -6,11 +6,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use overlay_forwarder::peers::PeerKind;
-use overlay_routing::gossip::{GossipCounters, MemberView};
+use overlay_routing::gossip::{Gossip, GossipCounters, MemberView};
 use overlay_routing::identities::Identities;
 use overlay_routing::networks::Networks;
+use overlay_routing::peering::Gateway;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::gossip::RouteVerdict;
+use overlay_wire::kubernetes::NODE_LABEL;
+use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
 
 use crate::peer_table::PeerTable;
@@ -40,6 +43,51 @@ pub struct View {
     pub unaware: Vec<HostId>,
     /// Members whose entry in the file hides their certificate.
     pub shadowed: Vec<HostId>,
+    /// Whether this host is a Kubernetes node.
+    pub kind: HostKind,
+    /// The gateways of a Kubernetes cluster.
+    pub gateways: Gateways,
+}
+
+/// What a host is to Kubernetes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HostKind {
+    /// A node of the cluster.
+    Node,
+    /// Any other host.
+    #[default]
+    Plain,
+}
+
+impl HostKind {
+    /// Says what the host with this certificate is.
+    pub(crate) fn of(certificate: Option<&Certificate>) -> Self {
+        if certificate.is_some_and(|own| own.labels.contains_key(NODE_LABEL)) { Self::Node } else { Self::Plain }
+    }
+
+    /// Says what this host is, by the certificate that gossip holds for it.
+    pub(crate) fn in_gossip(gossip: &Gossip) -> Self {
+        Self::of(gossip.certificate().map(|own| &own.certificate))
+    }
+}
+
+/// The nodes that translate the addresses of Kubernetes Services for members outside the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Gateways {
+    /// The names of all of them.
+    pub names: Vec<String>,
+    /// The one that this host uses, unless it is a node itself.
+    pub chosen: Option<Gateway>,
+    /// The ranges that this host translates, if it is one of them.
+    pub translated: Vec<Prefix>,
+}
+
+impl Gateways {
+    /// The ranges that this host reaches through its gateway, with that gateway. A network that a member announces is not among them.
+    pub(crate) fn routes<'a>(&'a self, rib: &'a Rib) -> impl Iterator<Item = (Prefix, &'a Gateway)> {
+        let all = self.chosen.iter().flat_map(|gateway| gateway.ranges.iter().map(move |range| (*range, gateway)));
+        all.filter(|(range, _)| !rib.best().any(|claim| range.covers(&claim.prefix)))
+    }
 }
 
 impl View {

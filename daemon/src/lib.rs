@@ -16,6 +16,7 @@ pub mod health;
 pub mod host_facts;
 mod host_header;
 pub mod http;
+mod kubernetes;
 mod layer_editor;
 pub mod limits;
 mod logging;

@@ -28,6 +28,10 @@ pub(crate) enum Reporter {
     Epoch,
     /// The services of this host.
     Services,
+    /// `overlay-kubernetes`, or its silence.
+    KubernetesAgent,
+    /// Saving the Kubernetes tables.
+    KubernetesFile,
 }
 
 /// The problems that each reporter has now.

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::desired::{Attachment, Mark, service_addresses};
+use super::desired::{Attachment, Family, Mark, service_addresses, source_for};
 use super::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use super::ports::table::NAMES_PORT;
 use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking};
@@ -37,7 +37,8 @@ pub fn script(
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
     raw_chains(&mut text, config, &yielded);
-    forward_chain(&mut text, config, attachments);
+    forward_chain(&mut text, config, attachments, &learned.translated);
+    gateway_chains(&mut text, config, &learned.translated);
     nat_chain(&mut text, config);
     line(&mut text, 0, format_args!("}}"));
     arp_table(&mut text, config, attachments);
@@ -165,7 +166,7 @@ fn untracked(config: &PlumbingConfig, end: &str) -> impl Iterator<Item = String>
     udp.into_iter().chain(["meta l4proto { 4, 41, 47 }".to_owned()])
 }
 
-fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment]) {
+fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment], translated: &[Prefix]) {
     let (tun, group) = (&config.interface, config.group);
     let bridges: BTreeSet<&String> = attachments.iter().filter_map(|attachment| attachment.bridge.as_ref()).collect();
     line(text, 1, format_args!("chain forward {{"));
@@ -173,6 +174,10 @@ fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Atta
     for bridge in bridges {
         // Neighbours on it, where the kernel shows bridged packets to this table (br_netfilter).
         line(text, 2, format_args!("iifname \"{bridge}\" oifname \"{bridge}\" accept"));
+    }
+    for range in translated {
+        let family = family_of(range);
+        line(text, 2, format_args!("iifname \"{tun}\" oifname \"{tun}\" ct original {family} daddr {range} accept"));
     }
     let lines = [
         format!("  iifname \"{tun}\" oifname \"{tun}\" counter drop comment \"overlay packet with no way out\""),
@@ -183,6 +188,40 @@ fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Atta
     for content in lines {
         line(text, 1, format_args!("{content}"));
     }
+}
+
+fn family_of(range: &Prefix) -> &'static str {
+    if range.is_ipv4() { "ip" } else { "ip6" }
+}
+
+/// On a gateway, what other hosts send to a Service goes back into the TUN with this host's address as its source. The daemon then
+/// translates it like a connection of the host itself.
+fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Prefix]) {
+    if translated.is_empty() {
+        return;
+    }
+    let tun = &config.interface;
+    line(text, 1, format_args!("chain gateway {{"));
+    line(text, 2, format_args!("type nat hook postrouting priority srcnat - 1; policy accept;"));
+    for range in translated {
+        let Some(own) = source_for(config, Family::of(range.addr())) else { continue };
+        let family = family_of(range);
+        line(
+            text,
+            2,
+            format_args!(
+                "oifname \"{tun}\" {family} daddr {range} {family} saddr != @own{} snat {family} to {own}",
+                if range.is_ipv4() { 4 } else { 6 }
+            ),
+        );
+    }
+    line(text, 1, format_args!("}}"));
+    // The kernel would tell the sender to go there directly, because the packet leaves by the interface on which it came.
+    line(text, 1, format_args!("chain gateway_redirects {{"));
+    line(text, 2, format_args!("type filter hook output priority filter; policy accept;"));
+    line(text, 2, format_args!("oifname \"{tun}\" icmp type redirect drop"));
+    line(text, 2, format_args!("oifname \"{tun}\" icmpv6 type nd-redirect drop"));
+    line(text, 1, format_args!("}}"));
 }
 
 fn nat_chain(text: &mut String, config: &PlumbingConfig) {

@@ -24,7 +24,10 @@ struct HostNetwork {
 
 /// All of them, but for those of the overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostNetworks(Vec<HostNetwork>);
+pub struct HostNetworks {
+    networks: Vec<HostNetwork>,
+    addresses: Vec<IpAddr>,
+}
 
 impl HostNetworks {
     /// Asks the kernel; must run inside a tokio runtime. The device `tun` and links of the group `group` are the overlay's, also
@@ -54,12 +57,23 @@ impl HostNetworks {
                 .chain(gateways.into_iter().map(|gateway| (Prefix::host(gateway), true)))
                 .map(move |(network, is_whole)| HostNetwork { interface: interface.clone(), network, is_whole })
         };
-        Self(links.iter().filter(|link| link.up).flat_map(of_link).collect())
+        let is_on_a_link = |address: &&KernelAddress| links.iter().any(|link| link.index == address.link);
+        let own = addresses.iter().filter(is_on_a_link).map(|address| address.ip);
+        let own: BTreeSet<IpAddr> = own.filter(|address| !Prefix::host(*address).is_reserved()).collect();
+        Self {
+            networks: links.iter().filter(|link| link.up).flat_map(of_link).collect(),
+            addresses: own.into_iter().collect(),
+        }
+    }
+
+    /// The host's addresses, without loopback and link-local ones.
+    pub(super) fn addresses(&self) -> &[IpAddr] {
+        &self.addresses
     }
 
     /// The networks that no peer's prefix may take over, each with its interface. A default route is not a network.
     pub(super) fn own(&self) -> impl Iterator<Item = (Prefix, &str)> {
-        let own = self.0.iter().filter(|one| !one.network.is_default_route() && !one.network.is_reserved());
+        let own = self.networks.iter().filter(|one| !one.network.is_default_route() && !one.network.is_reserved());
         own.map(|one| (one.network, one.interface.as_str()))
     }
 
@@ -67,7 +81,7 @@ impl HostNetworks {
     pub fn overlap(&self, range: &Prefix) -> Option<String> {
         let is_hit = |one: &&HostNetwork| range.covers(&one.network) || one.is_whole && one.network.covers(range);
         let mut found: BTreeMap<&str, &HostNetwork> = BTreeMap::new();
-        for one in self.0.iter().filter(is_hit) {
+        for one in self.networks.iter().filter(is_hit) {
             // Addresses come first, and say enough.
             found.entry(&one.interface).or_insert(one);
         }

@@ -139,4 +139,6 @@ pub struct LearnedRoutes {
     pub networks: BTreeMap<String, NetworkOptions>,
     /// Where virtual addresses lie, while there are any.
     pub virtuals: Vec<Prefix>,
+    /// The ranges among them that this host translates for other hosts too, as a gateway of a Kubernetes cluster.
+    pub translated: Vec<Prefix>,
 }

@@ -299,6 +299,11 @@ impl Plumber {
         self.routing.set(learned);
     }
 
+    /// Returns the host's addresses outside the overlay.
+    pub(crate) fn underlay_addresses(&self) -> &[IpAddr] {
+        self.routing.host_addresses()
+    }
+
     /// Returns the networks that no peer may take over.
     #[must_use]
     pub fn protected(&self) -> &ProtectedNetworks {

@@ -80,6 +80,8 @@ pub struct Openings {
     pub published: Published,
     /// The ways out that no peer may take over: the host's own networks.
     pub protected: ProtectedNetworks,
+    /// The host's addresses outside the overlay.
+    pub addresses: Vec<std::net::IpAddr>,
 }
 
 /// A handle to the plumbing thread; clones share it. Dropping all handles ends the thread and leaves the host as it is.
@@ -455,7 +457,11 @@ impl Outputs {
     fn publish(&self, plumber: &Plumber) {
         send_if_changed(
             &self.openings,
-            Openings { published: plumber.openings(), protected: plumber.protected().clone() },
+            Openings {
+                published: plumber.openings(),
+                protected: plumber.protected().clone(),
+                addresses: plumber.underlay_addresses().to_vec(),
+            },
         );
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
         send_if_changed(&self.labels, plumber.labels());

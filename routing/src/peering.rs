@@ -4,7 +4,9 @@
 //! them on every simulated host.
 
 mod encapsulation;
+mod gateways;
 mod keys;
 
 pub use encapsulation::{Choice, Negotiation, PlainPath, PlainRules, Underlay};
+pub use gateways::Gateway;
 pub use keys::{KeyHolders, WireguardKey};

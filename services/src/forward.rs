@@ -7,6 +7,22 @@ use domain::base::name::ToLabelIter as _;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Question(Vec<u8>);
 
+impl Question {
+    /// Whether the name is a domain, or lies below it.
+    #[must_use]
+    pub fn is_within(&self, domain: &str) -> bool {
+        let (mut labels, mut rest) = (Vec::new(), self.0.as_slice());
+        while let Some((label, behind)) =
+            rest.split_first().and_then(|(length, rest)| rest.split_at_checked((*length).into()))
+            && !label.is_empty()
+        {
+            labels.push(label);
+            rest = behind;
+        }
+        domain.rsplit('.').all(|wanted| labels.pop().is_some_and(|label| label.eq_ignore_ascii_case(wanted.as_bytes())))
+    }
+}
+
 /// The length of a message's header, in bytes (RFC 1035, section 4.1.1).
 const HEADER_BYTES: usize = 12;
 /// The bits that make a length byte a pointer (RFC 1035, section 4.1.4).

@@ -38,6 +38,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
             ] {
                 context.output.text(&format!("{line}\n"))?;
             }
+            if let Some(domain) = &status.cluster_domain {
+                context.output.text(&format!("kubernetes  {domain} is passed on to the cluster's DNS\n"))?;
+            }
             Ok(exit::OK)
         }
         Dns::Name { endpoint, names } => {
@@ -67,10 +70,10 @@ fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
         let servers: Vec<String> = status.servers.iter().map(ToString::to_string).collect();
         let mut commands = vec![vec!["revert".to_owned(), interface.clone()]];
         if !undo {
-            let domain = format!("~{}", status.domain);
+            let domains = [&status.domain].into_iter().chain(&status.cluster_domain).map(|domain| format!("~{domain}"));
             commands = vec![
                 [vec!["dns".to_owned(), interface.clone()], servers].concat(),
-                vec!["domain".to_owned(), interface.clone(), domain],
+                ["domain".to_owned(), interface.clone()].into_iter().chain(domains).collect(),
                 vec!["default-route".to_owned(), interface, "false".to_owned()],
             ];
         }

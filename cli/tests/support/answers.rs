@@ -334,6 +334,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             notes: vec!["0.0.0.0:8080/tcp to 10.42.1.4:80 is not published any more".into()],
         },
         Request::Dns(DnsRequest::Status) => Response::Dns(DnsStatus {
+            cluster_domain: None,
             enabled: true,
             domain: "overlay.internal".into(),
             servers: vec!["10.42.1.1".parse().expect("address")],

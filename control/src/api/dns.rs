@@ -30,6 +30,9 @@ pub struct DnsStatus {
     pub enabled: bool,
     /// The domain of hosts and containers.
     pub domain: String,
+    /// The domain of the Kubernetes cluster that this host is a member of; its names are passed on to the cluster's DNS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_domain: Option<String>,
     /// Where containers and this host ask it, at port 53.
     pub servers: Vec<IpAddr>,
     /// Who is asked about all other names.

@@ -16,6 +16,7 @@ use crate::cluster_policy::{PolicyChange, PolicyState, PolicyStatuses};
 use crate::director::DirectorParts;
 use crate::director::rebuild::{Known, host_policy};
 use crate::director_handle::Change;
+use crate::gossip_view::HostKind;
 
 /// The director's part that knows of the cluster's policy.
 #[derive(Debug)]
@@ -141,7 +142,8 @@ impl Director {
             Ok(read) => {
                 let (rib, networks, identities) = (self.gossip.rib(), self.gossip.networks(), self.gossip.identities());
                 let services = &self.parts.service_state.catalogue.load().catalogue;
-                let known = Known { rib: &rib, networks: &networks, identities: &identities, services };
+                let (kind, gateways) = (HostKind::in_gossip(&self.gossip), &self.kubernetes.gateways);
+                let known = Known { rib: &rib, networks: &networks, identities: &identities, services, kind, gateways };
                 let policy = host_policy(
                     &config,
                     read.as_ref().unwrap_or(&config.policy),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_config::{Config, ForeignKind, ForeignPeer};
-use overlay_dataplane::policy::HostResolver;
+use overlay_dataplane::policy::{HostResolver, Node};
 use overlay_dataplane::probing::{ProbedPath, Runs};
 use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
 use overlay_forwarder::netlink::has_ipsec_policies;
@@ -32,7 +32,7 @@ use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use crate::director::DirectorParts;
-use crate::gossip_view::announced_in_use;
+use crate::gossip_view::{Gateways, HostKind, announced_in_use};
 use crate::host_facts::host_address;
 use crate::peer_table::PeerTable;
 
@@ -111,6 +111,10 @@ pub struct Known<'a> {
     pub identities: &'a Identities,
     /// Which services they belong to.
     pub services: &'a Catalogue,
+    /// Whether this host is a Kubernetes node.
+    pub kind: HostKind,
+    /// Who translates the addresses of Kubernetes Services.
+    pub gateways: &'a Gateways,
 }
 
 /// Decides who holds each WireGuard key, given the tunnels that exist now.
@@ -310,7 +314,7 @@ impl Builder<'_> {
     }
 
     fn finish(mut self, known: Known<'_>, members: &[MemberInput<'_>]) -> Rebuilt {
-        let Known { rib, networks, .. } = known;
+        let Known { rib, networks, kind, gateways, .. } = known;
         let mut routes = Vec::new();
         let mut remote = Vec::new();
         for claim in rib.best() {
@@ -326,22 +330,35 @@ impl Builder<'_> {
             };
             routes.push((claim.prefix, route));
         }
+        for (range, gateway) in gateways.routes(rib) {
+            if let Some(index) = self.owners.get(&Owner::Member(gateway.host)) {
+                remote.push(range);
+                routes.push((range, Route::Peer(*index)));
+            }
+        }
+        routes.extend(gateways.translated.iter().map(|range| (*range, Route::Local)));
         let owners = Fib::build(routes);
         // What a member says counts where the address is its own.
         self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
         let hosts =
             self.hosts.iter().map(|(address, _)| *address).chain(self.parts.host_facts.addresses.iter().copied());
-        let learned =
-            LearnedRoutes { remote, underlay: self.claimed_underlay(&owners, members), ..LearnedRoutes::default() };
-        let Openings { published, protected } = self.parts.plumbing.openings().borrow().clone();
+        let learned = LearnedRoutes {
+            remote,
+            underlay: self.claimed_underlay(&owners, members),
+            translated: gateways.translated.clone(),
+            ..LearnedRoutes::default()
+        };
+        let Openings { published, protected, addresses } = self.parts.plumbing.openings().borrow().clone();
         let names = Names::new(self.config, known).without(&protected, self.config);
         let in_force = self.parts.policy_state.in_force(&self.parts.settings);
         let served = Served::new(self.parts.service_state.catalogue.served(), &in_force, &names);
-        let host_policy = HostPolicy::new(&in_force, &names, &self.config.node.prefixes).with_served(&served, networks);
+        let host_policy = host_policy_of(self.config, &in_force, &names, &served);
+        let node = (kind == HostKind::Node).then(|| Node { pods: self.config.node.prefixes.clone(), addresses });
         let policy = CompiledPolicy::compile(&in_force, &names)
             .with_hits_of(&self.parts.packet_path.shared.snapshot.load().tables.policy)
             .with_published(published)
             .with_served(served)
+            .with_node(node)
             .with_networks(networks)
             .with_hosts(hosts);
         let mut snapshot = Snapshot {
@@ -355,7 +372,7 @@ impl Builder<'_> {
                     host: self.parts.host_facts.addresses.clone(),
                     prefixes: self.config.node.prefixes.clone(),
                     pool: self.config.overlay.pool.clone(),
-                    announced: announced_in_use(rib),
+                    announced: [announced_in_use(rib), gateways.translated.clone()].concat(),
                 },
                 ..Tables::default()
             },
@@ -386,11 +403,12 @@ pub(crate) struct Names<'a> {
     networks: &'a Networks,
     identities: &'a Identities,
     services: &'a Catalogue,
+    kind: HostKind,
 }
 
 impl<'a> Names<'a> {
     pub(crate) fn new(config: &Config, known: Known<'a>) -> Self {
-        let Known { rib, networks, identities, services } = known;
+        let Known { rib, networks, identities, services, kind, .. } = known;
         let mut members: HashMap<String, Vec<Prefix>> = HashMap::new();
         members.insert(config.node.name.clone(), config.node.prefixes.clone());
         for claim in rib.best() {
@@ -399,7 +417,7 @@ impl<'a> Names<'a> {
         for member in &config.members {
             members.entry(member.name.clone()).or_default();
         }
-        Self { members, networks, identities, services }
+        Self { members, networks, identities, services, kind }
     }
 
     /// Takes this host's own networks out of the prefixes of peers: a rule about a peer says nothing about machines here.
@@ -439,7 +457,12 @@ impl HostResolver for Names<'_> {
 pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served: BTreeSet<SocketAddr>) -> HostPolicy {
     let names = Names::new(config, known);
     let served = Served::new(served, policy, &names);
-    HostPolicy::new(policy, &names, &config.node.prefixes).with_served(&served, known.networks)
+    host_policy_of(config, policy, &names, &served)
+}
+
+fn host_policy_of(config: &Config, policy: &PolicySet, names: &Names<'_>, served: &Served) -> HostPolicy {
+    let policy = HostPolicy::new(policy, names, &config.node.prefixes).with_served(served, names.networks);
+    if names.kind == HostKind::Node { policy.on_node() } else { policy }
 }
 
 /// What this host has kept about itself from its last run.
@@ -453,12 +476,14 @@ pub struct Remembered {
     pub services: Catalogue,
     /// The ports at which its own programs serve them.
     pub served: BTreeSet<SocketAddr>,
+    /// Whether it is a Kubernetes node.
+    pub kind: HostKind,
 }
 
 /// What the kernel is to let pass between this host and its containers before anything is learned of other members.
 #[must_use]
 pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -> HostPolicy {
-    let Remembered { networks, labels, services, mut served } = own;
+    let Remembered { networks, labels, services, mut served, kind } = own;
     // Not all instances in containers are known yet, so a port that is closed to those of a service waits for them.
     for rule in policy.rules.iter().filter(|rule| rule.action != Action::Allow) {
         if matches!(rule.from, Selector::Service(_)) && [Protocol::Any, Protocol::TCP].contains(&rule.protocol) {
@@ -476,7 +501,14 @@ pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -
     host_policy(
         config,
         policy,
-        Known { rib: &rib, networks: &networks, identities: &identities, services: &services },
+        Known {
+            rib: &rib,
+            networks: &networks,
+            identities: &identities,
+            services: &services,
+            kind,
+            gateways: &Gateways::default(),
+        },
         served,
     )
 }
@@ -567,7 +599,7 @@ mod tests {
         assert!(peer.probes.lock().answer(answered, now).is_some());
         peer.probes.lock().send(now);
         assert!(peer.probes.lock().is_late(later));
-        peer.state.lock().hold(&[0; 20], later);
+        peer.state.lock().queue_pending(&[0; 20], later);
         drop(gone(Arc::clone(&peer), Mtu::ETHERNET));
         assert!(!peer.probes.lock().is_late(later));
         assert_eq!(peer.state.lock().pop_pending(), None);
@@ -590,7 +622,13 @@ mod tests {
         ] {
             let services = registry.first_catalogue("h1", None);
             let served = registry.served(&services, "h1");
-            let own = Remembered { networks: BTreeMap::new(), labels: OwnLabels::default(), services, served };
+            let own = Remembered {
+                networks: BTreeMap::new(),
+                labels: OwnLabels::default(),
+                services,
+                served,
+                kind: HostKind::Plain,
+            };
             let table = first_host_policy(&config, &policy.parse().expect("a policy"), own);
             let rules = table.rules(overlay_dataplane::HostWay::ToHost);
             assert_eq!(rules.iter().any(|rule| rule.action == Action::Allow), is_open, "{policy}");

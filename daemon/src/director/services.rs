@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use overlay_config::Services;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
 use overlay_routing::gossip::{DEFINING_RIGHT, DownReason, GossipEvent, MemberView, ungranted_name};
@@ -38,6 +39,8 @@ pub(super) const MAX_LOST: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct ServiceDriver {
     tables: TableBuilder,
+    /// The table of the overlay's own services, without those of Kubernetes.
+    table: ServiceTable,
     assembler: Assembler,
     /// When the catalogue is to be put together anew.
     pub(super) due: Option<Instant>,
@@ -68,13 +71,21 @@ impl ServiceDriver {
 pub(super) fn concerns(event: &GossipEvent) -> bool {
     match event {
         GossipEvent::RecordChanged { key } => {
-            matches!(key.kind, RecordKind::SERVICES | RecordKind::DEFINITIONS | RecordKind::HOST | RecordKind::REISSUED)
+            matches!(
+                key.kind,
+                RecordKind::SERVICES
+                    | RecordKind::DEFINITIONS
+                    | RecordKind::HOST
+                    | RecordKind::CERTIFICATE
+                    | RecordKind::REISSUED
+            )
         }
         GossipEvent::MemberUp { .. }
         | GossipEvent::MemberDown { .. }
         | GossipEvent::MemberAdded { .. }
         | GossipEvent::MemberRevoked { .. }
         | GossipEvent::StandingChanged { .. }
+        | GossipEvent::CertificateRenewed { .. }
         | GossipEvent::TrustChanged
         | GossipEvent::NetworksChanged
         | GossipEvent::RoutesChanged => true,
@@ -181,11 +192,13 @@ impl Director {
         let members = self.gossip.members();
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.services.lost.retain(|host| known.contains(host));
+        let mut must_rebuild = self.follow_gateways(&members, &config);
+        let ranges = self.kubernetes.free_ranges(&config);
         let before = parts.service_state.catalogue.load();
         let input = Input {
             own: self.own_services(&config.node.name),
             members: self.member_services(&members),
-            ranges: &config.services.cidr,
+            ranges: &ranges,
             previous: &before.catalogue,
             is_settled: self.is_settled(now),
             unix_ms: unix_ms(),
@@ -199,7 +212,7 @@ impl Director {
         }
         let catalogue = Arc::new(assembled.catalogue);
         // One rebuild, at the end: before that the catalogue and its ports are those of the last time, or none at the start.
-        let mut must_rebuild = self.balance(&catalogue, &config, now);
+        must_rebuild |= self.balance(&catalogue, &config, now);
         must_rebuild |= parts
             .service_state
             .catalogue
@@ -214,18 +227,19 @@ impl Director {
             self.rebuild();
         }
         if self.is_settled(now) {
-            self.tell_refused(&config.services, &catalogue);
+            self.tell_refused(&config, &catalogue);
         }
     }
 
     /// Tells of what the file says about services and nobody goes by.
-    fn tell_refused(&self, services: &Services, catalogue: &Catalogue) {
+    fn tell_refused(&self, config: &overlay_config::Config, catalogue: &Catalogue) {
         let parts = &self.parts;
         let granted = parts.service_state.grant.load();
         let granted = granted.as_deref().map(String::as_str);
         // An expired certificate and a revoked host are problems of their own.
         let has_right = self.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
-        let mut found = refused(services, catalogue, has_right, granted);
+        let mut found = refused(&config.services, catalogue, has_right, granted);
+        found.extend(self.kubernetes.range_problems(config, catalogue));
         found.extend(parts.service_state.registry.homeless().into_iter().map(|homeless| without_container(&homeless)));
         found.extend(parts.service_state.registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why)));
         let known = parts.problem_board.set(Reporter::Services, found.clone());
@@ -262,20 +276,33 @@ impl Director {
         let table = self.services.tables.build(&TableInput {
             catalogue,
             own: &config.node.name,
-            ranges: &config.services.cidr,
+            ranges: &self.kubernetes.free_ranges(config),
             masks: &masks,
             bridged: &bridged,
             now_ms: shared.translator.now_ms(now),
             is_settled,
             has_flows: !shared.translator.is_empty(),
         });
-        let before = shared.services.load();
-        let (had_ranges, has_ranges) = (!before.is_empty(), !table.is_empty());
-        if before.revision != table.revision || before.is_settled != table.is_settled || had_ranges != has_ranges {
-            shared.services.store(Arc::new(table));
-            self.parts.packet_path.workers.notify_tables_changed();
+        let before = std::mem::replace(&mut self.services.table, table);
+        let table = &self.services.table;
+        let have_ranges_moved =
+            shared.services.load().ranges() != [table.ranges(), self.kubernetes.frontends.ranges()].concat();
+        if before.revision != table.revision || before.is_settled != table.is_settled || have_ranges_moved {
+            self.publish_service_table();
         }
-        had_ranges != has_ranges
+        have_ranges_moved
+    }
+
+    /// Gives the packet path the overlay's own services together with those of Kubernetes.
+    pub(super) fn publish_service_table(&self) {
+        let (path, kubernetes) = (&self.parts.packet_path, &self.kubernetes.frontends);
+        let revision = path.shared.services.load().revision + 1;
+        path.shared.services.store(Arc::new(self.services.table.joined(
+            kubernetes.ranges(),
+            kubernetes.all(),
+            revision,
+        )));
+        path.workers.notify_tables_changed();
     }
 }
 

@@ -56,6 +56,7 @@ impl DnsRequests {
         DnsStatus {
             enabled,
             domain: config.dns.domain.clone(),
+            cluster_domain: self.name_state.upstreams.cluster.load().as_ref().map(|dns| dns.domain.clone()),
             servers: self.host_facts.addresses.iter().filter(|_| enabled).filter(is_served).copied().collect(),
             forward: self.name_state.upstreams.servers().iter().map(SocketAddr::ip).collect(),
             hosts: hosts as u64,

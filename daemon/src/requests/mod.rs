@@ -12,6 +12,7 @@ mod fallbacks;
 mod flows;
 mod grants;
 mod held;
+mod kubernetes;
 mod limits;
 mod membership;
 mod metrics;
@@ -48,6 +49,7 @@ use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::flows::FlowRequests;
+use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::limits::LimitRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::networks::NetworkRequests;
@@ -84,6 +86,8 @@ pub(crate) struct Api {
     pub(crate) examiner: Arc<Examiner>,
     /// Answers requests about flows.
     pub(crate) flows: Arc<FlowRequests>,
+    /// Answers requests about Kubernetes.
+    pub(crate) kubernetes: KubernetesRequests,
     /// Edits the command line's layer.
     pub(crate) layer_editor: Arc<LayerEditor>,
     /// Answers requests about membership and grants.
@@ -118,7 +122,8 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
-        if request.is_change() {
+        // The tables of Kubernetes change all the time, and nobody asked for that by hand.
+        if request.is_change() && !matches!(request, Request::Kubernetes(_)) {
             tracing::info!(?caller, request = request_name(&request), "change asked for");
         }
         match request {
@@ -163,7 +168,7 @@ impl Backend for Api {
             Request::Nat(request) => self.ports.nat(request).await,
             Request::Dns(request) => self.name_requests.dns(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
-            Request::Kubernetes(_) => Err(not_found("table", "kubernetes", "overlayctl status")),
+            Request::Kubernetes(request) => self.kubernetes.handle(request).await,
             Request::Network(request) => self.network_requests.network(request).await,
             Request::Ipam(request) => self.endpoint_requests.ipam(request).await,
             Request::ConfigCheck { text } => self.configuration.config_check(text),

@@ -64,7 +64,14 @@ impl PolicyRequests {
         let view = self.gossip_view.view.load();
         let config = self.settings.config.load();
         let services = &self.service_state.catalogue.load().catalogue;
-        let known = Known { rib: &view.rib, networks: &view.networks, identities: &view.identities, services };
+        let known = Known {
+            rib: &view.rib,
+            networks: &view.networks,
+            identities: &view.identities,
+            services,
+            kind: view.kind,
+            gateways: &view.gateways,
+        };
         let names = Names::new(&config, known);
         let compiled = CompiledPolicy::compile(policy, &names);
         compiled.warnings().iter().map(ToString::to_string).collect()

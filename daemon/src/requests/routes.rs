@@ -13,7 +13,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteVerdict;
 
 use super::done;
-use crate::gossip_view::GossipView;
+use crate::gossip_view::{GossipView, View};
 use crate::layer_editor::LayerEditor;
 use crate::requests::membership::MembershipRequests;
 use crate::settings::Settings;
@@ -34,9 +34,22 @@ pub(crate) struct RouteRequests {
     pub(super) member_requests: Arc<MembershipRequests>,
 }
 
+/// The routes to the Service ranges of Kubernetes, on a member outside the cluster.
+fn gateway_entries(view: &View) -> impl Iterator<Item = RouteEntry> {
+    view.gateways.routes(&view.rib).map(|(prefix, gateway)| RouteEntry {
+        prefix,
+        owner: gateway.name.clone(),
+        kind: "member".to_owned(),
+        metric: 0,
+        best: true,
+        reason: format!("Kubernetes Services, through one of the gateways {}", view.gateways.names.join(", ")),
+    })
+}
+
 impl RouteRequests {
     pub(super) fn routes(&self) -> Vec<RouteEntry> {
-        self.gossip_view.view.load().rib.claims().iter().map(|claim| self.entry(claim)).collect()
+        let view = self.gossip_view.view.load();
+        view.rib.claims().iter().map(|claim| self.entry(claim)).chain(gateway_entries(&view)).collect()
     }
 
     fn entry(&self, claim: &Claim) -> RouteEntry {
@@ -56,8 +69,10 @@ impl RouteRequests {
     }
 
     pub(super) fn route_get(&self, address: IpAddr) -> Result<Response, ApiError> {
-        let why = self.gossip_view.view.load().rib.why_ip(address);
-        why.best.map(|claim| Response::Route(self.entry(&claim))).ok_or_else(|| {
+        let view = self.gossip_view.view.load();
+        let claimed = view.rib.why_ip(address).best.map(|claim| self.entry(&claim));
+        let covering = claimed.into_iter().chain(gateway_entries(&view)).filter(|entry| entry.prefix.contains(address));
+        covering.max_by_key(|entry| entry.prefix.len()).map(Response::Route).ok_or_else(|| {
             ApiError::new(
                 Code::NoRoute,
                 format!("nobody owns {address}"),

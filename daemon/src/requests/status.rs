@@ -116,7 +116,11 @@ impl StatusReport {
         problems.extend(self.member_requests.grant_problems());
         problems.extend(self.cluster_requests.policy_problems());
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
-        problems.extend(self.problem_board.of(&[Reporter::Services]));
+        problems.extend(self.problem_board.of(&[
+            Reporter::Services,
+            Reporter::KubernetesAgent,
+            Reporter::KubernetesFile,
+        ]));
         if self.member_state.revoked.load().contains(&self.host_facts.id) {
             problems.push(Problem {
                 code: ProblemCode::Revoked.into(),

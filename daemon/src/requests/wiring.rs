@@ -13,6 +13,7 @@ use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpFigures;
 use crate::host_facts::HostFacts;
+use crate::kubernetes::KubernetesState;
 use crate::layer_editor::LayerEditor;
 use crate::limits::Limits;
 use crate::membership::MembershipState;
@@ -27,6 +28,7 @@ use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::flows::FlowRequests;
+use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::limits::LimitRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::networks::NetworkRequests;
@@ -66,6 +68,8 @@ pub(crate) struct Parts {
     pub(crate) peer_table: Arc<PeerTable>,
     /// What is wrong.
     pub(crate) problem_board: Arc<ProblemBoard>,
+    /// The tables of Kubernetes.
+    pub(crate) kubernetes: Arc<KubernetesState>,
     /// Limits on rates.
     pub(crate) limits: Arc<Limits>,
     /// What the HTTP server did.
@@ -257,6 +261,12 @@ impl Api {
             endpoint_requests,
             examiner,
             flows,
+            kubernetes: KubernetesRequests {
+                director: parts.director.clone(),
+                gossip_view: parts.gossip_view.clone(),
+                settings: parts.settings.clone(),
+                state: parts.kubernetes.clone(),
+            },
             layer_editor,
             member_requests,
             metrics_page,

@@ -231,6 +231,9 @@ impl Running {
         parts.packet_path.workers.stop(leaves);
         threads.finish(&parts.packet_path).await;
         if leaves {
+            // A file that stays does no harm: it names the identity that wrote it.
+            let _ =
+                crate::kubernetes::TableFile::new(parts.member_state.store.directory(), parts.host_facts.id).remove();
             stop_plumbing(&parts.plumbing).await;
             let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
         } else if tokio::time::timeout(STOP_WITHIN, parts.plumbing.settled()).await.is_err() {
@@ -362,7 +365,9 @@ fn remembered_host_policy(
         );
     }
     let (services, served) = saved_services(process, config, membership);
-    let remembered = Remembered { networks: ledger.networks(), labels, services, served };
+    let own = membership.and_then(SavedMembership::certificate);
+    let kind = crate::gossip_view::HostKind::of(own.as_ref().map(|own| &own.certificate));
+    let remembered = Remembered { networks: ledger.networks(), labels, services, served, kind };
     Ok(first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered))
 }
 
@@ -564,6 +569,7 @@ fn director(
         events: parts.events.clone(),
         gossip_view: parts.gossip_view.clone(),
         host_facts: parts.host_facts.clone(),
+        kubernetes: parts.kubernetes.clone(),
         limits: parts.limits.clone(),
         member_state: parts.member_state.clone(),
         name_state: parts.name_state.clone(),
@@ -582,6 +588,7 @@ fn director(
     });
     Ok(Director {
         services: crate::director::ServiceDriver::default(),
+        kubernetes: crate::director::KubernetesDriver::default(),
         labels_left_out: 0,
         answer_trace,
         policy: PolicyDriver::new(&parts),

@@ -16,6 +16,7 @@ use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
 use crate::health::metrics;
 use crate::http::HttpParts;
+use crate::kubernetes::{KubernetesTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::problem_board::Reporter;
 use crate::requests::{Api, Parts};
@@ -38,6 +39,7 @@ pub(super) struct Tasks {
     checks: task::JoinHandle<()>,
     issuer: task::JoinHandle<()>,
     keeper: task::JoinHandle<()>,
+    kubernetes: task::JoinHandle<()>,
     api: task::JoinHandle<()>,
     names: Option<JoinHandle<()>>,
     http: Option<JoinHandle<()>>,
@@ -64,6 +66,13 @@ impl Tasks {
         let keeper = tokio::spawn(async move {
             tokio::join!(keeper, epoch);
         });
+        let kubernetes = KubernetesTask {
+            state: parts.kubernetes.clone(),
+            file: TableFile::new(process.store.directory(), parts.host_facts.id),
+            member_state: parts.member_state.clone(),
+            problem_board: parts.problem_board.clone(),
+        };
+        let kubernetes = tokio::spawn(kubernetes.run(stopped.clone()));
         let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(backend), stopped.clone()));
         let wg = Arc::new(WgDevice {
             events: parts.events.clone(),
@@ -94,12 +103,12 @@ impl Tasks {
             settings: parts.settings.clone(),
         });
         let checks = tokio::spawn(services::checks::run(check_parts, service_flows, stopped.clone()));
-        Self { stop, director, names, http, checks, issuer, keeper, api, uapi, figures }
+        Self { stop, director, names, http, checks, issuer, keeper, kubernetes, api, uapi, figures }
     }
 
     /// Tells them to stop, and waits for each.
     pub(super) async fn stop(self) {
-        let Self { stop, director, names, http, checks, issuer, keeper, api, uapi, figures } = self;
+        let Self { stop, director, names, http, checks, issuer, keeper, kubernetes, api, uapi, figures } = self;
         let _ = stop.send(true);
         let _ = director.await;
         for thread in [names, http].into_iter().flatten() {
@@ -108,6 +117,7 @@ impl Tasks {
         let _ = checks.await;
         let _ = issuer.await;
         let _ = keeper.await;
+        let _ = kubernetes.await;
         let _ = api.await;
         for server in [uapi, figures].into_iter().flatten() {
             let _ = server.await;

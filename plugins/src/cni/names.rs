@@ -95,6 +95,7 @@ mod tests {
     #[test]
     fn configuration_decides_what_a_container_is_told() {
         let mut status = DnsStatus {
+            cluster_domain: None,
             enabled: true,
             domain: "overlay.internal".into(),
             servers: vec!["10.42.1.1".parse().unwrap()],

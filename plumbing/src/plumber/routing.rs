@@ -63,6 +63,11 @@ impl Routing {
         &self.virtuals
     }
 
+    /// Returns the host's addresses outside the overlay.
+    pub(super) fn host_addresses(&self) -> &[IpAddr] {
+        self.host_networks.addresses()
+    }
+
     /// Returns the networks that no peer may take over.
     pub(super) fn protected(&self) -> &ProtectedNetworks {
         &self.protected
@@ -220,9 +225,9 @@ impl Routing {
         let virtuals = self.virtuals.iter().filter_map(overlap).map(|(range, networks)| {
             problem(
                 CODE,
-                format!("services.cidr {range} overlaps {networks}"),
+                format!("the service range {range} overlaps {networks}"),
                 "this host keeps its network: its own programs do not reach services by their addresses, containers do",
-                "set services.cidr to a range that no host uses, the same on all hosts",
+                "set services.cidr to a range that no host uses, the same on all hosts; if the range is that of Kubernetes, renumber the network",
             )
         });
         pool.chain(virtuals).collect()

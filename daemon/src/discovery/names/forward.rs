@@ -85,7 +85,7 @@ pub(super) async fn ask(state: &State, query: &[u8], client: IpAddr, way: Way) -
 
 async fn ask_all(state: &State, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
     let mut refusal = None;
-    for server in state.parts.upstreams.servers() {
+    for server in state.parts.upstreams.servers_for(asked) {
         // A server that cannot be reached, says nothing in time, or does not want to, is passed over, as by the C library.
         let Some(answer) = ask_one(state, server, asked, query, way).await else { continue };
         if !refuses(&answer) {

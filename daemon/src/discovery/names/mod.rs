@@ -32,7 +32,7 @@ pub(crate) use internal_clients::InternalClients;
 pub(crate) use settling::has_settled;
 pub use state::NameState;
 pub(crate) use stock::{Share, Stock};
-pub(crate) use upstream::Upstreams;
+pub(crate) use upstream::{ClusterDns, Upstreams};
 
 /// What the server did so far.
 #[derive(Debug, Default)]

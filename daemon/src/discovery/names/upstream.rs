@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
+use arc_swap::ArcSwapOption;
+use overlay_services::Question;
 use parking_lot::Mutex;
 
 /// Servers used at most, as by the C library.
@@ -24,6 +26,17 @@ pub(crate) struct Upstreams {
     /// Addresses that lead back to us.
     own: Vec<IpAddr>,
     read: Mutex<Read>,
+    /// The DNS of the Kubernetes cluster, if this host is a member of one.
+    pub(crate) cluster: ArcSwapOption<ClusterDns>,
+}
+
+/// The DNS Service of a Kubernetes cluster.
+#[derive(Debug)]
+pub(crate) struct ClusterDns {
+    /// The domain that it answers for.
+    pub(crate) domain: String,
+    /// Its ClusterIP.
+    pub(crate) server: IpAddr,
 }
 
 #[derive(Debug)]
@@ -45,7 +58,16 @@ impl Upstreams {
     /// The configured servers, or those of the host's file.
     pub(crate) fn new(configured: Option<Vec<IpAddr>>, own: &[IpAddr]) -> Self {
         let source = configured.map_or_else(|| Source::File("/etc/resolv.conf".into()), Source::Configured);
-        Self { source, own: own.to_vec(), read: Mutex::default() }
+        Self { source, own: own.to_vec(), read: Mutex::default(), cluster: ArcSwapOption::empty() }
+    }
+
+    /// The servers for one question. Names of a Kubernetes cluster go to its DNS and nowhere else.
+    pub(crate) fn servers_for(&self, question: &Question) -> Vec<SocketAddr> {
+        match self.cluster.load().as_ref().filter(|cluster| question.is_within(&cluster.domain)) {
+            // Twice: an answer may be lost while a gateway or a pod is replaced.
+            Some(cluster) => vec![SocketAddr::new(cluster.server, PORT); 2],
+            None => self.servers(),
+        }
     }
 
     /// The servers now, without those that would lead back to us.
@@ -119,7 +141,12 @@ mod tests {
         let text = "# nameserver 192.0.2.9\nsearch x\nnameserver 10.42.1.1\nnameserver 192.0.2.53\n nameserver ::1 \n\
                     nameserver fe80::1%none\nnameserver nonsense\nnameserver 192.0.2.54\nnameserver 192.0.2.55\n";
         std::fs::write(&path, text).unwrap();
-        let upstreams = Upstreams { source: Source::File(path), own: vec![own], read: Mutex::default() };
+        let upstreams = Upstreams {
+            source: Source::File(path),
+            own: vec![own],
+            read: Mutex::default(),
+            cluster: ArcSwapOption::empty(),
+        };
         let shown: Vec<String> = upstreams.servers().iter().map(|server| server.ip().to_string()).collect();
         assert_eq!(shown, ["192.0.2.53", "::1", "192.0.2.54"]);
         let configured = Upstreams::new(Some(vec![own, "192.0.2.1".parse().unwrap()]), &[own]);
@@ -128,12 +155,37 @@ mod tests {
     }
 
     #[test]
+    fn only_names_of_the_cluster_go_to_its_dns() {
+        let upstreams = Upstreams::new(Some(vec![[192, 0, 2, 53].into()]), &[]);
+        let dns = ClusterDns { domain: "cluster.local".to_owned(), server: [10, 96, 0, 10].into() };
+        upstreams.cluster.store(Some(dns.into()));
+        let is_for_cluster = |labels: &[&str]| {
+            let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+            query.extend(labels.iter().flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()));
+            query.extend([0, 0, 1, 0, 1]);
+            upstreams.servers_for(&overlay_services::question(&query).unwrap().1)[0].ip()
+                == IpAddr::from([10, 96, 0, 10])
+        };
+        assert!(is_for_cluster(&["web", "shop", "svc", "Cluster", "local"]) && is_for_cluster(&["cluster", "local"]));
+        for other in
+            [&["local"][..], &["mycluster", "local"], &["cluster", "local", "org"], &["a.cluster", "local"], &[]]
+        {
+            assert!(!is_for_cluster(other), "{other:?}");
+        }
+    }
+
+    #[test]
     fn server_with_a_link_local_address_is_asked_by_its_interface() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         let of = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            Upstreams { source: Source::File(path.clone()), own: Vec::new(), read: Mutex::default() }
+            Upstreams {
+                source: Source::File(path.clone()),
+                own: Vec::new(),
+                read: Mutex::default(),
+                cluster: ArcSwapOption::empty(),
+            }
         };
         // The loopback device is number 1 in every namespace.
         for written in ["fe80::1%lo", "fe80::1%1"] {

@@ -1,0 +1,76 @@
+//! The Kubernetes state that tasks share.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_services::kubernetes::{Receiver, Tables};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
+const SILENT_AFTER: Duration = Duration::from_secs(30);
+/// The most problems of one report that `status` shows.
+const MAX_PROBLEMS: usize = 64;
+
+/// The tables, and what their sender has reported.
+#[derive(Debug)]
+pub(crate) struct KubernetesState {
+    /// The tables. Requests change them, and the director puts the changes in force.
+    pub(crate) receiver: Mutex<Receiver>,
+    /// When they last changed in this run.
+    pub(crate) changed: watch::Sender<Option<SystemTime>>,
+    /// The last report and its time; until the first one, the time of the start.
+    report: Mutex<(Vec<Problem>, Instant)>,
+}
+
+impl KubernetesState {
+    /// Starts with the tables of the last run.
+    pub(crate) fn new(tables: Tables, now: Instant) -> Self {
+        Self {
+            receiver: Mutex::new(Receiver::restored(tables)),
+            changed: watch::Sender::new(None),
+            report: Mutex::new((Vec::new(), now)),
+        }
+    }
+
+    /// Replaces the reported problems.
+    pub(crate) fn handle_report(&self, mut problems: Vec<Problem>, now: Instant) {
+        problems.truncate(MAX_PROBLEMS);
+        *self.report.lock() = (problems, now);
+    }
+
+    /// The reported problems, unless the report is too old to be believed.
+    pub(crate) fn reported(&self, now: Instant) -> Option<Vec<Problem>> {
+        let report = self.report.lock();
+        (now.saturating_duration_since(report.1) < SILENT_AFTER).then(|| report.0.clone())
+    }
+}
+
+/// The problem of a node without a recent report.
+pub(super) fn silent() -> Problem {
+    Problem {
+        code: ProblemCode::KubernetesSilent.into(),
+        what: "this node does not follow changes to Services".to_owned(),
+        why: format!(
+            "overlay-kubernetes has not reported for {} s; the Services and endpoints that it last sent stay in force",
+            SILENT_AFTER.as_secs()
+        ),
+        next: "`kubectl -n overlay-system get pods -o wide` names this node's pod; read `kubectl -n overlay-system logs POD -c agent`"
+            .to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_counts_until_its_sender_falls_silent() {
+        let start = Instant::now();
+        let state = KubernetesState::new(Tables::default(), start);
+        assert_eq!([state.reported(start), state.reported(start + SILENT_AFTER)], [Some(Vec::new()), None]);
+        state.handle_report(vec![silent(); 1000], start + SILENT_AFTER);
+        assert_eq!(state.reported(start + SILENT_AFTER).map(|problems| problems.len()), Some(MAX_PROBLEMS));
+    }
+}

@@ -1,0 +1,77 @@
+//! The task that saves the tables and puts the problems of Kubernetes on the board.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_wire::kubernetes::NODE_LABEL;
+use tokio::sync::watch;
+
+use super::state::silent;
+use super::{KubernetesState, TableFile};
+use crate::membership::MembershipState;
+use crate::problem_board::{ProblemBoard, Reporter};
+
+/// The shortest pause between two saves.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// A pause is at least this many times as long as the save before it, so that large tables that change all the time cost little.
+const PAUSE_FACTOR: u32 = 50;
+
+/// The task's state.
+pub(crate) struct KubernetesTask {
+    /// The tables and the last report.
+    pub(crate) state: Arc<KubernetesState>,
+    /// Where the tables are saved.
+    pub(crate) file: TableFile,
+    /// The membership, whose certificate says whether this host is a node.
+    pub(crate) member_state: Arc<MembershipState>,
+    /// What is wrong.
+    pub(crate) problem_board: Arc<ProblemBoard>,
+}
+
+impl KubernetesTask {
+    /// Runs until `stop` is set, and saves what has changed before it ends.
+    pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
+        let (mut saved, mut next_save) = (None, Instant::now());
+        let mut tick = tokio::time::interval(MIN_PAUSE);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let is_stopping = tokio::select! {
+                _ = stop.changed() => true,
+                _ = tick.tick() => false,
+            };
+            let (now, changed) = (Instant::now(), *self.state.changed.borrow());
+            if changed != saved && (is_stopping || now >= next_save) {
+                if self.save().await {
+                    saved = changed;
+                }
+                next_save = now + now.elapsed() * PAUSE_FACTOR;
+            }
+            if is_stopping {
+                return;
+            }
+            let is_node =
+                self.member_state.certificate().is_some_and(|own| own.certificate.labels.contains_key(NODE_LABEL));
+            let problems = self.state.reported(now).unwrap_or_else(|| is_node.then(silent).into_iter().collect());
+            self.problem_board.set(Reporter::KubernetesAgent, problems);
+        }
+    }
+
+    /// Saves the tables in force, and returns whether that succeeded.
+    async fn save(&self) -> bool {
+        let (file, tables) = (self.file.clone(), self.state.receiver.lock().tables().clone());
+        let Ok(outcome) = tokio::task::spawn_blocking(move || file.save(&tables)).await else { return false };
+        let problem = outcome.as_ref().err().map(|error| {
+            let error = error.to_api();
+            Problem {
+                code: ProblemCode::StateNotSaved.into(),
+                what: "the Services of Kubernetes cannot be saved; after a restart they need the API server".to_owned(),
+                why: error.why,
+                next: error.next,
+            }
+        });
+        self.problem_board.set(Reporter::KubernetesFile, problem);
+        outcome.is_ok()
+    }
+}

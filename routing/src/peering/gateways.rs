@@ -1,0 +1,107 @@
+//! Which node a member outside a Kubernetes cluster sends its packets for Services to.
+//!
+//! The authority names gateways in their certificates, so a node cannot make itself one. A gateway keeps the state of the connections
+//! that it translates. A member therefore stays with its gateway for as long as that answers, and members spread over the gateways by
+//! rendezvous hashing.
+
+use std::net::IpAddr;
+
+use blake2::{Blake2s256, Digest as _};
+use overlay_wire::gossip::Grant;
+use overlay_wire::kubernetes::{DNS_LABEL, GATEWAY_LABEL};
+use overlay_wire::membership::Certificate;
+use overlay_wire::{HostId, Prefix};
+
+/// A node that translates Service addresses for members outside the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gateway {
+    /// The node.
+    pub host: HostId,
+    /// Its name.
+    pub name: String,
+    /// Its grants outside the pool: the Service ranges, and any network behind it.
+    pub ranges: Vec<Prefix>,
+    /// The cluster's DNS domain.
+    pub domain: String,
+    /// The address of the cluster's DNS Service.
+    pub dns: Option<IpAddr>,
+}
+
+impl Gateway {
+    /// The gateway that a certificate describes, if it is a gateway's.
+    #[must_use]
+    pub fn of(host: HostId, certificate: &Certificate, pool: &[Prefix]) -> Option<Self> {
+        let domain = certificate.labels.get(GATEWAY_LABEL)?.clone();
+        let is_outside = |range: &Prefix| !range.is_default_route() && !pool.iter().any(|pool| pool.overlaps(range));
+        let ranges: Vec<Prefix> = certificate.grants.iter().map(Grant::prefix).filter(is_outside).collect();
+        let dns = certificate.labels.get(DNS_LABEL).and_then(|text| text.parse().ok());
+        let dns = dns.filter(|address| ranges.iter().any(|range| range.contains(*address)));
+        Some(Self { host, name: certificate.name.clone(), ranges, domain, dns })
+    }
+
+    /// Chooses the gateway for the member `own`, which uses `current` so far. If none answers, it keeps one all the same, so that
+    /// packets for Services never leave by the host's default route.
+    pub fn choose(
+        all: &[Self],
+        own: HostId,
+        current: Option<HostId>,
+        answers: impl Fn(HostId) -> bool,
+    ) -> Option<&Self> {
+        let weight = |gateway: &Self| Blake2s256::new().chain_update(own.0).chain_update(gateway.host.0).finalize();
+        all.iter().max_by_key(|gateway| (answers(gateway.host), current == Some(gateway.host), weight(gateway)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use overlay_wire::membership::{CaId, Rights, Serial};
+
+    use super::*;
+
+    fn prefix(text: &str) -> Prefix {
+        text.parse().unwrap()
+    }
+
+    fn gateway(number: u8, labels: &[(&str, &str)]) -> Option<Gateway> {
+        let serial = Serial::new(0, 1).unwrap();
+        let certificate = Certificate {
+            ca: CaId([0; 16]),
+            identity: [number; 32],
+            name: format!("n{number}"),
+            serial,
+            admitted: serial,
+            grants: ["10.42.1.0/24", "10.96.0.0/12"].map(|text| Grant::explicit(prefix(text))).to_vec(),
+            max_prefixes: 8,
+            labels: labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+            rights: Rights::NONE,
+            not_before: 0,
+            not_after: 1,
+        };
+        Gateway::of(HostId([number; 16]), &certificate, &[prefix("10.42.0.0/16")])
+    }
+
+    #[test]
+    fn only_a_certificate_with_the_label_makes_a_gateway() {
+        assert_eq!(gateway(1, &[]), None);
+        let with_dns = |address| gateway(1, &[(GATEWAY_LABEL, "cluster.local"), (DNS_LABEL, address)]).unwrap();
+        assert_eq!(with_dns("10.96.0.10").ranges, [prefix("10.96.0.0/12")]);
+        assert_eq!(with_dns("10.96.0.10").dns, Some([10, 96, 0, 10].into()));
+        assert_eq!([with_dns("192.0.2.53").dns, with_dns("nonsense").dns], [None, None]);
+    }
+
+    #[test]
+    fn member_changes_its_gateway_only_when_that_fails() {
+        let all: Vec<Gateway> = (1..=3).filter_map(|n| gateway(n, &[(GATEWAY_LABEL, "cluster.local")])).collect();
+        let choose = |own, current, down: &[HostId]| {
+            Gateway::choose(&all, HostId([own; 16]), current, |host| !down.contains(&host)).unwrap().host
+        };
+        let first = choose(9, None, &[]);
+        let second = choose(9, Some(first), &[first]);
+        assert_ne!(second, first);
+        assert_eq!(choose(9, Some(second), &[]), second, "the first is back");
+        assert_eq!(choose(9, Some(second), &all.iter().map(|it| it.host).collect::<Vec<_>>()), second);
+        assert_eq!((10..50).map(|own| choose(own, None, &[])).collect::<BTreeSet<_>>().len(), 3, "members spread");
+    }
+}
