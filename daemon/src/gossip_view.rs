@@ -83,10 +83,10 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    /// The ranges that this host reaches through its gateway, with that gateway. A network that a member announces is not among them.
+    /// The ranges that this host reaches through its gateway, with that gateway. A member's claim on the same prefix comes first.
     pub(crate) fn routes<'a>(&'a self, rib: &'a Rib) -> impl Iterator<Item = (Prefix, &'a Gateway)> {
         let all = self.chosen.iter().flat_map(|gateway| gateway.ranges.iter().map(move |range| (*range, gateway)));
-        all.filter(|(range, _)| !rib.best().any(|claim| range.covers(&claim.prefix)))
+        all.filter(|(range, _)| !rib.best().any(|claim| claim.prefix == *range))
     }
 }
 

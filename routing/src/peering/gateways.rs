@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
-use overlay_wire::gossip::Grant;
+use overlay_wire::gossip::{Grant, GrantKind};
 use overlay_wire::kubernetes::{DNS_LABEL, GATEWAY_LABEL};
 use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
@@ -19,7 +19,7 @@ pub struct Gateway {
     pub host: HostId,
     /// Its name.
     pub name: String,
-    /// Its grants outside the pool: the Service ranges, and any network behind it.
+    /// The Service ranges.
     pub ranges: Vec<Prefix>,
     /// The cluster's DNS domain.
     pub domain: String,
@@ -32,8 +32,10 @@ impl Gateway {
     #[must_use]
     pub fn of(host: HostId, certificate: &Certificate, pool: &[Prefix]) -> Option<Self> {
         let domain = certificate.labels.get(GATEWAY_LABEL)?.clone();
+        // Subnets and networks behind a member are explicit grants.
+        let granted = certificate.grants.iter().filter(|grant| grant.kind() == GrantKind::Pool);
         let is_outside = |range: &Prefix| !range.is_default_route() && !pool.iter().any(|pool| pool.overlaps(range));
-        let ranges: Vec<Prefix> = certificate.grants.iter().map(Grant::prefix).filter(is_outside).collect();
+        let ranges: Vec<Prefix> = granted.map(Grant::prefix).filter(is_outside).collect();
         let dns = certificate.labels.get(DNS_LABEL).and_then(|text| text.parse().ok());
         let dns = dns.filter(|address| ranges.iter().any(|range| range.contains(*address)));
         Some(Self { host, name: certificate.name.clone(), ranges, domain, dns })
@@ -72,7 +74,9 @@ mod tests {
             name: format!("n{number}"),
             serial,
             admitted: serial,
-            grants: ["10.42.1.0/24", "10.96.0.0/12"].map(|text| Grant::explicit(prefix(text))).to_vec(),
+            grants: ["10.42.1.0/24", "192.168.7.0/24", "10.96.0.0/12 max 32"]
+                .map(|text| text.parse().unwrap())
+                .to_vec(),
             max_prefixes: 8,
             labels: labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
             rights: Rights::NONE,
