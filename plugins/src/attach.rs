@@ -1,25 +1,25 @@
 //! Configures the container's end of a link inside its network namespace.
 //!
-//! The daemon has already created the veth pair and configured the host's end. Here one run of `ip` moves the other end
-//! into the namespace and names it, and a second run adds its addresses and routes. A thread enters the namespace to do
-//! this, because starting programs would otherwise take up most of an attachment's time. A failure is reported with the
-//! command and its output; the caller then aborts the lease, which removes the pair.
+//! The daemon has already created the veth pair and configured the host's end. Here the other end is moved into the
+//! namespace and gets its name, addresses and routes. No program is started for it. A failure is reported as the `ip`
+//! command that would do the same, with the kernel's reason; the caller then aborts the lease, which removes the pair.
 
 mod sharing;
 mod turn;
 
-use std::io::Write as _;
+use std::fs::File;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
 
 use overlay_control::api::{ApiError, EndpointInfo, EndpointLease, EndpointState};
 use overlay_control::codes::Code;
 use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::netlink::{Change, Kernel, Route, everything};
 pub(crate) use sharing::OtherDefaultRoutes;
 pub use sharing::{RouteQuery, Sharing};
 pub use turn::NamespaceLock;
@@ -78,8 +78,8 @@ impl Namespace {
     }
 
     /// Runs `work` on a thread inside the namespace. Any program that it starts runs inside too.
-    pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
-        let file = std::fs::File::open(&self.0)?;
+    pub(crate) fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let file = File::open(&self.0)?;
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || {
                 move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -87,6 +87,11 @@ impl Namespace {
             })?;
             thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
+    }
+
+    /// Opens a connection to the kernel that acts inside the namespace.
+    pub(crate) fn kernel(&self) -> io::Result<Kernel> {
+        self.enter(Kernel::open).flatten()
     }
 
     /// Checks that the namespace's file exists, so that a mistyped name fails before any work starts.
@@ -127,10 +132,10 @@ pub fn base_name(text: &str) -> String {
 }
 
 /// Moves the container's end of the link into the namespace and configures it, using the given hardware address if
-/// there is one. Commands run in order.
+/// there is one.
 ///
 /// # Errors
-/// Stops at the first command that fails.
+/// Stops at the first change that fails.
 pub fn configure(
     namespace: &Namespace,
     lease: &EndpointLease,
@@ -139,8 +144,11 @@ pub fn configure(
 ) -> Result<(), ApiError> {
     let path = namespace.0.display().to_string();
     let (peer, name) = (lease.peer_interface.as_str(), lease.interface.as_str());
-    run(&["ip", "link", "set", "dev", peer, "netns", &path, "name", name])
-        .map_err(|error| if error.why.contains("File exists") { name_taken(namespace, name) } else { error })?;
+    let moved = File::open(&namespace.0).and_then(|file| Kernel::open()?.move_link(peer, file.as_fd(), name));
+    moved.map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => name_taken(namespace, name),
+        _ => failure(&format!("ip link set dev {peer} netns {path} name {name}"), error.to_string()),
+    })?;
     let inside = namespace.enter(|| {
         if lease.addresses.iter().any(IpAddr::is_ipv6) {
             // No router but ours may configure the container.
@@ -149,18 +157,17 @@ pub fn configure(
                 std::fs::write(&file, "0").map_err(|error| failure(&format!("echo 0 >{file}"), error.to_string()))?;
             }
         }
-        batch(&["ip", "-batch", "-"], &commands(lease, mac, sharing))?;
-        let rules = rules(sharing);
-        if rules.is_empty() { Ok(()) } else { run(&["sh", "-c", &rules.join(" && ")]) }
+        let kernel = Kernel::open().map_err(|error| failure("socket(AF_NETLINK)", error.to_string()))?;
+        let apply = |change| kernel.apply(&change).map_err(|error| failure(&format!("ip {change}"), error.to_string()));
+        changes(lease, mac, sharing).into_iter().try_for_each(apply)
     });
     inside.map_err(|error| failure(&format!("setns {path}"), error.to_string()))?
 }
 
 /// The error for an interface name that is already taken, with a free name to use instead.
 fn name_taken(namespace: &Namespace, name: &str) -> ApiError {
-    let listed = namespace.enter(|| Command::new("ip").args(["-o", "link", "show"]).output()).flatten();
-    let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    let is_free = |name: &String| !listed.contains(&format!(": {name}:")) && !listed.contains(&format!(": {name}@"));
+    let links = namespace.kernel().and_then(|kernel| kernel.links()).unwrap_or_default();
+    let is_free = |name: &String| links.iter().all(|link| link.name != *name);
     let free = (0..100).map(|number| format!("eth{number}")).find(is_free).unwrap_or_else(|| "overlay0".to_owned());
     ApiError::new(
         Code::Namespace,
@@ -172,29 +179,25 @@ fn name_taken(namespace: &Namespace, name: &str) -> ApiError {
 
 /// Removes the veth pair through its host end, for when the daemon could not be asked to. A missing link is fine.
 pub fn remove_link(lease: &EndpointLease) {
-    let _ = Command::new("ip")
-        .args(["link", "delete", "dev", &lease.host_interface])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
+    let _ = Kernel::open().and_then(|kernel| kernel.remove_link(&lease.host_interface));
 }
 
-/// The `ip` commands to run inside the namespace.
-fn commands(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<String> {
-    let name = lease.interface.as_str();
-    let mut commands = Vec::new();
-    commands.extend(mac.map(|mac| format!("link set dev {name} address {mac}")));
-    commands.push("link set dev lo up".to_owned());
-    for address in &lease.addresses {
-        commands.push(match address {
-            IpAddr::V4(v4) => format!("address replace {v4}/32 dev {name}"),
-            IpAddr::V6(v6) => format!("address replace {v6}/128 dev {name} nodad"),
-        });
+/// The changes to make inside the namespace, in order.
+fn changes(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<Change> {
+    let link = || lease.interface.clone();
+    let mut changes = Vec::new();
+    changes.extend(mac.map(|mac| Change::SetMac { link: link(), mac: mac.to_owned() }));
+    changes.push(Change::SetUp { link: "lo".to_owned(), mtu: None });
+    changes.extend(lease.addresses.iter().map(|&address| Change::ReplaceAddress { link: link(), address }));
+    changes.push(Change::SetUp { link: link(), mtu: Some(lease.mtu.into()) });
+    changes.extend(sharing.changes.iter().cloned());
+    changes.extend(lease.on_link.iter().map(|&near| Change::ReplaceRoute(Route::direct(near, link()))));
+    // Packets from each link's addresses use that link's own table. An earlier link of the same endpoint may have left rules.
+    for &(from, table) in &sharing.sources {
+        changes.push(Change::RemoveRules { family_of: from, table });
+        changes.push(Change::AddRule { from, table, priority: RULE_PRIORITY });
     }
-    commands.push(format!("link set dev {name} mtu {} up", lease.mtu));
-    commands.extend(sharing.commands.iter().cloned());
-    commands.extend(lease.on_link.iter().map(|prefix| format!("route replace {prefix} dev {name} scope link")));
-    commands
+    changes
 }
 
 /// The routing table that sends replies out through a link, in a namespace with more than one default route.
@@ -203,44 +206,33 @@ fn own_table(host_interface: &str) -> u32 {
     0x1000_0000 | u32::from_str_radix(digits, 16).unwrap_or_default()
 }
 
-/// The command that removes a link's rules in one family, including any left by an earlier link of the same endpoint.
-fn without_rules(family: &str, table: u32) -> String {
-    format!("while ip {family} rule del table {table} 2>/dev/null; do :; done")
-}
-
-/// The commands that route packets from each link's addresses through that link's own table. `ip` does not accept a
-/// family within a batch.
-fn rules(sharing: &Sharing) -> Vec<String> {
-    let asks = |&(address, table): &(IpAddr, u32)| {
-        let family = if address.is_ipv4() { "-4" } else { "-6" };
-        let add = format!("ip {family} rule add from {address} table {table} priority {RULE_PRIORITY}");
-        [without_rules(family, table), add]
-    };
-    sharing.sources.iter().flat_map(asks).collect()
-}
-
 /// Cleans up what a removed link left in its namespace; its routes disappeared with it. A missing namespace is fine.
 ///
 /// If one of the `known` endpoints now has the only default route in a family, its rule is removed too and it uses the
 /// main table again.
 pub fn clean(endpoint: &EndpointInfo, known: &[EndpointInfo]) {
     let namespace = Namespace::named(&endpoint.netns);
+    let Ok(kernel) = namespace.kernel() else { return };
+    let families = [true, false].map(|is_ipv4| everything(is_ipv4).addr());
     let table = own_table(&endpoint.host_interface);
-    let mut script = ["-4", "-6"].map(|family| without_rules(family, table)).to_vec();
+    let mut changes = families.map(|family_of| Change::RemoveRules { family_of, table }).to_vec();
     let may_be_alone =
         |one: &&EndpointInfo| OtherDefaultRoutes::of(one.owner.as_deref()) == OtherDefaultRoutes::AsFound;
     let left =
         namespace.links(known.iter().filter(|one| one.name != endpoint.name).filter(may_be_alone).cloned().collect());
     if !left.is_empty() {
-        for (family, interface) in ["-4", "-6"].into_iter().zip(RouteQuery::start(&namespace).sole_default_interfaces())
-        {
+        for (family_of, interface) in families.into_iter().zip(RouteQuery::run(&namespace).sole_default_interfaces()) {
             for link in left.iter().filter(|link| Some(&link.interface) == interface.as_ref()) {
                 let table = own_table(&link.host_interface);
-                script.extend([without_rules(family, table), format!("ip {family} route flush table {table}")]);
+                let routes = kernel.routes(table).unwrap_or_default().into_iter();
+                changes.push(Change::RemoveRules { family_of, table });
+                changes.extend(routes.filter(|route| route.is_of_family(family_of)).map(Change::RemoveRoute));
             }
         }
     }
-    let _ = namespace.enter(|| run(&["sh", "-c", &script.join("; ")]));
+    for change in &changes {
+        let _ = kernel.apply(change);
+    }
 }
 
 fn failure(command: &str, why: String) -> ApiError {
@@ -250,52 +242,6 @@ fn failure(command: &str, why: String) -> ApiError {
         why,
         "run as root, and check that the namespace still exists; everything done so far was undone",
     )
-}
-
-/// A program's output, as one line.
-fn output_line(output: &Output) -> String {
-    let output_line = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    if output_line.is_empty() { output.status.to_string() } else { output_line }
-}
-
-fn run(command: &[&str]) -> Result<(), ApiError> {
-    let text = command.join(" ");
-    let Some((program, arguments)) = command.split_first() else { return Ok(()) };
-    let output = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| failure(&text, format!("{program}: {error}")))?;
-    if output.status.success() { Ok(()) } else { Err(failure(&text, output_line(&output))) }
-}
-
-/// Runs a program such as `ip -batch -` and feeds it the lines.
-fn batch(program: &[&str], lines: &[String]) -> Result<(), ApiError> {
-    let not_run = |error: std::io::Error| failure(&program.join(" "), format!("{}: {error}", program[0]));
-    let mut child = Command::new(program[0])
-        .args(&program[1..])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(not_run)?;
-    // If the program exited early, its own output explains why.
-    if let Some(mut input) = child.stdin.take() {
-        let _ = input.write_all((lines.join("\n") + "\n").as_bytes());
-    }
-    let output = child.wait_with_output().map_err(not_run)?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let output_line = output_line(&output);
-    // `ip` names the line that failed.
-    let Some((why, line)) = output_line.split_once("Command failed -:") else {
-        return Err(failure(&program.join(" "), output_line));
-    };
-    let digits: String = line.chars().take_while(char::is_ascii_digit).collect();
-    let line = digits.parse::<usize>().ok().and_then(|number| lines.get(number.checked_sub(1)?));
-    let command = format!("ip {}", line.map_or("-batch -", String::as_str));
-    Err(failure(&command, why.trim_end_matches([' ', ';']).to_owned()))
 }
 
 #[cfg(test)]
@@ -319,9 +265,9 @@ mod tests {
     }
 
     #[test]
-    fn lease_becomes_commands_in_working_order() {
+    fn lease_becomes_changes_in_working_order() {
         let lease = lease(&["10.42.1.1", "fe80::1"]);
-        let commands = commands(&lease, Some("02:00:00:00:00:01"), &Sharing::alone(&lease));
+        let changes = changes(&lease, Some("02:00:00:00:00:01"), &Sharing::alone(&lease));
         let wanted = [
             "link set dev eth0 address 02:00:00:00:00:01",
             "link set dev lo up",
@@ -332,7 +278,7 @@ mod tests {
             "route replace 0.0.0.0/0 via 10.42.1.1 dev eth0",
             "route replace ::/0 via fe80::1 dev eth0",
         ];
-        assert_eq!(commands, wanted);
+        assert_eq!(changes.iter().map(Change::to_string).collect::<Vec<_>>(), wanted);
     }
 
     #[test]
@@ -343,24 +289,5 @@ mod tests {
         assert_eq!([base_name("web"), base_name("/run/netns/web")], ["web", "web"]);
         let own = Namespace::of_process(std::process::id());
         assert!(own.is("/proc/self/ns/net") && !own.is("/proc/self/ns/mnt") && !own.is("/no/such/file"));
-    }
-
-    #[test]
-    fn failing_command_is_quoted_with_what_it_said() {
-        let error = run(&["sh", "-c", "echo no such thing >&2; exit 3"]).expect_err("it fails");
-        assert_eq!((error.code.as_str(), error.why.as_str()), ("NAMESPACE", "no such thing"));
-        assert!(error.what.contains("exit 3"));
-    }
-
-    #[test]
-    fn failing_line_of_a_batch_is_quoted() {
-        let lines = ["link set dev lo up".to_owned(), "route replace 10.0.0.0/8 dev none".to_owned()];
-        let script =
-            "cat >/dev/null; echo 'RTNETLINK answers: Operation not permitted\nCommand failed -:2' >&2; exit 1";
-        let error = batch(&["sh", "-c", script], &lines).expect_err("it fails");
-        assert!(error.what.contains(&lines[1]), "{}", error.what);
-        assert_eq!(error.why, "RTNETLINK answers: Operation not permitted");
-        let error = batch(&["sh", "-c", "echo no such file >&2; exit 1"], &lines).expect_err("it fails");
-        assert!(error.what.contains("`sh -c") && error.why == "no such file", "{error:?}");
     }
 }

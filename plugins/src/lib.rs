@@ -19,8 +19,10 @@ pub mod docker_install;
 #[cfg(test)]
 mod double;
 pub mod host_firewall;
+pub mod host_links;
 mod lead;
 mod link;
+mod netlink;
 pub mod podman;
 mod service_words;
 

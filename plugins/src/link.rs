@@ -86,8 +86,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
-    // This query runs while the daemon creates the link.
-    let route_query = RouteQuery::start(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
+    let route_query = RouteQuery::run(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
     let lease = prepare(&mut daemon, request, &known)?;
     let link =
         EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
@@ -203,22 +202,17 @@ fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo
     Ok(daemon.prepare(request.clone())?)
 }
 
-/// Configures the container's end and reads back both ends. The host's end is already final, so it is read in parallel.
+/// Configures the container's end and reads back both ends.
 fn configure(
     namespace: &Namespace,
     lease: &EndpointLease,
     mac: Option<&str>,
     sharing: &Sharing,
 ) -> Result<(Interface, Interface), LinkError> {
-    let (configured, host) = std::thread::scope(|scope| {
-        let host = scope.spawn(|| Interface::of(None, &lease.host_interface));
-        (attach::configure(namespace, lease, mac, sharing), host.join())
-    });
-    configured.map_err(|error| LinkError::from_api(Cause::Namespace, &error))?;
-    let host = host.unwrap_or_else(|_| Interface::of(None, &lease.host_interface));
+    attach::configure(namespace, lease, mac, sharing).map_err(|error| LinkError::from_api(Cause::Namespace, &error))?;
     let gone =
         |name: &str| LinkError::new(Cause::Namespace, format!("{name} is gone again"), "somebody else removed it");
-    let host = host?.ok_or_else(|| gone(&lease.host_interface))?;
+    let host = Interface::of(None, &lease.host_interface)?.ok_or_else(|| gone(&lease.host_interface))?;
     let inside = Interface::of(Some(namespace), &lease.interface)?.ok_or_else(|| gone(&lease.interface))?;
     Ok((host, inside))
 }

@@ -98,7 +98,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         labels_awaited: false,
     };
     let _turn = NamespaceLock::take(&namespace)?;
-    let route_query = RouteQuery::start(&namespace);
+    let route_query = RouteQuery::run(&namespace);
     let lease = match context.call(Request::EndpointPrepare(request))? {
         Response::Lease(lease) => lease,
         other => return Err(unexpected(&other)),

@@ -10,59 +10,19 @@
 //! packets from one of our addresses leave through that address's link, as replies must.
 
 use std::net::IpAddr;
-use std::process::{Child, Command, Stdio};
 
 use overlay_control::api::{
     AddressBook, EndpointInfo, EndpointLease, NetworkInfo, NetworkRequest, PODMAN_OWNER, Request, Response,
 };
 use overlay_wire::Prefix;
-use serde::Deserialize;
 
 use super::{Namespace, endpoint_of, own_table};
 use crate::lead;
-
-/// The metric that the kernel gives IPv6 routes without one; IPv4 routes then have 0.
-const DEFAULT_METRIC: u32 = 1024;
-
-/// A route of the main table.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Route {
-    to: Prefix,
-    gateway: Option<IpAddr>,
-    interface: String,
-    metric: u32,
-}
-
-impl Route {
-    fn is_default(&self) -> bool {
-        self.to.len() == 0
-    }
-
-    fn is_of_family(&self, address: IpAddr) -> bool {
-        self.to.is_ipv4() == address.is_ipv4()
-    }
-
-    /// The `ip` command that installs the route.
-    fn replace(&self) -> String {
-        let Self { to, interface, metric, .. } = self;
-        let way = match self.gateway {
-            Some(gateway) => format!("via {gateway} dev {interface}"),
-            None => format!("dev {interface} scope link"),
-        };
-        let metric = if *metric == metric_at(0, to.addr()) { String::new() } else { format!(" metric {metric}") };
-        format!("route replace {to} {way}{metric}")
-    }
-}
+use crate::netlink::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, everything};
 
 /// The metric for the link at a given position in the order. The first link gets the kernel's default metric.
 fn metric_at(place: u32, family: IpAddr) -> u32 {
     if place == 0 && family.is_ipv4() { 0 } else { DEFAULT_METRIC.saturating_add(place) }
-}
-
-/// All addresses of a family.
-fn everything(is_ipv4: bool) -> Prefix {
-    let any = if is_ipv4 { IpAddr::from([0; 4]) } else { IpAddr::from([0u8; 16]) };
-    Prefix::truncating(any, 0).expect("every family has a prefix of length 0")
 }
 
 fn is_link_local(address: IpAddr) -> bool {
@@ -87,26 +47,16 @@ impl OtherDefaultRoutes {
     }
 }
 
-/// A running query for the routes of a namespace.
+/// The routes that a namespace had when it was asked.
 #[derive(Debug)]
-pub struct RouteQuery(Option<Child>, OtherDefaultRoutes);
+pub struct RouteQuery(Vec<Route>, OtherDefaultRoutes);
 
 impl RouteQuery {
-    /// Starts the query. If that fails, configuring the namespace will fail too and report the reason.
+    /// Reads the main table. If that fails, configuring the namespace will fail too and report the reason.
     #[must_use]
-    pub fn start(namespace: &Namespace) -> Self {
-        if namespace.is_bare() {
-            return Self(None, OtherDefaultRoutes::AsFound);
-        }
-        let child = namespace.enter(|| {
-            Command::new("sh")
-                .args(["-c", "ip -4 -json route show; echo; echo ,; ip -6 -json route show"])
-                .stdin(Stdio::null())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null())
-                .spawn()
-        });
-        Self(child.flatten().ok(), OtherDefaultRoutes::AsFound)
+    pub fn run(namespace: &Namespace) -> Self {
+        let read = || namespace.kernel().and_then(|kernel| kernel.routes(MAIN_TABLE)).unwrap_or_default();
+        Self(if namespace.is_bare() { Vec::new() } else { read() }, OtherDefaultRoutes::AsFound)
     }
 
     /// Sets which other default routes the link leaves room for.
@@ -116,42 +66,11 @@ impl RouteQuery {
 
     /// For IPv4 and for IPv6, the interface of the default route if there is exactly one.
     pub(super) fn sole_default_interfaces(self) -> [Option<String>; 2] {
-        let routes = self.routes();
         [true, false].map(|is_ipv4| {
-            let mut defaults = routes.iter().filter(|route| route.to == everything(is_ipv4));
+            let mut defaults = self.0.iter().filter(|route| route.to == everything(is_ipv4));
             defaults.next().filter(|_| defaults.next().is_none()).map(|route| route.interface.clone())
         })
     }
-
-    fn routes(self) -> Vec<Route> {
-        let output = self.0.and_then(|child| child.wait_with_output().ok()).map(|output| output.stdout);
-        read_routes(&String::from_utf8_lossy(&output.unwrap_or_default()))
-    }
-}
-
-/// Parses the IPv4 routes, a comma, and the IPv6 routes. Nothing is printed for a family that the kernel lacks.
-fn read_routes(text: &str) -> Vec<Route> {
-    /// A route as `ip -json route show` prints it.
-    #[derive(Deserialize)]
-    struct JsonRoute {
-        dst: String,
-        gateway: Option<IpAddr>,
-        #[serde(default)]
-        dev: String,
-        #[serde(default)]
-        metric: u32,
-    }
-    let of_family = |(text, is_ipv4): (&str, bool)| {
-        let shown: Vec<JsonRoute> = serde_json::from_str(text.trim()).unwrap_or_default();
-        shown.into_iter().filter_map(move |JsonRoute { dst, gateway, dev, metric }| {
-            let to = match dst.as_str() {
-                "default" => everything(is_ipv4),
-                other => other.parse().map(Prefix::host).or_else(|_| other.parse()).ok()?,
-            };
-            Some(Route { to, gateway, interface: dev, metric })
-        })
-    };
-    text.split("\n,\n").zip([true, false]).flat_map(of_family).collect()
 }
 
 /// The existing state of the container and the cluster that a new link must fit into.
@@ -177,7 +96,7 @@ struct LinkPath<'a> {
 
 impl LinkPath<'_> {
     fn direct(&self, to: Prefix, metric: u32) -> Route {
-        Route { to, gateway: None, interface: self.link.interface.clone(), metric }
+        Route { metric, ..Route::direct(to, self.link.interface.clone()) }
     }
 
     fn by_gateway(&self, to: Prefix, metric: u32) -> Route {
@@ -188,14 +107,14 @@ impl LinkPath<'_> {
 /// The routes and rules that a container should have once a new link is added.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sharing {
-    /// The `ip` commands to run once the link is up.
-    pub(super) commands: Vec<String>,
+    /// The changes to make once the link is up.
+    pub(super) changes: Vec<Change>,
     /// Source addresses that have their own routing table, each with that table.
     pub(super) sources: Vec<(IpAddr, u32)>,
 }
 
 impl Sharing {
-    /// Waits for the namespace's routes and, if there is already a default route, queries the daemon.
+    /// Plans the routes. The daemon is only asked if the namespace already has a default route.
     ///
     /// # Errors
     /// Any error from `ask`.
@@ -206,7 +125,7 @@ impl Sharing {
         mut ask: impl FnMut(Request) -> Result<Response, E>,
     ) -> Result<Self, E> {
         let mut found =
-            ExistingState { other_defaults: route_query.1, routes: route_query.routes(), ..ExistingState::default() };
+            ExistingState { other_defaults: route_query.1, routes: route_query.0, ..ExistingState::default() };
         if found.other_defaults == OtherDefaultRoutes::Expected || found.routes.iter().any(Route::is_default) {
             if let Response::Endpoints(all) = ask(Request::EndpointList)? {
                 found.others = namespace.links(all);
@@ -242,7 +161,7 @@ impl Sharing {
                 wanted.extend(found.block_routes(&ways));
             }
             // Add the new routes first, so that no packet is left without one.
-            sharing.commands.extend(wanted.iter().map(Route::replace).chain(stale));
+            sharing.changes.extend(wanted.into_iter().map(Change::ReplaceRoute).chain(stale));
             if ways.len() > 1 || foreign.is_some() {
                 ways.iter().for_each(|way| sharing.answer_by(way));
             }
@@ -253,9 +172,10 @@ impl Sharing {
     /// Makes packets from a link's address leave through that link.
     fn answer_by(&mut self, way: &LinkPath<'_>) {
         let LinkPath { link, gateway, on_link } = way;
-        let (name, table, all) = (&link.interface, own_table(&link.host_interface), everything(gateway.is_ipv4()));
-        self.commands.push(format!("route replace {all} via {gateway} dev {name} onlink table {table}"));
-        self.commands.extend(on_link.iter().map(|near| format!("route replace {near} dev {name} table {table}")));
+        let (table, metric) = (own_table(&link.host_interface), metric_at(0, *gateway));
+        let default = way.by_gateway(everything(gateway.is_ipv4()), metric);
+        let routes = [default].into_iter().chain(on_link.iter().map(|near| way.direct(*near, metric)));
+        self.changes.extend(routes.map(|route| Change::ReplaceRoute(Route { table, ..route })));
         let addresses = link.addresses.iter().filter(|address| address.is_ipv4() == gateway.is_ipv4());
         self.sources.extend(addresses.map(|address| (*address, table)));
     }
@@ -309,16 +229,15 @@ impl ExistingState {
         [direct, onward].concat()
     }
 
-    /// The commands that remove routes at positions that no link occupies now. Routes at a reused position are
+    /// The changes that remove routes at positions that no link occupies now. Routes at a reused position are
     /// replaced.
-    fn stale(&self, wanted: &[Route]) -> Vec<String> {
+    fn stale(&self, wanted: &[Route]) -> Vec<Change> {
         let is_stale = |route: &&Route| {
             let rivals = || wanted.iter().filter(|rival| rival.to == route.to);
             rivals().any(|rival| rival.interface == route.interface)
                 && rivals().all(|rival| rival.metric != route.metric)
         };
-        let removal = |route: &Route| format!("route del {} dev {} metric {}", route.to, route.interface, route.metric);
-        self.routes.iter().filter(is_stale).map(removal).collect()
+        self.routes.iter().filter(is_stale).cloned().map(Change::RemoveRoute).collect()
     }
 
     /// The routes to the blocks of each link's network. Neighbours on a bridge keep their better metric.

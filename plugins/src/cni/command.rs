@@ -41,11 +41,7 @@ pub(super) fn run(verb: &str, config: &NetworkConfig, environment: &Environment)
         "CHECK" => since("0.4.0").and_then(|()| check(config, environment)).map(|()| String::new()),
         "GC" => since("1.1.0").and_then(|()| collect(config)).map(|()| String::new()),
         "STATUS" => since("1.1.0").and_then(|()| status(config)).map(|()| String::new()),
-        _ => {
-            let shown: String = verb.chars().take(32).collect();
-            let why = "it must be ADD, DEL, CHECK, GC, STATUS or VERSION";
-            Err(CniError::new(error::ENVIRONMENT, format!("CNI_COMMAND {shown:?} is unknown"), why))
-        }
+        _ => Err(error::unknown_command(verb)),
     }
 }
 

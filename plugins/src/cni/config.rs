@@ -27,6 +27,12 @@ pub(super) struct NetworkConfig {
     /// The network's name.
     #[serde(default)]
     pub(super) name: String,
+    /// The name of the plugin that the configuration is meant for.
+    #[serde(rename = "type", default)]
+    pub(super) plugin: Option<String>,
+    /// Whether this is the network of a Kubernetes cluster, written by `overlay-kubernetes`.
+    #[serde(default)]
+    pub(super) kubernetes: bool,
     /// Passed through to the result.
     #[serde(default)]
     pub(super) dns: Option<Map<String, Value>>,

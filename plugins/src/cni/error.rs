@@ -1,6 +1,6 @@
 //! Errors in the format of the CNI specification, with its codes.
 
-use overlay_control::{ApiError, ControlError};
+use overlay_control::{ApiError, Code, ControlError};
 use serde_json::json;
 
 use crate::link::{Cause, LinkError};
@@ -56,11 +56,29 @@ impl CniError {
         Self { code, ..LinkError::from_api(Cause::Refused, api).into() }
     }
 
+    /// Adapts the advice to a Kubernetes node, where overlayd runs in a pod and joins by itself.
+    pub(super) fn on_node(self) -> Self {
+        let advice =
+            "see this node's pod in `kubectl -n overlay-system get pods -o wide`, and the logs of its containers";
+        let is_about = |code: &Code| self.details.ends_with(&format!("({})", code.name()));
+        match ([Code::NotRunning, Code::NotMember].into_iter().find(is_about), self.details.split_once("; ")) {
+            (Some(code), Some((why, _))) => Self { details: format!("{why}; {advice} ({})", code.name()), ..self },
+            _ => self,
+        }
+    }
+
     /// The error as it is written to standard output.
     #[must_use]
     pub fn to_json(&self, version: &str) -> String {
         json!({ "cniVersion": version, "code": self.code, "msg": self.message, "details": self.details }).to_string()
     }
+}
+
+/// The error for a `CNI_COMMAND` that the specification does not have.
+pub(super) fn unknown_command(verb: &str) -> CniError {
+    let shown: String = verb.chars().take(32).collect();
+    let why = "it must be ADD, DEL, CHECK, GC, STATUS or VERSION";
+    CniError::new(ENVIRONMENT, format!("CNI_COMMAND {shown:?} is unknown"), why)
 }
 
 impl From<LinkError> for CniError {
@@ -73,5 +91,21 @@ impl From<LinkError> for CniError {
             Cause::Namespace => NAMESPACE,
         };
         Self::new(code, error.what, error.why)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_on_a_node_names_the_pod_instead_of_the_unit() {
+        let missing = overlay_control::Client::connect(std::path::Path::new("/no/such/socket")).err().unwrap();
+        let error = CniError::from_control(missing, TRY_AGAIN);
+        assert!(error.details.contains("systemctl"), "{error}");
+        let details = error.on_node().details;
+        assert!(details.starts_with("/no/such/socket does not exist; see this node's pod"), "{details}");
+        let other = CniError::new(CONFIG, "what", "why; next (INVALID)");
+        assert_eq!(other.clone().on_node(), other);
     }
 }

@@ -8,6 +8,7 @@
 
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES, check_labels};
+use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 use overlay_wire::policy::is_label;
 use serde_json::{Map, Value};
 
@@ -34,7 +35,8 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<La
     }
     let arguments = environment.arguments.iter().filter(|(key, _)| !IGNORED_ARGUMENTS.contains(&key.as_str()));
     for (key, value) in arguments {
-        offer(&mut labels, key, value);
+        let is_pod_name = key == POD_NAME_LABEL && environment.argument(POD_NAMESPACE_LABEL).is_some();
+        offer(&mut labels, key, &if is_pod_name { pod_name_label(value) } else { value.clone() });
     }
     for (key, value) in listed(config.args.as_ref())?.into_iter().filter(|(key, _)| !key.starts_with(PREFIX)) {
         labels.insert(key.clone(), word("args.cni.labels", &key, &Value::String(value))?);
@@ -135,6 +137,16 @@ mod tests {
         assert_eq!(read("", &[]).unwrap(), "");
         assert_eq!(read(r#","args":{"cni":{"labels":{"role":"map"}}}"#, &[]).unwrap(), "role=map");
         assert_eq!(read(r#","labels":null,"args":null"#, &[]).unwrap(), "");
+    }
+
+    #[test]
+    fn pod_with_a_long_name_has_a_label_of_its_own() {
+        let of = |name: &str| read("", &[("K8S_POD_NAMESPACE", "shop"), ("K8S_POD_NAME", name)]).unwrap();
+        let longest = "a".repeat(63);
+        assert_eq!(of(&longest), format!("K8S_POD_NAME={longest} K8S_POD_NAMESPACE=shop"));
+        let [one, other] = ["x", "y"].map(|middle| of(&format!("web.{longest}{middle}{longest}-0")));
+        assert!(one.starts_with("K8S_POD_NAME=web.aaa") && one.ends_with("aaa-0 K8S_POD_NAMESPACE=shop"), "{one}");
+        assert_ne!(one, other);
     }
 
     #[test]

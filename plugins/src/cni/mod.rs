@@ -9,6 +9,7 @@ mod config;
 mod environment;
 mod error;
 mod labels;
+mod loopback;
 mod names;
 mod ports;
 mod result;
@@ -55,7 +56,11 @@ pub fn answer(variable: &dyn Fn(&str) -> Option<String>, input: &mut dyn Read) -
         }
         let config = NetworkConfig::parse(&bytes)?;
         let environment = Environment::read(variable)?;
+        if config.plugin.as_deref() == Some(loopback::TYPE) {
+            return loopback::run(&verb, &config, &environment);
+        }
         command::run(&verb, &config, &environment)
+            .map_err(|error| if config.kubernetes { error.on_node() } else { error })
     })();
     match result {
         Ok(text) => Answer { text, failed: false },

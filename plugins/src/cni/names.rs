@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_control::api::DnsStatus;
+use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde_json::{Map, Value, json};
 
 use super::config::NetworkConfig;
@@ -22,8 +23,16 @@ pub(super) fn random_id(container: &str) -> Option<&str> {
 
 /// A container's names: the pod's name (for podman the container's name, for nerdctl its host name), its aliases, and
 /// its short id. An id that is not random, as with `ctr`, is used in full.
+///
+/// In a Kubernetes cluster a pod's name is `NAME_NAMESPACE`. Its name alone would answer for the pods of other namespaces too,
+/// and for containers outside the cluster.
 pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<String> {
-    let own = ["K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME"].into_iter().filter_map(|key| environment.argument(key));
+    let namespace = environment.argument(POD_NAMESPACE_LABEL).filter(|_| config.kubernetes);
+    let pod = environment.argument(POD_NAME_LABEL).map(|name| match namespace {
+        Some(namespace) => format!("{name}_{namespace}"),
+        None => name.to_owned(),
+    });
+    let own = pod.as_deref().into_iter().chain(environment.argument("NERDCTL_CNI_DHCP_HOSTNAME"));
     // The convention is a list; podman and CRI-O send one for each network.
     let aliases = config.runtime("aliases").and_then(|value| value.get(&config.name).unwrap_or(value).as_array());
     let aliases = aliases.into_iter().flatten().filter_map(Value::as_str);
@@ -66,6 +75,17 @@ mod tests {
         let config = config(r#","runtimeConfig":{"aliases":{"overlay":["db","not a label",7],"other":["x"]}}"#);
         assert_eq!(of(&config, &environment), ["0123456789ab", "db", "web-1"]);
         assert_eq!(of(&self::config(r#","runtimeConfig":{"aliases":3}"#), &environment), ["0123456789ab", "web-1"]);
+    }
+
+    #[test]
+    fn pod_of_a_cluster_is_named_with_its_namespace_or_by_its_id_alone() {
+        let names = |keys: &str, name: &str| {
+            let arguments = vec![("K8S_POD_NAME".into(), name.into()), ("K8S_POD_NAMESPACE".into(), "shop".into())];
+            of(&config(keys), &Environment { container: "c1".into(), arguments, ..Environment::default() })
+        };
+        assert_eq!(names(r#","kubernetes":true"#, "db"), ["c1", "db_shop"]);
+        assert_eq!(names(r#","kubernetes":true"#, &"x".repeat(253)), ["c1"]);
+        assert_eq!(names("", "db"), ["c1", "db"]);
     }
 
     #[test]

@@ -82,8 +82,11 @@ mod tests {
             mtu: 1420,
             expires_ms: 1,
         };
-        let link = |name: &str| -> Interface {
-            serde_json::from_value(json!({ "ifname": name, "address": "02:00:00:00:00:01", "mtu": 1420 })).unwrap()
+        let link = |name: &str| Interface {
+            name: name.into(),
+            mac: "02:00:00:00:00:01".into(),
+            mtu: 1420,
+            addresses: Vec::new(),
         };
         let dns = config.dns.clone().unwrap_or_default();
         added(&config, &lease, "/run/netns/x", &link("ov1"), &link("eth0"), dns)

@@ -98,14 +98,14 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
     let (endpoint, caller) = (endpoint(call)?, Caller::find());
     let (own, others): (Vec<_>, Vec<_>) = inspect::links_of(&naming::start(&call.container_id))?
         .into_iter()
-        .partition(|link| link.ifalias == link_alias(&endpoint, &call.link.interface_name));
+        .partition(|link| link.alias == link_alias(&endpoint, &call.link.interface_name));
     // podman also tears down after a setup that failed, and must not wait for a hung daemon a second time. A daemon that is merely
     // slow notices by itself that a link is gone.
     let budget = if own.is_empty() { NO_LINK_TIMEOUT } else { daemon::BUDGET };
     let control = Control { socket: &network::socket(&call.network), engine_sockets: &sockets(&caller, call), budget };
     link::remove(control, &endpoint, &call.link.interface_name, Some(&Namespace::named(netns)))?;
     let is_ours_told = call.network.dns_enabled && call.network.network_dns_servers.is_empty();
-    let links: Vec<String> = others.into_iter().map(|link| link.ifname).collect();
+    let links: Vec<String> = others.into_iter().map(|link| link.name).collect();
     if is_ours_told
         && !links.is_empty()
         && let Some(file) = ResolvConf::of(&caller, &call.container_id)

@@ -2,7 +2,6 @@
 
 use overlay_control::api::NetworkHost;
 use overlay_wire::gossip::NetworkMode;
-use serde_json::{Value, json};
 
 use super::*;
 
@@ -37,15 +36,19 @@ fn network(name: &str, internal: bool, blocks: &[&str]) -> NetworkInfo {
     }
 }
 
-fn default_route(interface: &str, metric: u32) -> Value {
-    json!({ "dst": "default", "gateway": "10.42.1.1", "dev": interface, "metric": metric })
+fn direct(to: &str, interface: &str) -> Route {
+    Route::direct(to.parse().unwrap(), interface.to_owned())
+}
+
+fn default_route(interface: &str, metric: u32) -> Route {
+    Route { gateway: "10.42.1.1".parse().ok(), metric, ..direct("0.0.0.0/0", interface) }
 }
 
 /// The plan for a new link beside others of ours, with these routes of IPv4.
-fn plan(new: &str, others: &[&str], routes: &[Value]) -> Sharing {
+fn plan(new: &str, others: &[&str], routes: &[Route]) -> Sharing {
     let found = ExistingState {
         other_defaults: OtherDefaultRoutes::AsFound,
-        routes: read_routes(&format!("{}\n,\n[]", json!(routes))),
+        routes: routes.to_vec(),
         others: others.iter().map(|name| endpoint_of(&lease(name))).collect(),
         networks: vec![
             network("web", false, &["10.42.1.192/27", "fd42:0:0:1:ffff::/80"]),
@@ -57,8 +60,8 @@ fn plan(new: &str, others: &[&str], routes: &[Value]) -> Sharing {
     Sharing::among(&lease(new), &found)
 }
 
-fn main_table(sharing: &Sharing) -> Vec<&str> {
-    sharing.commands.iter().map(String::as_str).filter(|command| !command.contains(" table ")).collect()
+fn main_table(sharing: &Sharing) -> Vec<String> {
+    sharing.changes.iter().map(Change::to_string).filter(|command| !command.contains(" table ")).collect()
 }
 
 #[test]
@@ -81,7 +84,7 @@ fn two_links_get_the_same_routes_whichever_comes_first() {
 #[test]
 fn default_network_leads_and_an_internal_one_comes_last() {
     let sharing = plan("default", &["cellar", "db"], &[default_route("db", 0), default_route("cellar", 1025)]);
-    let defaults: Vec<&str> = main_table(&sharing).into_iter().filter(|line| line.contains("0.0.0.0/0")).collect();
+    let defaults: Vec<String> = main_table(&sharing).into_iter().filter(|line| line.contains("0.0.0.0/0")).collect();
     let wanted = [
         "route replace 0.0.0.0/0 via 10.42.1.1 dev default",
         "route replace 0.0.0.0/0 via 10.42.1.1 dev db metric 1025",
@@ -93,13 +96,13 @@ fn default_network_leads_and_an_internal_one_comes_last() {
 #[test]
 fn route_at_a_place_that_nobody_has_any_more_is_removed() {
     let sharing = plan("web", &["db"], &[default_route("db", 1026)]);
-    assert_eq!(main_table(&sharing).last(), Some(&"route del 0.0.0.0/0 dev db metric 1026"));
+    assert_eq!(main_table(&sharing).last().unwrap(), "route del 0.0.0.0/0 dev db metric 1026");
 }
 
 #[test]
 fn default_route_of_somebody_else_stays_and_the_overlay_is_reached_beside_it() {
-    let by_gateway = json!({ "dst": "default", "gateway": "172.17.0.1", "dev": "eth9" });
-    let into_tunnel = json!({ "dst": "default", "dev": "tun0", "scope": "link" });
+    let into_tunnel = direct("0.0.0.0/0", "tun0");
+    let by_gateway = Route { gateway: "172.17.0.1".parse().ok(), ..direct("0.0.0.0/0", "eth9") };
     for foreign in [by_gateway, into_tunnel] {
         let alone = plan("web", &[], std::slice::from_ref(&foreign));
         let wanted = [
@@ -108,7 +111,8 @@ fn default_route_of_somebody_else_stays_and_the_overlay_is_reached_beside_it() {
             "route replace 10.96.0.0/16 via 10.42.1.1 dev web",
             "route replace 0.0.0.0/0 via 10.42.1.1 dev web metric 1025",
         ];
-        assert_eq!((main_table(&alone), alone.sources.len()), (wanted.to_vec(), 1));
+        assert_eq!(main_table(&alone), wanted);
+        assert_eq!(alone.sources.len(), 1);
         let second = plan("db", &["web"], &[foreign, default_route("web", 1025)]);
         for line in [
             "route replace 10.42.0.0/16 via 10.42.1.1 dev db",
@@ -116,22 +120,19 @@ fn default_route_of_somebody_else_stays_and_the_overlay_is_reached_beside_it() {
             "route replace 0.0.0.0/0 via 10.42.1.1 dev db metric 1025",
             "route replace 0.0.0.0/0 via 10.42.1.1 dev web metric 1026",
         ] {
-            assert!(main_table(&second).contains(&line), "{line}: {second:?}");
+            assert!(main_table(&second).contains(&line.to_owned()), "{line}: {second:?}");
         }
     }
 }
 
 #[test]
 fn neighbours_on_a_bridge_are_answered_without_the_gateway() {
-    let near = json!({ "dst": "10.42.1.160/27", "dev": "db", "scope": "link" });
-    let gateway = json!({ "dst": "10.42.1.1", "dev": "db", "scope": "link" });
+    let (near, gateway) = (direct("10.42.1.160/27", "db"), direct("10.42.1.1/32", "db"));
     let sharing = plan("web", &["db"], &[default_route("db", 0), near, gateway]);
-    let direct = sharing.commands.iter().filter(|line| line.contains(" table ") && !line.contains(" via "));
-    assert_eq!(direct.collect::<Vec<_>>(), ["route replace 10.42.1.160/27 dev db table 268435458"]);
-}
-
-#[test]
-fn what_is_no_list_of_routes_is_none() {
-    assert_eq!(read_routes(""), []);
-    assert_eq!(read_routes("Error: what?\n,\n[{\"dst\":\"default\",\"dev\":\"eth0\"},{\"dst\":\"x\"}]").len(), 1);
+    let direct = sharing
+        .changes
+        .iter()
+        .map(Change::to_string)
+        .filter(|line| line.contains(" table ") && !line.contains(" via "));
+    assert_eq!(direct.collect::<Vec<_>>(), ["route replace 10.42.1.160/27 dev db scope link table 268435458"]);
 }

@@ -1,0 +1,254 @@
+//! Reads and changes the links, addresses, routes and rules of a network namespace (rtnetlink(7)).
+//!
+//! The CNI plugin is copied to nodes that may have neither `ip` nor a shell, so it talks to the kernel itself. Calls block, and
+//! the kernel answers each at once. The few messages are written here, which keeps the plugin small and quick to start.
+
+mod change;
+mod message;
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use overlay_wire::Prefix;
+
+pub(crate) use change::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, everything};
+use message::{Attributes, Reply, Request, family, ip_address, number, text};
+
+/// The lengths of `ifinfomsg`, `ifaddrmsg` and `rtmsg`. A rule's header has the shape of a route's.
+const LINK_HEADER: usize = 16;
+const ADDRESS_HEADER: usize = 8;
+const ROUTE_HEADER: usize = 12;
+/// Attributes and the action of a rule, from `linux/fib_rules.h`.
+const FRA_SRC: u16 = 2;
+const FRA_PRIORITY: u16 = 6;
+const FRA_TABLE: u16 = 15;
+const FR_ACT_TO_TBL: u8 = 1;
+/// A route's flag that declares its gateway a neighbour, from `linux/rtnetlink.h`.
+const RTNH_F_ONLINK: u32 = 4;
+/// How often a listing is begun again when its subject changes meanwhile.
+const LISTING_ATTEMPTS: usize = 8;
+
+/// A network interface.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    /// The hardware address, as `02:00:00:00:00:01`.
+    pub(crate) mac: String,
+    pub(crate) mtu: u32,
+    pub(crate) alias: String,
+    pub(crate) group: u32,
+    pub(crate) is_up: bool,
+}
+
+/// An address of an interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Address {
+    pub(crate) link_index: u32,
+    pub(crate) local: IpAddr,
+    pub(crate) length: u8,
+}
+
+/// A connection to the kernel. It stays in the namespace of the thread that opened it.
+#[derive(Debug)]
+pub(crate) struct Kernel(Socket);
+
+impl Kernel {
+    pub(crate) fn open() -> io::Result<Self> {
+        let socket = Socket::new(NETLINK_ROUTE)?;
+        // Without this, errors only lack the kernel's explanation.
+        let _ = socket.set_ext_ack(true);
+        Ok(Self(socket))
+    }
+
+    /// The link with this name, if there is one.
+    pub(crate) fn link(&self, name: &str) -> io::Result<Option<Link>> {
+        let request = Request::new(libc::RTM_GETLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name);
+        match self.ask(&request) {
+            Ok(reply) => Ok(reply.messages.first().and_then(|body| parse_link(body))),
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn links(&self) -> io::Result<Vec<Link>> {
+        Ok(self.list(libc::RTM_GETLINK, LINK_HEADER)?.iter().filter_map(|body| parse_link(body)).collect())
+    }
+
+    pub(crate) fn addresses(&self) -> io::Result<Vec<Address>> {
+        Ok(self.list(libc::RTM_GETADDR, ADDRESS_HEADER)?.iter().filter_map(|body| parse_address(body)).collect())
+    }
+
+    /// The routes of both families in a table. A route without a single interface has an empty name there.
+    pub(crate) fn routes(&self, table: u32) -> io::Result<Vec<Route>> {
+        let links = self.links()?;
+        let listed = self.list(libc::RTM_GETROUTE, ROUTE_HEADER)?;
+        Ok(listed.iter().filter_map(|body| parse_route(body, &links)).filter(|route| route.table == table).collect())
+    }
+
+    /// Moves a link into another namespace, where it gets a new name.
+    pub(crate) fn move_link(&self, name: &str, namespace: BorrowedFd<'_>, new_name: &str) -> io::Result<()> {
+        let request = self.link_request(name, 0)?.put(libc::IFLA_NET_NS_FD, &namespace.as_raw_fd().to_ne_bytes());
+        self.ask(&request.text(libc::IFLA_IFNAME, new_name)).map(drop)
+    }
+
+    /// Removes a link. A missing one is fine.
+    pub(crate) fn remove_link(&self, name: &str) -> io::Result<()> {
+        match self.ask(&Request::new(libc::RTM_DELLINK, 0, &[0; LINK_HEADER]).text(libc::IFLA_IFNAME, name)) {
+            Err(error) if error.raw_os_error() != Some(libc::ENODEV) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn apply(&self, change: &Change) -> io::Result<()> {
+        let replace = libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
+        let request = match change {
+            Change::SetMac { link, mac } => {
+                let octets: Result<Vec<u8>, _> = mac.split(':').map(|octet| u8::from_str_radix(octet, 16)).collect();
+                self.link_request(link, 0)?.put(libc::IFLA_ADDRESS, &octets.map_err(io::Error::other)?)
+            }
+            Change::SetUp { link, mtu } => {
+                self.link_request(link, libc::IFF_UP.cast_unsigned())?.number_if(libc::IFLA_MTU, *mtu)
+            }
+            Change::ReplaceAddress { link, address } => {
+                let flags = if address.is_ipv6() { libc::IFA_F_NODAD as u8 } else { 0 };
+                let start = [family(*address), Prefix::host(*address).len(), flags, libc::RT_SCOPE_UNIVERSE];
+                let request =
+                    Request::new(libc::RTM_NEWADDR, replace, &[start, self.index(link)?.to_ne_bytes()].concat());
+                request.address(libc::IFA_LOCAL, *address).address(libc::IFA_ADDRESS, *address)
+            }
+            Change::ReplaceRoute(route) => {
+                let scope = if route.gateway.is_some() { libc::RT_SCOPE_UNIVERSE } else { libc::RT_SCOPE_LINK };
+                let flags = if route.is_on_link() { RTNH_F_ONLINK } else { 0 };
+                let header = route_header(route.to, [libc::RTPROT_BOOT, scope, libc::RTN_UNICAST], flags);
+                let request = self.route_request(Request::new(libc::RTM_NEWROUTE, replace, &header), route)?;
+                route.gateway.into_iter().fold(request, |request, gateway| request.address(libc::RTA_GATEWAY, gateway))
+            }
+            Change::RemoveRoute(route) => {
+                let header = route_header(route.to, [0, libc::RT_SCOPE_NOWHERE, 0], 0);
+                self.route_request(Request::new(libc::RTM_DELROUTE, 0, &header), route)?
+            }
+            Change::AddRule { from, table, priority } => {
+                let header = [family(*from), 0, Prefix::host(*from).len(), 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+                let request = Request::new(libc::RTM_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_EXCL, &header);
+                request.address(FRA_SRC, *from).number(FRA_TABLE, *table).number(FRA_PRIORITY, *priority)
+            }
+            Change::RemoveRules { family_of, table } => {
+                let mut header = [0; ROUTE_HEADER];
+                header[0] = family(*family_of);
+                let request = Request::new(libc::RTM_DELRULE, 0, &header).number(FRA_TABLE, *table);
+                // Each request removes one. It fails when none is left, or when the kernel has no rules of that family.
+                while self.ask(&request).is_ok() {}
+                return Ok(());
+            }
+        };
+        self.ask(&request).map(drop)
+    }
+
+    fn index(&self, name: &str) -> io::Result<u32> {
+        Ok(self.link(name)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))?.index)
+    }
+
+    /// Begins a request that changes a link and sets these of its flags.
+    fn link_request(&self, name: &str, flags: u32) -> io::Result<Request> {
+        let header = [0, self.index(name)?, flags, flags].map(u32::to_ne_bytes).concat();
+        Ok(Request::new(libc::RTM_NEWLINK, 0, &header))
+    }
+
+    /// Adds what identifies a route.
+    fn route_request(&self, request: Request, route: &Route) -> io::Result<Request> {
+        let request = request.address(libc::RTA_DST, route.to.addr()).number(libc::RTA_TABLE, route.table);
+        Ok(request.number(libc::RTA_OIF, self.index(&route.interface)?).number(libc::RTA_PRIORITY, route.metric))
+    }
+
+    /// Lists all objects of a kind. If they never hold still, the last listing is returned, which may miss some.
+    fn list(&self, kind: u16, header_length: usize) -> io::Result<Vec<Vec<u8>>> {
+        let request = Request::new(kind, libc::NLM_F_DUMP, &vec![0; header_length]);
+        let mut reply = self.ask(&request)?;
+        for _ in 1..LISTING_ATTEMPTS {
+            if reply.is_interrupted {
+                reply = self.ask(&request)?;
+            }
+        }
+        Ok(reply.messages)
+    }
+
+    fn ask(&self, request: &Request) -> io::Result<Reply> {
+        self.0.send(&request.emit(), 0)?;
+        let mut reply = Reply::default();
+        while !reply.is_complete {
+            match self.0.recv_from_full() {
+                Ok((datagram, _)) => reply.handle_datagram(&datagram)?,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(reply)
+    }
+}
+
+/// An `rtmsg`. The table is given as an attribute.
+fn route_header(to: Prefix, [protocol, scope, kind]: [u8; 3], flags: u32) -> Vec<u8> {
+    [[family(to.addr()), to.len(), 0, 0], [0, protocol, scope, kind], flags.to_ne_bytes()].concat()
+}
+
+fn parse_link(body: &[u8]) -> Option<Link> {
+    let attributes = Attributes(body.get(LINK_HEADER..)?);
+    let octets = attributes.get(libc::IFLA_ADDRESS).unwrap_or_default();
+    Some(Link {
+        index: number(body.get(4..)?)?,
+        name: text(attributes.get(libc::IFLA_IFNAME)?),
+        mac: octets.iter().map(|octet| format!("{octet:02x}")).collect::<Vec<_>>().join(":"),
+        mtu: attributes.get(libc::IFLA_MTU).and_then(number).unwrap_or_default(),
+        alias: attributes.get(libc::IFLA_IFALIAS).map(text).unwrap_or_default(),
+        group: attributes.get(libc::IFLA_GROUP).and_then(number).unwrap_or_default(),
+        is_up: number(body.get(8..)?)? & libc::IFF_UP.cast_unsigned() != 0,
+    })
+}
+
+fn parse_address(body: &[u8]) -> Option<Address> {
+    let attributes = Attributes(body.get(ADDRESS_HEADER..)?);
+    // Where there are both, the second is the other end of a point-to-point link.
+    let local = attributes.get(libc::IFA_LOCAL).or_else(|| attributes.get(libc::IFA_ADDRESS))?;
+    Some(Address { link_index: number(body.get(4..)?)?, local: ip_address(local)?, length: *body.get(1)? })
+}
+
+fn parse_route(body: &[u8], links: &[Link]) -> Option<Route> {
+    let (header, attributes) = body.split_first_chunk::<ROUTE_HEADER>()?;
+    let attributes = Attributes(attributes);
+    let any = [true, false].map(everything).into_iter().find(|any| family(any.addr()) == header[0])?;
+    let destination = attributes.get(libc::RTA_DST).and_then(ip_address).unwrap_or(any.addr());
+    // The kernel also lists what it has learned about single destinations, such as their MTU.
+    if number(&header[8..])? & libc::RTM_F_CLONED != 0 {
+        return None;
+    }
+    let index = attributes.get(libc::RTA_OIF).and_then(number);
+    Some(Route {
+        to: Prefix::truncating(destination, header[1]).ok()?,
+        gateway: attributes.get(libc::RTA_GATEWAY).and_then(ip_address),
+        interface: links
+            .iter()
+            .find(|link| Some(link.index) == index)
+            .map(|link| link.name.clone())
+            .unwrap_or_default(),
+        metric: attributes.get(libc::RTA_PRIORITY).and_then(number).unwrap_or_default(),
+        table: attributes.get(libc::RTA_TABLE).and_then(number).unwrap_or(header[4].into()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_device_is_found_and_a_missing_link_is_none() {
+        let kernel = Kernel::open().unwrap();
+        let lo = kernel.link("lo").unwrap().unwrap();
+        assert_eq!((lo.index, lo.mac.as_str()), (1, "00:00:00:00:00:00"));
+        assert!(kernel.links().unwrap().contains(&lo));
+        assert_eq!(kernel.link("no-such-link").unwrap(), None);
+    }
+}
