@@ -107,8 +107,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: overlay-issuer, namespace: overlay-system }
 rules:
-  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-authority], verbs: [get, update, patch] }
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, update, patch] }
+  - { apiGroups: [""], resources: [pods], verbs: [get] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay-authority], verbs: [get, patch] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [overlay-issuer], verbs: [get, patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -263,7 +264,7 @@ spec:
         - name: issuer-token
           projected:
             sources:
-              - serviceAccountToken: { path: token, audience: overlay-issuer, expirationSeconds: 3600 }
+              - serviceAccountToken: { path: token, audience: overlay-issuer, expirationSeconds: 600 }
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -9,7 +9,9 @@ mod api;
 mod daemon;
 mod events;
 mod logging;
+mod node_files;
 mod problems;
+mod remove;
 mod settings;
 
 use std::process::ExitCode;
@@ -84,9 +86,9 @@ async fn run(command: Command) -> anyhow::Result<()> {
 
         Command::Issuer => missing(Settings::from_environment()?),
 
-        Command::Install => blocking(|| missing(())).await,
-        Command::FindApiServer => blocking(|| missing(())).await,
-        Command::Remove => blocking(|| missing(())).await,
+        Command::Install => blocking(node_files::install).await,
+        Command::FindApiServer => blocking(node_files::find_api_server).await,
+        Command::Remove => blocking(remove::run).await,
 
         Command::Ready => missing(()),
     }
