@@ -49,8 +49,6 @@ pub(crate) fn connect(settings: &Settings) -> Result<Client, ApiError> {
 /// # Errors
 /// When the certificates or the token cannot be read.
 pub(crate) fn client(mut config: Config) -> Result<Client, ApiError> {
-    // It fails only if a provider is installed already.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     config.connect_timeout = Some(SEND_TIMEOUT);
     config.write_timeout = Some(SEND_TIMEOUT);
     config.read_timeout = Some(READ_TIMEOUT);

@@ -124,6 +124,8 @@ mod tests {
 
     use super::*;
 
+    const DONE: Response = Response::Done { changed: false, notes: Vec::new() };
+
     /// Answers one request and stops.
     fn serve_once(socket: &Path) -> thread::JoinHandle<()> {
         let _ = std::fs::remove_file(socket);
@@ -131,7 +133,7 @@ mod tests {
         thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             frame::read(&mut stream, MAX_REQUEST_BYTES).unwrap();
-            let reply = ReplyFrame { version: PROTOCOL_VERSION, reply: Reply::Ok(Box::new(Response::Done)) };
+            let reply = ReplyFrame { version: PROTOCOL_VERSION, reply: Reply::Ok(Box::new(DONE)) };
             frame::write(&mut stream, &reply, MAX_REPLY_BYTES).unwrap();
         })
     }
@@ -144,7 +146,7 @@ mod tests {
         assert_eq!(daemon.call(Request::Status).await.unwrap_err().code, "NOT_RUNNING");
         for _ in 0..2 {
             let server = serve_once(&socket);
-            assert_eq!(daemon.call(Request::Status).await, Ok(Response::Done));
+            assert_eq!(daemon.call(Request::Status).await, Ok(DONE));
             server.join().unwrap();
         }
     }

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod agent;
 mod api;
 mod daemon;
 mod events;
@@ -13,6 +14,7 @@ mod node_files;
 mod problems;
 mod remove;
 mod settings;
+mod tables;
 
 use std::process::ExitCode;
 
@@ -82,7 +84,7 @@ fn run_until_stopped(command: Command) -> anyhow::Result<()> {
 
 async fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Agent => missing(Settings::from_environment()?),
+        Command::Agent => Ok(agent::run(Settings::from_environment()?).await?),
 
         Command::Issuer => missing(Settings::from_environment()?),
 
@@ -90,7 +92,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::FindApiServer => blocking(node_files::find_api_server).await,
         Command::Remove => blocking(remove::run).await,
 
-        Command::Ready => missing(()),
+        Command::Ready => Ok(agent::readiness::ask(&settings::socket()).await?),
     }
 }
 

@@ -44,7 +44,7 @@ impl Settings {
     /// # Errors
     /// When `NODE_NAME` is missing, a value is malformed, or ranges overlap.
     pub(crate) fn from_environment() -> Result<Self, ApiError> {
-        Self::parse(|name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned()))
+        Self::parse(environment)
     }
 
     /// Reads the settings from a function that gives each variable's value.
@@ -67,7 +67,7 @@ impl Settings {
             outside_pool: reader.checked("OVERLAY_OUTSIDE_POOL", parse_ranges).unwrap_or_default(),
             cluster_domain: (reader.checked("OVERLAY_CLUSTER_DOMAIN", parse_domain))
                 .unwrap_or_else(|| CLUSTER_DOMAIN.to_owned()),
-            socket: reader.text("OVERLAY_SOCKET").unwrap_or_else(|| overlay_config::defaults::SOCKET.to_owned()).into(),
+            socket: reader.socket(),
         };
         let mistakes = [reader.mistakes, settings.overlaps()].concat();
         if mistakes.is_empty() {
@@ -99,6 +99,15 @@ impl Settings {
     }
 }
 
+/// overlayd's control socket, for commands that need no other setting.
+pub(crate) fn socket() -> PathBuf {
+    Reader { variable: environment, mistakes: Vec::new() }.socket()
+}
+
+fn environment(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
+}
+
 /// Reads variables and collects their mistakes.
 struct Reader<F> {
     variable: F,
@@ -108,6 +117,10 @@ struct Reader<F> {
 impl<F: Fn(&str) -> Option<String>> Reader<F> {
     fn text(&self, name: &str) -> Option<String> {
         (self.variable)(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.text("OVERLAY_SOCKET").unwrap_or_else(|| overlay_config::defaults::SOCKET.to_owned()).into()
     }
 
     fn checked<T>(&mut self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {

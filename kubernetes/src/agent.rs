@@ -1,0 +1,54 @@
+//! `overlay-kubernetes agent`: joins the node, supplies its overlayd with the cluster's Services, and says what is wrong.
+//!
+//! Once it has started it never gives up. While the API server or overlayd is away, it reports that and keeps trying.
+
+mod node_reports;
+mod object_reports;
+pub(crate) mod readiness;
+mod sender;
+mod state;
+#[cfg(test)]
+mod tests;
+mod watches;
+
+use std::convert::Infallible;
+
+use kube::Client;
+use overlay_control::ApiError;
+
+use self::state::State;
+use crate::api;
+use crate::daemon::Daemon;
+use crate::events::Events;
+use crate::settings::Settings;
+
+/// The origin that the agent's events show.
+const COMPONENT: &str = "overlayd";
+
+/// Runs the agent. All its tasks are parts of this future, so a panic in one ends the program and the kubelet restarts it.
+///
+/// # Errors
+/// When it cannot start: there are no credentials, or its socket cannot be opened.
+pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
+    let client = api::connect(&settings)?;
+    let listener = readiness::listen(&settings.socket)?;
+    let state = State { node_name: settings.node_name.clone(), ..State::default() };
+    let is_ready = || readiness::has_tables(&state.daemon.borrow(), &state.problems.all());
+    tokio::select! {
+        never = supply(&settings, &client, &state) => match never {},
+        never = readiness::serve(listener, is_ready) => match never {},
+    }
+}
+
+/// Supplies overlayd with tables and problems, and the cluster with events.
+async fn supply(settings: &Settings, client: &Client, state: &State) -> Infallible {
+    let daemon = Daemon::new(&settings.socket);
+    // Each kind of report has its own queue, so that many bad objects cannot hold up the news about this node.
+    let events = || Events::start(client.clone(), COMPONENT, &settings.node_name);
+    tokio::select! {
+        never = watches::run(client, &settings.service_ranges, state) => never,
+        never = sender::run(daemon.clone(), state) => never,
+        never = object_reports::run(events(), state) => never,
+        never = node_reports::run(daemon, events(), state) => never,
+    }
+}

@@ -1,0 +1,136 @@
+//! Writes this node's problems, the agent's and overlayd's, as events on its Node: a warning while one lasts, and an event
+//! when it ends.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{Problem, Status};
+use overlay_control::{ProblemCode, Request, Response};
+
+use super::state::State;
+use crate::daemon::Daemon;
+use crate::events::{self, Events};
+
+/// How often overlayd is asked for its status.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// How long a problem must last to get an event. Shorter ones are part of every start.
+const GRACE: Duration = Duration::from_secs(5);
+/// For how many peers a node writes events. One fault can affect all its peers.
+const MAX_PEER_PROBLEMS: usize = 5;
+
+/// A problem, and the peer that it is about, if any.
+type Found = (Option<String>, Problem);
+
+/// Keeps the Node's events up to date.
+pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infallible {
+    let node = events::node(&state.node_name);
+    let mut tracker = Tracker::default();
+    let mut of_daemon = Vec::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        // The problems of a daemon that does not answer are not known to have ended.
+        if let Ok(Response::Status(status)) = daemon.call(Request::Status).await {
+            of_daemon = problems_of(*status);
+        }
+        let speaks_for_cluster = state.speaks_for_cluster();
+        let of_agent = state.problems.all().into_iter().map(|problem| (None, problem));
+        let current = of_agent.chain(of_daemon.iter().cloned()).filter(|(_, problem)| {
+            match ProblemCode::from_name(&problem.code) {
+                // These have events on their own objects.
+                Some(ProblemCode::KubernetesObject | ProblemCode::KubernetesPolicy) => false,
+                // Every node sees a member that is down.
+                Some(ProblemCode::MemberDown | ProblemCode::MemberUnheard) => speaks_for_cluster,
+                _ => true,
+            }
+        });
+        let now = Instant::now();
+        for problem in tracker.replace(current, now) {
+            events.problem_ended(&node, &problem);
+        }
+        for problem in tracker.lasting(now) {
+            events.problem(&node, problem);
+        }
+    }
+}
+
+fn problems_of(status: Status) -> Vec<Found> {
+    let of_peers = status
+        .peers
+        .into_iter()
+        .flat_map(|peer| peer.problems.into_iter().map(move |problem| (Some(peer.name.clone()), problem)));
+    status.problems.into_iter().map(|problem| (None, problem)).chain(of_peers.take(MAX_PEER_PROBLEMS)).collect()
+}
+
+/// Follows problems over time. One whose text changes only in its numbers, such as a duration, stays the same problem.
+#[derive(Debug, Default)]
+struct Tracker {
+    /// By code, peer and text without digits.
+    problems: BTreeMap<(String, Option<String>, String), Tracked>,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    /// As it was when it got its event.
+    problem: Problem,
+    since: Instant,
+    has_event: bool,
+}
+
+impl Tracker {
+    /// Replaces the current problems. Returns those that have ended after they got an event.
+    fn replace(&mut self, current: impl Iterator<Item = Found>, now: Instant) -> Vec<Problem> {
+        let mut former = std::mem::take(&mut self.problems);
+        for (peer, problem) in current {
+            let key = (problem.code.clone(), peer, problem.what.replace(|c: char| c.is_ascii_digit(), ""));
+            let tracked = match former.remove(&key) {
+                Some(tracked) if tracked.has_event => tracked,
+                other => Tracked { problem, since: other.map_or(now, |tracked| tracked.since), has_event: false },
+            };
+            self.problems.entry(key).or_insert(tracked);
+        }
+        former.into_values().filter(|tracked| tracked.has_event).map(|tracked| tracked.problem).collect()
+    }
+
+    /// The problems that are to have an event.
+    fn lasting(&mut self, now: Instant) -> impl Iterator<Item = &Problem> {
+        self.problems.values_mut().filter(move |tracked| now >= tracked.since + GRACE).map(|tracked| {
+            tracked.has_event = true;
+            &tracked.problem
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The texts of the lasting and of the ended problems.
+    fn step(tracker: &mut Tracker, now: Instant, current: &[(&str, &str)]) -> (Vec<String>, Vec<String>) {
+        let found = current.iter().map(|(peer, what)| {
+            let problem =
+                Problem { code: "CODE".into(), what: (*what).into(), why: String::new(), next: String::new() };
+            (Some((*peer).to_owned()), problem)
+        });
+        let ended = tracker.replace(found, now).into_iter().map(|problem| problem.what).collect();
+        (tracker.lasting(now).map(|problem| problem.what.clone()).collect(), ended)
+    }
+
+    #[test]
+    fn brief_problem_gets_no_events() {
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        assert_eq!(step(&mut tracker, start, &[("n2", "down")]), (vec![], vec![]));
+        assert_eq!(step(&mut tracker, start + GRACE, &[]), (vec![], vec![]));
+    }
+
+    #[test]
+    fn problem_with_a_growing_duration_keeps_its_text_and_ends_once() {
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        step(&mut tracker, start, &[("n2", "n2 silent for 1 s"), ("n3", "n3 silent for 1 s")]);
+        let (lasting, _) =
+            step(&mut tracker, start + GRACE, &[("n2", "n2 silent for 6 s"), ("n3", "n3 silent for 6 s")]);
+        assert_eq!(lasting.len(), 2);
+        let expected = (vec!["n2 silent for 6 s".to_owned()], vec!["n3 silent for 6 s".to_owned()]);
+        assert_eq!(step(&mut tracker, start + GRACE * 2, &[("n2", "n2 silent for 11 s")]), expected);
+    }
+}

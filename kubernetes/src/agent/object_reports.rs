@@ -1,0 +1,55 @@
+//! Reports the objects that are not in force as they were written: in every node's `status`, and as events on the objects.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::state::State;
+use crate::events::Events;
+use crate::tables::Findings;
+
+/// How often the objects are looked over if they have changed. It takes a pass over all endpoints.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the events of unchanged findings are offered again, for those that have expired or found the queue full.
+const EVENT_INTERVAL: Duration = Duration::from_secs(60);
+/// What is said about a Service that is exposed outside the cluster. It is no problem, since kube-proxy may be running.
+const NODE_PORTS: &str = "the overlay serves ClusterIPs; node ports, load balancer addresses and externalIPs need \
+                          kube-proxy for now";
+
+/// Keeps the problems and events about objects up to date.
+pub(super) async fn run(events: Events, state: &State) -> Infallible {
+    let (mut revision, mut findings) = (0, Findings::default());
+    let mut next_events = Instant::now();
+    let mut noticed = BTreeSet::new();
+    let mut is_notice_logged = false;
+    loop {
+        sleep(INTERVAL).await;
+        if let Some(current) = changed_findings(state, &mut revision).filter(|current| *current != findings) {
+            findings = current;
+            state.problems.set("objects", findings.summary());
+            next_events = Instant::now();
+        }
+        if !is_notice_logged && findings.exposed().next().is_some() {
+            tracing::info!("{NODE_PORTS}");
+            is_notice_logged = true;
+        }
+        if Instant::now() < next_events || !state.speaks_for_cluster() {
+            continue;
+        }
+        next_events = Instant::now() + EVENT_INTERVAL;
+        for (object, problem) in findings.by_object() {
+            events.shared_problem(&object, &problem);
+        }
+        for service in findings.exposed().filter(|service| !noticed.contains(&service.uid)) {
+            events.shared_notice(&service, "OverlayNodePorts", NODE_PORTS);
+        }
+        noticed = findings.exposed().map(|service| service.uid).collect();
+    }
+}
+
+fn changed_findings(state: &State, seen: &mut u64) -> Option<Findings> {
+    let store = state.store.lock();
+    (store.is_complete() && std::mem::replace(seen, store.revision()) != store.revision()).then(|| store.findings())
+}

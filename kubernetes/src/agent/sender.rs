@@ -1,0 +1,167 @@
+//! Sends the tables and the problems to overlayd.
+//!
+//! One request is under way at a time. A change is sent at once, and those that arrive meanwhile go together in the next
+//! request. Whenever the daemon's position is in doubt, the tables are sent whole.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem};
+use overlay_control::{ApiError, Code, ProblemCode, Request, Response};
+use overlay_wire::kubernetes::{Position, TableChanges};
+use rand_core::{OsRng, RngCore as _};
+use tokio::time::{Instant, timeout_at};
+
+use super::state::State;
+use crate::daemon::{self, Daemon};
+use crate::tables::pieces;
+
+/// How often the daemon is asked for its position, which is how a restart is noticed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a daemon is asked that is not running, or not a member yet.
+const WAIT_INTERVAL: Duration = Duration::from_millis(200);
+/// How often unchanged problems are reported. The daemon complains after 30 s of silence.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest pause before tables that were refused are sent again.
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The problem of a daemon that is away. It is over by the time the daemon could hear of it.
+const NO_ANSWER: &str = "overlayd does not answer on this node";
+
+struct Sender<'a> {
+    daemon: Daemon,
+    state: &'a State,
+    /// The last message that the daemon accepted; `None` if it needs the whole tables.
+    position: Option<Position>,
+    /// The problems that the daemon has, and when it got them.
+    reported: Option<(Vec<Problem>, Instant)>,
+    next_check: Instant,
+    /// Before this instant the whole tables are not sent again.
+    next_attempt: Instant,
+    /// The pause after the next failure.
+    pause: Duration,
+}
+
+/// Keeps the daemon's tables and problems up to date.
+pub(super) async fn run(daemon: Daemon, state: &State) -> Infallible {
+    let now = Instant::now();
+    let mut sender = Sender {
+        daemon,
+        state,
+        position: None,
+        reported: None,
+        next_check: now,
+        next_attempt: now,
+        pause: Duration::ZERO,
+    };
+    loop {
+        if Instant::now() >= sender.next_check {
+            sender.check().await;
+        }
+        if let Err(error) = sender.send_changes().await {
+            sender.note_failure(error);
+        }
+        let _ = timeout_at(sender.next_check, state.changed.notified()).await;
+    }
+}
+
+impl Sender<'_> {
+    /// Asks the daemon for its position, and reports the problems with that if they are due.
+    async fn check(&mut self) {
+        let answer = self.ask().await;
+        match &answer {
+            Ok(status) if self.position.is_some() && status.position != self.position => {
+                tracing::info!("overlayd has restarted or lost its tables");
+                (self.position, self.reported) = (None, None);
+            }
+            // The position has lasted, so the next failure is a first one again.
+            Ok(_) if self.position.is_some() && self.next_attempt.elapsed() > LONGEST_PAUSE => {
+                self.pause = Duration::ZERO
+            }
+            Ok(_) => {}
+            Err(_) => self.reported = None,
+        }
+        // Why the node is not a member is for the task that joins it to say.
+        let failure = answer.as_ref().err().filter(|error| error.code != Code::NotMember.name());
+        let problem = failure.map(|error| problem(NO_ANSWER, error));
+        self.state.problems.set("daemon", Vec::from_iter(problem));
+        self.next_check = Instant::now() + if answer.is_ok() { CHECK_INTERVAL } else { WAIT_INTERVAL };
+        self.state.daemon.send_replace(Some(answer));
+    }
+
+    async fn ask(&mut self) -> Result<KubernetesStatus, ApiError> {
+        let mut problems = self.state.problems.all();
+        problems.retain(|problem| problem.what != NO_ANSWER);
+        let request = match &self.reported {
+            Some((reported, at)) if *reported == problems && at.elapsed() < REPORT_INTERVAL => {
+                KubernetesRequest::Status
+            }
+            _ => {
+                self.reported = Some((problems.clone(), Instant::now()));
+                KubernetesRequest::Report { problems }
+            }
+        };
+        match self.daemon.call(Request::Kubernetes(request)).await? {
+            Response::Kubernetes(status) => Ok(status),
+            other => Err(daemon::unexpected(&other)),
+        }
+    }
+
+    async fn send_changes(&mut self) -> Result<(), ApiError> {
+        if let Some(position) = self.position {
+            let difference = self.state.store.lock().take_difference();
+            let Some(changes) = difference else { return Ok(()) };
+            return self.send_difference(position, changes).await;
+        }
+        // They would pile up for as long as the daemon is away, and the whole tables include them.
+        self.state.store.lock().forget_changes();
+        if !matches!(*self.state.daemon.borrow(), Some(Ok(_))) || Instant::now() < self.next_attempt {
+            return Ok(());
+        }
+        let whole = self.state.store.lock().take_whole();
+        let Some(tables) = whole else { return Ok(()) };
+        self.send_whole(tables).await
+    }
+
+    async fn send_difference(&mut self, mut position: Position, changes: TableChanges) -> Result<(), ApiError> {
+        tracing::debug!(services = changes.services.len(), slices = changes.slices.len(), "sending a difference");
+        for changes in pieces::split(changes) {
+            position.number += 1;
+            self.daemon.call(Request::Kubernetes(KubernetesRequest::Difference { position, changes })).await?;
+        }
+        (self.position, self.pause) = (Some(position), Duration::ZERO);
+        Ok(())
+    }
+
+    async fn send_whole(&mut self, tables: TableChanges) -> Result<(), ApiError> {
+        let (services, slices) = (tables.services.len(), tables.slices.len());
+        let session = OsRng.next_u64();
+        let mut pieces = (0..).zip(pieces::split(tables)).peekable();
+        while let Some((number, changes)) = pieces.next() {
+            let (position, is_last) = (Position { session, number }, pieces.peek().is_none());
+            self.daemon.call(Request::Kubernetes(KubernetesRequest::Piece { position, changes, is_last })).await?;
+            self.position = Some(position);
+        }
+        tracing::info!(services, slices, "overlayd has the whole tables");
+        self.state.problems.set("tables", Vec::new());
+        // The node's readiness waits for this answer.
+        self.next_check = Instant::now();
+        Ok(())
+    }
+
+    fn note_failure(&mut self, error: ApiError) {
+        let is_restart = matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember));
+        let is_first_conflict = error.code == Code::Conflict.name() && self.pause.is_zero();
+        if !is_restart && !is_first_conflict {
+            self.state.problems.set("tables", vec![problem("overlayd does not accept the cluster's Services", &error)]);
+        }
+        let now = Instant::now();
+        (self.position, self.reported, self.next_check) = (None, None, now);
+        self.next_attempt = now + self.pause;
+        self.pause = (self.pause * 2).clamp(WAIT_INTERVAL, LONGEST_PAUSE);
+    }
+}
+
+fn problem(what: &str, error: &ApiError) -> Problem {
+    let why = format!("{}: {}", error.what, error.why);
+    Problem { code: ProblemCode::KubernetesSilent.into(), what: what.to_owned(), why, next: error.next.clone() }
+}

@@ -1,0 +1,44 @@
+//! What the agent's tasks share.
+
+use overlay_control::ApiError;
+use overlay_control::api::KubernetesStatus;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::problems::Problems;
+use crate::tables::Store;
+
+/// What overlayd last said about its tables; `None` before it was first asked.
+pub(super) type DaemonAnswer = Option<Result<KubernetesStatus, ApiError>>;
+
+/// The state of the agent. No lock is held across an `await`.
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// The name of this node.
+    pub(super) node_name: String,
+    /// The cluster's objects. The watches write it.
+    pub(super) store: Mutex<Store>,
+    /// Wakes the sender when the store has changed.
+    pub(super) changed: Notify,
+    /// The sender writes it.
+    pub(super) daemon: watch::Sender<DaemonAnswer>,
+    /// The problems of all tasks.
+    pub(super) problems: Problems,
+}
+
+impl State {
+    /// Changes the store and wakes the sender.
+    pub(super) fn change(&self, change: impl FnOnce(&mut Store)) {
+        change(&mut self.store.lock());
+        self.changed.notify_one();
+    }
+
+    /// Whether this node writes the events about what all nodes see alike. The gateways do, since there are at most three and
+    /// they are replaced when they fail. Every node does in a cluster without any.
+    pub(super) fn speaks_for_cluster(&self) -> bool {
+        match &*self.daemon.borrow() {
+            Some(Ok(status)) => status.gateways.is_empty() || status.gateways.contains(&self.node_name),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! An API server on loopback that lists one object a page, watches, takes events, and fails on demand.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+/// How requests fail. Setting one also ends the watches under way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// All are answered with this status.
+    Status(u16),
+    /// Watches are, while lists work.
+    WatchStatus(u16),
+    /// The pages of a list after the first are.
+    LaterPages(u16),
+    /// The connection is closed without an answer.
+    Hangup,
+    /// The answer waits until the fault is over.
+    Stall,
+}
+
+#[derive(Debug, Default)]
+struct Contents {
+    /// By resource and name.
+    objects: BTreeMap<(String, String), Value>,
+    /// The resource and object of each version, counted from 1.
+    history: Vec<(String, Value)>,
+    /// By resource, the version before which watches get 410.
+    compacted: BTreeMap<String, usize>,
+    /// By resource; the empty name stands for all.
+    faults: BTreeMap<String, Fault>,
+    lists: BTreeMap<String, usize>,
+    events: Vec<Value>,
+}
+
+impl Contents {
+    fn fault(&self, resource: &str) -> Option<Fault> {
+        self.faults.get(resource).or(self.faults.get("")).copied()
+    }
+}
+
+type Shared = Arc<watch::Sender<Contents>>;
+
+pub(super) struct MockApi {
+    address: SocketAddr,
+    contents: Shared,
+}
+
+impl MockApi {
+    pub(super) async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let api = Self { address: listener.local_addr().unwrap(), contents: Arc::default() };
+        let contents = api.contents.clone();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(serve(BufReader::new(stream), contents.clone()));
+            }
+        });
+        api
+    }
+
+    pub(super) fn client(&self) -> kube::Client {
+        crate::api::client(kube::Config::new(format!("http://{}", self.address).parse().unwrap())).unwrap()
+    }
+
+    pub(super) fn put(&self, resource: &str, mut object: Value) {
+        self.contents.send_modify(|contents| {
+            object["metadata"]["resourceVersion"] = json!((contents.history.len() + 1).to_string());
+            let name = object["metadata"]["name"].as_str().unwrap().to_owned();
+            contents.history.push((resource.to_owned(), object.clone()));
+            contents.objects.insert((resource.to_owned(), name), object);
+        });
+    }
+
+    /// Deletes an object so that only a new list shows it.
+    pub(super) fn remove_and_compact(&self, resource: &str, name: &str) {
+        self.contents.send_modify(|contents| {
+            contents.objects.remove(&(resource.to_owned(), name.to_owned())).unwrap();
+            contents.history.push((String::new(), Value::Null));
+            contents.compacted.insert(resource.to_owned(), contents.history.len());
+        });
+    }
+
+    pub(super) fn fail(&self, resource: &str, fault: Option<Fault>) {
+        self.contents.send_modify(|contents| {
+            contents.faults.remove(resource);
+            contents.faults.extend(fault.map(|fault| (resource.to_owned(), fault)));
+        });
+    }
+
+    /// How many lists were begun.
+    pub(super) fn lists(&self, resource: &str) -> usize {
+        self.contents.borrow().lists.get(resource).copied().unwrap_or(0)
+    }
+
+    pub(super) fn events(&self) -> Vec<Value> {
+        self.contents.borrow().events.clone()
+    }
+}
+
+type Stream = BufReader<TcpStream>;
+
+async fn serve(mut stream: Stream, contents: Shared) -> io::Result<()> {
+    let (target, body) = read_request(&mut stream).await?;
+    let (path, query) = target.split_once('?').unwrap_or((&target, ""));
+    let resource = path.rsplit('/').next().unwrap();
+    let number = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.parse::<usize>().ok());
+    let (is_watch, page) = (query.contains("watch=true"), number("continue=").unwrap_or(0));
+    let fault =
+        contents.subscribe().wait_for(|it| it.fault(resource) != Some(Fault::Stall)).await.unwrap().fault(resource);
+    match fault {
+        Some(Fault::Hangup) => return Ok(()),
+        Some(Fault::Status(code)) => return respond(&mut stream, code, &status(code)).await,
+        Some(Fault::WatchStatus(code)) if is_watch => return respond(&mut stream, code, &status(code)).await,
+        Some(Fault::LaterPages(code)) if page > 0 => return respond(&mut stream, code, &status(code)).await,
+        _ => {}
+    }
+    if resource == "events" {
+        let event: Value = serde_json::from_slice(&body)?;
+        contents.send_modify(|contents| contents.events.push(event.clone()));
+        return respond(&mut stream, 201, &event).await;
+    }
+    if is_watch {
+        return follow(&mut stream, &contents, resource, number("resourceVersion=").unwrap()).await;
+    }
+    contents.send_modify(|contents| *contents.lists.entry(resource.to_owned()).or_default() += usize::from(page == 0));
+    let list = list_page(&contents.borrow(), resource, page);
+    respond(&mut stream, 200, &list).await
+}
+
+async fn read_request(stream: &mut Stream) -> io::Result<(String, Vec<u8>)> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    stream.read_exact(&mut body).await?;
+    Ok((head.split(' ').nth(1).unwrap().to_owned(), body))
+}
+
+fn list_page(contents: &Contents, resource: &str, page: usize) -> Value {
+    let mut objects = contents.objects.iter().filter(|((kind, _), _)| kind == resource).map(|(_, it)| it).skip(page);
+    let items = Vec::from_iter(objects.next());
+    let next = objects.next().map(|_| (page + 1).to_string());
+    json!({"metadata": {"resourceVersion": contents.history.len().to_string(), "continue": next}, "items": items})
+}
+
+async fn follow(stream: &mut Stream, contents: &Shared, resource: &str, mut version: usize) -> io::Result<()> {
+    stream.write_all(head(200).as_bytes()).await?;
+    let mut changes = contents.subscribe();
+    let fault_at_start = changes.borrow().fault(resource);
+    loop {
+        let mut lines = String::new();
+        {
+            let contents = changes.borrow_and_update();
+            if contents.fault(resource).is_some_and(|fault| Some(fault) != fault_at_start) {
+                return Ok(());
+            }
+            if contents.compacted.get(resource).is_some_and(|oldest| version < *oldest) {
+                lines += &format!("{}\n", json!({"type": "ERROR", "object": status(410)}));
+            }
+            for (_, object) in contents.history[version..].iter().filter(|(kind, _)| kind == resource) {
+                lines += &format!("{}\n", json!({"type": "MODIFIED", "object": object}));
+            }
+            version = contents.history.len();
+        }
+        stream.write_all(lines.as_bytes()).await?;
+        changes.changed().await.unwrap();
+    }
+}
+
+fn status(code: u16) -> Value {
+    json!({"kind": "Status", "status": "Failure", "code": code, "message": "as the test asked"})
+}
+
+fn head(code: u16) -> String {
+    format!("HTTP/1.1 {code} Mock\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n")
+}
+
+async fn respond(stream: &mut Stream, code: u16, body: &Value) -> io::Result<()> {
+    stream.write_all(format!("{}{body}", head(code)).as_bytes()).await
+}

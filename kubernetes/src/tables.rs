@@ -1,0 +1,14 @@
+//! Turns Kubernetes objects into overlayd's tables. Nothing here does input or output, or reads a clock.
+//!
+//! [`reduce`] judges one object by itself. [`Store`] holds the results and judges them against each other.
+
+mod findings;
+mod flaw;
+pub(crate) mod pieces;
+pub(crate) mod reduce;
+mod store;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub(crate) use findings::Findings;
+pub(crate) use store::{Store, Update};

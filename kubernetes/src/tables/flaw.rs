@@ -1,0 +1,90 @@
+//! What can be wrong with an object, and the words for it.
+
+use std::net::IpAddr;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+
+/// A reason why an object, or a part of it, is not in the tables as it was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Flaw {
+    /// It is not an object of its kind. Holds the parser's message.
+    Unparsable(String),
+    /// It does not fit into a request to overlayd.
+    TooLarge,
+    /// It has a port of another protocol than TCP and UDP.
+    Protocol { protocol: String, port: i32 },
+    /// It has a port whose number is out of range.
+    PortNumber(i32),
+    /// It has an address that is malformed, or of the wrong family.
+    Malformed(String),
+    /// It has a loopback, link-local, multicast or unspecified address.
+    Reserved(IpAddr),
+    /// Its endpoints are not addresses. Holds its `addressType`.
+    AddressType(String),
+    /// It has a range that cannot be used. Holds the reason.
+    Range(String),
+    /// It has an endpoint in the Service ranges.
+    ServiceAddress(IpAddr),
+    /// An older Service has its ClusterIP.
+    AddressTaken { address: IpAddr, owner: String },
+    /// Its ClusterIP is in none of the Service ranges.
+    OutsideRanges(IpAddr),
+}
+
+impl Flaw {
+    /// The problem of the object of this kind and key.
+    pub(crate) fn problem(&self, kind: &str, key: &str) -> Problem {
+        let object = format!("{kind} {key}");
+        let correct = "correct the object, or the controller that writes it";
+        let (what, why, next) = match self {
+            Self::Unparsable(why) => (format!("{object} is left out"), format!("it cannot be parsed: {why}"), correct),
+            Self::TooLarge => (
+                format!("{object} is left out"),
+                "it has too many ports or endpoints".to_owned(),
+                "split it into several objects",
+            ),
+            Self::Protocol { protocol, port } => (
+                format!("{protocol} port {port} of {object} is not carried"),
+                "Services are translated for TCP and UDP only".to_owned(),
+                "use a headless Service, so that clients connect to the pods' own addresses",
+            ),
+            Self::PortNumber(port) => {
+                (format!("port {port} of {object} is left out"), "ports go from 1 to 65535".to_owned(), correct)
+            }
+            Self::Malformed(text) => (
+                format!("address {text:?} of {object} is left out"),
+                "it is not a well-formed address of the object's family".to_owned(),
+                correct,
+            ),
+            Self::Reserved(address) => (
+                format!("address {address} of {object} is left out"),
+                "loopback, link-local, multicast and unspecified addresses mean something else on every node"
+                    .to_owned(),
+                correct,
+            ),
+            Self::AddressType(kind) => (
+                format!("{object} is left out"),
+                format!("its addressType is {kind}, and only IPv4 and IPv6 endpoints get traffic"),
+                "list addresses instead, or use a Service of type ExternalName",
+            ),
+            Self::Range(why) => (format!("a range of {object} is left out"), why.clone(), correct),
+            Self::ServiceAddress(address) => (
+                format!("endpoint {address} of {object} is left out"),
+                "it is a Service address, and one Service cannot lead to another".to_owned(),
+                "list the other Service's endpoints instead, or use a Service of type ExternalName",
+            ),
+            Self::AddressTaken { address, owner } => (
+                format!("{object} is not reachable at {address}"),
+                format!("the older Service {owner} has the same ClusterIP and keeps it"),
+                "delete one of the two and create it again, so that it gets another address",
+            ),
+            Self::OutsideRanges(address) => (
+                format!("ClusterIP {address} of {object} is outside the Service ranges"),
+                "no range covers it, so only pods and nodes reach it, and no member outside the cluster".to_owned(),
+                "add its range as a ServiceCIDR, or to OVERLAY_SERVICE_RANGES if that is set; or create the Service again",
+            ),
+        };
+        Problem { code: ProblemCode::KubernetesObject.into(), what, why, next: next.to_owned() }
+    }
+}

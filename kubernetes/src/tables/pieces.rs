@@ -1,0 +1,74 @@
+//! Splits changes into pieces that each fit into a request to overlayd.
+
+use std::io;
+
+use overlay_control::frame::MAX_REQUEST_BYTES;
+use overlay_wire::kubernetes::TableChanges;
+use serde::Serialize;
+
+/// The size up to which a piece is filled, in bytes of JSON. A larger entry gets a piece of its own.
+const PIECE_BYTES: usize = MAX_REQUEST_BYTES / 4;
+/// The size of the largest entry, in bytes of JSON.
+pub(super) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
+
+/// Splits changes into at least one piece.
+///
+/// The pieces of a difference take effect one by one, so their order matters: a Service gets its range and its endpoints
+/// before it appears, and gives up its address before another one takes it.
+pub(crate) fn split(TableChanges { cluster, services, slices }: TableChanges) -> Vec<TableChanges> {
+    let mut pieces = Pieces::default();
+    pieces.with_room(json_bytes(&cluster)).cluster = cluster.clone();
+    let (removed, present): (Vec<_>, Vec<_>) = services.into_iter().partition(|(_, service)| service.is_none());
+    for entry in removed {
+        pieces.with_room(json_bytes(&entry)).services.extend([entry]);
+    }
+    let (removed_slices, present_slices): (Vec<_>, Vec<_>) = slices.into_iter().partition(|(_, slice)| slice.is_none());
+    for entry in present_slices.into_iter().chain(removed_slices) {
+        pieces.with_room(json_bytes(&entry)).slices.extend([entry]);
+    }
+    for entry in present {
+        pieces.with_room(json_bytes(&entry)).services.extend([entry]);
+    }
+    pieces.full.push(pieces.current);
+    pieces.full
+}
+
+#[derive(Default)]
+struct Pieces {
+    full: Vec<TableChanges>,
+    current: TableChanges,
+    current_bytes: usize,
+}
+
+impl Pieces {
+    /// The piece that an entry of this size goes into.
+    fn with_room(&mut self, bytes: usize) -> &mut TableChanges {
+        if self.current_bytes + bytes > PIECE_BYTES && self.current != TableChanges::default() {
+            self.full.push(std::mem::take(&mut self.current));
+            self.current_bytes = 0;
+        }
+        self.current_bytes += bytes;
+        &mut self.current
+    }
+}
+
+/// The length of a value as JSON, in bytes.
+pub(super) fn json_bytes(value: &impl Serialize) -> usize {
+    let mut counter = Counter(0);
+    // The tables always serialize, and counting cannot fail.
+    let _ = serde_json::to_writer(&mut counter, value);
+    counter.0
+}
+
+struct Counter(usize);
+
+impl io::Write for Counter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
