@@ -2,6 +2,7 @@
 
 mod address;
 mod capture;
+mod custody;
 mod dns;
 mod endpoint;
 mod error;
@@ -20,6 +21,9 @@ mod trace;
 
 pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
+pub use custody::{
+    Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, NodeMembership, NodeStanding,
+};
 pub use dns::{DnsRequest, DnsStatus};
 pub use endpoint::{
     CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, PODMAN_OWNER,

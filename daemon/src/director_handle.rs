@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-use overlay_routing::gossip::MemberView;
+use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
@@ -63,6 +63,10 @@ pub enum MembershipChange {
     OwnCertificate(Box<SignedCertificate>),
     /// This host holds the authority's key now.
     BecomeIssuer,
+    /// This host no longer holds it.
+    StopIssuing,
+    /// Contact a member at these addresses.
+    Introduce(Box<Introduction>),
     /// Ask an issuer for a new certificate now.
     RenewNow,
     /// Say what members hold that an issuer has to go by. Changes nothing.

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::ApiError;
+use super::custody::{CustodyRequest, CustodyResponse};
 use super::request_table::requests;
 use crate::codes::Code;
 use crate::time::Timestamp;
@@ -157,6 +158,8 @@ requests! {
             #[serde(default)]
             force: bool,
         } => changes: true,
+        /// Something about the membership of a Kubernetes cluster. Answer: `Custody`.
+        Custody(request: CustodyRequest) => changes: true,
     }
 }
 
@@ -298,6 +301,8 @@ pub enum MembershipResponse {
     Certificates(Vec<CertificateInfo>),
     /// The authority's key.
     Export(Export),
+    /// Something about the membership of a Kubernetes cluster.
+    Custody(CustodyResponse),
 }
 
 impl MembershipResponse {
@@ -310,6 +315,7 @@ impl MembershipResponse {
             Self::Tokens(_) => "tokens",
             Self::Certificates(_) => "certificates",
             Self::Export(_) => "export",
+            Self::Custody(_) => "custody",
         }
     }
 }

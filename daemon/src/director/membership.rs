@@ -103,6 +103,8 @@ impl Director {
                 }
             }
             MembershipChange::BecomeIssuer => self.gossip.set_issuer(true),
+            MembershipChange::StopIssuing => self.gossip.set_issuer(false),
+            MembershipChange::Introduce(introduction) => self.gossip.introduce(*introduction, now),
             MembershipChange::RenewNow => self.gossip.renew_certificate(now),
             MembershipChange::Reissued(certificate) => self.gossip.publish_reissued(&certificate, now),
             MembershipChange::Hear(answer) => {

@@ -13,9 +13,9 @@ use super::saved::SavedMembership;
 use crate::clock::unix_now;
 
 /// The length of a host's IPv4 subnet.
-const SUBNET_V4: u8 = 24;
+pub(super) const SUBNET_V4: u8 = 24;
 /// The length of a host's IPv6 subnet.
-const SUBNET_V6: u8 = 64;
+pub(super) const SUBNET_V6: u8 = 64;
 
 /// Makes a cluster; nothing is stored yet.
 ///

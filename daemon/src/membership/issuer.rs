@@ -1,10 +1,12 @@
 //! The issuer's task: redeems tokens, renews and revokes certificates, and gives the authority away encrypted.
 //!
 //! Every change is on disk, in both copies of its file, before an answer leaves. One change is made at a time; what waits
-//! is bounded by the channel. The task runs on every member and refuses its work where the host is no issuer.
+//! is bounded by the channel. The task runs on every member and refuses its work where the host is no issuer. On a Kubernetes
+//! node the state is lent, and goes to the lender instead of the disk.
 
 mod follow;
 mod keys;
+mod lent;
 mod refusals;
 
 use std::collections::BTreeMap;
@@ -13,7 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use overlay_control::api::{Invitation, InviteRequest, MembershipResponse, Problem, Response, SecretText, TokenInfo};
+use overlay_control::api::{
+    CustodyRequest, Invitation, InviteRequest, MembershipResponse, Problem, Response, SecretText, TokenInfo,
+};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_routing::gossip::{Authority, Transmit};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
@@ -26,6 +30,8 @@ use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate, 
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::custody;
+use super::loan::Loan;
 use super::store::Store;
 use crate::clock::unix_now;
 use crate::director_handle::{Change, DirectorHandle, MembershipChange};
@@ -37,6 +43,7 @@ use crate::membership::MembershipState;
 use crate::peer_table::PeerTable;
 use crate::problem_board::{ProblemBoard, Reporter};
 use crate::settings::Settings;
+use lent::Custody;
 use refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 
 /// How often an idle issuer looks whether members have news for its ledger.
@@ -53,6 +60,15 @@ pub(crate) struct IssuerView {
     pub(crate) issued: Vec<SignedCertificate>,
     /// What is wrong with it.
     pub(crate) problems: Vec<Problem>,
+    /// The loan, if its state is lent.
+    pub(crate) loan: Option<Arc<Loan>>,
+}
+
+impl IssuerView {
+    /// Whether this issuer knows of no copy of the authority's key but its own.
+    pub(crate) fn lacks_backup(&self) -> bool {
+        self.exports == 0 && self.loan.is_none()
+    }
 }
 
 /// What is asked of the issuer through the control socket.
@@ -80,6 +96,8 @@ pub(crate) enum IssuerRequest {
     FinishRotation(Unrenewed),
     /// Change a member's grants.
     Regrant(Regrant),
+    /// A request of the issuer's pod.
+    Custody(CustodyRequest),
 }
 
 /// What becomes of hosts that have no certificate of the new key when the old one is to be retired.
@@ -148,6 +166,8 @@ pub(crate) struct IssuerTask {
     pub(crate) was_restored: bool,
     /// Whether the ledger failed to follow the members, and has to try again.
     pub(crate) lags: bool,
+    /// The loan of the state, on a Kubernetes node.
+    pub(crate) custody: Custody,
 }
 
 /// One change is made at a time, so this is a bug.
@@ -173,7 +193,20 @@ impl IssuerTask {
                 _ = follow_timer.tick(), if self.issuer.is_some() => None,
                 Some(work) = self.work.recv() => Some(work),
             };
-            if self.issuer.is_some() || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _))) {
+            if self.custody.loan.as_ref().is_some_and(|loan| loan.has_lapsed()) {
+                self.end_loan("the issuer's pod is gone").await;
+            }
+            // Kubernetes assigns the subnets of nodes, so even an old copy of the ledger may admit them at once.
+            let is_for_nodes = matches!(work, None | Some(Work::Join { .. } | Work::Ask(IssuerRequest::Custody(_), _)));
+            if matches!(work, Some(Work::Ask(IssuerRequest::Custody(CustodyRequest::Lend(_)), _))) {
+                // The pod does not poll while it lends, so nothing could be saved.
+            } else if self.custody.loan.is_some() && is_for_nodes {
+                let has_news = news.has_changed().unwrap_or(false);
+                news.mark_unchanged();
+                if has_news || self.lags {
+                    self.follow().await;
+                }
+            } else if self.issuer.is_some() || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _))) {
                 let has_news = news.has_changed().unwrap_or(false) || !*news.borrow();
                 // The ledger may be an old copy: nothing is signed before the members have had their say.
                 tokio::select! {
@@ -217,6 +250,7 @@ impl IssuerTask {
             room: issuer.room(),
             issued: issuer.issued().cloned().collect(),
             problems: self.problems(issuer),
+            loan: self.custody.loan.clone(),
         });
         self.member_state.issuer.store(view.map(Arc::new));
     }
@@ -246,7 +280,16 @@ impl IssuerTask {
 
     /// Makes a change durable, then in force, and gives its answer.
     async fn commit<T>(&mut self, pending: Pending<T>) -> Result<T, ApiError> {
-        self.write(pending.state_bytes()).await?;
+        match self.custody.loan.clone() {
+            None => self.write(pending.state_bytes()).await?,
+            Some(loan) => {
+                let state = custody::to_save(loan.next_number(), &pending.state_bytes())?;
+                if let Err(error) = loan.save(state).await {
+                    self.end_loan(&error.why).await;
+                    return Err(error);
+                }
+            }
+        }
         let issuer = self.issuer.as_mut().ok_or_else(not_issuer)?;
         let value = issuer.commit(pending).map_err(not_committed)?;
         self.publish();
@@ -255,7 +298,8 @@ impl IssuerTask {
     }
 
     fn issuer(&self) -> Result<&Issuer, ApiError> {
-        self.issuer.as_ref().ok_or_else(not_issuer)
+        let is_node = || self.member_state.certificate().as_ref().is_some_and(custody::is_node);
+        self.issuer.as_ref().ok_or_else(|| if is_node() { custody::not_lent() } else { not_issuer() })
     }
 
     /// The issuer, where members still trust its key.
@@ -312,7 +356,7 @@ impl IssuerTask {
 
     async fn join(&mut self, from: SocketAddr, datagram: &[u8]) {
         let Some(own) = self.member_state.certificate() else { return };
-        let (names, endpoints) = (self.names(), self.gossip_view.reached_at());
+        let (names, endpoints) = (self.names(), self.endpoints());
         let (revoked, trusted) = (self.member_state.revoked.load_full(), self.held_keys());
         let mut nonce = [0; 24];
         OsRng.fill_bytes(&mut nonce);
@@ -327,6 +371,7 @@ impl IssuerTask {
             nonce,
         };
         let Ok(issuer) = self.issuer() else { return };
+        let revoked_before = issuer.revoked().len();
         match issuer.handle_join(datagram, &context) {
             JoinDecision::Silent(why) => tracing::debug!(%from, ?why, "a request to join is met with silence"),
             JoinDecision::Answer { datagram, refusal } => {
@@ -338,6 +383,9 @@ impl IssuerTask {
             }
             JoinDecision::Admit { pending, if_not_stored, certificate } => match self.commit(pending).await {
                 Ok(answer) => {
+                    if self.issuer().is_ok_and(|issuer| issuer.revoked().len() > revoked_before) {
+                        self.note_replacement(&certificate).await;
+                    }
                     let host = IdentityPublic::from_bytes(&certificate.certificate.identity).map(|key| key.host_id());
                     if host.is_ok_and(|host| self.member_state.certificate_of(host, &self.gossip_view).is_some()) {
                         // A member that joins again must not go on with what its old certificate allowed.
@@ -468,13 +516,14 @@ impl IssuerTask {
                 self.regrant(self.host_facts.id, request).await?;
                 Ok(done("the certificate is reissued"))
             }
+            IssuerRequest::Custody(request) => self.custody(request).await.map(custody::answer),
         }
     }
 
     async fn invite(&mut self, request: InviteRequest) -> Result<Response, ApiError> {
         let issuer = self.signer()?;
         self.clock_is_believed()?;
-        let endpoints = self.gossip_view.reached_at();
+        let endpoints = self.endpoints();
         if endpoints.is_empty() {
             return Err(ApiError::new(
                 Code::NotReady,

@@ -129,6 +129,11 @@ fn saved_membership(admission: &Admission) -> SavedMembership {
     saved
 }
 
+/// Whether a join failed with this refusal.
+pub(crate) fn is_refusal(error: &ApiError, refusal: JoinRefusal) -> bool {
+    *error == refused(refusal)
+}
+
 fn refused(refusal: JoinRefusal) -> ApiError {
     let (why, next) = match refusal {
         JoinRefusal::Expired => ("the token's time is over", "make a new one with `overlayctl invite` on the issuer"),

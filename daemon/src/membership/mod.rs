@@ -1,11 +1,13 @@
 //! Certificate-based membership: the saved state, founding and joining a cluster, and the issuer, which makes every
 //! change durable before announcing it.
 
+pub(crate) mod custody;
 mod found;
 mod issuer;
 mod join;
 mod keeper;
 mod leave;
+mod loan;
 mod name;
 mod saved;
 mod state;
@@ -13,10 +15,10 @@ mod store;
 
 pub(crate) use found::found;
 pub(crate) use issuer::{IssuerRequest, IssuerTask, IssuerView, Unrenewed, Work};
-pub(crate) use join::join;
+pub(crate) use join::{is_refusal, join};
 pub(crate) use keeper::{keep, save_epoch};
 pub(crate) use leave::leave;
 pub(crate) use name::{host_name, identity_or_new};
-pub(crate) use saved::{Bytes, SavedMembership};
+pub(crate) use saved::{Bytes, SavedMembership, SavedPeer};
 pub(crate) use state::MembershipState;
 pub(crate) use store::Store;

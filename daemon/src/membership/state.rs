@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use overlay_config::Config;
+use overlay_control::ApiError;
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
+use overlay_wire::{HostId, Prefix};
 use tokio::sync::{mpsc, watch};
 
-use super::{IssuerView, Store, Work};
+use super::{IssuerView, Store, Work, custody};
 use crate::gossip_view::GossipView;
 
 /// What this host holds and believes as a member.
@@ -51,6 +53,18 @@ impl MembershipState {
             return self.certificate();
         }
         gossip_view.view.load().member(host)?.authority.certificate().cloned()
+    }
+
+    /// Gives up this node's membership for one with these subnets, and sends the daemon to standby.
+    ///
+    /// # Errors
+    /// When a file cannot be removed.
+    pub(crate) fn leave_to_rejoin(&self, config: &Config, next_subnets: &[Prefix]) -> Result<(), ApiError> {
+        let outcome = custody::leave_to_rejoin(&self.store, config, next_subnets);
+        if self.store.saved_membership().is_none() {
+            self.leave.send_replace(true);
+        }
+        outcome
     }
 
     /// Whether an authority of this key is trusted.

@@ -27,6 +27,8 @@ struct Inner {
     damage: Vec<String>,
     /// Whether the membership was given up: what still runs writes nothing any more.
     is_closed: AtomicBool,
+    /// Whether it was given up for another one with the same subnets.
+    keeps_plumbing: AtomicBool,
 }
 
 /// The state files, shared by all that change them. Writing blocks until it is on disk.
@@ -50,6 +52,7 @@ impl Store {
             issuer: Mutex::new(issuer),
             damage,
             is_closed: AtomicBool::new(false),
+            keeps_plumbing: AtomicBool::new(false),
         })))
     }
 
@@ -136,11 +139,22 @@ impl Store {
         let bytes = serde_json::to_vec(&saved).expect("plain values serialise");
         membership.0.store(&bytes)?;
         membership.1 = Some(saved);
+        self.0.keeps_plumbing.store(false, Ordering::Release);
         Ok(())
     }
 
     fn is_closed(&self) -> bool {
         self.0.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Notes that the membership was given up for another one with the same subnets.
+    pub(crate) fn keep_plumbing(&self) {
+        self.0.keeps_plumbing.store(true, Ordering::Release);
+    }
+
+    /// Whether the plumbing is to stay for the next membership.
+    pub(crate) fn keeps_plumbing(&self) -> bool {
+        self.0.keeps_plumbing.load(Ordering::Acquire)
     }
 
     /// Lets a new membership be written after one was given up.

@@ -10,7 +10,6 @@ use overlay_config::{PublicKey, Role};
 use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_routing::gossip::{Authority, Standing};
-use overlay_routing::identity::IdentityPublic;
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
@@ -22,7 +21,7 @@ use crate::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::errors::ended;
 use crate::gossip_view::GossipView;
 use crate::host_facts::HostFacts;
-use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work};
+use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody};
 use crate::peer_table::PeerTable;
 use crate::settings::Settings;
 
@@ -73,6 +72,10 @@ impl MembershipRequests {
             }
             MembershipRequest::RouteGrant { prefix, member } => self.regrant(prefix, &member, GrantAction::Give).await,
             MembershipRequest::RouteRevoke { prefix, member } => self.regrant(prefix, &member, GrantAction::End).await,
+            MembershipRequest::Custody(request) => self.custody(request).await,
+            MembershipRequest::CaExport { .. } | MembershipRequest::CaImport { .. } if self.is_node() => {
+                Err(custody::kept_in_secret())
+            }
             MembershipRequest::CaExport { passphrase } => self.ask_issuer(IssuerRequest::Export(passphrase)).await,
             MembershipRequest::CaImport { export, passphrase } => self.import(&export, passphrase).await,
             MembershipRequest::CaRotate { finish: false, .. } => self.ask_issuer(IssuerRequest::Rotate).await,
@@ -102,7 +105,7 @@ impl MembershipRequests {
         ))
     }
 
-    fn already_member(&self) -> ApiError {
+    pub(super) fn already_member(&self) -> ApiError {
         let config = self.settings.config.load();
         let next = match config.role {
             Role::Certified => "`overlayctl leave` gives the membership up",
@@ -124,7 +127,7 @@ impl MembershipRequests {
                 "take [node], overlay.pool and [[member]] out of the file and restart overlayd",
             ));
         }
-        let last_copy = self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.exports == 0);
+        let last_copy = self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.lacks_backup());
         if last_copy && !self.gossip_view.view.load().members.is_empty() && !self.other_issuer() {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -217,7 +220,7 @@ impl MembershipRequests {
         let mut known: BTreeMap<HostId, (SignedCertificate, Option<Standing>)> = BTreeMap::new();
         if let Some(issuer) = &*self.member_state.issuer.load() {
             for signed in &issuer.issued {
-                if let Some(host) = host_of(signed) {
+                if let Some(host) = custody::holder(signed) {
                     known.insert(host, (signed.clone(), None));
                 }
             }
@@ -245,10 +248,6 @@ impl MembershipRequests {
         shown.sort_by(|a, b| b.own.cmp(&a.own).then_with(|| a.name.cmp(&b.name)).then_with(|| a.id.cmp(&b.id)));
         shown
     }
-}
-
-fn host_of(signed: &SignedCertificate) -> Option<HostId> {
-    IdentityPublic::from_bytes(&signed.certificate.identity).ok().map(|identity| identity.host_id())
 }
 
 fn certificate_info(host: HostId, signed: &SignedCertificate, standing: Option<Standing>, now: u64) -> CertificateInfo {

@@ -5,6 +5,7 @@ mod ask;
 mod capture;
 mod change;
 mod cluster_policy;
+mod custody;
 mod dns;
 mod doctor;
 mod endpoints;

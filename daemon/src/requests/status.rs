@@ -90,7 +90,7 @@ impl StatusReport {
     /// What is wrong with the membership and its files.
     pub(super) fn state_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.exports == 0)
+        if self.member_state.issuer.load().as_ref().is_some_and(|issuer| issuer.lacks_backup())
             && !self.member_requests.other_issuer()
         {
             problems.push(Problem {

@@ -221,9 +221,9 @@ impl Running {
     /// Stops the tasks, then the packet path. The plumbing is removed only if this host leaves the cluster.
     async fn stop(self, parts: &Parts, end: &End) {
         let Self { tasks, threads, plumbing_thread } = self;
-        let leaves = *end == End::Left;
+        let leaves = *end == End::Left && !parts.member_state.store.keeps_plumbing();
         parts.events.info("stopping", None, end.reason());
-        if !leaves {
+        if *end != End::Left {
             notify(&[sd_notify::NotifyState::Stopping]);
         }
         tasks.stop().await;
@@ -515,6 +515,7 @@ fn issuer(
         work,
         was_restored: false,
         lags: false,
+        custody: Default::default(),
     })
 }
 

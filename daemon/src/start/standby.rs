@@ -1,14 +1,16 @@
 //! Standby: a host that is not a member of a cluster. The control socket answers and the service manager is told that the
 //! daemon is up; nothing else on the host is touched until `init`, `join` or a reload makes it a member.
 
+mod node;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use overlay_config::{Applies, Config, PublicKey, Role};
 use overlay_control::api::{
-    CaptureRequest, Event, InitRequest, Joined, MembershipRequest, MembershipResponse, Request, Response, SecretText,
-    VersionInfo,
+    CaptureRequest, Event, InitRequest, Joined, KubernetesRequest, KubernetesStatus, MembershipRequest,
+    MembershipResponse, Problem, Request, Response, SecretText, VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::{ApiError, Code, Timestamp};
@@ -29,6 +31,8 @@ use crate::start::{Next, Process};
 
 /// How often the watchdog is fed.
 const WATCHDOG_EVERY: Duration = Duration::from_secs(1);
+/// How many problems of `overlay-kubernetes` a refusal names.
+const MAX_REPORTED: usize = 4;
 
 /// Answers requests of a host in standby.
 struct Standby {
@@ -38,6 +42,8 @@ struct Standby {
     store: Store,
     /// Why this host, a member, cannot be one now.
     failure: parking_lot::Mutex<Option<ApiError>>,
+    /// What `overlay-kubernetes` last reported, on a Kubernetes node.
+    reported: parking_lot::Mutex<Vec<Problem>>,
     /// Tells that there is something to become.
     ready: mpsc::Sender<()>,
     events: EventLog,
@@ -57,7 +63,7 @@ enum Overlap {
 /// Never so far; what is refused is told to whoever asked.
 pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
     // One that is a member, and only kept from running, is to find everything in place.
-    if failure.is_none() {
+    if failure.is_none() && !process.store.keeps_plumbing() {
         clear_host(process.store.directory().path()).await;
     }
     let (ready, mut becomes) = mpsc::channel(1);
@@ -66,6 +72,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
         text: Mutex::new(process.text.clone()),
         store: process.store.clone(),
         failure: parking_lot::Mutex::new(failure),
+        reported: parking_lot::Mutex::default(),
         ready,
         events: EventLog::default(),
         started: SystemTime::now(),
@@ -100,7 +107,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
 
 impl Standby {
     fn refusal(&self) -> ApiError {
-        self.failure.lock().clone().unwrap_or_else(|| {
+        self.failure.lock().clone().or_else(|| not_admitted(&self.reported.lock())).unwrap_or_else(|| {
             ApiError::new(
                 Code::NotMember,
                 "not a member: run overlayctl init or join",
@@ -304,6 +311,19 @@ impl Standby {
     }
 }
 
+/// The refusal of a Kubernetes node, made of the problems that keep it from joining.
+fn not_admitted(problems: &[Problem]) -> Option<ApiError> {
+    let next = &problems.first()?.next;
+    let causes: Vec<String> =
+        problems.iter().map(|Problem { code, what, why, .. }| format!("{code}: {what}: {why}")).collect();
+    Some(ApiError::new(
+        Code::NotMember,
+        "not a member: this node has not joined the overlay yet",
+        causes.join("; "),
+        next,
+    ))
+}
+
 fn authority_in_the_way() -> ApiError {
     ApiError::new(
         Code::Conflict,
@@ -389,6 +409,12 @@ impl Backend for Standby {
                 *self.failure.lock() = None;
                 Ok(Response::Done { changed: true, notes: vec!["this host is a member no more".to_owned()] })
             }
+            Request::Membership(MembershipRequest::Custody(request)) => self.custody(request).await,
+            Request::Kubernetes(KubernetesRequest::Report { mut problems }) => {
+                problems.truncate(MAX_REPORTED);
+                *self.reported.lock() = problems;
+                Ok(Response::Kubernetes(KubernetesStatus::default()))
+            }
             Request::Status | Request::Doctor { .. } => Err(self.diagnosis()),
             _ => Err(self.refusal()),
         }
@@ -439,6 +465,7 @@ mod tests {
             text: Mutex::new(paths.clone()),
             store: Store::open(&Arc::new(directory)).expect("no files yet"),
             failure: parking_lot::Mutex::default(),
+            reported: parking_lot::Mutex::default(),
             ready,
             events: EventLog::default(),
             started: SystemTime::now(),
@@ -524,6 +551,19 @@ mod tests {
         }
         std::fs::write(&standby.config_path, format!("{paths}[services]\ncidr = [\"{FREE}\"]\n")).expect("writable");
         standby.init(InitRequest { force: true, ..request("10.0.0.0/8") }).await.expect("the advice works");
+    }
+
+    #[tokio::test]
+    async fn status_in_standby_says_why_a_node_has_not_joined() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        std::fs::write(&standby.config_path, paths).expect("writable");
+        let [code, what, why, next] = ["KUBERNETES_JOIN", "refused", "no podCIDR", "set one"].map(str::to_owned);
+        let report = KubernetesRequest::Report { problems: vec![Problem { code, what, why, next }] };
+        let caller = Caller { uid: 0, gid: 0, pid: None };
+        standby.handle(caller, Request::Kubernetes(report)).await.expect("it is taken");
+        let refusal = standby.handle(caller, Request::Status).await.expect_err("no member");
+        assert_eq!((&*refusal.why, &*refusal.next), ("KUBERNETES_JOIN: refused: no podCIDR", "set one"));
     }
 
     #[tokio::test]

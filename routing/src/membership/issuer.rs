@@ -8,6 +8,7 @@ mod authority;
 mod heard;
 mod join;
 mod ledger;
+mod nodes;
 mod renewal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ use zeroize::Zeroizing;
 pub use authority::Forgotten;
 pub use heard::{ClusterState, Noticed};
 pub use join::{JoinContext, JoinDecision, JoinSilence};
+pub use nodes::{Gateways, Node};
 
 use super::slice::Family;
 use super::state::{Entry, State};
@@ -132,6 +134,9 @@ pub enum IssuerError {
     /// No such token or host is known.
     #[error("it is not known here")]
     Unknown,
+    /// A member that is not a node has the name of a node.
+    #[error("another member has the name")]
+    NameTaken,
     /// The host is revoked.
     #[error("the host is revoked")]
     Revoked,
@@ -367,12 +372,29 @@ impl Issuer {
     /// When the request is not valid, or the ledger is full of tokens that may still be used.
     pub fn invite(
         &self,
-        mut request: TokenRequest,
+        request: TokenRequest,
         issuer: &IdentityPublic,
         endpoints: &[SocketAddr],
         random: &[u8; 24],
         unix_now: u64,
     ) -> Result<Pending<Token>, IssuerError> {
+        if request.has_reserved_label() {
+            return Err(IssuerError::Request("the labels k8s-node, k8s-gateway and k8s-dns are for Kubernetes nodes"));
+        }
+        let mut next = self.next(unix_now);
+        let token = self.add_token(&mut next, request, (issuer, endpoints), random, unix_now)?;
+        Ok(Pending { next, value: token })
+    }
+
+    /// Adds a token to the next state. It is redeemed with the host that has this identity and these endpoints.
+    fn add_token(
+        &self,
+        next: &mut State,
+        mut request: TokenRequest,
+        (issuer, endpoints): (&IdentityPublic, &[SocketAddr]),
+        random: &[u8; 24],
+        unix_now: u64,
+    ) -> Result<Token, IssuerError> {
         if request.uses == 0 || request.ttl_secs == 0 || request.ttl_secs > MAX_TTL_SECS {
             return Err(IssuerError::Request("a token admits at least one host, and lives at most a year"));
         }
@@ -384,8 +406,7 @@ impl Issuer {
         }
         request.allow.sort_unstable();
         request.allow.dedup();
-        let mut next = self.next(unix_now);
-        ledger::make_room(&mut next, unix_now)?;
+        ledger::make_room(next, unix_now)?;
         // Check now that a certificate with the longest name would fit, so that the joiner does not run into it.
         let name = request.name.as_deref().unwrap_or(LONGEST_NAME);
         let nobody = IdentityKey::from_bytes(&[0; 32]).public();
@@ -413,7 +434,7 @@ impl Issuer {
             redeemed: BTreeMap::new(),
         };
         next.tokens.insert(token.id, entry);
-        Ok(Pending { next, value: token })
+        Ok(token)
     }
 
     /// Withdraws a token; hosts that it admitted stay members.
@@ -455,7 +476,7 @@ impl Issuer {
     }
 
     /// Certifies a host in the next state. It keeps its previous subnets, if any; otherwise it gets the requested or
-    /// first free ones.
+    /// first free ones. A node gets exactly the requested ones, which the slice does not account for.
     pub(super) fn certify(
         &self,
         next: &mut State,
@@ -474,6 +495,7 @@ impl Issuer {
             ));
         }
         let subnets = match next.given.get(&host) {
+            _ if request.is_for_node() => nodes::make_way(next, request, host)?,
             Some(held) => held.clone(),
             None => self.beside_others(next, |next| self.allocate(next, &request.subnets))?,
         };
@@ -499,7 +521,9 @@ impl Issuer {
             not_after,
         };
         let signed = self.ca.certify(&self.cluster, certificate)?;
-        next.given.insert(host, subnets);
+        if !request.is_for_node() {
+            next.given.insert(host, subnets);
+        }
         next.issued.insert(host, signed.clone());
         if next.issued.len() > MAX_ISSUED {
             return Err(IssuerError::Full("certificates"));

@@ -11,6 +11,7 @@ mod grants;
 mod issuer;
 pub(crate) mod join_keys;
 mod joiner;
+mod quota;
 mod slice;
 mod state;
 #[cfg(test)]
@@ -22,10 +23,11 @@ pub(crate) use ca::{is_older, supersedes};
 pub use export::{ExportError, KdfCost};
 pub use grants::{GrantRefusal, Taken, grants_after};
 pub use issuer::{
-    ClusterState, Forgotten, Issuer, IssuerConfig, IssuerError, JoinContext, JoinDecision, JoinSilence, Noticed,
-    Pending, StaleError, TokenRequest, TokenView,
+    ClusterState, Forgotten, Gateways, Issuer, IssuerConfig, IssuerError, JoinContext, JoinDecision, JoinSilence, Node,
+    Noticed, Pending, StaleError, TokenRequest, TokenView,
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
+pub use quota::Quota;
 pub use slice::{Family, Slice};
 pub use state::StateError;
 pub use token::{Token, TokenError};

@@ -17,6 +17,7 @@ use super::*;
 use crate::identity::{IdentityKey, IdentityPublic};
 
 mod heard;
+mod nodes;
 
 const NOW: u64 = 1_800_000_000;
 const CHEAP: KdfCost = KdfCost { memory_kib: 8, passes: 1 };

@@ -34,6 +34,7 @@ impl IssuerTask {
         }
         self.listen().await;
         let outcome = self.catch_up().await;
+        self.publish_certificates().await;
         self.lags = outcome.is_err();
         if let Err(error) = outcome {
             tracing::debug!(cause = error.why, "the ledger could not follow the members");
@@ -77,7 +78,8 @@ impl IssuerTask {
                 next: "make a new token with `overlayctl invite`; that also clears this message".to_owned(),
             });
         }
-        if let Some(twin) = issuer.twin() {
+        // A node that was the issuer before looks like a twin until it has heard that it lost its rights.
+        if let Some(twin) = issuer.twin().filter(|_| self.custody.loan.is_none()) {
             let name = self.gossip_view.name_of(twin, &self.peer_table);
             problems.push(Problem {
                 code: ProblemCode::IssuerTwice.into(),

@@ -113,6 +113,11 @@ impl IssuerTask {
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         self.listen().await;
         self.renew_own().await?;
+        if self.custody.loan.is_some() {
+            return Ok(done(
+                "the authority has a new key; run `overlayctl cert renew` on every member, then `overlayctl ca rotate --finish`",
+            ));
+        }
         let notes = [
             "the authority has a new key; the old one is trusted until `overlayctl ca rotate --finish`",
             "next: `overlayctl ca export FILE`, then `overlayctl cert renew` on every member",

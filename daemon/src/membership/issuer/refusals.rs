@@ -47,9 +47,11 @@ pub(super) fn refused(error: &IssuerError) -> ApiError {
             "keep the files exported before: they stay good until the authority's key is replaced; each export takes up to half of \
              what the issuer has left of the pool",
         ),
-        IssuerError::Full(_) | IssuerError::Grant(_) | IssuerError::Revoked | IssuerError::Rotation(_) => {
-            (Code::Conflict, "nothing was changed")
-        }
+        IssuerError::Full(_)
+        | IssuerError::Grant(_)
+        | IssuerError::NameTaken
+        | IssuerError::Revoked
+        | IssuerError::Rotation(_) => (Code::Conflict, "nothing was changed"),
         IssuerError::Body(_) | IssuerError::Request(_) => (Code::Invalid, "correct what is named; nothing was changed"),
     };
     ApiError::new(code, "the issuer refuses", error.to_string(), next)

@@ -9,7 +9,7 @@ use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 
 use crate::gossip::config::GossipError;
-use crate::gossip::membership::{Membership, Standing};
+use crate::gossip::membership::{Introduction, Membership, Standing};
 use crate::gossip::renewal::Renewal;
 use crate::gossip::trust::Reissued;
 use crate::gossip::view::GossipEvent;
@@ -49,6 +49,23 @@ impl Gossip {
         self.settle_policy();
         self.settle_routes();
         Ok(())
+    }
+
+    /// Adds a member that is known by other means, or new addresses for one that does not answer. A certificate that no
+    /// trusted authority has signed is ignored.
+    pub fn introduce(&mut self, introduction: Introduction, now: Instant) {
+        let Ok(identity) = self.trust.verify(&introduction.certificate) else { return };
+        match self.transport.peers.get_mut(&identity.host_id()) {
+            Some(peer) if peer.state.is_reachable() => return,
+            Some(peer) => {
+                peer.add_hints(introduction.endpoints);
+                peer.seek(now);
+            }
+            None => self.introduce_member(introduction, now),
+        }
+        self.transport.refresh_endpoints();
+        self.settle_routes();
+        self.handle_timeout(now);
     }
 
     /// Sets the wall clock, in Unix seconds. Call it at least once a minute and whenever the clock jumps. It decides

@@ -205,7 +205,7 @@ fn keys_record(
     Ok(ca.record(cluster, KEYS_SHARD, version, &body)?)
 }
 
-fn add_revoked(next: &mut State, hosts: &[HostId]) -> Result<(), IssuerError> {
+pub(super) fn add_revoked(next: &mut State, hosts: &[HostId]) -> Result<(), IssuerError> {
     for host in hosts {
         if !next.revoked.contains(host) {
             next.revoked.push(*host);

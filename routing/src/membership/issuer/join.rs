@@ -10,7 +10,7 @@ use overlay_wire::membership::{Admission, CaId, JoinAnswer, JoinContent, JoinRef
 use subtle::ConstantTimeEq as _;
 use x25519_dalek::PublicKey;
 
-use super::{Issuer, IssuerError, Pending, is_host_name};
+use super::{Issuer, IssuerError, Pending, is_host_name, nodes};
 use crate::cluster::MAX_MEMBERS;
 use crate::crypto::Sealed;
 use crate::identity::{IdentityKey, IdentityPublic};
@@ -121,17 +121,21 @@ impl Issuer {
             return refuse(JoinRefusal::UsedUp);
         };
         let name = entry.request.name.clone().unwrap_or_else(|| opened.name.clone());
+        let replaced = nodes::replaced_by(self.state(), &entry.request, host);
+        let is_own = |known: &HostId| *known == host || replaced.contains(known);
         // There is no refusal for invalid names, but this one makes the joiner choose another.
-        if !is_host_name(&name) || self.is_name_taken(&name, host, context) {
+        if !is_host_name(&name) || self.is_name_taken(&name, is_own, context) {
             return refuse(JoinRefusal::NameTaken);
         }
-        if context.names.len() >= MAX_MEMBERS && !context.names.values().any(|known| *known == host) {
+        if context.names.len() >= MAX_MEMBERS && !context.names.values().any(is_own) {
             return refuse(JoinRefusal::Full);
         }
         let mut next = self.next(context.unix_now);
         let certificate = match self.certify(&mut next, &opened.identity, &name, &entry.request, context.unix_now) {
             Ok(certificate) => certificate,
-            Err(IssuerError::NoSubnet | IssuerError::OutsidePool(_) | IssuerError::Request(_)) => {
+            Err(
+                IssuerError::NoSubnet | IssuerError::OutsidePool(_) | IssuerError::Grant(_) | IssuerError::Request(_),
+            ) => {
                 return refuse(JoinRefusal::NoSubnet);
             }
             Err(IssuerError::Revoked) => return refuse(JoinRefusal::Revoked),
@@ -163,9 +167,9 @@ impl Issuer {
         context.revoked.contains(&host) || self.state().revoked.contains(&host)
     }
 
-    fn is_name_taken(&self, name: &str, host: HostId, context: &JoinContext<'_>) -> bool {
-        let elsewhere = context.names.get(name).is_some_and(|known| *known != host);
-        let is_live = |known: &HostId| *known != host && !self.is_revoked(*known, context);
+    fn is_name_taken(&self, name: &str, is_own: impl Fn(&HostId) -> bool, context: &JoinContext<'_>) -> bool {
+        let elsewhere = context.names.get(name).is_some_and(|known| !is_own(known));
+        let is_live = |known: &HostId| !is_own(known) && !self.is_revoked(*known, context);
         elsewhere || self.state().issued.iter().any(|(known, held)| held.certificate.name == name && is_live(known))
     }
 

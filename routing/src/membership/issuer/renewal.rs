@@ -5,6 +5,7 @@ use overlay_wire::{HostId, Prefix};
 
 use super::{Issuer, IssuerError, MAX_ISSUED, Pending, take_serial};
 use crate::membership::ca::is_older;
+use crate::membership::state::State;
 use crate::membership::{Taken, grants_after, supersedes, verify_certificate};
 
 impl Issuer {
@@ -74,18 +75,30 @@ impl Issuer {
     fn reissue(
         &self,
         host: HostId,
-        mut certificate: Certificate,
+        certificate: Certificate,
         unix_now: u64,
     ) -> Result<Pending<SignedCertificate>, IssuerError> {
         // Only admitting a host frees subnets: an issuer with a fast clock admits nobody, but may still renew manually.
         let mut next = self.next(0);
-        certificate.serial = take_serial(&mut next)?;
+        let signed = self.reissue_in(&mut next, host, certificate, unix_now)?;
+        Ok(Pending { next, value: signed })
+    }
+
+    /// Signs a certificate again in the next state, with a new serial and validity period.
+    pub(super) fn reissue_in(
+        &self,
+        next: &mut State,
+        host: HostId,
+        mut certificate: Certificate,
+        unix_now: u64,
+    ) -> Result<SignedCertificate, IssuerError> {
+        certificate.serial = take_serial(next)?;
         (certificate.not_before, certificate.not_after) = self.validity(Some(&certificate), unix_now);
         let signed = self.ca.certify(&self.cluster, certificate)?;
         next.issued.insert(host, signed.clone());
         if next.issued.len() > MAX_ISSUED {
             return Err(IssuerError::Full("certificates"));
         }
-        Ok(Pending { next, value: signed })
+        Ok(signed)
     }
 }

@@ -1,0 +1,246 @@
+//! The issuer of a Kubernetes cluster: it borrows its state from the issuer's pod, and admits and removes nodes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use overlay_control::api::{
+    Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, SecretText,
+};
+use overlay_control::{ApiError, Code};
+use overlay_routing::membership::{Gateways, Issuer, Quota, ca_id};
+use overlay_wire::HostId;
+use overlay_wire::kubernetes::{GATEWAY_LABEL, NODE_LABEL};
+use overlay_wire::membership::SignedCertificate;
+use overlay_wire::membership::certificate::MAX_LABEL_BYTES;
+use rand_core::{OsRng, RngCore};
+
+use super::IssuerTask;
+use super::refusals::refused;
+use crate::clock::unix_now;
+use crate::director_handle::MembershipChange;
+use crate::membership::custody::{self, node_refused, not_lent};
+use crate::membership::loan::Loan;
+
+/// How often a Node may get a new identity, and in how many seconds. Each time costs a revocation, which is kept for ever.
+const REPLACEMENTS: (usize, u64) = (5, 24 * 3600);
+/// How many tokens a Node may get, and in how many seconds. Each costs a write to the Secret.
+const INVITATIONS: (usize, u64) = (12, 60);
+
+/// The loan, and the limits on each Node, which outlast it.
+#[derive(Debug)]
+pub(crate) struct Custody {
+    pub(super) loan: Option<Arc<Loan>>,
+    replacements: Quota,
+    invitations: Quota,
+}
+
+impl Default for Custody {
+    fn default() -> Self {
+        Self {
+            loan: None,
+            replacements: Quota::new(REPLACEMENTS.0, REPLACEMENTS.1),
+            invitations: Quota::new(INVITATIONS.0, INVITATIONS.1),
+        }
+    }
+}
+
+impl IssuerTask {
+    /// Answers the issuer's pod.
+    pub(super) async fn custody(&mut self, request: CustodyRequest) -> Result<CustodyResponse, ApiError> {
+        match request {
+            CustodyRequest::Lend(lending) => self.borrow_state(&lending).await,
+            CustodyRequest::Ledger => self.ledger().map(CustodyResponse::Ledger),
+            CustodyRequest::Admit { node, host } => self.admit_node(&node, host).await,
+            CustodyRequest::Remove { hosts } => self.remove_nodes(&hosts).await,
+            CustodyRequest::Gateways { hosts, ranges, domain, dns } => {
+                // Without the label, outside members still reach Services by address.
+                let dns = dns.map(|address| address.to_string()).filter(|text| text.len() <= MAX_LABEL_BYTES);
+                self.set_gateways(&Gateways { hosts, ranges, domain, dns }).await
+            }
+            _ => Err(ApiError::new(Code::Internal, "the issuer was asked", "the request is not for it", "report this")),
+        }
+    }
+
+    /// Forgets the lent state, and with it the authority's key.
+    pub(super) async fn end_loan(&mut self, cause: &str) {
+        if self.custody.loan.take().is_none() {
+            return;
+        }
+        self.issuer = None;
+        self.publish();
+        self.send_to_director(MembershipChange::StopIssuing).await;
+        self.events.info("issuer-ended", None, format!("this host no longer holds the authority's key: {cause}"));
+    }
+
+    /// Where a new host reaches this one.
+    pub(super) fn endpoints(&self) -> Vec<SocketAddr> {
+        let mut endpoints = self.gossip_view.reached_at();
+        let of_node = self.custody.loan.as_ref().map_or(&[][..], |loan| &loan.endpoints);
+        // A token has room for few, and other nodes are sure to reach the Node's own address.
+        for endpoint in of_node.iter().take(2).rev() {
+            endpoints.retain(|other| other != endpoint);
+            endpoints.insert(0, *endpoint);
+        }
+        endpoints
+    }
+
+    /// Puts the ledger's certificates in force where members show older ones.
+    pub(super) async fn publish_certificates(&self) {
+        let Ok(issuer) = self.lent() else { return };
+        let own = issuer.nodes().find(|(host, _)| *host == self.host_facts.id).map(|(_, signed)| signed);
+        // This host's own comes first, because members take the others only from an issuer.
+        if let Some(own) = own.filter(|own| self.member_state.certificate().as_ref() != Some(own)) {
+            self.send_to_director(MembershipChange::OwnCertificate(Box::new(own.clone()))).await;
+        }
+        for signed in issuer.unpublished().into_iter().filter(|signed| Some(signed) != own) {
+            self.send_to_director(MembershipChange::Reissued(Box::new(signed))).await;
+        }
+    }
+
+    /// Counts and publishes the replacement of a node's earlier identity.
+    pub(super) async fn note_replacement(&mut self, admitted: &SignedCertificate) {
+        let Some(label) = admitted.certificate.labels.get(NODE_LABEL) else { return };
+        self.custody.replacements.count(label, unix_now());
+        self.events.info("node-replaced", Some(&admitted.certificate.name), "its earlier identity is revoked");
+        self.follow().await;
+    }
+
+    fn lent(&self) -> Result<&Issuer, ApiError> {
+        self.issuer.as_ref().filter(|_| self.custody.loan.is_some()).ok_or_else(not_lent)
+    }
+
+    async fn borrow_state(&mut self, lending: &Lending) -> Result<CustodyResponse, ApiError> {
+        let config = self.settings.config.load_full();
+        let own = self.member_state.certificate().filter(custody::is_node);
+        let own = own.ok_or_else(|| custody::foreign(&config.overlay.cluster))?;
+        let mut issuer = custody::restore(lending)?;
+        self.end_loan("the state is lent again").await;
+        let is_revoked = self.member_state.revoked.load().contains(&self.host_facts.id);
+        if is_revoked || !custody::is_current(&issuer, &own, &lending.node) {
+            self.events.warn("node-rejoins", None, "its certificate is of another Node or another authority");
+            self.member_state.leave_to_rejoin(&config, &lending.node.subnets)?;
+            return Ok(CustodyResponse::Pending);
+        }
+        issuer.hear(self.heard().await);
+        let change = issuer.take_over(&self.identity.public(), &custody::node(&lending.node), unix_now());
+        if let Some(pending) = change.map_err(|error| node_refused(&lending.node.name, &error))? {
+            return custody::to_save(0, &pending.state_bytes());
+        }
+        for seed in custody::seeds(&issuer, lending) {
+            self.send_to_director(MembershipChange::Introduce(Box::new(seed))).await;
+        }
+        let port = config.overlay.listen_port;
+        let endpoints = lending.addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
+        self.custody.loan = Some(Arc::new(Loan::new(lending.session, endpoints)));
+        self.issuer = Some(issuer);
+        self.send_to_director(MembershipChange::BecomeIssuer).await;
+        self.publish_certificates().await;
+        self.publish();
+        // Following may change the ledger, which has to wait until the pod polls.
+        self.lags = true;
+        self.events.info("issuer", None, "the issuer's pod has lent this host the authority's key");
+        Ok(CustodyResponse::Lent)
+    }
+
+    fn ledger(&self) -> Result<Ledger, ApiError> {
+        let issuer = self.lent()?;
+        let entry = |(host, signed): (HostId, &SignedCertificate)| {
+            let is_gateway = signed.certificate.labels.contains_key(GATEWAY_LABEL);
+            Some(LedgerNode { host, node: custody::facts(signed, &issuer.settings().pool)?, is_gateway })
+        };
+        Ok(Ledger {
+            issuer: self.host_facts.id,
+            authorities: issuer.trusted().iter().map(|key| ca_id(key).to_string()).collect(),
+            nodes: issuer.nodes().filter_map(entry).collect(),
+        })
+    }
+
+    async fn admit_node(&mut self, node: &NodeFacts, host: Option<HostId>) -> Result<CustodyResponse, ApiError> {
+        let (issuer, endpoints, now) = (self.lent()?, self.endpoints(), unix_now());
+        let present = issuer.nodes().find(|(_, signed)| signed.certificate.name == node.name);
+        if present.is_some_and(|(known, signed)| Some(known) == host && custody::is_current(issuer, signed, node)) {
+            let own = self.member_state.certificate().ok_or_else(not_lent)?;
+            return Ok(CustodyResponse::Member(Contact { certificate: STANDARD.encode(own.to_bytes()), endpoints }));
+        }
+        if present.is_some_and(|(known, _)| known == self.host_facts.id) {
+            let (why, next) = ("the issuer runs on a node with that name", "the node keeps trying");
+            return Err(ApiError::new(Code::Busy, format!("the node {} has to wait", node.name), why, next));
+        }
+        self.custody.check_quotas(node, present.is_some(), now)?;
+        self.clock_is_believed()?;
+        let mut random = [0; 24];
+        OsRng.fill_bytes(&mut random);
+        let invited = issuer.invite_node(&custody::node(node), &self.identity.public(), &endpoints, &random, now);
+        let token = self.commit(invited.map_err(|error| node_refused(&node.name, &error))?).await?;
+        self.custody.invitations.count(&node.label, now);
+        Ok(CustodyResponse::Invitation(SecretText::new(token.to_text().to_string())))
+    }
+
+    async fn remove_nodes(&mut self, hosts: &[HostId]) -> Result<CustodyResponse, ApiError> {
+        let pending = self.lent()?.remove_nodes(hosts, unix_now()).map_err(|error| refused(&error))?;
+        self.commit(pending).await?;
+        self.follow().await;
+        if hosts.contains(&self.host_facts.id) {
+            self.end_loan("its own Node was deleted").await;
+        }
+        Ok(CustodyResponse::Done)
+    }
+
+    async fn set_gateways(&mut self, gateways: &Gateways) -> Result<CustodyResponse, ApiError> {
+        let change = self.lent()?.set_gateways(gateways, unix_now()).map_err(|error| {
+            let next = "a certificate has room for six Service ranges outside the pool and a domain of 31 characters; \
+                        check OVERLAY_SERVICE_RANGES and OVERLAY_CLUSTER_DOMAIN";
+            ApiError::new(Code::Invalid, "no node can be made a gateway", error.to_string(), next)
+        })?;
+        if let Some(pending) = change {
+            self.clock_is_believed()?;
+            self.commit(pending).await?;
+            self.follow().await;
+        }
+        Ok(CustodyResponse::Done)
+    }
+}
+
+impl Custody {
+    fn check_quotas(&self, node: &NodeFacts, is_known: bool, now: u64) -> Result<(), ApiError> {
+        let name = &node.name;
+        if let Some(wait) = self.replacements.wait_secs(&node.label, now).filter(|_| is_known) {
+            return Err(ApiError::new(
+                Code::JoinRefused,
+                format!("the node {name} has lost its identity too often"),
+                format!(
+                    "it got {} new ones within a day, and the next is due in {} h",
+                    REPLACEMENTS.0,
+                    wait.div_ceil(3600)
+                ),
+                "keep /var/lib/overlay on a disk that lasts; to admit it now, delete the Node and restart its kubelet",
+            ));
+        }
+        if self.invitations.wait_secs(&node.label, now).is_some() {
+            let why = format!("it was invited {} times within a minute and has not joined", INVITATIONS.0);
+            let next = "see the log of its container `agent`; it keeps trying";
+            return Err(ApiError::new(Code::Busy, format!("the node {name} has to wait"), why, next));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_that_keeps_losing_its_identity_waits_unless_its_node_is_new() {
+        let node = |label: &str| NodeFacts { name: "n1".to_owned(), label: label.to_owned(), subnets: Vec::new() };
+        let mut custody = Custody::default();
+        for _ in 0..REPLACEMENTS.0 {
+            custody.check_quotas(&node("a"), true, 1000).expect("within the quota");
+            custody.replacements.count("a", 1000);
+        }
+        assert!(custody.check_quotas(&node("a"), true, 2000).expect_err("used up").what.contains("too often"));
+        custody.check_quotas(&node("b"), true, 2000).expect("another UID");
+        custody.check_quotas(&node("a"), true, 1000 + REPLACEMENTS.1).expect("a day later");
+    }
+}

@@ -1,0 +1,145 @@
+//! Standby on a Kubernetes node: joining as a node, and certifying this host with the state that the issuer's pod lends.
+
+use overlay_config::{Config, PublicKey};
+use overlay_control::api::{
+    CustodyRequest, CustodyResponse, Lending, NodeMembership, NodeStanding, Response, SecretText,
+};
+use overlay_control::{ApiError, Code};
+use overlay_routing::identity::{IdentityKey, IdentityPublic};
+use overlay_routing::membership::{Issuer, ca_id};
+use overlay_wire::membership::JoinRefusal;
+use overlay_wire::{HostId, Prefix};
+
+use super::{Standby, authority_in_the_way, clear_host, leaves_host_networks, leaves_services};
+use crate::clock::unix_now;
+use crate::membership::{Bytes, SavedMembership, SavedPeer, custody, identity_or_new, is_refusal, join, leave};
+
+/// The name in a node's JOIN. Its token decides the real one.
+const ANY_NAME: &str = "node";
+
+impl Standby {
+    pub(super) async fn custody(&self, request: CustodyRequest) -> Result<Response, ApiError> {
+        let response = match request {
+            CustodyRequest::Standing { .. } => CustodyResponse::Standing(self.standing()),
+            CustodyRequest::Found { pod_ranges, outside_pool } => {
+                return custody::found(&pod_ranges, &outside_pool, &self.config().await?).await;
+            }
+            CustodyRequest::Lend(lending) => self.certify_self(&lending).await?,
+            CustodyRequest::Join { token } => self.join_as_node(&token).await?,
+            CustodyRequest::Leave { host, subnets } => {
+                self.leave_as_node(host, &subnets).await?;
+                CustodyResponse::Done
+            }
+            _ => return Err(custody::not_lent()),
+        };
+        Ok(custody::answer(response))
+    }
+
+    fn standing(&self) -> NodeStanding {
+        let failure = self.failure.lock().clone();
+        let Some(saved) = self.store.saved_membership() else { return NodeStanding::Standby };
+        let own = saved.certificate();
+        let node = own.and_then(|own| custody::holder(&own).zip(custody::facts(&own, &saved.pool)));
+        let Some((host, node)) = node else { return NodeStanding::Foreign(saved.cluster) };
+        let keys = saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok());
+        let authorities = keys.map(|key| ca_id(&key).to_string()).collect();
+        NodeStanding::Node(Box::new(NodeMembership {
+            host,
+            node,
+            authorities,
+            is_revoked: false,
+            reaches_issuer: false,
+            failure,
+        }))
+    }
+
+    async fn leave_as_node(&self, host: HostId, subnets: &[Prefix]) -> Result<(), ApiError> {
+        if !matches!(self.standing(), NodeStanding::Node(member) if member.host == host) {
+            return Ok(());
+        }
+        let config = self.config().await?;
+        custody::leave_to_rejoin(&self.store, &config, subnets)?;
+        if !self.store.keeps_plumbing() {
+            clear_host(&config.paths.state_dir).await;
+        }
+        *self.failure.lock() = None;
+        Ok(())
+    }
+
+    async fn join_as_node(&self, token: &SecretText) -> Result<CustodyResponse, ApiError> {
+        let mut text = self.text.lock().await;
+        let (config, identity) = self.prepare(&mut text)?;
+        match join(token.reveal(), &identity, ANY_NAME, &config).await {
+            Ok(saved) => self.become_node(&text, saved, &identity).await.map(|()| CustodyResponse::Done),
+            Err(error) if is_refusal(&error, JoinRefusal::Revoked) => {
+                leave(&self.store, &config, false).and(Err(error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// One step towards being the issuer. The certificate is used only once a lent state has it, and so the Secret too.
+    async fn certify_self(&self, lending: &Lending) -> Result<CustodyResponse, ApiError> {
+        let issuer = custody::restore(lending)?;
+        match self.standing() {
+            NodeStanding::Standby => {}
+            NodeStanding::Foreign(cluster) => return Err(custody::foreign(&cluster)),
+            NodeStanding::Node(member) => {
+                // Without a failure the daemon is about to start as a member.
+                let Some(failure) = member.failure else { return Ok(CustodyResponse::Pending) };
+                let own = self.store.saved_membership().and_then(|saved| saved.certificate());
+                let is_current = own.is_some_and(|own| custody::is_current(&issuer, &own, &lending.node));
+                if is_current && failure.code != Code::Identity.name() {
+                    return Err(failure);
+                }
+                self.leave_as_node(member.host, &lending.node.subnets).await?;
+            }
+        }
+        let mut text = self.text.lock().await;
+        let (config, identity) = self.prepare(&mut text)?;
+        if issuer.revoked().contains(&identity.host_id()) {
+            return leave(&self.store, &config, false).map(|()| CustodyResponse::Pending);
+        }
+        let change = issuer.take_over(&identity.public(), &custody::node(&lending.node), unix_now());
+        if let Some(pending) = change.map_err(|error| custody::node_refused(&lending.node.name, &error))? {
+            return custody::to_save(0, &pending.state_bytes());
+        }
+        let saved = membership_from(&issuer, identity.host_id(), lending).ok_or_else(custody::not_lent)?;
+        self.become_node(&text, saved, &identity).await.map(|()| CustodyResponse::Pending)
+    }
+
+    fn prepare(&self, text: &mut String) -> Result<(Config, IdentityKey), ApiError> {
+        self.refuse_second()?;
+        if self.store.issuer().map_err(|error| error.to_api())?.is_some() {
+            return Err(authority_in_the_way());
+        }
+        let config = self.read_for_member(text)?;
+        let identity = identity_or_new(&config.node.identity_file)?;
+        Ok((config, identity))
+    }
+
+    async fn become_node(&self, text: &str, saved: SavedMembership, identity: &IdentityKey) -> Result<(), ApiError> {
+        let next = "set `cidr` under [services] in the ConfigMap overlayd to an unused range, or to []";
+        leaves_services(&self.check_alone(text)?, &saved.pool, next)?;
+        let next = "remove what an earlier network plugin has left on this node, such as the link cni0 and its routes, or \
+                    restart the node; if the network is the node's own, the cluster needs other ranges";
+        leaves_host_networks(&self.check(text, &saved)?, next).await?;
+        self.become_member(saved, identity).await.map(drop)
+    }
+
+    fn check_alone(&self, text: &str) -> Result<Config, ApiError> {
+        crate::settings::load_text(text, &self.config_path, None)
+    }
+}
+
+/// The membership of a node that the ledger has, with other nodes as its first peers.
+fn membership_from(issuer: &Issuer, host: HostId, lending: &Lending) -> Option<SavedMembership> {
+    let (_, own) = issuer.nodes().find(|(known, _)| *known == host)?;
+    let authorities = issuer.trusted().iter().map(|key| PublicKey(*key.as_bytes())).collect();
+    let mut saved = SavedMembership::new(issuer.settings(), authorities, own);
+    let seeds = custody::seeds(issuer, lending).into_iter();
+    saved.peers = seeds
+        .map(|seed| SavedPeer { certificate: Bytes(seed.certificate.to_bytes()), endpoints: seed.endpoints })
+        .collect();
+    Some(saved)
+}

@@ -1,0 +1,55 @@
+//! Limits how often something happens to each node within a span of time.
+
+use std::collections::BTreeMap;
+
+/// At most so many events for each key in any span of a given length.
+#[derive(Debug, Clone)]
+pub struct Quota {
+    most: usize,
+    span_secs: u64,
+    /// When the events of the last span were, oldest first.
+    recent: BTreeMap<String, Vec<u64>>,
+}
+
+impl Quota {
+    /// A quota of `most` events in `span_secs`.
+    #[must_use]
+    pub fn new(most: usize, span_secs: u64) -> Self {
+        Self { most, span_secs, recent: BTreeMap::new() }
+    }
+
+    /// For how many more seconds the quota of a key is used up; `None` if it is not.
+    #[must_use]
+    pub fn wait_secs(&self, key: &str, unix_now: u64) -> Option<u64> {
+        let times = self.recent.get(key)?;
+        let oldest = *times.get(times.len().checked_sub(self.most)?)?;
+        // An event in the future shows that the clock was set back.
+        self.span_secs.checked_sub(unix_now.checked_sub(oldest)?).filter(|wait| *wait > 0)
+    }
+
+    /// Counts an event, and forgets those that no longer count.
+    pub fn count(&mut self, key: &str, unix_now: u64) {
+        self.recent.retain(|_, times| {
+            times.retain(|at| unix_now.checked_sub(*at).is_some_and(|age| age < self.span_secs));
+            !times.is_empty()
+        });
+        self.recent.entry(key.to_owned()).or_default().push(unix_now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn used_up_quota_returns_when_its_oldest_event_is_a_span_old() {
+        let mut quota = Quota::new(2, 100);
+        quota.count("a", 1000);
+        assert_eq!(quota.wait_secs("a", 1000), None);
+        quota.count("a", 1030);
+        assert_eq!((quota.wait_secs("a", 1040), quota.wait_secs("b", 1040)), (Some(60), None));
+        assert_eq!((quota.wait_secs("a", 1100), quota.wait_secs("a", 900)), (None, None));
+        quota.count("b", 1200);
+        assert_eq!(quota.recent.len(), 1);
+    }
+}
