@@ -20,6 +20,7 @@ use self::state::State;
 use crate::api;
 use crate::daemon::Daemon;
 use crate::events::Events;
+use crate::join;
 use crate::settings::Settings;
 
 /// The origin that the agent's events show.
@@ -47,6 +48,7 @@ async fn supply(settings: &Settings, client: &Client, state: &State) -> Infallib
     let events = || Events::start(client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
         never = watches::run(client, &settings.service_ranges, state) => never,
+        never = join::run(settings.clone(), client.clone(), daemon.clone(), state.problems.clone()) => never,
         never = sender::run(daemon.clone(), state) => never,
         never = object_reports::run(events(), state) => never,
         never = node_reports::run(daemon, events(), state) => never,

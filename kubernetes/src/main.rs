@@ -5,10 +5,13 @@
 
 #![forbid(unsafe_code)]
 
+mod admission;
 mod agent;
 mod api;
 mod daemon;
 mod events;
+mod issuer;
+mod join;
 mod logging;
 mod node_files;
 mod problems;
@@ -86,7 +89,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Agent => Ok(agent::run(Settings::from_environment()?).await?),
 
-        Command::Issuer => missing(Settings::from_environment()?),
+        Command::Issuer => issuer::run(Settings::from_environment()?).await,
 
         Command::Install => blocking(node_files::install).await,
         Command::FindApiServer => blocking(node_files::find_api_server).await,
@@ -102,8 +105,4 @@ where
     E: Into<anyhow::Error> + Send + 'static,
 {
     tokio::task::spawn_blocking(work).await?.map_err(Into::into)
-}
-
-fn missing<T>(_: T) -> anyhow::Result<()> {
-    anyhow::bail!("this build does not have that command")
 }

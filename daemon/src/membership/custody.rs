@@ -90,8 +90,7 @@ fn first_issuer(pod_ranges: &[Prefix], outside: &[Prefix], listen_port: u16) -> 
         pool,
         encapsulation: Encapsulation::Wireguard,
         listen_port,
-        // In Kubernetes a pod accepts whatever reaches it, until a policy says otherwise.
-        policy_default: DefaultPolicy::Open,
+        policy_default: DefaultPolicy::Members,
         mtu: None,
     };
     let config = IssuerConfig { settings, subnet_v4, subnet_v6, validity_secs: DEFAULT_VALIDITY_SECS };

@@ -81,7 +81,10 @@ fn invitation_by_a_person_has_neither_labels_nor_subnets_of_nodes() {
     let bench = bench();
     let invite = |request| bench.issuer.invite(request, &bench.identity.public(), &endpoints(), &[1; 24], NOW).err();
     assert_eq!(invite(request(1)), None);
-    assert_eq!(invite(TokenRequest { subnets: vec![prefix("10.42.1.0/24")], ..request(1) }), Some(IssuerError::NoSubnet));
+    assert_eq!(
+        invite(TokenRequest { subnets: vec![prefix("10.42.1.0/24")], ..request(1) }),
+        Some(IssuerError::NoSubnet)
+    );
     for label in [NODE_LABEL, GATEWAY_LABEL, DNS_LABEL] {
         assert!(invite(TokenRequest { labels: Labels::from([(label.into(), "x".into())]), ..request(1) }).is_some());
     }
@@ -147,7 +150,8 @@ fn gateway_keeps_its_ranges_through_renewals_and_loses_nothing_else() {
     for (n, subnet) in [(1, "10.42.1.0/24"), (2, "10.42.2.0/24")] {
         join(&mut bench, &node(&format!("n{n}"), &[subnet]), n);
     }
-    let pending = bench.issuer.regrant(&held(&bench, 1), prefix("192.168.7.0/24"), GrantAction::Give, NOW).expect("free");
+    let pending =
+        bench.issuer.regrant(&held(&bench, 1), prefix("192.168.7.0/24"), GrantAction::Give, NOW).expect("free");
     let before = bench.issuer.commit(pending).expect("fresh");
     let change = bench.issuer.set_gateways(&gateways(&[1, 2]), NOW);
     apply(&mut bench, change);
@@ -164,7 +168,9 @@ fn gateway_keeps_its_ranges_through_renewals_and_loses_nothing_else() {
     let after = held(&bench, 1).certificate;
     assert_eq!((after.grants, after.labels), (before.certificate.grants, before.certificate.labels));
     assert_eq!(held(&bench, 2).certificate.grants.len(), 2);
-    assert!(bench.issuer.set_gateways(&Gateways { ranges: vec![prefix("10.0.0.0/8")], ..gateways(&[2]) }, NOW).is_err());
+    assert!(
+        bench.issuer.set_gateways(&Gateways { ranges: vec![prefix("10.0.0.0/8")], ..gateways(&[2]) }, NOW).is_err()
+    );
 }
 
 #[test]
@@ -175,6 +181,8 @@ fn thousand_nodes_with_the_longest_names_and_open_tokens_fit_a_secret() {
     join(&mut bench, &longest, 1);
     let each = bench.issuer.state_bytes().len() - size;
     assert!(size + 1000 * each + 10_000 * 16 < 740_000, "{each} bytes for each node");
-    let change = bench.issuer.set_gateways(&Gateways { ranges: vec![prefix("10.96.0.0/12"), prefix("fd96::/112")], ..gateways(&[1]) }, NOW);
+    let change = bench
+        .issuer
+        .set_gateways(&Gateways { ranges: vec![prefix("10.96.0.0/12"), prefix("fd96::/112")], ..gateways(&[1]) }, NOW);
     apply(&mut bench, change);
 }

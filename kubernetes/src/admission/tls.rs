@@ -1,0 +1,205 @@
+//! The connection between a node and the issuer: one question and one answer over TLS 1.3, each a length and JSON.
+//!
+//! The issuer makes a certificate at every start. A node trusts only that one, which it has from the API server.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_rustls::rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
+use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::{Answer, Published, Question};
+
+/// The name in the issuer's certificate.
+const SERVER_NAME: &str = "overlay-issuer";
+/// The longest message. A token has about 1,300 bytes.
+const MAX_MESSAGE_BYTES: u32 = 16 * 1024;
+/// How long connecting, the handshake and the question may take.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the answer may take. It needs several requests to the API server.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most connections at a time, in all and from one address. Further ones are closed at once.
+const MAX_CONNECTIONS: (usize, usize) = (128, 4);
+/// How long a connection counts at least, which limits the token reviews that one address can cause.
+const MIN_STAY: Duration = Duration::from_millis(250);
+
+/// The issuer's end.
+pub(crate) struct Server {
+    acceptor: TlsAcceptor,
+    /// Its certificate, in DER.
+    pub(crate) certificate: Vec<u8>,
+}
+
+impl Server {
+    /// Makes a key and a certificate.
+    ///
+    /// # Errors
+    /// When the system gives no randomness.
+    pub(crate) fn new() -> anyhow::Result<Self> {
+        let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
+        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_no_client_auth()
+            .with_single_cert(vec![made.cert.der().clone()], key.into())?;
+        Ok(Self { acceptor: Arc::new(config).into(), certificate: made.cert.der().to_vec() })
+    }
+
+    /// Answers questions for ever.
+    pub(crate) async fn serve<F>(&self, listener: TcpListener, answer: impl Fn(Question) -> F + Clone + Send + 'static)
+    where
+        F: Future<Output = Answer> + Send,
+    {
+        let mut connections = JoinSet::new();
+        let mut sources: BTreeMap<tokio::task::Id, IpAddr> = BTreeMap::new();
+        loop {
+            let accepted = listener.accept().await;
+            while let Some(ended) = connections.try_join_next_with_id() {
+                sources.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+            }
+            let Ok((stream, from)) = accepted else {
+                sleep(MIN_STAY).await;
+                continue;
+            };
+            let of_source = sources.values().filter(|source| **source == from.ip()).count();
+            if sources.len() >= MAX_CONNECTIONS.0 || of_source >= MAX_CONNECTIONS.1 {
+                continue;
+            }
+            let (acceptor, answer) = (self.acceptor.clone(), answer.clone());
+            let task = connections.spawn(async move {
+                let stay = Instant::now() + MIN_STAY;
+                if let Err(error) = converse(acceptor, stream, answer).await {
+                    tracing::debug!(%from, %error, "a connection ended early");
+                }
+                sleep_until(stay).await;
+            });
+            sources.insert(task.id(), from.ip());
+        }
+    }
+}
+
+/// Asks the issuer. The question is sent only to the holder of the published certificate.
+///
+/// # Errors
+/// When the issuer cannot be reached, shows another certificate, or does not answer in time.
+pub(crate) async fn ask(issuer: &Published, question: &Question) -> io::Result<Answer> {
+    let mut roots = RootCertStore::empty();
+    roots.add(issuer.certificate.clone().into()).map_err(io::Error::other)?;
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(io::Error::other)?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+    let asking = async {
+        let stream = TcpStream::connect(issuer.address).await?;
+        stream.set_nodelay(true)?;
+        let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        send(&mut stream, question).await.map(|()| stream)
+    };
+    let mut stream = timeout(QUESTION_TIMEOUT, asking).await??;
+    timeout(ANSWER_TIMEOUT, receive(&mut stream)).await?
+}
+
+#[expect(
+    deprecated,
+    reason = "it lacks post-quantum key exchange, but the tokens that it carries expire within minutes"
+)]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+async fn converse<F>(acceptor: TlsAcceptor, stream: TcpStream, answer: impl FnOnce(Question) -> F) -> io::Result<()>
+where
+    F: Future<Output = Answer>,
+{
+    stream.set_nodelay(true)?;
+    let asking = async {
+        let mut stream = acceptor.accept(stream).await?;
+        receive(&mut stream).await.map(|question| (stream, question))
+    };
+    let (mut stream, question) = timeout(QUESTION_TIMEOUT, asking).await??;
+    let answering = async {
+        send(&mut stream, &answer(question).await).await?;
+        stream.shutdown().await
+    };
+    timeout(ANSWER_TIMEOUT, answering).await?
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
+    let body = serde_json::to_vec(message)?;
+    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&length.to_be_bytes()[..], &body].concat()).await?;
+    stream.flush().await
+}
+
+async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let length = stream.read_u32().await?;
+    if length > MAX_MESSAGE_BYTES {
+        return Err(io::Error::other(format!("a message of {length} bytes is too long")));
+    }
+    let mut body = vec![0; length as usize];
+    stream.read_exact(&mut body).await?;
+    Ok(serde_json::from_slice(&body)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_control::api::SecretText;
+
+    use super::*;
+
+    /// Starts an issuer on loopback that invites everybody with the token they sent.
+    async fn issuer() -> Published {
+        let (server, listener) = (Server::new().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let (address, certificate) = (listener.local_addr().unwrap(), server.certificate.clone());
+        let echo = |question: Question| async { Answer::Invitation { token: question.token, subnets: Vec::new() } };
+        tokio::spawn(async move { server.serve(listener, echo).await });
+        Published { address, certificate, host: None, authorities: Vec::new() }
+    }
+
+    fn question(bytes: usize) -> Question {
+        Question { token: SecretText::new("t".repeat(bytes)), host: None }
+    }
+
+    #[tokio::test]
+    async fn only_the_published_certificate_is_trusted() {
+        let issuer = issuer().await;
+        let answer = ask(&issuer, &question(5)).await.unwrap();
+        assert_eq!(answer, Answer::Invitation { token: question(5).token, subnets: Vec::new() });
+        let other = Published { certificate: Server::new().unwrap().certificate, ..issuer };
+        assert!(ask(&other, &question(5)).await.unwrap_err().to_string().contains("certificate"));
+    }
+
+    #[tokio::test]
+    async fn long_question_gets_no_answer() {
+        assert!(ask(&issuer().await, &question(MAX_MESSAGE_BYTES as usize)).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn address_with_too_many_connections_is_turned_away_until_they_end() {
+        let issuer = issuer().await;
+        let mut idle = Vec::new();
+        for _ in 0..MAX_CONNECTIONS.1 {
+            idle.push(TcpStream::connect(issuer.address).await.unwrap());
+        }
+        assert!(ask(&issuer, &question(5)).await.is_err());
+        drop(idle);
+        let again = async {
+            while ask(&issuer, &question(5)).await.is_err() {
+                sleep(MIN_STAY).await;
+            }
+        };
+        timeout(ANSWER_TIMEOUT, again).await.unwrap();
+    }
+}

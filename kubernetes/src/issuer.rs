@@ -1,0 +1,176 @@
+//! `overlay-kubernetes issuer`: keeps the issuer's state in a Secret, lends it to the overlayd of its node, admits nodes,
+//! removes the deleted ones and chooses the gateways.
+
+mod cluster;
+mod founding;
+mod gateways;
+mod review;
+mod secret;
+mod upkeep;
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_control::api::{CustodyRequest, CustodyResponse, Lending, SecretText};
+use overlay_control::{ApiError, Code};
+use rand_core::{OsRng, RngCore as _};
+use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep};
+
+use crate::admission::{self, Published, ask_daemon, tls};
+use crate::daemon::Daemon;
+use crate::events;
+use crate::settings::Settings;
+use cluster::Cluster;
+use secret::Vault;
+
+/// The TCP port on which nodes ask to be admitted. It has the number of the overlay's UDP port.
+const PORT: u16 = 51821;
+/// The first and the longest pause after a failure.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// How long a failure lasts before it becomes an event. At first overlayd is still starting.
+const GRACE: Duration = Duration::from_secs(15);
+/// How often the Secret is checked for changes by others.
+const CHECK_EVERY: Duration = Duration::from_secs(3);
+/// How many steps lending may take before it starts again with the Secret.
+const LENDING_STEPS: usize = 50;
+/// How many other nodes the daemon is told about.
+const SEEDS: usize = 64;
+
+/// Runs the issuer until the program is stopped.
+///
+/// # Errors
+/// When it has no credentials or cannot listen.
+pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
+    let (listener, address) = listen(&settings).await?;
+    let server = tls::Server::new()?;
+    let published = Published { address, certificate: server.certificate.clone(), host: None, authorities: Vec::new() };
+    let cluster = Arc::new(Cluster::new(settings)?);
+    let answer = {
+        let cluster = Arc::clone(&cluster);
+        move |question| review::answer(Arc::clone(&cluster), question)
+    };
+    tokio::join!(cluster.watch_nodes(), server.serve(listener, answer), keep_lending(&cluster, &published));
+    Ok(())
+}
+
+async fn listen(settings: &Settings) -> Result<(TcpListener, SocketAddr), ApiError> {
+    let ip = settings.node_ip.ok_or_else(|| {
+        let next = "the manifest takes it from status.hostIP; check that the Node has an address";
+        ApiError::new(Code::Config, "the issuer cannot listen", "NODE_IP is not set", next)
+    })?;
+    let address = SocketAddr::new(ip, PORT);
+    let any = if ip.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+    let bound = match TcpListener::bind(address).await {
+        // The Node's address may belong to a NAT in front of it.
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => TcpListener::bind((any, PORT)).await,
+        bound => bound,
+    };
+    bound.map(|listener| (listener, address)).map_err(|error| {
+        let next = format!("`ss -ltnp sport {PORT}` on the node shows which program has the port");
+        ApiError::new(Code::PortInUse, format!("the issuer cannot listen on TCP {address}"), error.to_string(), next)
+    })
+}
+
+/// Starts again from the Secret whenever a loan ends.
+async fn keep_lending(cluster: &Cluster, published: &Published) {
+    let mut vault = Vault::new(&cluster.client, &cluster.settings);
+    let (mut pause, mut since) = (PAUSE.0, Instant::now());
+    loop {
+        let outcome = lend_once(cluster, &mut vault, published).await;
+        let error = outcome.err().unwrap_or_else(cluster::starting);
+        if cluster.obstacle.lock().replace(error.clone()).is_none() {
+            (pause, since) = (PAUSE.0, Instant::now());
+        }
+        let problem = admission::problem(error);
+        if since.elapsed() > GRACE {
+            cluster.events.problem(&events::node(&cluster.settings.node_name), &problem);
+        }
+        cluster.problems.set("loan", vec![problem]);
+        sleep(pause).await;
+        pause = (pause * 2).min(PAUSE.1);
+    }
+}
+
+/// Lends the state and keeps the loan alive. Returns `Ok` when somebody else has changed the Secret.
+async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) -> Result<(), ApiError> {
+    let daemon = cluster.daemon.clone();
+    let state = vault.claim().await?;
+    // From now on nodes hear from this pod why they have to wait.
+    cluster.publish(published).await?;
+    let state = match state {
+        Some(state) => state,
+        None => found(cluster, &daemon, vault).await?,
+    };
+    let session = lend(cluster, &daemon, vault, state).await?;
+    *cluster.obstacle.lock() = None;
+    cluster.problems.set("loan", Vec::new());
+    tracing::info!(address = %published.address, "admitting nodes");
+    tokio::select! {
+        outcome = save_changes(cluster, &daemon, vault, session) => outcome,
+        () = upkeep::run(cluster, published.clone()) => Ok(()),
+    }
+}
+
+/// Of two pods that find the Secret empty, only one can write it.
+async fn found(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault) -> Result<SecretText, ApiError> {
+    let (pod_ranges, outside_pool) = founding::ranges(cluster).await?;
+    let message =
+        format!("Founded the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
+    let CustodyResponse::Save { state, .. } =
+        ask_daemon(daemon, CustodyRequest::Found { pod_ranges, outside_pool }).await?
+    else {
+        return Err(admission::unexpected());
+    };
+    vault.save(&state).await?;
+    cluster.note(&cluster.settings.node_name, "OverlayFounded", &message);
+    Ok(state)
+}
+
+fn list(ranges: &[overlay_wire::Prefix]) -> String {
+    ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
+}
+
+/// Makes the daemon the issuer, and returns the session of the loan.
+async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: SecretText) -> Result<u64, ApiError> {
+    let nodes = cluster.nodes().await?;
+    let own = cluster.node(&cluster.settings.node_name).await?;
+    review::check_subnets(&own, nodes.values())?;
+    let mut others: Vec<_> = nodes.values().collect();
+    others.sort_by_key(|node| (!node.is_ready, node.created));
+    let seeds = others.iter().take(SEEDS).map(|node| (node.facts.name.clone(), node.addresses.clone())).collect();
+    let session = OsRng.next_u64();
+    let mut lending = Lending { session, state, node: own.facts, addresses: own.addresses, seeds };
+    for _ in 0..LENDING_STEPS {
+        match ask_daemon(daemon, CustodyRequest::Lend(Box::new(lending.clone()))).await? {
+            CustodyResponse::Lent => return Ok(session),
+            CustodyResponse::Save { state, .. } => {
+                vault.save(&state).await?;
+                lending.state = state;
+            }
+            CustodyResponse::Pending => sleep(PAUSE.0).await,
+            _ => return Err(admission::unexpected()),
+        }
+    }
+    Err(cluster::starting())
+}
+
+/// Writes each change to the Secret and confirms it. While nothing changes, the loan outlasts an API server that is away.
+async fn save_changes(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, session: u64) -> Result<(), ApiError> {
+    let (mut saved, mut checked) = (0, Instant::now());
+    loop {
+        match ask_daemon(daemon, CustodyRequest::Poll { session, saved }).await? {
+            CustodyResponse::Save { number, state } => {
+                vault.save(&state).await?;
+                (saved, checked) = (number, Instant::now());
+                cluster.changed.notify_one();
+            }
+            CustodyResponse::Pending if checked.elapsed() < CHECK_EVERY => {}
+            CustodyResponse::Pending if vault.has_changed().await => return Ok(()),
+            CustodyResponse::Pending => checked = Instant::now(),
+            _ => return Err(admission::unexpected()),
+        }
+    }
+}

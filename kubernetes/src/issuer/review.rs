@@ -1,0 +1,220 @@
+//! Decides whether a node is admitted. Its token says which node it is, and the API server says everything else.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus};
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use kube::api::PostParams;
+use overlay_control::api::{CustodyRequest, CustodyResponse, SecretText};
+use overlay_control::{ApiError, Code};
+use overlay_wire::HostId;
+
+use super::cluster::{Cluster, request};
+use crate::admission::node::{NodeInfo, label};
+use crate::admission::{self, Answer, Question, ask_daemon};
+use crate::events;
+use crate::problems::printable;
+
+/// The audience of the nodes' tokens. The API server accepts such a token for nothing else.
+const AUDIENCE: &str = "overlay-issuer";
+/// The service account of the DaemonSet.
+const ACCOUNT: &str = "overlayd";
+
+/// What a token is bound to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Bearer {
+    node: String,
+    node_uid: String,
+    pod: String,
+    pod_uid: String,
+}
+
+/// Answers a node.
+pub(super) async fn answer(cluster: Arc<Cluster>, question: Question) -> Answer {
+    let bearer = match authenticate(&cluster, &question.token).await {
+        Ok(bearer) => bearer,
+        Err(error) => {
+            tracing::debug!(why = error.why, "{}", error.what);
+            return Answer::Refused(error);
+        }
+    };
+    admit(&cluster, &bearer, question.host).await.unwrap_or_else(|error| {
+        if error.code == Code::JoinRefused.name() {
+            tracing::warn!(why = error.why, "{}", error.what);
+            let message = format!("{}. Why: {}. Next: {}", error.what, error.why, error.next);
+            cluster.events.warning(&events::node(&bearer.node), "OverlayNodeRefused", &message);
+        }
+        Answer::Refused(error)
+    })
+}
+
+/// Refuses a Node without podCIDRs, or with one that overlaps that of an older Node.
+pub(super) fn check_subnets<'a>(node: &NodeInfo, all: impl IntoIterator<Item = &'a NodeInfo>) -> Result<(), ApiError> {
+    if node.facts.subnets.is_empty() {
+        let next = "run kube-controller-manager with --allocate-node-cidrs and a --cluster-cidr that has room (kubeadm: \
+                    --pod-network-cidr), or set spec.podCIDRs of the Node";
+        return Err(refusal(&node.name, "it has no podCIDR".to_owned(), next));
+    }
+    let is_older =
+        |other: &&NodeInfo| other.name != node.name && (other.created, &other.name) < (node.created, &node.name);
+    for other in all.into_iter().filter(is_older) {
+        for subnet in &node.facts.subnets {
+            if let Some(theirs) = other.facts.subnets.iter().find(|theirs| theirs.overlaps(subnet)) {
+                let why = format!("its podCIDR {subnet} overlaps {theirs} of the older Node {}", other.name);
+                return Err(refusal(
+                    &node.name,
+                    why,
+                    "delete one of the two Nodes, and create it again with another podCIDR",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn authenticate(cluster: &Cluster, token: &SecretText) -> Result<Bearer, ApiError> {
+    let spec = TokenReviewSpec { audiences: Some(vec![AUDIENCE.to_owned()]), token: Some(token.reveal().to_owned()) };
+    let (reviews, review) = (Api::all(cluster.client.clone()), TokenReview { spec, ..TokenReview::default() });
+    let reviewed = request("create TokenReviews", reviews.create(&PostParams::default(), &review)).await?;
+    bearer(reviewed.status.unwrap_or_default(), &cluster.settings.namespace).map_err(|why| {
+        let next = "the kubelet renews the token by itself; if this lasts, delete the node's overlayd pod";
+        ApiError::new(Code::JoinRefused, "the issuer does not accept this pod's token", printable(&why, 300), next)
+    })
+}
+
+fn bearer(status: TokenReviewStatus, namespace: &str) -> Result<Bearer, String> {
+    if status.authenticated != Some(true) {
+        return Err(status.error.unwrap_or_else(|| "the API server does not know it".to_owned()));
+    }
+    // An authenticator that ignores audiences accepts the token without naming ours.
+    if !status.audiences.iter().flatten().any(|audience| audience == AUDIENCE) {
+        return Err(format!("it is not for the audience {AUDIENCE}"));
+    }
+    let (user, account) = (status.user.unwrap_or_default(), format!("system:serviceaccount:{namespace}:{ACCOUNT}"));
+    if user.username.as_ref() != Some(&account) {
+        return Err(format!("it is not a token of {account}"));
+    }
+    let extra = user.extra.unwrap_or_default();
+    let field = |name: &str| match extra.get(&format!("authentication.kubernetes.io/{name}")).map(Vec::as_slice) {
+        Some([value]) if !value.is_empty() => Ok(value.clone()),
+        _ => {
+            Err(format!("it has no {name}; it must be bound to a pod on an existing Node, which takes Kubernetes 1.30"))
+        }
+    };
+    Ok(Bearer {
+        node: field("node-name")?,
+        node_uid: field("node-uid")?,
+        pod: field("pod-name")?,
+        pod_uid: field("pod-uid")?,
+    })
+}
+
+async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Result<Answer, ApiError> {
+    if let Some(obstacle) = cluster.obstacle.lock().clone() {
+        return Err(ApiError { code: Code::NotReady.name().to_owned(), ..obstacle });
+    }
+    let pods = Api::<Pod>::namespaced(cluster.client.clone(), &cluster.settings.namespace);
+    let (pod, node) = tokio::try_join!(request("get pods", pods.get_opt(&bearer.pod)), cluster.node(&bearer.node))?;
+    check_binding(bearer, pod.as_ref(), &node)?;
+    check_subnets(&node, cluster.nodes().await?.values())?;
+    let subnets = node.facts.subnets.clone();
+    match ask_daemon(&cluster.daemon.clone(), CustodyRequest::Admit { node: node.facts, host }).await? {
+        CustodyResponse::Member(contact) => Ok(Answer::Member(contact)),
+        CustodyResponse::Invitation(token) => {
+            tracing::info!(node = node.name, "invited a node");
+            Ok(Answer::Invitation { token, subnets })
+        }
+        _ => Err(admission::unexpected()),
+    }
+}
+
+/// The API server checks that a token's pod exists, but not that its Node does.
+fn check_binding(bearer: &Bearer, pod: Option<&Pod>, node: &NodeInfo) -> Result<(), ApiError> {
+    let next = format!("wait up to 10 minutes for the kubelet to renew the token, or delete the pod {}", bearer.pod);
+    if label(&bearer.node_uid) != node.facts.label {
+        return Err(refusal(&node.name, "its token is that of an earlier Node with this name".to_owned(), &next));
+    }
+    let is_bound = pod.is_some_and(|pod| {
+        pod.metadata.uid.as_ref() == Some(&bearer.pod_uid)
+            && pod.spec.as_ref().is_some_and(|spec| spec.node_name.as_ref() == Some(&node.name))
+    });
+    if is_bound { Ok(()) } else { Err(refusal(&node.name, "the pod of its token is not on it".to_owned(), &next)) }
+}
+
+fn refusal(node: &str, why: String, next: &str) -> ApiError {
+    ApiError::new(Code::JoinRefused, format!("the issuer refuses the node {node}"), why, next)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn review() -> Value {
+        json!({
+            "authenticated": true,
+            "audiences": ["overlay-issuer"],
+            "user": {
+                "username": "system:serviceaccount:overlay-system:overlayd",
+                "extra": {
+                    "authentication.kubernetes.io/node-name": ["n1"],
+                    "authentication.kubernetes.io/node-uid": ["n1"],
+                    "authentication.kubernetes.io/pod-name": ["p"],
+                    "authentication.kubernetes.io/pod-uid": ["u"],
+                },
+            },
+        })
+    }
+
+    fn bearer_of(review: Value) -> Result<Bearer, String> {
+        bearer(serde_json::from_value(review).unwrap(), "overlay-system")
+    }
+
+    #[test]
+    fn only_the_daemon_sets_token_for_our_audience_is_accepted() {
+        assert_eq!(bearer_of(review()).unwrap().node, "n1");
+        for (place, value) in [
+            ("/authenticated", json!(false)),
+            ("/audiences", json!(["https://kubernetes.default.svc"])),
+            ("/audiences", Value::Null),
+            ("/user/username", json!("system:serviceaccount:default:overlayd")),
+            ("/user/username", json!("system:serviceaccount:overlay-system:overlay-issuer")),
+            ("/user/extra/authentication.kubernetes.io~1node-name", json!(["n1", "n2"])),
+            ("/user/extra/authentication.kubernetes.io~1node-uid", json!([])),
+            ("/user/extra/authentication.kubernetes.io~1pod-name", json!([""])),
+        ] {
+            let mut review = review();
+            *review.pointer_mut(place).unwrap() = value;
+            assert!(bearer_of(review).is_err(), "{place}");
+        }
+    }
+
+    #[test]
+    fn token_of_an_earlier_node_or_another_pod_is_refused() {
+        let (bearer, node) = (bearer_of(review()).unwrap(), NodeInfo::example("n1", 0, &[]));
+        let pod = |uid: &str, node: &str| -> Pod {
+            serde_json::from_value(json!({"metadata": {"uid": uid}, "spec": {"nodeName": node, "containers": []}}))
+                .unwrap()
+        };
+        assert_eq!(check_binding(&bearer, Some(&pod("u", "n1")), &node), Ok(()));
+        for other in [None, Some(pod("v", "n1")), Some(pod("u", "n2"))] {
+            assert!(check_binding(&bearer, other.as_ref(), &node).is_err());
+        }
+        let earlier = Bearer { node_uid: "old".to_owned(), ..bearer };
+        assert!(check_binding(&earlier, Some(&pod("u", "n1")), &node).unwrap_err().why.contains("earlier Node"));
+    }
+
+    #[test]
+    fn younger_of_two_overlapping_nodes_is_refused() {
+        let nodes = [
+            NodeInfo::example("z", 1, &["10.42.1.0/24"]),
+            NodeInfo::example("a", 2, &["10.42.1.128/25", "fd42::/64"]),
+            NodeInfo::example("b", 2, &["10.42.2.0/24"]),
+            NodeInfo::example("c", 2, &["10.42.2.0/24"]),
+            NodeInfo::example("d", 0, &[]),
+        ];
+        assert_eq!(nodes.each_ref().map(|node| check_subnets(node, &nodes).is_ok()), [true, false, true, false, false]);
+    }
+}

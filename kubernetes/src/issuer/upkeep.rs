@@ -1,0 +1,159 @@
+//! Keeps the ledger in step with the cluster while the state is lent: removes deleted Nodes, appoints the gateways, and
+//! publishes the authority.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use kube::Api;
+use kube::api::ListParams;
+use overlay_control::api::{CustodyRequest, CustodyResponse, Ledger, LedgerNode};
+use overlay_control::{ApiError, Code};
+use overlay_wire::Prefix;
+use tokio::time::{sleep, timeout};
+
+use super::cluster::{Cluster, Nodes, request};
+use super::gateways::Chooser;
+use crate::admission::node::label;
+use crate::admission::{self, Published, ask_daemon};
+use crate::daemon::Daemon;
+use crate::{api, events};
+
+/// The shortest and the longest time between two rounds.
+const ROUND_GAP: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// How often the objects that are not watched are read again.
+const REFRESH_EVERY: Duration = Duration::from_secs(10);
+
+/// What gateways announce.
+#[derive(Debug, Clone)]
+struct Services {
+    ranges: Vec<Prefix>,
+    dns: Option<IpAddr>,
+}
+
+struct Upkeep<'a> {
+    cluster: &'a Cluster,
+    daemon: Daemon,
+    chooser: Chooser,
+    published: Published,
+    published_at: Option<Instant>,
+    services: Option<(Services, Instant)>,
+}
+
+/// Runs a round after every change, for ever.
+pub(super) async fn run(cluster: &Cluster, published: Published) {
+    let (daemon, chooser) = (cluster.daemon.clone(), Chooser::default());
+    let mut upkeep = Upkeep { cluster, daemon, chooser, published, published_at: None, services: None };
+    loop {
+        let problems: Vec<_> = upkeep.round().await.into_iter().map(admission::problem).collect();
+        for problem in &problems {
+            cluster.events.problem(&events::node(&cluster.settings.node_name), problem);
+        }
+        cluster.problems.set("upkeep", problems);
+        sleep(ROUND_GAP.0).await;
+        let _ = timeout(ROUND_GAP.1, cluster.changed.notified()).await;
+    }
+}
+
+impl Upkeep<'_> {
+    /// Returns what failed. One step's failure does not keep the others from running.
+    async fn round(&mut self) -> Vec<ApiError> {
+        // Without a ledger the loan has ended, which is reported elsewhere.
+        let Ok(CustodyResponse::Ledger(ledger)) = ask_daemon(&self.daemon, CustodyRequest::Ledger).await else {
+            return Vec::new();
+        };
+        let Ok(nodes) = self.cluster.nodes().await else { return Vec::new() };
+        let outcomes = [
+            self.publish(&ledger).await,
+            self.remove_deleted(&ledger, &nodes).await,
+            self.appoint_gateways(&ledger, &nodes).await,
+        ];
+        outcomes.into_iter().filter_map(Result::err).filter(|error| error.code != Code::NotIssuer.name()).collect()
+    }
+
+    async fn publish(&mut self, ledger: &Ledger) -> Result<(), ApiError> {
+        let wanted =
+            Published { host: Some(ledger.issuer), authorities: ledger.authorities.clone(), ..self.published.clone() };
+        if wanted != self.published || self.published_at.is_none_or(|at| at.elapsed() > REFRESH_EVERY) {
+            self.cluster.publish(&wanted).await?;
+            (self.published, self.published_at) = (wanted, Some(Instant::now()));
+        }
+        Ok(())
+    }
+
+    /// The watch only raises the suspicion, since it may lag. A list that is read after the ledger decides.
+    async fn remove_deleted(&self, ledger: &Ledger, nodes: &Nodes) -> Result<(), ApiError> {
+        if deleted(ledger, nodes.values().map(|node| node.facts.label.clone())).is_empty() {
+            return Ok(());
+        }
+        let (objects, all) = (Api::<Node>::all(self.cluster.client.clone()), ListParams::default());
+        let list = request("list Nodes", objects.list_metadata(&all)).await?;
+        let is_complete = list.metadata.continue_.as_deref().is_none_or(str::is_empty);
+        let gone = deleted(ledger, list.items.iter().filter_map(|node| node.metadata.uid.as_deref()).map(label));
+        if !is_complete || gone.is_empty() {
+            return Ok(());
+        }
+        ask_daemon(&self.daemon, CustodyRequest::Remove { hosts: gone.iter().map(|member| member.host).collect() })
+            .await?;
+        for LedgerNode { host, node, .. } in gone {
+            tracing::info!(node = node.name, %host, "revoked the member of a deleted Node");
+        }
+        Ok(())
+    }
+
+    async fn appoint_gateways(&mut self, ledger: &Ledger, nodes: &Nodes) -> Result<(), ApiError> {
+        let Services { ranges, dns } = self.services().await?;
+        if ranges.is_empty() {
+            let (why, next) =
+                ("the Service ranges are unknown", "set OVERLAY_SERVICE_RANGES in the ConfigMap overlay-settings");
+            return Err(ApiError::new(Code::Config, "no node can be made a gateway", why, next));
+        }
+        let hosts = self.chooser.choose(&ledger.nodes, &nodes.values().collect::<Vec<_>>(), Instant::now());
+        let domain = self.cluster.settings.cluster_domain.clone();
+        ask_daemon(&self.daemon, CustodyRequest::Gateways { hosts: hosts.clone(), ranges, domain, dns }).await?;
+        for member in ledger.nodes.iter().filter(|member| member.is_gateway != hosts.contains(&member.host)) {
+            let Some(node) = nodes.values().find(|node| node.facts == member.node) else { continue };
+            let verb = if member.is_gateway { "no longer translates" } else { "translates" };
+            self.cluster.note(&node.name, "OverlayGateway", &format!("The node {verb} Services for outside members"));
+        }
+        Ok(())
+    }
+
+    async fn services(&mut self) -> Result<Services, ApiError> {
+        if let Some((services, _)) = self.services.as_ref().filter(|(_, at)| at.elapsed() < REFRESH_EVERY) {
+            return Ok(services.clone());
+        }
+        let Cluster { client, settings, .. } = self.cluster;
+        let ranges = request("list ServiceCIDRs", api::service_ranges(client, settings)).await?;
+        let objects = Api::<Service>::namespaced(client.clone(), "kube-system");
+        let dns = request("get the Service kube-dns", objects.get_opt("kube-dns")).await?;
+        let addresses = dns.and_then(|service| service.spec?.cluster_ips).unwrap_or_default();
+        // Every outside member has the families of the pool, and an IPv4 address always fits a label.
+        let dns = addresses.iter().filter_map(|text| text.parse().ok()).min_by_key(IpAddr::is_ipv6);
+        Ok(self.services.insert((Services { ranges, dns }, Instant::now())).0.clone())
+    }
+}
+
+/// The nodes in the ledger whose Node is not among these, which are given by their labels.
+fn deleted(ledger: &Ledger, labels: impl Iterator<Item = String>) -> Vec<&LedgerNode> {
+    let labels: BTreeSet<String> = labels.collect();
+    ledger.nodes.iter().filter(|member| !labels.contains(&member.node.label)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::HostId;
+
+    use super::*;
+    use crate::admission::node::NodeInfo;
+
+    #[test]
+    fn node_that_was_created_again_counts_as_deleted() {
+        let member =
+            |name| LedgerNode { host: HostId([0; 16]), node: NodeInfo::example(name, 0, &[]).facts, is_gateway: false };
+        let ledger =
+            Ledger { issuer: HostId([0; 16]), authorities: Vec::new(), nodes: vec![member("n1"), member("n2")] };
+        assert_eq!(deleted(&ledger, ["n1", "another UID"].into_iter().map(label)), [&member("n2")]);
+    }
+}

@@ -1,0 +1,310 @@
+//! A node's side of admission: joins the overlay, and joins again when its membership is no longer that of its Node.
+//!
+//! What the node sees in the API only makes it ask the issuer. It gives up a membership only with an invitation in hand,
+//! so neither a stale watch nor an outage can take it off the network.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use kube::{Api, Client};
+use overlay_control::api::{CustodyRequest, CustodyResponse, NodeFacts, NodeMembership, NodeStanding, SecretText};
+use overlay_control::{ApiError, Code, Request};
+use overlay_wire::{HostId, Prefix};
+use rand_core::{OsRng, RngCore as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::admission::node::NodeInfo;
+use crate::admission::watch::follow_one;
+use crate::admission::{self, Answer, CONFIG_MAP, Published, Question, ask_daemon, tls};
+use crate::daemon::Daemon;
+use crate::problems::Problems;
+use crate::settings::Settings;
+
+/// The pod's projected token for the issuer.
+const TOKEN_FILE: &str = "/var/run/secrets/overlay/token";
+/// How often the membership is looked at while it is in order.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// The first and the longest pause after a failure.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// How long a failure other than a refusal lasts before it is reported. After an installation the issuer is still starting.
+const GRACE: Duration = Duration::from_secs(10);
+/// How long gossip may be without the issuer before the node asks it, the first time and later.
+const OUT_OF_TOUCH: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
+/// How long the daemon may take to reach standby.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the API server last said.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Seen {
+    issuer: Option<Published>,
+    node: OwnNode,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+enum OwnNode {
+    #[default]
+    Unknown,
+    Deleted,
+    Exists(NodeFacts),
+}
+
+/// Keeps this node a member, for ever.
+pub(crate) async fn run(settings: Settings, client: Client, daemon: Daemon, problems: Problems) -> Infallible {
+    let (seen, changes) = watch::channel(Seen::default());
+    let update = |next: Seen| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
+    let present = || seen.borrow().clone();
+    let config_map = (Api::namespaced(client.clone(), &settings.namespace), CONFIG_MAP);
+    let issuer = follow_one(config_map, "watch the ConfigMap overlay-issuer", &problems, |object| {
+        update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
+    });
+    let node = follow_one((Api::all(client), &settings.node_name), "watch Nodes", &problems, |object| {
+        let node = object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).facts));
+        update(Seen { node, ..present() });
+    });
+    tokio::join!(issuer, node, Joiner { daemon, ask_at: None }.run(changes, &problems)).2
+}
+
+struct Joiner {
+    daemon: Daemon,
+    /// When to ask the issuer, which gossip does not reach.
+    ask_at: Option<Instant>,
+}
+
+impl Joiner {
+    async fn run(mut self, mut changes: watch::Receiver<Seen>, problems: &Problems) -> Infallible {
+        let (mut pause, mut fine_at) = (PAUSE.0, Instant::now());
+        loop {
+            let seen = changes.borrow_and_update().clone();
+            let wait = match self.standing(&seen).await {
+                // A daemon that is away is not a matter of membership.
+                Err(_) => PAUSE.0,
+                Ok(standing) => match self.step(standing, &seen).await {
+                    Ok(()) => {
+                        problems.set("join", Vec::new());
+                        (pause, fine_at) = (PAUSE.0, Instant::now());
+                        CHECK_EVERY
+                    }
+                    Err(error) => {
+                        if fine_at.elapsed() > GRACE || error.code == Code::JoinRefused.name() {
+                            problems.set("join", vec![admission::problem(error)]);
+                        }
+                        pause = (pause * 3 / 2).min(PAUSE.1);
+                        jittered(pause)
+                    }
+                },
+            };
+            if timeout(wait, changes.changed()).await.is_ok() {
+                pause = PAUSE.0;
+            }
+        }
+    }
+
+    async fn standing(&self, seen: &Seen) -> Result<NodeStanding, ApiError> {
+        let issuer = seen.issuer.as_ref().and_then(|issuer| issuer.host);
+        match ask_daemon(&self.daemon, CustodyRequest::Standing { issuer }).await? {
+            CustodyResponse::Standing(standing) => Ok(standing),
+            _ => Err(admission::unexpected()),
+        }
+    }
+
+    async fn step(&mut self, standing: NodeStanding, seen: &Seen) -> Result<(), ApiError> {
+        let member = match standing {
+            NodeStanding::Foreign(cluster) => return Err(foreign(&cluster)),
+            _ if seen.node == OwnNode::Deleted => return Err(deleted()),
+            NodeStanding::Standby => return self.consult(seen, None).await,
+            NodeStanding::Node(member) => member,
+        };
+        if let Some(cause) = outdated(&member, seen) {
+            let explain = |error: ApiError| ApiError {
+                what: format!("this node has to join again, because {cause}"),
+                why: format!("{}: {}", error.what, error.why),
+                ..error
+            };
+            return self.consult(seen, Some(&member)).await.map_err(explain);
+        }
+        if let Some(failure) = member.failure {
+            // A reload makes the daemon try again.
+            let _ = self.daemon.call(Request::ConfigReload).await;
+            return Err(failure);
+        }
+        if member.reaches_issuer {
+            self.ask_at = None;
+        } else if *self.ask_at.get_or_insert_with(|| Instant::now() + OUT_OF_TOUCH.0) <= Instant::now() {
+            // Nobody tells a host that it was revoked, or where its peers have gone. If only the issuer is away, nothing
+            // is wrong with this node.
+            self.ask_at = Some(Instant::now() + jittered(OUT_OF_TOUCH.1));
+            return self.consult(seen, Some(&member)).await.or_else(|error| {
+                if error.code == Code::JoinRefused.name() {
+                    self.ask_at = Some(Instant::now());
+                    return Err(error);
+                }
+                Ok(())
+            });
+        }
+        Ok(())
+    }
+
+    /// Asks the issuer and does what it says.
+    async fn consult(&self, seen: &Seen, member: Option<&NodeMembership>) -> Result<(), ApiError> {
+        let host = member.filter(|member| !has_lost_identity(member)).map(|member| member.host);
+        match ask_issuer(seen, host).await? {
+            Answer::Refused(error) => Err(error),
+            Answer::Member(contact) => ask_daemon(&self.daemon, CustodyRequest::Introduce(contact)).await.map(drop),
+            Answer::Invitation { token, subnets } => {
+                if let Some(member) = member {
+                    tracing::info!(host = %member.host, "giving up a membership that the issuer no longer accepts");
+                    self.leave(member.host, subnets, seen).await?;
+                }
+                match ask_daemon(&self.daemon, CustodyRequest::Join { token }).await {
+                    Ok(_) => {
+                        tracing::info!("joined the overlay");
+                        Ok(())
+                    }
+                    Err(error) => Err(not_joined(error)),
+                }
+            }
+        }
+    }
+
+    async fn leave(&self, host: HostId, subnets: Vec<Prefix>, seen: &Seen) -> Result<(), ApiError> {
+        ask_daemon(&self.daemon, CustodyRequest::Leave { host, subnets }).await?;
+        let left = async {
+            loop {
+                match self.standing(seen).await {
+                    Ok(NodeStanding::Node(member)) if member.host == host => {}
+                    Err(_) => {}
+                    Ok(_) => return,
+                }
+                sleep(PAUSE.0 / 4).await;
+            }
+        };
+        // If the daemon is not there yet, it refuses the join and says why.
+        let _ = timeout(LEAVE_TIMEOUT, left).await;
+        Ok(())
+    }
+}
+
+/// Why a membership seems not to be that of this Node in this cluster.
+fn outdated(member: &NodeMembership, seen: &Seen) -> Option<&'static str> {
+    let authorities = seen.issuer.as_ref().map_or(&[][..], |issuer| &issuer.authorities);
+    match &seen.node {
+        OwnNode::Exists(node) if node.label != member.node.label => Some("its certificate is that of an earlier Node"),
+        OwnNode::Exists(node) if *node != member.node => Some("its certificate has other podCIDRs"),
+        _ if !authorities.is_empty() && !authorities.iter().any(|id| member.authorities.contains(id)) => {
+            Some("the cluster has another authority")
+        }
+        _ if has_lost_identity(member) => Some("its identity is revoked or lost"),
+        _ => None,
+    }
+}
+
+fn has_lost_identity(member: &NodeMembership) -> bool {
+    member.is_revoked || member.failure.as_ref().is_some_and(|failure| failure.code == Code::Identity.name())
+}
+
+async fn ask_issuer(seen: &Seen, host: Option<HostId>) -> Result<Answer, ApiError> {
+    let see_issuer = "see `kubectl -n overlay-system describe pod -l app=overlay-issuer` and that pod's log";
+    let issuer = seen.issuer.as_ref().ok_or_else(|| {
+        let next = format!("{see_issuer}; it needs a node with the label node-role.kubernetes.io/control-plane");
+        ApiError::new(
+            Code::NotReady,
+            "the issuer has not started",
+            "the ConfigMap overlay-issuer does not name one",
+            next,
+        )
+    })?;
+    let token = std::fs::read_to_string(TOKEN_FILE).map_err(|error| {
+        let next = "apply overlayd.yaml again, which mounts it";
+        ApiError::new(Code::Io, "the token for the issuer cannot be read", format!("{TOKEN_FILE}: {error}"), next)
+    })?;
+    tls::ask(issuer, &Question { token: SecretText::new(token.trim().to_owned()), host }).await.map_err(|error| {
+        let next = format!("allow TCP to {} from every node, and {see_issuer}", issuer.address);
+        ApiError::new(Code::JoinTimeout, "the issuer does not answer", format!("TCP {}: {error}", issuer.address), next)
+    })
+}
+
+/// Replaces advice that is meant for somebody who has typed `overlayctl join`.
+fn not_joined(error: ApiError) -> ApiError {
+    let next = match Code::from_name(&error.code) {
+        Some(Code::JoinTimeout) => "allow the overlay's UDP port between all nodes; this node keeps trying",
+        Some(Code::JoinRefused | Code::AlreadyMember) => "this node asks for a new invitation by itself",
+        _ => return error,
+    };
+    ApiError::new(
+        Code::NotReady,
+        "this node was invited but could not join",
+        format!("{}: {}", error.what, error.why),
+        next,
+    )
+}
+
+fn foreign(cluster: &str) -> ApiError {
+    ApiError::new(
+        Code::JoinRefused,
+        format!("this host is a member of the overlay cluster {cluster}"),
+        "it did not join as a Kubernetes node, so its membership is left alone",
+        "run `overlayctl leave` in its overlayd pod, or take [node] and [[member]] out of overlayd.toml",
+    )
+}
+
+fn deleted() -> ApiError {
+    let next = "restart the kubelet, which creates the Node again";
+    ApiError::new(Code::JoinRefused, "this node is cut off from the overlay", "its Node was deleted", next)
+}
+
+/// Between half of a pause and all of it, so that nodes do not ask in step.
+fn jittered(pause: Duration) -> Duration {
+    pause * (500 + OsRng.next_u32() % 500) / 1000
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn facts(uid: &str, subnet: &str) -> NodeFacts {
+        NodeFacts { name: "n1".to_owned(), ..NodeInfo::example(uid, 0, &[subnet]).facts }
+    }
+
+    fn member() -> NodeMembership {
+        NodeMembership {
+            host: HostId([1; 16]),
+            node: facts("uid", "10.42.1.0/24"),
+            authorities: vec!["a".to_owned()],
+            is_revoked: false,
+            reaches_issuer: false,
+            failure: None,
+        }
+    }
+
+    fn with_authorities(ids: &[&str]) -> Seen {
+        let (address, authorities) = ("192.0.2.1:51821".parse().unwrap(), ids.iter().map(|id| (*id).into()).collect());
+        Seen {
+            issuer: Some(Published { address, certificate: Vec::new(), host: None, authorities }),
+            ..Seen::default()
+        }
+    }
+
+    #[test]
+    fn membership_is_in_order_without_evidence_against_it() {
+        let same = Seen { node: OwnNode::Exists(member().node), ..with_authorities(&["a"]) };
+        for seen in [Seen::default(), with_authorities(&[]), with_authorities(&["b", "a"]), same] {
+            assert_eq!(outdated(&member(), &seen), None, "{seen:?}");
+        }
+        let failure = Some(ApiError::new(Code::PortInUse, "", "", ""));
+        assert_eq!(outdated(&NodeMembership { failure, ..member() }, &Seen::default()), None);
+    }
+
+    #[test]
+    fn other_node_subnet_or_authority_outdates_a_membership() {
+        let with_node = |node| Seen { node: OwnNode::Exists(node), ..Seen::default() };
+        for (seen, words) in [
+            (with_node(facts("new", "10.42.1.0/24")), "earlier Node"),
+            (with_node(facts("uid", "10.42.2.0/24")), "podCIDRs"),
+            (with_authorities(&["b"]), "authority"),
+        ] {
+            assert!(outdated(&member(), &seen).is_some_and(|cause| cause.contains(words)), "{words}");
+        }
+        assert!(outdated(&NodeMembership { is_revoked: true, ..member() }, &Seen::default()).is_some());
+    }
+}
