@@ -2,6 +2,7 @@
 
 mod capture;
 mod dns;
+mod kubernetes;
 mod limit;
 mod membership;
 mod nat;
@@ -24,6 +25,7 @@ pub(crate) use nat::{HostPort, Nat, Target};
 pub(crate) use plugin::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
 
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
+pub(crate) use kubernetes::{ClusterAccess, Kubernetes, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
 pub(crate) use network::{Ipam, Network};
@@ -136,6 +138,9 @@ pub(crate) enum Command {
     /// Plugins of container engines.
     #[command(subcommand)]
     Plugin(Plugin),
+    /// The overlay as the network of a Kubernetes cluster.
+    #[command(subcommand)]
+    Kubernetes(Kubernetes),
     /// The links, routes and tables that overlayd has made on this host.
     #[command(subcommand)]
     Plumbing(Plumbing),

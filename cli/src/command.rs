@@ -11,6 +11,7 @@ mod events;
 mod flow;
 mod ipam;
 mod key;
+mod kubernetes;
 mod limit;
 mod membership;
 mod nat;
@@ -121,6 +122,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Network(verb)) => network::run(context, verb),
         Some(Command::Ipam(verb)) => ipam::run(context, verb),
         Some(Command::Plugin(verb)) => plugin::run(context, verb),
+        Some(Command::Kubernetes(verb)) => kubernetes::run(context, verb),
         Some(Command::Plumbing(verb)) => plumbing::run(context, verb),
         Some(Command::Config(verb)) => config::run(context, verb),
         Some(Command::Ping { target, count, size, interval }) => ping::run(context, target, count, size, interval),

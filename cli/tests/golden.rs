@@ -28,6 +28,7 @@ const CASES: &[(&str, &[&str], i32)] = &[
     ("trace", &["trace", "10.42.1.5", "10.42.2.7", "--dport", "443"], 0),
     ("trace-denied", &["trace", "10.42.1.5", "10.42.2.7", "--dport", "22"], 20),
     ("trace-why-not", &["trace", "10.42.1.5", "10.42.2.7", "--dport", "22", "--why-not"], 20),
+    ("kubernetes-status", &["kubernetes", "status"], 0),
     ("limit-list", &["limit", "list"], 0),
     ("flow-list", &["flow", "list", "--port", "443"], 0),
     ("flow-kill", &["flow", "kill", "--peer", "h2"], 0),

@@ -446,6 +446,14 @@ pub(crate) fn answer(request: &Request) -> Answer {
             let begun = Response::Done { changed: false, notes: vec![] };
             return Ok(vec![begun, event("peer-down", "no answer to 3 probes"), event("peer-up", "answered")]);
         }
+        Request::Kubernetes(_) => Response::Kubernetes(overlay_control::api::KubernetesStatus {
+            position: Some(overlay_wire::kubernetes::Position { session: 7, number: 3 }),
+            changed: Some(Timestamp::from_unix_ms(1_700_000_000_000)),
+            service_ranges: vec!["10.96.0.0/12".parse().expect("a prefix")],
+            services: 12,
+            endpoints: 31,
+            gateways: vec!["n1".into(), "n2".into()],
+        }),
         Request::Version => Response::Version(version()),
         Request::PolicyApply { .. } => done(&["2 flows were cut"]),
         Request::PeerRemove { .. } => Response::Done { changed: false, notes: vec![] },

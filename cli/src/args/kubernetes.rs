@@ -1,0 +1,42 @@
+//! `overlayctl kubernetes`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Kubernetes {
+    /// Look at a cluster before installing the overlay; changes nothing. Runs `kubectl`.
+    Check(ClusterAccess),
+    /// The Services that this node's daemon has in force.
+    Status,
+    /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
+    Remove(Removal),
+}
+
+/// Which cluster `kubectl` talks to.
+#[derive(Debug, Args)]
+pub(crate) struct ClusterAccess {
+    /// The kubeconfig file, if not the one that `kubectl` finds by itself.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: Option<PathBuf>,
+    /// The context of the kubeconfig, if not the current one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) context: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Removal {
+    #[command(flatten)]
+    pub(crate) access: ClusterAccess,
+    /// Do not ask first.
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+    /// The image that clears the nodes; by default the DaemonSet's. With it, nodes are cleared even if nothing is installed.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) image: Option<String>,
+    /// How long to wait for the nodes to stop overlayd, and again to clear themselves.
+    #[arg(long, default_value = "2m", value_parser = super::duration)]
+    pub(crate) timeout: Duration,
+}

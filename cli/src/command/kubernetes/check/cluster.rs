@@ -1,0 +1,208 @@
+//! Checks a cluster's nodes, and what else runs in it.
+
+use serde_json::Value;
+
+use super::facts::{Facts, Finding, Status, addresses, pod_cidrs};
+use crate::command::kubernetes::objects::{
+    DAEMON_SET, NAMESPACE, full_name, is_linux, items, list, name, readiness, some_of, text,
+};
+
+/// The names of other network plugins' DaemonSets. Distributions add endings, such as `-ds-amd64`.
+const OTHER_PLUGINS: [&str; 12] = [
+    "antrea-agent",
+    "aws-node",
+    "calico-node",
+    "canal",
+    "cilium",
+    "flannel",
+    "kindnet",
+    "kube-flannel",
+    "kube-ovn-cni",
+    "kube-router",
+    "ovnkube-node",
+    "weave-net",
+];
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// The taints that the issuer's Deployment tolerates.
+pub(super) const TOLERATED: [&str; 7] = [
+    CONTROL_PLANE,
+    "node-role.kubernetes.io/master",
+    "node-role.kubernetes.io/etcd",
+    "CriticalAddonsOnly",
+    "node.kubernetes.io/not-ready",
+    "node.kubernetes.io/network-unavailable",
+    "node.cloudprovider.kubernetes.io/uninitialized",
+];
+/// The oldest kernel that the overlay is tested on: Debian 12's.
+const TESTED_KERNEL: (u32, u32) = (6, 1);
+/// What WireGuard over IPv6 adds to a packet, in bytes.
+const OVERHEAD: u32 = 80;
+
+pub(super) fn check(facts: &Facts) -> Vec<Finding> {
+    let mut findings = vec![other_plugin(facts), kube_proxy(facts), mtu(facts), kernels(facts), issuer_node(facts)];
+    findings.push(network_policies(facts));
+    findings.extend(k3s(facts));
+    findings
+}
+
+fn is_k3s(facts: &Facts) -> bool {
+    facts.nodes.iter().any(|node| text(&node["status"]["nodeInfo"]["kubeletVersion"]).contains("+k3s"))
+}
+
+fn own_daemon_set(facts: &Facts) -> Option<&Value> {
+    facts.daemon_sets.iter().flat_map(items).find(|set| full_name(set) == format!("{NAMESPACE}/{DAEMON_SET}"))
+}
+
+fn other_plugin(facts: &Facts) -> Finding {
+    let check = "other-plugin";
+    let sets = match &facts.daemon_sets {
+        Ok(sets) => items(sets),
+        Err(why) => return Finding::unreadable(check, why),
+    };
+    let is_plugin = |set: &&Value| {
+        let name = name(set).trim_start_matches("rke2-");
+        OTHER_PLUGINS.contains(&name.split_once("-ds").map_or(name, |(start, _)| start))
+    };
+    let others: Vec<String> = sets.iter().filter(is_plugin).map(full_name).collect();
+    if !others.is_empty() {
+        let next = "uninstall it, delete its file in /etc/cni/net.d on every node, and reboot the nodes";
+        return Status::Bad.because(check, format!("another network plugin is installed: {}", some_of(&others)), next);
+    }
+    if own_daemon_set(facts).is_some() {
+        return Finding::ok(check, "the overlay is installed, and no other known network plugin");
+    }
+    let ready: Vec<&str> = facts.linux_nodes().filter(|node| readiness(node) == "True").map(name).collect();
+    if ready.is_empty() {
+        return Finding::ok(check, "no node has a pod network yet");
+    }
+    let why = format!("these nodes are Ready, so they have a pod network already: {}", some_of(&ready));
+    if is_k3s(facts) {
+        let next = "start the k3s servers with `--flannel-backend=none --disable-network-policy`, and reboot the nodes";
+        return Status::Bad.because(check, why, next);
+    }
+    Status::Warning.because(check, why, "move the files in /etc/cni/net.d away on these nodes, and restart their pods")
+}
+
+fn kube_proxy(facts: &Facts) -> Finding {
+    let check = "kube-proxy";
+    let (sets, services) = match (&facts.daemon_sets, &facts.services) {
+        (Ok(sets), Ok(services)) => (items(sets), items(services)),
+        (Err(why), _) | (_, Err(why)) => return Finding::unreadable(check, why),
+    };
+    if let Some(set) = sets.iter().find(|set| name(set) == "kube-proxy") {
+        let why = "kube-proxy runs. The overlay does not need it for ClusterIPs, and its node ports may not reach a pod on \
+                   the node that was asked";
+        let namespace = text(&set["metadata"]["namespace"]);
+        let next = format!(
+            "unless you need node ports, run `kubectl -n {namespace} delete daemonset kube-proxy` and reboot the nodes, or \
+             make the cluster with `kubeadm init --skip-phases=addon/kube-proxy`"
+        );
+        return Status::Warning.because(check, why, next);
+    }
+    let is_external = |service: &&Value| {
+        matches!(text(&service["spec"]["type"]), "NodePort" | "LoadBalancer")
+            || !list(&service["spec"]["externalIPs"]).is_empty()
+    };
+    let external: Vec<String> = services.iter().filter(is_external).map(full_name).collect();
+    if external.is_empty() {
+        return Finding::ok(check, "there is no kube-proxy DaemonSet; the overlay serves ClusterIPs itself");
+    }
+    let why = format!("the overlay serves only the ClusterIPs of these Services: {}", some_of(&external));
+    Status::Warning.because(check, why, "use hostPort for traffic from outside, or join its machines to the overlay")
+}
+
+/// The API does not tell a node's MTU, so it is only known where this command runs on a node.
+fn mtu(facts: &Facts) -> Finding {
+    let check = "mtu";
+    let local_mtu = |node: &Value| {
+        let is_its = |address| addresses(node).any(|own| own == address);
+        facts.local_mtus.iter().filter(|(address, _)| is_its(*address)).map(|(_, mtu)| *mtu).min()
+    };
+    let Some((node, mtu)) = facts.nodes.iter().find_map(|node| Some((name(node), local_mtu(node)?))) else {
+        let why = format!("the API does not tell the nodes' MTU; pods will get the smallest one less {OVERHEAD} bytes");
+        return Status::Skipped.because(
+            check,
+            why,
+            "run this check on a node, or `overlayctl doctor` there afterwards",
+        );
+    };
+    let has_ipv6 = facts.nodes.iter().flat_map(pod_cidrs).any(|cidr| !cidr.is_ipv4());
+    let needed = OVERHEAD + if has_ipv6 { 1280 } else { 576 };
+    if mtu < needed {
+        let why = format!("{node} has an MTU of {mtu}, so the largest packets of pods are sent in fragments");
+        return Status::Warning.because(check, why, format!("raise the MTU between the nodes to {needed} or more"));
+    }
+    Finding::ok(check, format!("{node} has {mtu}; pods get {} if no other node has less", mtu.min(9000) - OVERHEAD))
+}
+
+fn kernels(facts: &Facts) -> Finding {
+    let (check, (major, minor)) = ("kernel", TESTED_KERNEL);
+    let release = |node: &Value| text(&node["status"]["nodeInfo"]["kernelVersion"]).to_owned();
+    let is_tested = |node: &Value| {
+        let release = release(node);
+        let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
+        is_linux(node) && numbers.next().zip(numbers.next()) >= Some(TESTED_KERNEL)
+    };
+    let shown = |node: &Value| {
+        format!("{} ({})", name(node), if is_linux(node) { release(node) } else { "not Linux, gets no network".into() })
+    };
+    let others: Vec<String> = facts.nodes.iter().filter(|node| !is_tested(node)).map(shown).collect();
+    if others.is_empty() {
+        return Finding::ok(check, format!("every node has Linux {major}.{minor} or later"));
+    }
+    let why = format!("the overlay is not tested on kernels before {major}.{minor}: {}", some_of(&others));
+    Status::Warning.because(
+        check,
+        why,
+        "upgrade them, or watch `overlayctl status` there; it needs nftables and /dev/net/tun",
+    )
+}
+
+fn issuer_node(facts: &Facts) -> Finding {
+    let check = "issuer-node";
+    let labelled: Vec<&Value> =
+        facts.linux_nodes().filter(|node| !node["metadata"]["labels"][CONTROL_PLANE].is_null()).collect();
+    let obstacle = |node: &Value| {
+        let keeps_off =
+            |taint: &&Value| taint["effect"] != "PreferNoSchedule" && !TOLERATED.contains(&text(&taint["key"]));
+        let taint = list(&node["spec"]["taints"]).iter().find(keeps_off)?;
+        Some(format!("{} has the taint {}", name(node), text(&taint["key"])))
+    };
+    let free: Vec<&str> = labelled.iter().filter(|node| obstacle(node).is_none()).map(|node| name(node)).collect();
+    if !free.is_empty() {
+        return Finding::ok(check, format!("the issuer can run on {}", some_of(&free)));
+    }
+    if labelled.is_empty() {
+        let next =
+            format!("choose a node that may hold the authority's key: `kubectl label node NAME {CONTROL_PLANE}=`");
+        return Status::Bad.because(check, "the issuer runs on a control plane node, and there is none", next);
+    }
+    let obstacles: Vec<String> = labelled.iter().filter_map(|node| obstacle(node)).collect();
+    let next = "bring the node back or uncordon it, or add a toleration to the Deployment overlay-issuer";
+    Status::Bad.because(check, format!("no control plane node takes the issuer: {}", some_of(&obstacles)), next)
+}
+
+fn network_policies(facts: &Facts) -> Finding {
+    let check = "network-policies";
+    let names: Vec<String> = match &facts.network_policies {
+        Ok(policies) => items(policies).iter().map(full_name).collect(),
+        Err(why) => return Finding::unreadable(check, why),
+    };
+    if names.is_empty() {
+        return Finding::ok(check, "there are no NetworkPolicy objects");
+    }
+    let why = format!("the overlay does not enforce NetworkPolicy, so these have no effect: {}", some_of(&names));
+    Status::Warning.because(check, why, "write what they say as rules for `overlayctl policy apply` (docs/policy.md)")
+}
+
+/// k3s keeps the kubelet's kubeconfig elsewhere than the manifest expects.
+fn k3s(facts: &Facts) -> Option<Finding> {
+    const DIRECTORY: &str = "/var/lib/rancher/k3s/agent";
+    let volumes = own_daemon_set(facts).map(|set| list(&set["spec"]["template"]["spec"]["volumes"]));
+    let is_adapted = volumes.unwrap_or_default().iter().any(|volume| volume["hostPath"]["path"] == DIRECTORY);
+    (is_k3s(facts) && !is_adapted && facts.setting("OVERLAY_API_SERVER").is_none()).then(|| {
+        let why = "with `--disable-kube-proxy`, the manifest as it is does not find the API server on k3s";
+        let next = format!("sed 's|path: /etc/kubernetes|path: {DIRECTORY}|' overlayd.yaml | kubectl apply -f -");
+        Status::Warning.because("k3s", why, next)
+    })
+}

@@ -1,0 +1,168 @@
+//! Checks the address ranges. They are found in the same order as the issuer finds them.
+
+use overlay_wire::Prefix;
+
+use super::facts::{Facts, Finding, Status, addresses, pod_cidrs};
+use crate::command::kubernetes::objects::{items, list, name, some_of, text};
+use crate::units;
+
+/// The pod range of k3s, which is assumed if nothing names another.
+const K3S_PODS: &str = "10.42.0.0/16";
+/// The issuer takes the first of these that is free for members outside the cluster.
+const OUTSIDE_POOLS: [&str; 3] = ["10.219.0.0/16", "172.29.0.0/16", "100.119.0.0/16"];
+
+/// Ranges that are known, or the finding that says why they are not.
+type Found = Result<Ranges, Finding>;
+
+#[derive(Debug)]
+struct Ranges {
+    prefixes: Vec<Prefix>,
+    source: &'static str,
+}
+
+pub(super) fn check(facts: &Facts) -> Vec<Finding> {
+    let (pods, services) = (pod_ranges(facts), service_ranges(facts));
+    let mut taken = [named("the pod range", &pods), named("the Service range", &services)].concat();
+    let node_addresses: Vec<(String, Prefix)> = (facts.nodes.iter())
+        .flat_map(|node| addresses(node).map(move |address| (format!("node {} at", name(node)), Prefix::host(address))))
+        .collect();
+    let outside = outside_pool(facts, &[&taken[..], &node_addresses].concat());
+    taken.extend(named("the outside pool", &outside));
+    let shown = |check, found: Found| match found {
+        Ok(Ranges { prefixes, source }) => Finding::ok(check, format!("{} ({source})", units::list(&prefixes))),
+        Err(finding) => finding,
+    };
+    vec![
+        node_subnets(facts, pods.as_ref().ok()),
+        shown("pod-range", pods),
+        shown("service-ranges", services),
+        shown("outside-pool", outside),
+        overlaps(&taken, &node_addresses),
+    ]
+}
+
+fn named(what: &str, found: &Found) -> Vec<(String, Prefix)> {
+    found.iter().flat_map(|ranges| &ranges.prefixes).map(|prefix| (what.to_owned(), *prefix)).collect()
+}
+
+fn how_to_set(key: &str, example: &str) -> String {
+    format!(
+        "set {key} in the ConfigMap overlay-settings: `kubectl create namespace overlay-system; kubectl -n overlay-system \
+         create configmap overlay-settings --from-literal {key}={example}`"
+    )
+}
+
+fn parse(text: &str) -> Option<Vec<Prefix>> {
+    let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
+    let usable = |prefix: &Prefix| !prefix.is_reserved() && !prefix.is_default_route();
+    words.map(|word| word.parse().ok().filter(usable)).collect::<Option<Vec<_>>>().filter(|all| !all.is_empty())
+}
+
+/// The ranges in a setting, if it is set.
+fn configured(facts: &Facts, check: &'static str, key: &'static str) -> Option<Found> {
+    let value = facts.setting(key)?;
+    Some(parse(value).map(|prefixes| Ranges { prefixes, source: key }).ok_or_else(|| {
+        let why = format!("{key} is {value:?}, which is not a list of usable ranges such as 10.244.0.0/16");
+        Status::Bad.because(check, why, "kubectl -n overlay-system edit configmap overlay-settings")
+    }))
+}
+
+fn pod_ranges(facts: &Facts) -> Found {
+    let (check, key) = ("pod-range", "OVERLAY_POD_RANGES");
+    if let Some(found) = configured(facts, check, key) {
+        return found;
+    }
+    let kubeadm = facts.kubeadm.as_ref().map_err(|why| Finding::unreadable(check, why))?;
+    let mut lines = text(&kubeadm["data"]["ClusterConfiguration"]).lines();
+    let subnet = lines.find_map(|line| line.trim().strip_prefix("podSubnet:"));
+    if let Some(prefixes) = subnet.and_then(|subnet| parse(subnet.trim().trim_matches(['"', '\'']))) {
+        return Ok(Ranges { prefixes, source: "kubeadm-config" });
+    }
+    let cidrs: Vec<Prefix> = facts.linux_nodes().flat_map(pod_cidrs).collect();
+    let fits = |range: &Prefix| !cidrs.is_empty() && cidrs.iter().all(|cidr| range.covers(cidr));
+    let assumed = K3S_PODS.parse().ok().filter(fits);
+    assumed.map(|range| Ranges { prefixes: vec![range], source: "the default of k3s" }).ok_or_else(|| {
+        let why = "nothing names the range that podCIDRs come from, which is kube-controller-manager's --cluster-cidr";
+        Status::Bad.because(check, why, how_to_set(key, "RANGE"))
+    })
+}
+
+fn service_ranges(facts: &Facts) -> Found {
+    let (check, key) = ("service-ranges", "OVERLAY_SERVICE_RANGES");
+    if let Some(found) = configured(facts, check, key) {
+        return found;
+    }
+    if let Err(why) = &facts.service_cidrs
+        && !why.contains("have a resource type")
+    {
+        return Err(Finding::unreadable(check, why));
+    }
+    let cidrs = facts.service_cidrs.iter().flat_map(items).flat_map(|object| list(&object["spec"]["cidrs"]));
+    let mut prefixes: Vec<Prefix> = cidrs.filter_map(|cidr| text(cidr).parse().ok()).collect();
+    prefixes.sort();
+    prefixes.dedup();
+    if prefixes.is_empty() {
+        let why = "the cluster has no ServiceCIDR objects (they came with Kubernetes 1.33) to name kube-apiserver's \
+                   --service-cluster-ip-range";
+        return Err(Status::Bad.because(check, why, how_to_set(key, "RANGE")));
+    }
+    Ok(Ranges { prefixes, source: "ServiceCIDR objects" })
+}
+
+fn outside_pool(facts: &Facts, taken: &[(String, Prefix)]) -> Found {
+    let (check, key) = ("outside-pool", "OVERLAY_OUTSIDE_POOL");
+    configured(facts, check, key).unwrap_or_else(|| {
+        let mut pools = OUTSIDE_POOLS.iter().filter_map(|pool| pool.parse::<Prefix>().ok());
+        let free = pools.find(|pool| taken.iter().all(|(_, other)| !other.overlaps(pool)));
+        let source = "the default, for machines outside the cluster; OVERLAY_OUTSIDE_POOL sets another";
+        free.map(|pool| Ranges { prefixes: vec![pool], source }).ok_or_else(|| {
+            let why = format!("the cluster uses addresses in all of the defaults, {}", OUTSIDE_POOLS.join(", "));
+            Status::Bad.because(check, why, how_to_set(key, "FREE_RANGE"))
+        })
+    })
+}
+
+/// Every node needs podCIDRs of its own inside the pod range.
+fn node_subnets(facts: &Facts, pods: Option<&Ranges>) -> Finding {
+    let check = "pod-cidrs";
+    let without: Vec<&str> = facts.linux_nodes().filter(|node| pod_cidrs(node).is_empty()).map(name).collect();
+    if !without.is_empty() {
+        let next = "use `kubeadm init --pod-network-cidr 10.244.0.0/16`; on an existing cluster, start \
+                    kube-controller-manager with --allocate-node-cidrs=true and a --cluster-cidr that has room for all nodes";
+        return Status::Bad.because(check, format!("these nodes have no podCIDR: {}", some_of(&without)), next);
+    }
+    let mut all: Vec<(Prefix, &str)> =
+        facts.linux_nodes().flat_map(|node| pod_cidrs(node).into_iter().map(move |cidr| (cidr, name(node)))).collect();
+    // In this order, any overlap shows between two neighbours.
+    all.sort_by_key(|(cidr, _)| (cidr.addr(), cidr.len()));
+    if let Some([(one, first), (other, second)]) = all.windows(2).find(|pair| pair[0].0.overlaps(&pair[1].0)) {
+        let why = format!("{one} of {first} overlaps {other} of {second}");
+        return Status::Bad.because(check, why, format!("`kubectl delete node {second}`, and let it join again"));
+    }
+    let is_outside = |cidr: &Prefix| pods.is_some_and(|pods| !pods.prefixes.iter().any(|range| range.covers(cidr)));
+    let outside: Vec<String> =
+        all.iter().filter(|(cidr, _)| is_outside(cidr)).map(|(cidr, node)| format!("{cidr} of {node}")).collect();
+    if !outside.is_empty() {
+        let why = format!("these are outside the pod range: {}", some_of(&outside));
+        return Status::Bad.because(check, why, how_to_set("OVERLAY_POD_RANGES", "RANGE,RANGE"));
+    }
+    Finding::ok(check, "every node has podCIDRs of its own")
+}
+
+fn overlaps(ranges: &[(String, Prefix)], node_addresses: &[(String, Prefix)]) -> Finding {
+    let mut found = Vec::new();
+    for (index, (what, range)) in ranges.iter().enumerate() {
+        // ServiceCIDR objects may overlap each other.
+        let others = ranges.iter().skip(index + 1).chain(node_addresses).filter(|(other, _)| other != what);
+        for (other, prefix) in others.filter(|(_, prefix)| prefix.overlaps(range)) {
+            let shown = if prefix.is_host() { prefix.addr().to_string() } else { prefix.to_string() };
+            found.push(format!("{what} {range} overlaps {other} {shown}"));
+        }
+    }
+    if found.is_empty() {
+        return Finding::ok("overlaps", "the known ranges are apart from each other and from the nodes' addresses");
+    }
+    let next = "change the setting that names the range; the cluster's own ranges are chosen when it is made \
+                (kubeadm's --pod-network-cidr and --service-cidr)";
+    Status::Bad.because("overlaps", some_of(&found), next)
+}

@@ -1,0 +1,143 @@
+//! Each test changes one thing in a fresh cluster made by kubeadm, and looks at what is no longer fine.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+fn node(number: u8) -> Value {
+    json!({
+        "metadata": { "name": format!("n{number}"), "labels": {} },
+        "spec": { "podCIDRs": [format!("10.244.{number}.0/24")] },
+        "status": {
+            "addresses": [{ "address": format!("192.0.2.{number}") }, { "address": "a-host-name" }],
+            "conditions": [{ "type": "Ready", "status": "False" }],
+            "nodeInfo": { "kernelVersion": "6.12.3-amd64", "kubeletVersion": "v1.34.3", "operatingSystem": "linux" },
+        },
+    })
+}
+
+fn one(namespace: &str, name: &str, spec: Value) -> facts::Answer {
+    Ok(json!({ "items": [{ "metadata": { "namespace": namespace, "name": name }, "spec": spec }] }))
+}
+
+fn setting(key: &str, value: &str) -> facts::Answer {
+    Ok(json!({ "data": { key: value } }))
+}
+
+/// The findings that are not fine, each as `CHECK STATUS: WHY`.
+fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
+    let mut facts = Facts {
+        nodes: vec![node(1), node(2)],
+        daemon_sets: Ok(Value::Null),
+        services: one("default", "kubernetes", json!({ "type": "ClusterIP" })),
+        network_policies: Ok(Value::Null),
+        service_cidrs: one("", "kubernetes", json!({ "cidrs": ["10.96.0.0/12"] })),
+        kubeadm: setting("ClusterConfiguration", "networking:\n  podSubnet: 10.244.0.0/16,fd00:10::/56\n"),
+        settings: Ok(Value::Null),
+        local_mtus: vec![("192.0.2.1".parse().unwrap(), 1300)],
+    };
+    facts.nodes[0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = json!("");
+    facts.nodes[0]["spec"]["taints"] = json!([{ "key": "node.kubernetes.io/not-ready", "effect": "NoSchedule" }]);
+    change(&mut facts);
+    let findings = judge(&facts).into_iter().filter(|finding| finding.status != Status::Ok);
+    let shown = |finding: Finding| {
+        assert!(finding.next.is_some(), "{finding:?}");
+        format!("{} {}: {}", finding.check, finding.status.word(), finding.why)
+    };
+    findings.map(shown).collect()
+}
+
+#[track_caller]
+fn finds(start: &str, words: &str, change: impl FnOnce(&mut Facts)) {
+    let found = after(change);
+    assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(words)), "{found:#?}");
+}
+
+#[test]
+fn fresh_cluster_is_fine() {
+    assert_eq!(after(|_| ()), [""; 0]);
+}
+
+#[test]
+fn missing_shared_or_stray_pod_cidrs_are_bad() {
+    finds("pod-cidrs bad", "no podCIDR: n2", |facts| facts.nodes[1]["spec"] = Value::Null);
+    let give = |cidr: &'static str| move |facts: &mut Facts| facts.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
+    finds("pod-cidrs bad", "10.244.0.0/23 of n2 overlaps 10.244.1.0/24 of n1", give("10.244.0.0/23"));
+    finds("pod-cidrs bad", "outside the pod range: 10.9.0.0/24 of n2", give("10.9.0.0/24"));
+}
+
+#[test]
+fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
+    finds("pod-range bad", "nothing names", |facts| facts.kubeadm = Ok(Value::Null));
+    finds("pod-range bad", "\"10.244/16\"", |facts| facts.settings = setting("OVERLAY_POD_RANGES", "10.244/16"));
+    let too_old = || Err("the server doesn't have a resource type \"servicecidrs\"".to_owned());
+    finds("service-ranges bad", "no ServiceCIDR", |facts| facts.service_cidrs = too_old());
+    let named = |facts: &mut Facts| {
+        facts.service_cidrs = too_old();
+        facts.settings = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
+    };
+    assert_eq!(after(named), [""; 0]);
+}
+
+#[test]
+fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
+    let set = |key, value| move |facts: &mut Facts| facts.settings = setting(key, value);
+    finds("overlaps bad", "the outside pool 10.244.128.0/17", set("OVERLAY_OUTSIDE_POOL", "10.244.128.0/17"));
+    finds("overlaps bad", "overlaps node n2 at 192.0.2.2", set("OVERLAY_SERVICE_RANGES", "192.0.2.0/24"));
+    finds("overlaps bad", "overlaps the Service range 10.96.0.0/12", set("OVERLAY_POD_RANGES", "10.0.0.0/8"));
+    assert_eq!(after(set("OVERLAY_SERVICE_RANGES", "10.219.0.0/20")), [""; 0]);
+}
+
+#[test]
+fn other_networks_and_proxies_are_named() {
+    let runs = |name| move |facts: &mut Facts| facts.daemon_sets = one("kube-system", name, Value::Null);
+    finds("other-plugin bad", "kube-system/kube-flannel-ds", runs("kube-flannel-ds"));
+    assert_eq!(after(runs("aws-node-termination-handler")), [""; 0]);
+    finds("kube-proxy warning", "kube-proxy runs", runs("kube-proxy"));
+    finds("kube-proxy warning", "shop/web", |facts| facts.services = one("shop", "web", json!({ "type": "NodePort" })));
+    let ready = |facts: &mut Facts| facts.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
+    finds("other-plugin warning", "already: n2", ready);
+    let installed = |facts: &mut Facts| {
+        ready(facts);
+        facts.daemon_sets = one("overlay-system", "overlayd", Value::Null);
+    };
+    assert_eq!(after(installed), [""; 0]);
+}
+
+#[test]
+fn k3s_has_its_default_range_and_is_told_the_edit() {
+    finds("k3s warning", "API server", |facts| {
+        facts.kubeadm = Ok(Value::Null);
+        facts.nodes.truncate(1);
+        facts.nodes[0]["spec"]["podCIDRs"] = json!(["10.42.0.0/24"]);
+        facts.nodes[0]["status"]["nodeInfo"]["kubeletVersion"] = json!("v1.34.1+k3s1");
+    });
+}
+
+#[test]
+fn narrow_links_and_old_kernels_are_warned_of() {
+    finds("mtu warning", "n1 has an MTU of 1300", |facts| facts.nodes[1]["spec"]["podCIDRs"] = json!(["fd00:10::/64"]));
+    finds("mtu skipped", "does not tell", |facts| facts.local_mtus.clear());
+    for release in ["5.15.0-91-generic", ""] {
+        let change = |facts: &mut Facts| facts.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
+        finds("kernel warning", &format!(": n2 ({release})"), change);
+    }
+}
+
+#[test]
+fn issuer_needs_a_control_plane_node_that_takes_it() {
+    finds("issuer-node bad", "there is none", |facts| facts.nodes[0]["metadata"]["labels"] = Value::Null);
+    finds("issuer-node bad", "n1 has the taint mine", |facts| {
+        facts.nodes[0]["spec"]["taints"][0]["key"] = json!("mine")
+    });
+    let manifest = include_str!("../../../../../dist/kubernetes/overlayd.yaml");
+    for key in cluster::TOLERATED {
+        assert!(manifest.contains(&format!("- {{ key: {key}, operator: Exists }}")), "{key}");
+    }
+}
+
+#[test]
+fn network_policies_are_warned_of_and_a_refusal_skips_the_check() {
+    finds("network-policies warning", "shop/db", |facts| facts.network_policies = one("shop", "db", Value::Null));
+    finds("network-policies skipped", "Forbidden", |facts| facts.network_policies = Err("Forbidden".into()));
+}

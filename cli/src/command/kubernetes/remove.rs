@@ -1,0 +1,220 @@
+//! `overlayctl kubernetes remove`: stops the overlay's pods, clears each node with a pod of the same image, and deletes the
+//! objects of the manifest.
+//!
+//! It can be interrupted and run again at any point. What it needs from the DaemonSet is noted on the namespace first, and the
+//! namespace goes last.
+
+mod pods;
+
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal as _};
+use std::time::{Duration, Instant};
+
+use overlay_control::api::ApiError;
+use overlay_control::codes::{Code, exit};
+use serde_json::{Value, json};
+
+use super::kubectl::Kubectl;
+use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, name, readiness, text};
+use crate::args::Removal;
+use crate::output::{Failure, Outcome, Output};
+use pods::{Installation, Progress};
+
+/// The annotation of the namespace that holds an [`Installation`] once the DaemonSet is gone.
+const ANNOTATION: &str = "overlay/removal";
+/// The manifest's objects outside its namespace, each with its own namespace.
+const OTHER_OBJECTS: [(&str, &str); 6] = [
+    ("clusterrolebinding/overlayd", "default"),
+    ("clusterrolebinding/overlay-issuer", "default"),
+    ("clusterrole/overlayd", "default"),
+    ("clusterrole/overlay-issuer", "default"),
+    ("rolebinding/overlay-issuer", "kube-system"),
+    ("role/overlay-issuer", "kube-system"),
+];
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What became of the nodes.
+#[derive(Debug, Default)]
+struct Nodes {
+    cleared: Vec<String>,
+    /// The others, each with the reason.
+    not_cleared: BTreeMap<String, String>,
+}
+
+pub(super) fn run(output: &mut Output, kubectl: &Kubectl, removal: &Removal) -> Outcome {
+    let nodes = kubectl.get(&["nodes"])?;
+    let nodes: Vec<&Value> = items(&nodes).iter().filter(|node| is_linux(node)).collect();
+    let namespace = kubectl.get(&["namespace", NAMESPACE])?;
+    let daemon_set = kubectl.get(&["daemonset", DAEMON_SET, "--namespace", NAMESPACE])?;
+    let noted = || serde_json::from_str(text(&namespace["metadata"]["annotations"][ANNOTATION])).ok();
+    let mut installation = Installation::of(&daemon_set).or_else(noted);
+    if let Some(image) = &removal.image {
+        installation.get_or_insert_default().image.clone_from(image);
+    }
+    if !removal.yes && (installation.is_some() || !namespace.is_null()) {
+        confirm(kubectl, nodes.len())?;
+    }
+    let mut outcome = Nodes::default();
+    if let Some(installation) = &installation {
+        if namespace["status"]["phase"] == "Terminating" {
+            delete_namespace(kubectl, removal.timeout)?;
+        }
+        outcome = clear_nodes(output, kubectl, installation, &nodes, removal.timeout)?;
+    }
+    let mut deleted = String::new();
+    for (object, namespace) in OTHER_OBJECTS {
+        deleted += &kubectl.run(&["delete", object, "--namespace", namespace, "--ignore-not-found", "--wait=false"])?;
+    }
+    let changed = installation.is_some() || !namespace.is_null() || !deleted.is_empty();
+    if installation.is_some() || !namespace.is_null() {
+        step(output, &format!("deleting the namespace {NAMESPACE}"))?;
+        delete_namespace(kubectl, removal.timeout)?;
+    }
+    if output.json {
+        let shown = json!({ "changed": changed, "cleared": outcome.cleared, "not_cleared": outcome.not_cleared });
+        output.object("kubernetes-remove", &shown)?;
+    } else {
+        report(output, &outcome, installation.as_ref())?;
+    }
+    Ok(if outcome.not_cleared.is_empty() { exit::OK } else { exit::FAILED })
+}
+
+fn confirm(kubectl: &Kubectl, nodes: usize) -> Result<(), ApiError> {
+    let effect = format!("the pods of {nodes} nodes lose their network, and the authority's key is deleted");
+    let refused =
+        |what: &str| ApiError::new(Code::Usage, what, effect.clone(), "add --yes to go ahead without a question");
+    if !io::stdin().is_terminal() {
+        return Err(refused("removing the overlay needs a confirmation"));
+    }
+    let server = kubectl.run(&["config", "view", "--minify", "--output=jsonpath={.clusters[0].cluster.server}"])?;
+    eprint!("Remove the overlay from the cluster at {}? Then {effect}. [y/N] ", server.escape_debug());
+    let mut answer = String::new();
+    let is_yes = io::stdin().read_line(&mut answer).is_ok() && matches!(&*answer.trim().to_lowercase(), "y" | "yes");
+    if is_yes { Ok(()) } else { Err(refused("nothing was removed")) }
+}
+
+fn step(output: &mut Output, what: &str) -> Result<(), Failure> {
+    output.note(what)?;
+    output.flush()
+}
+
+/// Stops our pods, and then runs one that clears each node whose kubelet answers.
+fn clear_nodes(
+    output: &mut Output,
+    kubectl: &Kubectl,
+    installation: &Installation,
+    nodes: &[&Value],
+    timeout: Duration,
+) -> Result<Nodes, Failure> {
+    let (silent, nodes): (Vec<&Value>, Vec<&Value>) = nodes.iter().partition(|node| readiness(node) == "Unknown");
+    let nodes: Vec<&str> = nodes.into_iter().map(name).collect();
+    let mut outcome = Nodes::default();
+    outcome.not_cleared.extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is silent".to_owned())));
+    let send = |verb: &[&str], objects: Vec<Value>| {
+        let list = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
+        kubectl.feed(&[verb, &["--filename=-"]].concat(), &list.to_string())
+    };
+    send(&["apply", "--server-side", "--force-conflicts"], pods::prerequisites(ANNOTATION, installation))?;
+
+    step(output, "stopping overlayd and the issuer")?;
+    let daemon_set = format!("daemonset/{DAEMON_SET}");
+    delete(kubectl, &[&daemon_set, "deployment/overlay-issuer"])?;
+    delete(kubectl, &["pods", "--selector", &format!("app={}", pods::NAME), "--force", "--grace-period=0"])?;
+    let list = |apps: &str| kubectl.get(&["pods", "--namespace", NAMESPACE, "--selector", &format!("app in ({apps})")]);
+    // A node that is too slow is named later, when its pod finds overlayd running.
+    poll(timeout, || {
+        let running = list("overlayd,overlay-issuer")?;
+        Ok(items(&running).iter().all(|pod| !nodes.contains(&text(&pod["spec"]["nodeName"]))))
+    })?;
+
+    step(output, "clearing the nodes")?;
+    if !nodes.is_empty() {
+        send(&["create"], nodes.iter().map(|node| pods::pod(installation, node)).collect())?;
+    }
+    let mut progress = BTreeMap::new();
+    poll(timeout, || {
+        for pod in items(&list(pods::NAME)?) {
+            progress.insert(text(&pod["spec"]["nodeName"]).to_owned(), Progress::of(pod));
+        }
+        Ok(nodes.iter().all(|node| matches!(progress.get(*node), Some(Progress::Done | Progress::Failed(_)))))
+    })?;
+    for node in nodes {
+        match progress.remove(node).unwrap_or_else(|| Progress::Waiting("its pod was deleted".to_owned())) {
+            Progress::Done => outcome.cleared.push(node.to_owned()),
+            Progress::Failed(why) | Progress::Waiting(why) => drop(outcome.not_cleared.insert(node.to_owned(), why)),
+        }
+    }
+    Ok(outcome)
+}
+
+/// Deletes objects in our namespace, without waiting for them.
+fn delete(kubectl: &Kubectl, what: &[&str]) -> Result<(), ApiError> {
+    kubectl
+        .run(&[&["delete"], what, &["--namespace", NAMESPACE, "--ignore-not-found", "--wait=false"]].concat())
+        .map(drop)
+}
+
+/// Deletes the namespace and waits for it, because the manifest cannot be applied while it is going.
+fn delete_namespace(kubectl: &Kubectl, timeout: Duration) -> Result<(), ApiError> {
+    // It would wait forever for the pods of a silent node.
+    delete(kubectl, &["pods", "--all", "--force", "--grace-period=0"])?;
+    kubectl.run(&["delete", "namespace", NAMESPACE, "--ignore-not-found", "--wait=false"])?;
+    if !poll(timeout, || Ok(kubectl.get(&["namespace", NAMESPACE])?.is_null()))? {
+        // Kubernetes does not finish it while an API that a pod serves, such as metrics, is unreachable.
+        eprintln!(
+            "note: the namespace {NAMESPACE} is still terminating; `kubectl describe namespace {NAMESPACE}` says why"
+        );
+    }
+    Ok(())
+}
+
+/// Asks until the answer is yes or the time is up, and returns the last answer.
+fn poll(timeout: Duration, mut is_done: impl FnMut() -> Result<bool, ApiError>) -> Result<bool, ApiError> {
+    let start = Instant::now();
+    loop {
+        match is_done() {
+            Ok(true) => return Ok(true),
+            outcome if start.elapsed() >= timeout => return outcome,
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+fn report(output: &mut Output, nodes: &Nodes, installation: Option<&Installation>) -> Result<(), Failure> {
+    let Some(Installation { image, .. }) = installation else {
+        return output.note("the overlay is not installed; to clear the nodes all the same, add --image NAME");
+    };
+    let total = nodes.cleared.len() + nodes.not_cleared.len();
+    output.note(&format!("{} of {total} nodes are clear", nodes.cleared.len()))?;
+    for (node, why) in &nodes.not_cleared {
+        output.line(&format!("{node} was not cleared: {why}"))?;
+    }
+    if !nodes.not_cleared.is_empty() {
+        output.line(&format!("once that is put right, run `overlayctl kubernetes remove --image {image}`"))?;
+    }
+    output
+        .note("running pods have no network now: install another plugin, then restart every pod without hostNetwork")?;
+    output.note("machines that joined from outside the cluster leave with `overlayctl leave`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_object_of_the_manifest_outside_its_namespace_is_deleted() {
+        let manifest = include_str!("../../../../dist/kubernetes/overlayd.yaml");
+        let mut outside = Vec::new();
+        for object in manifest.split("\n---\n").skip(1) {
+            let field = |key: &str| object.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+            let (kind, metadata) = (field("kind: ").to_lowercase(), field("metadata: { name: "));
+            if !metadata.contains(NAMESPACE) {
+                outside.push(format!("{kind}/{}", metadata.split([',', ' ']).next().unwrap()));
+            }
+        }
+        let mut deleted = OTHER_OBJECTS.map(|(object, _)| object);
+        outside.sort();
+        deleted.sort_unstable();
+        assert_eq!(outside, deleted);
+    }
+}
