@@ -110,9 +110,10 @@ fn fill(binaries: &Binaries, stage: &Path) -> Result<()> {
     write(&stage.join("SHA256SUMS"), &sums)
 }
 
-/// The documentation and what it links to: examples and pictures. Measurement results are not packaged.
+/// The documentation and what it links to: examples, pictures and the manifest for Kubernetes. Measurement results are not packaged.
 fn pages() -> Result<Vec<String>> {
-    let list = "ls *.md LICENSE-* docs/*.md docs/*.png docs/adr/*.md examples/*.*";
+    let list = "ls *.md LICENSE-* docs/*.md docs/*.png docs/adr/*.md examples/*.* examples/kubernetes/*.* \
+                dist/kubernetes/*.yaml";
     let names = String::from_utf8(output(Command::new("sh").args(["-c", list]).current_dir(workspace()))?)?;
     Ok(names.lines().map(str::to_owned).collect())
 }

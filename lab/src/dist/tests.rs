@@ -28,6 +28,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         "./usr/share/doc/overlayd/README.md",
         "./usr/share/doc/overlayd/docs/operations.md",
         "./usr/share/doc/overlayd/examples/overlayd.toml",
+        "./usr/share/doc/overlayd/dist/kubernetes/overlayd.yaml",
     ] {
         assert!(content.contains(file), "{file} is missing: {content}");
     }
