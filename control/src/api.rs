@@ -38,8 +38,9 @@ pub use membership::{
 };
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
 pub use network::{
-    DoctorMode, Event, Finding, FindingStatus, Flow, FlowSelector, PingProgress, PingReply, PolicyTest, PolicyView,
-    Refusal, RefusedBy, RouteAdded, RouteEntry, RouteWhy, RuleMatch, Severity, TestVerdict, Verdict,
+    DoctorMode, Event, Finding, FindingStatus, Flow, FlowSelector, KubernetesNames, PingProgress, PingReply,
+    PolicyTest, PolicyView, Refusal, RefusedBy, RouteAdded, RouteEntry, RouteWhy, RuleMatch, Severity, TestVerdict,
+    Verdict,
 };
 pub use networks::{
     AddressState, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkCreate, NetworkHost,

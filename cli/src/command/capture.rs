@@ -7,7 +7,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{ApiError, CaptureRequest, CaptureVerdict, CapturedPacket, Request, Response};
+use overlay_control::api::{
+    ApiError, CaptureRequest, CaptureVerdict, CapturedPacket, KubernetesNames, Request, Response,
+};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Client, ControlError};
 
@@ -116,5 +118,30 @@ pub(super) fn describe(packet: &CapturedPacket) -> String {
     if let Some(peer) = &packet.peer {
         words.push_str(&format!("; {} {peer}", if packet.outbound { "to peer" } else { "from peer" }));
     }
+    if let Some(names) = describe_names(&packet.names) {
+        words.push_str(&format!("; {names}"));
+    }
     words
+}
+
+/// Describes the pods and the Service of a packet; `None` if it has none.
+pub(super) fn describe_names(names: &KubernetesNames) -> Option<String> {
+    let parts = [("from pod", &names.source_pod), ("to pod", &names.destination_pod), ("Service", &names.service)];
+    let parts: Vec<_> = parts.iter().filter_map(|(role, name)| Some(format!("{role} {}", name.as_ref()?))).collect();
+    (!parts.is_empty()).then(|| parts.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comment_names_pods_and_service_where_the_daemon_does() {
+        let mut packet =
+            serde_json::json!({"at_us": 1, "outbound": true, "length": 40, "verdict": "delivered", "data": ""});
+        let comment = |packet: &serde_json::Value| describe(&serde_json::from_value(packet.clone()).unwrap());
+        assert_eq!(comment(&packet), "delivered");
+        (packet["source_pod"], packet["service"]) = ("shop/web".into(), "shop/db".into());
+        assert_eq!(comment(&packet), "delivered; from pod shop/web, Service shop/db");
+    }
 }

@@ -1,6 +1,6 @@
 //! `overlayctl flow`.
 
-use overlay_control::api::{ApiError, Flow, FlowSelector, Request, Response};
+use overlay_control::api::{ApiError, Flow, FlowSelector, KubernetesNames, Request, Response};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
@@ -48,9 +48,13 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
 }
 
 fn table(flows: &[Flow]) -> Table {
-    let mut table = Table::new(&["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE"]);
+    let mut header = vec!["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE"];
+    if flows.iter().any(|flow| flow.names != KubernetesNames::default()) {
+        header.extend(["FROM-POD", "TO-POD", "SERVICE"]);
+    }
+    let mut table = Table::new(&header);
     for flow in flows {
-        table.row(vec![
+        let cells = [
             flow.protocol.clone(),
             flow.source.clone(),
             flow.destination.clone(),
@@ -59,7 +63,11 @@ fn table(flows: &[Flow]) -> Table {
             units::bytes(flow.bytes),
             units::bytes(flow.reply_bytes),
             units::age(flow.idle_ms),
-        ]);
+            flow.names.source_pod.clone().unwrap_or_default(),
+            flow.names.destination_pod.clone().unwrap_or_default(),
+            flow.names.service.clone().unwrap_or_default(),
+        ];
+        table.row(cells.into_iter().take(header.len()).collect());
     }
     table
 }

@@ -97,6 +97,9 @@ fn show(output: &mut Output, trace: &Trace, words: &Words) -> Result<(), Failure
         }
     } else {
         output.line(&trace.packet)?;
+        if let Some(names) = capture::describe_names(&trace.names) {
+            output.line(&names)?;
+        }
         let mut host = "";
         for step in &trace.steps {
             if host != step.host {

@@ -304,6 +304,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
                 bytes: 4096,
                 reply_bytes: 900,
                 idle_ms: 1500,
+                names: Default::default(),
             }],
             more: true,
         },
@@ -493,6 +494,7 @@ fn trace(denied: bool) -> Trace {
         missing: (!denied).then(|| "h3 was not asked".to_owned()),
         sent: None,
         filter: None,
+        names: Default::default(),
     }
 }
 

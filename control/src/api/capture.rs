@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::network::KubernetesNames;
+
 /// The longest part of a packet that is captured, in bytes.
 pub const MAX_SNAPLEN: u32 = 65_535;
 
@@ -22,7 +24,7 @@ pub struct CaptureRequest {
     pub filter: String,
     /// Packets to and from this peer only.
     pub peer: Option<String>,
-    /// Packets of this container only.
+    /// Packets of this container, pod or Kubernetes Service only.
     pub container: Option<String>,
     /// Packets with this verdict only.
     pub verdict: Option<CaptureVerdict>,
@@ -51,6 +53,9 @@ pub struct CapturedPacket {
     pub peer: Option<String>,
     /// Its first bytes, in base64.
     pub data: String,
+    /// The pods and the Service at its ends.
+    #[serde(flatten)]
+    pub names: KubernetesNames,
 }
 
 /// Packets captured since the last ones.

@@ -174,6 +174,23 @@ pub struct Flow {
     pub reply_bytes: u64,
     /// The time since the last packet, in milliseconds.
     pub idle_ms: u64,
+    /// The pods and the Service at its ends.
+    #[serde(flatten)]
+    pub names: KubernetesNames,
+}
+
+/// What Kubernetes calls the ends of a flow or a packet. Each name is `NAMESPACE/NAME`, and is absent where there is none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KubernetesNames {
+    /// The pod that has the source address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_pod: Option<String>,
+    /// The pod that has the destination address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_pod: Option<String>,
+    /// A Service that has one of the two addresses and ports as its own or as an endpoint's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
 }
 
 /// Which flows are meant; every field given must match.

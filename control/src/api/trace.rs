@@ -4,10 +4,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::network::KubernetesNames;
+
 /// Which packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceRequest {
-    /// Who sends it: an address, a container of this host, or a host.
+    /// Who sends it: an address, a container of this host, a host, or a pod or Service as `NAMESPACE/NAME`.
     pub from: String,
     /// Who gets it.
     pub to: String,
@@ -89,4 +91,7 @@ pub struct Trace {
     /// The filter of a capture that sees its flow, where the packets of that do not go between these two addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
+    /// The pods and the Service at its ends.
+    #[serde(flatten)]
+    pub names: KubernetesNames,
 }

@@ -1,5 +1,6 @@
 //! Captures: which packets, and how each is shown.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -15,7 +16,9 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_wire::packet::{Headers, Transport};
 
 use super::not_found;
+use super::pod_names::{Directory, NameIndex, Named};
 use crate::control_socket::Batches;
+use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
 
 /// Bytes of packets in one batch: with base64 and words around them below the 1 MiB of a frame.
@@ -25,13 +28,17 @@ const GATHER: Duration = Duration::from_millis(20);
 
 /// A capture that is read.
 pub(crate) struct Reading {
-    shared: SharedRef,
+    gossip_view: Arc<GossipView>,
+    packet_path: Arc<PacketPath>,
     capture: Capture,
+    index: NameIndex,
 }
 
 /// Answers requests about captures.
 #[derive(Debug)]
 pub(crate) struct CaptureRequests {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
     /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
     /// The host plumbing.
@@ -52,14 +59,23 @@ impl CaptureRequests {
         let peer = request.peer.as_deref().map(|name| super::peer_named(&self.packet_path, name)).transpose()?;
         let addresses = match &request.container {
             None => None,
-            Some(name) => {
-                let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
-                let found = leases.into_iter().find(|lease| lease.name == *name);
-                Some(found.ok_or_else(|| not_found("endpoint", name, "overlayctl endpoint list"))?.addresses)
-            }
+            Some(name) => Some(self.addresses_of(name).await?),
         };
         let dropped = request.verdict.map(|verdict| verdict == CaptureVerdict::Deny);
         Ok(Choice { filter, peer, addresses, dropped })
+    }
+
+    /// The addresses of a container or a pod; for a Service, its own and its endpoints', since packets are seen after translation.
+    async fn addresses_of(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
+        if let Some(lease) = leases.into_iter().find(|lease| lease.name == name) {
+            return Ok(lease.addresses);
+        }
+        match Directory::current(&self.gossip_view, &self.packet_path).find(name)? {
+            Some(Named::Pod(addresses)) => Ok(addresses),
+            Some(Named::Service { addresses, endpoints }) => Ok([addresses, endpoints].concat()),
+            None => Err(not_found("endpoint", name, "overlayctl endpoint list")),
+        }
     }
 
     pub(super) async fn begin_capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
@@ -90,7 +106,8 @@ impl CaptureRequests {
                 "end one of them and try again",
             )
         })?;
-        Ok(Reading { shared: self.packet_path.shared.clone(), capture })
+        let index = Directory::current(&self.gossip_view, &self.packet_path).index();
+        Ok(Reading { gossip_view: self.gossip_view.clone(), packet_path: self.packet_path.clone(), capture, index })
     }
 }
 
@@ -99,7 +116,9 @@ impl Batches for Reading {
         self.capture.tap.arrived().await;
         tokio::time::sleep(GATHER).await;
         let (packets, lost) = self.capture.tap.take(BATCH_BYTES);
-        Captured { packets: packets.iter().map(|packet| shown(&self.shared, packet)).collect(), lost }
+        self.index.refresh(Directory::current(&self.gossip_view, &self.packet_path));
+        let packets = packets.iter().map(|packet| shown(&self.packet_path.shared, &self.index, packet)).collect();
+        Captured { packets, lost }
     }
 }
 
@@ -113,7 +132,7 @@ fn tuple_of(headers: &Headers) -> Tuple {
     Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
 }
 
-fn shown(shared: &SharedRef, packet: &Packet) -> CapturedPacket {
+fn shown(shared: &SharedRef, index: &NameIndex, packet: &Packet) -> CapturedPacket {
     let snapshot = shared.snapshot.load();
     let tables = &snapshot.tables;
     let name = |peer| tables.peer_name(Route::Peer(peer));
@@ -139,5 +158,6 @@ fn shown(shared: &SharedRef, packet: &Packet) -> CapturedPacket {
             .map(|(decision, headers)| trace::policy_words(tables, &tuple_of(headers), decision.by)),
         peer: peer_of(packet.origin, &packet.notes).map(name),
         data: STANDARD.encode(&packet.bytes),
+        names: packet.headers.as_ref().map(|headers| index.names(&tuple_of(headers))).unwrap_or_default(),
     }
 }

@@ -9,11 +9,15 @@ use overlay_control::api::{Flow, FlowSelector as RequestedSelector, Response};
 use overlay_dataplane::{FlowSelector, FlowSnapshot};
 use overlay_wire::packet::protocol;
 
+use super::pod_names::{Directory, NameIndex};
+use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
 
 /// Answers requests about flows.
 #[derive(Debug)]
 pub(crate) struct FlowRequests {
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
     /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
 }
@@ -40,7 +44,8 @@ impl FlowRequests {
         let snapshot = self.packet_path.shared.snapshot.load();
         let name =
             |flow: &FlowSnapshot| flow.peer.and_then(|peer| snapshot.tables.peer(peer)).map(|peer| peer.name.clone());
-        Ok(Response::Flows { flows: flows.iter().map(|flow| shown(flow, name(flow))).collect(), more })
+        let index = Directory::current(&self.gossip_view, &self.packet_path).index();
+        Ok(Response::Flows { flows: flows.iter().map(|flow| shown(flow, name(flow), &index)).collect(), more })
     }
 
     pub(super) fn flow_kill(&self, asked: &RequestedSelector) -> Result<Response, ApiError> {
@@ -49,10 +54,10 @@ impl FlowRequests {
     }
 }
 
-/// Flows listed at most with one request; an answer stays far below one frame.
+/// Flows listed at most with one request; an answer stays far below the size of a reply.
 const MAX_LISTED: usize = 2000;
 
-fn shown(flow: &FlowSnapshot, peer: Option<String>) -> Flow {
+fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex) -> Flow {
     let tuple = &flow.tuple;
     let has_ports = matches!(tuple.protocol, protocol::TCP | protocol::UDP);
     let end = |address: IpAddr, port: u16| {
@@ -75,5 +80,6 @@ fn shown(flow: &FlowSnapshot, peer: Option<String>) -> Flow {
         bytes: flow.original.bytes,
         reply_bytes: flow.reply.bytes,
         idle_ms: flow.idle.as_millis() as u64,
+        names: index.names(tuple),
     }
 }

@@ -22,6 +22,7 @@ mod next_start;
 mod no_path;
 mod peers;
 mod pings;
+mod pod_names;
 mod policy;
 mod ports;
 mod problems;

@@ -24,9 +24,11 @@ use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, gossip};
 
 use super::not_found;
+use super::pod_names::{Directory, Named, pod_of};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
 use crate::host_facts::{HostFacts, host_address};
+use crate::kubernetes::KubernetesState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
 use crate::requests::ServiceRequests;
@@ -46,6 +48,13 @@ enum Part {
     Destination(PeerIndex),
 }
 
+/// Which end of a packet a word names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    Source,
+    Destination,
+}
+
 /// Traces packets.
 #[derive(Debug)]
 pub(crate) struct Tracer {
@@ -55,6 +64,8 @@ pub(crate) struct Tracer {
     pub(super) gossip_view: Arc<GossipView>,
     /// This host.
     pub(super) host_facts: Arc<HostFacts>,
+    /// The tables of Kubernetes.
+    pub(super) kubernetes: Arc<KubernetesState>,
     /// The packet path.
     pub(super) packet_path: Arc<PacketPath>,
     /// The peers.
@@ -86,6 +97,7 @@ impl Tracer {
         let size = request.size.max(smallest(&tuple));
         let may_fragment = request.may_fragment;
         let packet = gossip::TracedPacket { protocol, src: from, dst: to, src_port, dst_port, size, may_fragment };
+        self.check_translated_here(&packet)?;
         let lead = self.lead(&packet);
         let backend = lead.as_ref().and_then(|(_, backend)| *backend);
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
@@ -105,13 +117,19 @@ impl Tracer {
         let sent = if request.send { self.send_traced(&packet) } else { None };
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
-        let trace = Trace { packet, from, to, protocol, source_port, port, steps, outcome, missing, sent, filter };
+        let mut names = self.directory().index().names(&tuple);
+        names.destination_pod = backend.map_or(names.destination_pod, |backend| self.directory().pod_at(backend.ip()));
+        let trace =
+            Trace { packet, from, to, protocol, source_port, port, steps, outcome, missing, sent, filter, names };
         Ok(Response::Trace(Box::new(trace)))
     }
 
     /// The two addresses, of one family.
     fn ends(&self, request: &TraceRequest, leases: &[Lease]) -> Result<(IpAddr, IpAddr), ApiError> {
-        let (from, to) = (self.addresses(&request.from, leases)?, self.addresses(&request.to, leases)?);
+        let (from, to) = (
+            self.addresses(&request.from, End::Source, leases)?,
+            self.addresses(&request.to, End::Destination, leases)?,
+        );
         let pair = from
             .iter()
             .find_map(|from| to.iter().find(|to| to.is_ipv4() == from.is_ipv4() && *to != from).map(|to| (*from, *to)));
@@ -125,14 +143,23 @@ impl Tracer {
         })
     }
 
-    /// What a word stands for: an address, a container of this host, a host, or a service.
-    fn addresses(&self, word: &str, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
+    /// What a word stands for: an address, a container of this host, a host, a service, or a pod or Service of Kubernetes.
+    fn addresses(&self, word: &str, end: End, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
         if let Ok(address) = word.parse() {
             return Ok(vec![address]);
         }
         let lease = leases.iter().find(|lease| lease.name == word && lease.state != LeaseState::Cooling);
         if let Some(lease) = lease {
             return Ok(lease.addresses.clone());
+        }
+        match (self.directory().find(word)?, end) {
+            (Some(Named::Pod(addresses)), _) | (Some(Named::Service { addresses, .. }), End::Destination) => {
+                return Ok(addresses);
+            }
+            (Some(Named::Service { endpoints, .. }), End::Source) => {
+                return senders(word, endpoints, |address| self.owner(address) == Some(Owner::Local));
+            }
+            (None, _) => {}
         }
         if word == self.settings.config.load().node.name {
             return Ok(self.host_facts.addresses.clone());
@@ -152,6 +179,21 @@ impl Tracer {
             ));
         }
         Ok(addresses)
+    }
+
+    /// The pods and Services that are known now.
+    pub(super) fn directory(&self) -> Directory {
+        Directory::current(&self.gossip_view, &self.packet_path)
+    }
+
+    /// Says where to trace a packet from another host.
+    pub(super) fn run_elsewhere(&self, host: HostId, source: IpAddr) -> String {
+        let host = self.gossip_view.name_of(host, &self.peer_table);
+        let Some(pod) = self.directory().pod_at(source) else { return format!("run `overlayctl trace` on {host}") };
+        format!(
+            "run it on {host}, the node of {pod}: `kubectl -n overlay-system exec POD -c overlayd -- overlayctl trace ...`; \
+             `kubectl -n overlay-system get pods -o wide` shows the overlayd pod there"
+        )
     }
 
     /// Both halves of a path, the source's first; the second why one is missing.
@@ -187,7 +229,7 @@ impl Tracer {
                 Code::Invalid,
                 format!("{} and {} are both not on this host", packet.src, packet.dst),
                 "a host tells only those whose packets it is about",
-                format!("run `overlayctl trace` on {}", self.gossip_view.name_of(host, &self.peer_table)),
+                self.run_elsewhere(host, packet.src),
             )),
             (_, target) => {
                 let mut path = self.part(packet, Part::Source, leases);
@@ -211,7 +253,8 @@ impl Tracer {
         }
     }
 
-    fn owner(&self, address: IpAddr) -> Option<Owner> {
+    /// Who has an address.
+    pub(super) fn owner(&self, address: IpAddr) -> Option<Owner> {
         let claimed = self.gossip_view.view.load().rib.why_ip(address).best.map(|claim| claim.owner);
         claimed.filter(|owner| {
             *owner == Owner::Local || !self.packet_path.shared.snapshot.load().tables.is_protected(address)
@@ -343,7 +386,10 @@ impl Tracer {
         }
         let lease = leases.iter().find(|lease| lease.addresses.contains(&dst) && lease.state == LeaseState::Committed);
         if let Some(lease) = lease {
-            let text = format!("to the container {} through {}", lease.name, lease.host_ifname);
+            let text = match pod_of(&lease.labels) {
+                Some(pod) => format!("to the pod {pod} through {}", lease.host_ifname),
+                None => format!("to the container {} through {}", lease.name, lease.host_ifname),
+            };
             return step(name, TraceOutcome::Pass, text);
         }
         if tables.local.prefixes.iter().any(|prefix| prefix.contains(dst)) {
@@ -498,6 +544,24 @@ impl Tracer {
     }
 }
 
+/// The addresses that a Service stands for as a source: those of its endpoints, this host's first.
+fn senders(
+    service: &str,
+    mut endpoints: Vec<IpAddr>,
+    is_local: impl Fn(IpAddr) -> bool,
+) -> Result<Vec<IpAddr>, ApiError> {
+    if endpoints.is_empty() {
+        return Err(ApiError::new(
+            Code::NotFound,
+            format!("the Service `{service}` has no endpoint to send from"),
+            "as a source, a Service stands for one of its pods",
+            "give a pod as the source",
+        ));
+    }
+    endpoints.sort_by_cached_key(|address| !is_local(*address));
+    Ok(endpoints)
+}
+
 fn shown(name: &str) -> &str {
     if name.is_empty() { "this host" } else { name }
 }
@@ -543,4 +607,16 @@ fn from_wire(host: &str, step: gossip::TraceStep) -> TraceStep {
         _ => Some(format!("on {host}: `overlayctl trace --why-not` there says what would permit it")),
     };
     TraceStep { host: host.to_owned(), step: step.name, outcome, text: step.text, permit }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_as_a_source_stands_for_a_local_endpoint_first() {
+        let [a, b, c] = [1, 2, 3].map(|node| IpAddr::from([10, 42, node, 5]));
+        assert_eq!(senders("shop/web", vec![a, b, c], |address| address == c), Ok(vec![c, a, b]));
+        assert_eq!(senders("shop/web", Vec::new(), |_| true).unwrap_err().code, "NOT_FOUND");
+    }
 }

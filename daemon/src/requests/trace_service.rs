@@ -2,11 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
 
 use overlay_control::api::{Candidate, TraceOutcome, TraceStep};
-use overlay_dataplane::service::Scene;
+use overlay_control::{ApiError, Code};
+use overlay_dataplane::service::{Backend, Frontend, Scene};
+use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
+use overlay_wire::kubernetes::TrafficPolicy;
 
+use crate::requests::pod_names::{is_kubernetes, takes_connections};
 use crate::requests::trace::Tracer;
 
 /// Ends of flows that a filter has room for.
@@ -21,6 +26,30 @@ impl Tracer {
         found.sort_unstable();
         found.dedup();
         found
+    }
+
+    /// Refuses a packet from another node's pod to a Kubernetes Service, unless it may come to an endpoint on this node.
+    pub(super) fn check_translated_here(&self, packet: &TracedPacket) -> Result<(), ApiError> {
+        let table = self.packet_path.shared.services.load();
+        let frontend = table.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol);
+        let (Some(frontend), Some(Owner::Member(host))) = (frontend, self.owner(packet.src)) else { return Ok(()) };
+        let service = &frontend.service;
+        let Some(policy) = self.kubernetes.receiver.lock().tables().service(service).map(|it| it.internal_traffic)
+        else {
+            return Ok(());
+        };
+        let is_here = |backend: &Backend| takes_connections(backend) && self.is_local(backend.address.ip());
+        let why = match policy {
+            TrafficPolicy::Cluster if frontend.backends().iter().any(is_here) => return Ok(()),
+            TrafficPolicy::Cluster => "neither the source nor a ready endpoint is on this node",
+            TrafficPolicy::Local => "the Service's internalTrafficPolicy is Local, and the source is on another node",
+        };
+        let what = format!("packets from {} to {service} do not pass this node", packet.src);
+        Err(ApiError::new(Code::Invalid, what, why, self.run_elsewhere(host, packet.src)))
+    }
+
+    fn is_local(&self, address: IpAddr) -> bool {
+        self.owner(address) == Some(Owner::Local)
     }
 
     /// Where a packet to a service's address is led, in words, and as an address if anywhere; `None`: it is to none.
@@ -46,6 +75,9 @@ impl Tracer {
                 .collect();
             ports.sort_unstable();
             let (text, permit) = match ports.is_empty() {
+                true if table.frontends().any(|it| is_kubernetes(&it.service)) => {
+                    (format!("no Service has {}", vip.ip()), "`kubectl get services -A` shows the addresses".to_owned())
+                }
                 true => {
                     (format!("no service has {}", vip.ip()), "`overlayctl service list` shows the addresses".to_owned())
                 }
@@ -57,6 +89,21 @@ impl Tracer {
             return Some((step(TraceOutcome::NoRoute, text, Some(permit)), None));
         };
         let service = &frontend.service;
+        if is_kubernetes(service) {
+            let translator = &self.packet_path.shared.translator;
+            let client = if matches!(self.owner(packet.src), Some(Owner::Member(_))) {
+                Client::Remote
+            } else {
+                Client::Local { kept: translator.foresee(frontend, packet.src, translator.now_ms(Instant::now())) }
+            };
+            return Some(match endpoint_for(frontend, packet.src, &client, |address| self.is_local(address)) {
+                Some((address, text)) => (step(TraceOutcome::Pass, text, None), Some(address)),
+                None => {
+                    let text = format!("{service} has no ready endpoint for this node");
+                    (step(TraceOutcome::NoRoute, text, Some(endpoint_advice(service))), None)
+                }
+            });
+        }
         let choices = self.service_requests.explain(service, packet.src).unwrap_or_default();
         let choice = choices.into_iter().find(|choice| choice.vip == vip);
         let usable = |candidate: &&Candidate| candidate.share > 0 && candidate.note.is_empty();
@@ -99,6 +146,54 @@ impl Tracer {
     }
 }
 
+/// Where the client of a Kubernetes Service is.
+enum Client {
+    /// On this node, with the id of the endpoint that it keeps by session affinity.
+    Local { kept: Option<String> },
+    /// On another host, whose choice is not known here.
+    Remote,
+}
+
+/// The endpoint of a Kubernetes Service that a trace follows, and the words for that.
+fn endpoint_for(
+    frontend: &Frontend,
+    source: IpAddr,
+    client: &Client,
+    is_local: impl Fn(IpAddr) -> bool,
+) -> Option<(SocketAddr, String)> {
+    let service = &frontend.service;
+    let ready = || frontend.backends().iter().filter(|backend| takes_connections(backend));
+    let named = |backend: &Backend| match is_kubernetes(&backend.id) {
+        true => format!("{} at {}", backend.id, backend.address),
+        false => backend.address.to_string(),
+    };
+    let Client::Local { kept } = client else {
+        let found = ready().find(|backend| is_local(backend.address.ip()))?;
+        return Some((
+            found.address,
+            format!("the source's node chooses for {service}; as for {}, on this node", named(found)),
+        ));
+    };
+    if let Some(found) = ready().find(|backend| Some(&*backend.id) == kept.as_deref()) {
+        return Some((found.address, format!("{service} keeps this client with {} (session affinity)", named(found))));
+    }
+    // The way to another pod says more than the way back to the sender.
+    let found = ready().min_by_key(|backend| backend.address.ip() == source)?;
+    let text = match ready().count() {
+        1 => format!("{service} leads to {}, its only ready endpoint", named(found)),
+        count => format!("{service} leads to one of {count} ready endpoints; as for {}", named(found)),
+    };
+    Some((found.address, text))
+}
+
+fn endpoint_advice(service: &str) -> String {
+    let (namespace, name) = service.split_once('/').unwrap_or_default();
+    format!(
+        "a ready pod that the Service selects, on this node if internalTrafficPolicy is Local: `kubectl -n {namespace} \
+         describe service {name}`"
+    )
+}
+
 fn filter(protocol: u8, clients: &[IpAddr], servers: &BTreeSet<SocketAddr>) -> String {
     let clients: Vec<String> = clients.iter().map(|client| format!("host {client}")).collect();
     let ends: Vec<String> = servers.iter().map(|it| format!("host {} and port {}", it.ip(), it.port())).collect();
@@ -120,6 +215,25 @@ mod tests {
     use overlay_wire::packet::Headers;
 
     use super::*;
+    use crate::requests::pod_names::tests::frontend;
+
+    #[test]
+    fn trace_follows_the_kept_endpoint_or_another_pod_or_one_on_this_node() {
+        let backends = [("shop/a!", "10.42.0.4:80"), ("shop/b", "10.42.1.5:80"), ("shop/c", "10.42.0.6:80")];
+        let web = frontend("shop/web", "10.96.0.8:80", &backends);
+        let is_local = |address: IpAddr| address.to_string().starts_with("10.42.0.");
+        let text = |source: &str, client| endpoint_for(&web, source.parse().unwrap(), &client, is_local).unwrap().1;
+        let local = |kept: Option<&str>| Client::Local { kept: kept.map(str::to_owned) };
+        assert_eq!(
+            text("10.42.0.9", local(None)),
+            "shop/web leads to one of 2 ready endpoints; as for shop/b at 10.42.1.5:80"
+        );
+        assert!(text("10.42.1.5", local(None)).contains("shop/c"));
+        assert!(text("10.42.0.9", local(Some("shop/c"))).contains("keeps this client with shop/c"));
+        assert!(text("10.42.2.9", Client::Remote).contains("shop/c"));
+        let draining = frontend("shop/web", "10.96.0.8:80", &backends[..1]);
+        assert_eq!(endpoint_for(&draining, [10, 42, 0, 9].into(), &local(None), is_local), None);
+    }
 
     #[test]
     fn filter_takes_packets_to_every_instance_however_many_there_are() {

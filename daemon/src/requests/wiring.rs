@@ -112,9 +112,13 @@ impl Api {
             settings: parts.settings.clone(),
             layer_editor: Arc::clone(&layer_editor),
         });
-        let captures =
-            Arc::new(CaptureRequests { packet_path: parts.packet_path.clone(), plumbing: parts.plumbing.clone() });
-        let flows = Arc::new(FlowRequests { packet_path: parts.packet_path.clone() });
+        let captures = Arc::new(CaptureRequests {
+            gossip_view: parts.gossip_view.clone(),
+            packet_path: parts.packet_path.clone(),
+            plumbing: parts.plumbing.clone(),
+        });
+        let flows =
+            Arc::new(FlowRequests { gossip_view: parts.gossip_view.clone(), packet_path: parts.packet_path.clone() });
         let rates = Arc::new(LimitRequests {
             director: parts.director.clone(),
             limits: parts.limits.clone(),
@@ -203,6 +207,7 @@ impl Api {
             director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
+            kubernetes: parts.kubernetes.clone(),
             packet_path: parts.packet_path.clone(),
             peer_table: parts.peer_table.clone(),
             plumbing: parts.plumbing.clone(),
