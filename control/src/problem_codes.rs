@@ -128,6 +128,9 @@ problem_codes! {
     KubernetesObject "KUBERNETES_OBJECT" Host
         "Yes, except to the Service or endpoint that is named."
         "Correct or delete the object that is named.";
+    KubernetesPlugin "KUBERNETES_PLUGIN" Host
+        "Yes, but new pods on this node do not start, or get another plugin's network."
+        "Make the node's `/etc/cni/net.d` writable, or remove the other plugin and the file that is named.";
     KubernetesPolicy "KUBERNETES_POLICY" Host
         "Yes, also those that a NetworkPolicy forbids."
         "NetworkPolicy objects are not enforced. Write the restrictions as [rules](policy.md), which can name namespaces and pods.";
