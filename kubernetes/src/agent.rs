@@ -2,6 +2,7 @@
 //!
 //! Once it has started it never gives up. While the API server or overlayd is away, it reports that and keeps trying.
 
+mod network_list;
 mod node_reports;
 mod object_reports;
 pub(crate) mod readiness;
@@ -15,6 +16,7 @@ use std::convert::Infallible;
 
 use kube::Client;
 use overlay_control::ApiError;
+use parking_lot::Mutex;
 
 use self::state::State;
 use crate::api;
@@ -34,8 +36,12 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     let client = api::connect(&settings)?;
     let listener = readiness::listen(&settings.socket)?;
     let state = State { node_name: settings.node_name.clone(), ..State::default() };
-    let is_ready = || readiness::has_tables(&state.daemon.borrow(), &state.problems.all());
+    let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
+    let is_ready = || readiness::has_tables(&state.daemon.borrow(), &state.problems.all()).and(list.lock().clone());
+    let joining = join::run(settings.clone(), client.clone(), Daemon::new(&settings.socket), state.problems.clone());
     tokio::select! {
+        never = joining => match never {},
+        never = network_list::run(&state, &list) => match never {},
         never = supply(&settings, &client, &state) => match never {},
         never = readiness::serve(listener, is_ready) => match never {},
     }
@@ -48,7 +54,6 @@ async fn supply(settings: &Settings, client: &Client, state: &State) -> Infallib
     let events = || Events::start(client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
         never = watches::run(client, &settings.service_ranges, state) => never,
-        never = join::run(settings.clone(), client.clone(), daemon.clone(), state.problems.clone()) => never,
         never = sender::run(daemon.clone(), state) => never,
         never = object_reports::run(events(), state) => never,
         never = node_reports::run(daemon, events(), state) => never,

@@ -1,0 +1,58 @@
+//! Writes the CNI network list once overlayd can serve pods, and keeps it there.
+//!
+//! The list makes the kubelet report the node Ready, so it comes last. It is never taken away again: running pods need it to
+//! be deleted, and new ones get the plugin's explanation while overlayd is away.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use overlay_control::api::Problem;
+use overlay_control::{ApiError, Code, ProblemCode};
+use parking_lot::Mutex;
+
+use super::readiness;
+use super::state::State;
+use crate::node_files;
+
+/// How often the list is checked.
+const INTERVAL: Duration = Duration::from_secs(3);
+
+/// Keeps the list in place, and `outcome` up to date with whether that has worked.
+pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) -> Infallible {
+    let mut answers = state.daemon.subscribe();
+    loop {
+        // It fails only when the state is gone, and that outlives this task.
+        let _ = answers.wait_for(|answer| readiness::has_tables(answer, &[]).is_ok()).await;
+        // A slow disk must not hold up the tables.
+        let work = tokio::task::spawn_blocking(|| (node_files::write_network_list(), node_files::other_network_list()));
+        let (written, other) = work.await.unwrap_or_else(|error| (Err(error.into()), None));
+        if matches!(written, Ok(true)) {
+            tracing::info!("wrote the network list; the node is ready for pods");
+        }
+        let failure = written.err().map(|error| not_written(&error));
+        *outcome.lock() = match &failure {
+            Some(Problem { what, why, next, .. }) => Err(ApiError::new(Code::Io, what, why, next)),
+            None => Ok(()),
+        };
+        state.problems.set("network list", failure.into_iter().chain(other.as_deref().map(overridden)).collect());
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn not_written(error: &anyhow::Error) -> Problem {
+    Problem {
+        code: ProblemCode::KubernetesPlugin.into(),
+        what: "the network list cannot be written, so this node may start no pods".to_owned(),
+        why: format!("{error:#}"),
+        next: "check the directory and the free space on the node; the agent keeps trying".to_owned(),
+    }
+}
+
+fn overridden(path: &str) -> Problem {
+    Problem {
+        code: ProblemCode::KubernetesPlugin.into(),
+        what: "new pods on this node get another network instead of the overlay".to_owned(),
+        why: format!("the container runtime takes the first file by name, which is {path}"),
+        next: format!("uninstall the other network plugin, delete {path} on the node, and restart the node's pods"),
+    }
+}
