@@ -208,6 +208,7 @@ spec:
             - { name: state, mountPath: /var/lib/overlay }
             - { name: sysctl, mountPath: /host/proc/sys/net }
             - { name: tun, mountPath: /dev/net/tun }
+            - { name: machine-id, mountPath: /etc/machine-id, readOnly: true }
         # Reads the API for overlayd. It has credentials and no capabilities.
         - name: agent
           image: localhost/overlayd:0.1.0
@@ -251,6 +252,8 @@ spec:
         - { name: state, hostPath: { path: /var/lib/overlay, type: DirectoryOrCreate } }
         - { name: sysctl, hostPath: { path: /proc/sys/net, type: Directory } }
         - { name: tun, hostPath: { path: /dev/net/tun, type: CharDevice } }
+        # `overlayctl doctor` recognises the clone of a node by it.
+        - { name: machine-id, hostPath: { path: /etc/machine-id, type: FileOrCreate } }
         - { name: cni-plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
         - { name: cni-networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
         - { name: kubelet-config, hostPath: { path: /etc/kubernetes, type: DirectoryOrCreate } }
