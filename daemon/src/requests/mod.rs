@@ -35,7 +35,7 @@ mod wiring;
 
 use std::sync::Arc;
 
-use overlay_control::api::{CaptureRequest, Event, Request, Response};
+use overlay_control::api::{CaptureRequest, Event, MembershipRequest, Request, Response};
 use overlay_control::{ApiError, Code};
 use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
@@ -124,8 +124,9 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
-        // The tables of Kubernetes change all the time, and nobody asked for that by hand.
-        if request.is_change() && !matches!(request, Request::Kubernetes(_)) {
+        // `overlay-kubernetes` asks all the time, and nobody did that by hand.
+        let is_routine = matches!(request, Request::Kubernetes(_) | Request::Membership(MembershipRequest::Custody(_)));
+        if request.is_change() && !is_routine {
             tracing::info!(?caller, request = request_name(&request), "change asked for");
         }
         match request {

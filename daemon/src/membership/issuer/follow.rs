@@ -33,6 +33,7 @@ impl IssuerTask {
             return;
         }
         self.listen().await;
+        self.yield_to_successor().await;
         let outcome = self.catch_up().await;
         self.publish_certificates().await;
         self.lags = outcome.is_err();

@@ -12,8 +12,8 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{Gateways, Issuer, Quota, ca_id};
 use overlay_wire::HostId;
 use overlay_wire::kubernetes::{GATEWAY_LABEL, NODE_LABEL};
-use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::MAX_LABEL_BYTES;
+use overlay_wire::membership::{Rights, SignedCertificate};
 use rand_core::{OsRng, RngCore};
 
 use super::IssuerTask;
@@ -89,9 +89,11 @@ impl IssuerTask {
     /// Puts the ledger's certificates in force where members show older ones.
     pub(super) async fn publish_certificates(&self) {
         let Ok(issuer) = self.lent() else { return };
-        let own = issuer.nodes().find(|(host, _)| *host == self.host_facts.id).map(|(_, signed)| signed);
+        let (own, in_force) = (self.own_in_ledger(), self.member_state.certificate());
+        let is_newer =
+            |own: &&SignedCertificate| in_force.iter().any(|held| own.certificate.serial > held.certificate.serial);
         // This host's own comes first, because members take the others only from an issuer.
-        if let Some(own) = own.filter(|own| self.member_state.certificate().as_ref() != Some(own)) {
+        if let Some(own) = own.filter(is_newer) {
             self.send_to_director(MembershipChange::OwnCertificate(Box::new(own.clone()))).await;
         }
         for signed in issuer.unpublished().into_iter().filter(|signed| Some(signed) != own) {
@@ -105,6 +107,18 @@ impl IssuerTask {
         self.custody.replacements.count(label, unix_now());
         self.events.info("node-replaced", Some(&admitted.certificate.name), "its earlier identity is revoked");
         self.follow().await;
+    }
+
+    /// Ends the loan if a later issuer has taken this host's rights.
+    pub(super) async fn yield_to_successor(&mut self) {
+        let (Some(own), Some(held)) = (self.own_in_ledger(), self.member_state.certificate()) else { return };
+        if held.certificate.serial > own.certificate.serial && !held.certificate.rights.contains(Rights::ISSUER) {
+            self.end_loan("another node has become the issuer").await;
+        }
+    }
+
+    fn own_in_ledger(&self) -> Option<&SignedCertificate> {
+        self.lent().ok()?.nodes().find(|(host, _)| *host == self.host_facts.id).map(|(_, signed)| signed)
     }
 
     fn lent(&self) -> Result<&Issuer, ApiError> {
