@@ -18,11 +18,15 @@ use crate::admission::node::NodeInfo;
 use crate::admission::watch::follow_one;
 use crate::admission::{self, Answer, CONFIG_MAP, Published, Question, ask_daemon, tls};
 use crate::daemon::Daemon;
+use crate::events::{self, Events};
 use crate::problems::Problems;
 use crate::settings::Settings;
 
 /// The pod's projected token for the issuer.
 const TOKEN_FILE: &str = "/var/run/secrets/overlay/token";
+/// What becomes of running pods when the node's subnets change.
+const PODS_CUT_OFF: &str = "The node has other podCIDRs than before. Pods that still have an old address have lost their \
+                            network; delete them";
 /// How often the membership is looked at while it is in order.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The first and the longest pause after a failure.
@@ -54,6 +58,8 @@ pub(crate) async fn run(settings: Settings, client: Client, daemon: Daemon, prob
     let (seen, changes) = watch::channel(Seen::default());
     let update = |next: Seen| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
     let present = || seen.borrow().clone();
+    let events = Events::start(client.clone(), "overlayd", &settings.node_name);
+    let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None };
     let config_map = (Api::namespaced(client.clone(), &settings.namespace), CONFIG_MAP);
     let issuer = follow_one(config_map, "watch the ConfigMap overlay-issuer", &problems, |object| {
         update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
@@ -62,11 +68,13 @@ pub(crate) async fn run(settings: Settings, client: Client, daemon: Daemon, prob
         let node = object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).facts));
         update(Seen { node, ..present() });
     });
-    tokio::join!(issuer, node, Joiner { daemon, ask_at: None }.run(changes, &problems)).2
+    tokio::join!(issuer, node, joiner.run(changes, &problems)).2
 }
 
 struct Joiner {
     daemon: Daemon,
+    events: Events,
+    node_name: String,
     /// When to ask the issuer, which gossip does not reach.
     ask_at: Option<Instant>,
 }
@@ -154,7 +162,11 @@ impl Joiner {
             Answer::Invitation { token, subnets } => {
                 if let Some(member) = member {
                     tracing::info!(host = %member.host, "giving up a membership that the issuer no longer accepts");
+                    let is_moving = subnets != member.node.subnets;
                     self.leave(member.host, subnets, seen).await?;
+                    if is_moving {
+                        self.events.warning(&events::node(&self.node_name), "OverlayPodCidrChanged", PODS_CUT_OFF);
+                    }
                 }
                 match ask_daemon(&self.daemon, CustodyRequest::Join { token }).await {
                     Ok(_) => {
