@@ -94,7 +94,8 @@ async fn keep_lending(cluster: &Cluster, published: &Published) {
     }
 }
 
-/// Lends the state and keeps the loan alive. Returns `Ok` when somebody else has changed the Secret.
+/// Lends the state and keeps the loan alive. Returns `Ok` when the daemon has ended the loan, or somebody else has
+/// changed the Secret.
 async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) -> Result<(), ApiError> {
     let daemon = cluster.daemon.clone();
     let state = vault.claim().await?;
@@ -161,7 +162,11 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: Secr
 async fn save_changes(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, session: u64) -> Result<(), ApiError> {
     let (mut saved, mut checked) = (0, Instant::now());
     loop {
-        match ask_daemon(daemon, CustodyRequest::Poll { session, saved }).await? {
+        let polled = match ask_daemon(daemon, CustodyRequest::Poll { session, saved }).await {
+            Err(error) if error.code == Code::NotIssuer.name() => return Ok(()),
+            polled => polled?,
+        };
+        match polled {
             CustodyResponse::Save { number, state } => {
                 vault.save(&state).await?;
                 (saved, checked) = (number, Instant::now());

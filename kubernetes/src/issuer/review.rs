@@ -119,7 +119,8 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     check_binding(bearer, pod.as_ref(), &node)?;
     check_subnets(&node, cluster.nodes().await?.values())?;
     let subnets = node.facts.subnets.clone();
-    match ask_daemon(&cluster.daemon.clone(), CustodyRequest::Admit { node: node.facts, host }).await? {
+    // All admissions share one connection, so that a crowd of nodes leaves room on the control socket.
+    match ask_daemon(&cluster.daemon, CustodyRequest::Admit { node: node.facts, host }).await? {
         CustodyResponse::Member(contact) => Ok(Answer::Member(contact)),
         CustodyResponse::Invitation(token) => {
             tracing::info!(node = node.name, "invited a node");
