@@ -217,10 +217,10 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           envFrom: [{ configMapRef: { name: overlay-settings, optional: true } }]
           env:
-            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
-            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: spec.nodeName } } }
+            - { name: NODE_IP, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: status.hostIP } } }
+            - { name: POD_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.name } } }
+            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } } }
           resources: { requests: { cpu: 20m, memory: 32Mi } }
           securityContext:
             allowPrivilegeEscalation: false
@@ -262,7 +262,7 @@ spec:
             sources:
               - serviceAccountToken: { path: token, expirationSeconds: 3607 }
               - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
-              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+              - downwardAPI: { items: [{ path: namespace, fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } }] }
         # Proves to the issuer which node this pod is on. The API server accepts it for nothing else.
         - name: issuer-token
           projected:
@@ -333,10 +333,10 @@ spec:
           ports: [{ name: admission, containerPort: 51821, hostPort: 51821, protocol: TCP }]
           envFrom: [{ configMapRef: { name: overlay-settings, optional: true } }]
           env:
-            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
-            - { name: NODE_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: spec.nodeName } } }
+            - { name: NODE_IP, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: status.hostIP } } }
+            - { name: POD_NAME, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.name } } }
+            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } } }
           resources: { requests: { cpu: 20m, memory: 32Mi } }
           securityContext:
             allowPrivilegeEscalation: false
@@ -355,4 +355,4 @@ spec:
             sources:
               - serviceAccountToken: { path: token, expirationSeconds: 3607 }
               - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
-              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+              - downwardAPI: { items: [{ path: namespace, fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } }] }
