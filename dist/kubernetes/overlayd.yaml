@@ -188,7 +188,7 @@ spec:
           # No limits: all traffic of the node's pods would wait for a throttled overlayd.
           resources: { requests: { cpu: 100m, memory: 32Mi } }
           securityContext:
-            # runc 1.2.0 to 1.2.3 denies /dev/net/tun to such a container. Update runc, or replace this block with
+            # crun, and runc 1.2.0 to 1.2.3, deny /dev/net/tun to such a container. With them, replace this block with
             # `securityContext: { privileged: true }`.
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
