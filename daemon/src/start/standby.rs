@@ -444,6 +444,7 @@ async fn clear_host(state_dir: &Path) {
 mod tests {
     use std::path::Path;
 
+    use overlay_control::api::{CustodyRequest, CustodyResponse, Lending, NodeFacts};
     use overlay_wire::Encapsulation;
     use overlay_wire::policy::DefaultPolicy;
 
@@ -551,6 +552,31 @@ mod tests {
         }
         std::fs::write(&standby.config_path, format!("{paths}[services]\ncidr = [\"{FREE}\"]\n")).expect("writable");
         standby.init(InitRequest { force: true, ..request("10.0.0.0/8") }).await.expect("the advice works");
+    }
+
+    #[tokio::test]
+    async fn node_uses_its_certificate_only_once_the_lent_state_has_it_and_never_saves_that_state() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        std::fs::write(&standby.config_path, paths).expect("writable");
+        let ask = async |request| match standby.custody(request).await.expect("an answer") {
+            Response::Membership(MembershipResponse::Custody(CustodyResponse::Save { state, .. })) => Some(state),
+            _ => None,
+        };
+        let [pods, outside, subnets] =
+            [FREE, "198.19.0.0/16", "198.18.7.0/25"].map(|text| vec![text.parse().expect("a prefix")]);
+        let node = NodeFacts { name: "n1".to_owned(), label: "uid".to_owned(), subnets: subnets.clone() };
+        let lend = |state| {
+            let lending = Lending { session: 1, state, node: node.clone(), addresses: Vec::new(), seeds: Vec::new() };
+            CustodyRequest::Lend(Box::new(lending))
+        };
+        let founded = ask(CustodyRequest::Found { pod_ranges: pods, outside_pool: outside }).await.expect("a state");
+        ask(lend(founded.clone())).await.expect("a state that is never saved");
+        let certified = ask(lend(founded)).await.expect("a state with the certificate");
+        assert_eq!(standby.store.saved_membership(), None);
+        assert_eq!(ask(lend(certified)).await, None);
+        assert_eq!(standby.store.saved_membership().expect("a member").own_prefixes(), subnets);
+        assert!(standby.store.issuer().expect("readable").is_none());
     }
 
     #[tokio::test]

@@ -609,3 +609,18 @@ fn policy_reaches_all_and_the_highest_whole_one_counts() {
     let kept: Option<ClusterPolicy> = sim.nodes[2].gossip.policy().cloned();
     assert_eq!(kept.map(|policy| policy.author), Some(key(0).host_id()));
 }
+
+#[test]
+fn host_that_knows_nobody_finds_the_cluster_through_an_introduction() {
+    let mut sim = cluster(2, 7);
+    let mut gossip = bare(2, 3, sim.now, 1000);
+    gossip.set_membership(membership(2, certify(&ca(1), said(2)), &[]), sim.now).expect("valid");
+    sim.push(gossip, address(2));
+    for (authority, at, is_found) in [(2, 0, false), (1, 9, false), (1, 0, true)] {
+        let introduction = Introduction { certificate: certify(&ca(authority), said(0)), endpoints: vec![address(at)] };
+        let now = sim.now;
+        sim.nodes[2].gossip.introduce(introduction, now);
+        sim.run_for(SECOND * 10);
+        assert_eq!(all_know_all(&sim), is_found, "authority {authority}, address {at}");
+    }
+}
