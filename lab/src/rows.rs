@@ -1,10 +1,10 @@
-//! `overlay-lab soak membership|containers`: figures in full, each row in a process of its own. Rows that were measured are
+//! `overlay-lab soak` with rows: figures in full, each row in a process of its own. Rows that were measured are
 //! kept in the result, so that one can be measured again alone and an interrupted run loses nothing.
 //!
 //! The scenarios are in the crate `overlay-tests`, which this crate must not depend on: cargo builds and runs them.
 
 use anyhow::{Context as _, Result, bail};
-use overlay_netns_harness::{Binaries, Profile, workspace};
+use overlay_netns_harness::{Binaries, Profile, image, workspace};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -49,6 +49,14 @@ pub(crate) const SERVICES: Set = Set {
     program: "overlay-services-soak",
 };
 
+/// What a Kubernetes cluster is promised.
+pub(crate) const KUBERNETES: Set = Set {
+    name: "kubernetes",
+    rows: &["install", "memory", "rollout", "endpoints", "speed", "churn", "outage"],
+    open: &[],
+    program: "overlay-kubernetes-soak",
+};
+
 /// What is on record.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Report {
@@ -75,7 +83,8 @@ pub(crate) fn run(set: &Set, only: Option<&str>, seed: u64, size: u64, json: Opt
     }
     packages::ensure(packages::DEMO)?;
     println!("building the daemons and the scenarios (release)");
-    let binaries = Binaries::build(Profile::Release)?;
+    let build_programs = if set.name == KUBERNETES.name { image::build_programs } else { Binaries::build };
+    let binaries = build_programs(Profile::Release)?;
     let program = build(set.program)?;
     // The source may change while this runs; what is measured does not.
     let machine = serde_json::to_value(Machine::here())?;

@@ -57,6 +57,8 @@ enum Name {
     Containers,
     /// The figures of services on real daemons. Each row alone with `--row`.
     Services,
+    /// The figures of Kubernetes on real clusters. Each row alone with `--row`.
+    Kubernetes,
 }
 
 #[derive(Debug, Args)]
@@ -78,7 +80,7 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `membership` or `containers`.
+    /// Only this row of `membership`, `containers`, `services` or `kubernetes`.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -98,6 +100,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Name::Membership => Some(&rows::MEMBERSHIP),
         Name::Containers => Some(&rows::CONTAINERS),
         Name::Services => Some(&rows::SERVICES),
+        Name::Kubernetes => Some(&rows::KUBERNETES),
         _ => None,
     };
     if let Some(set) = set {

@@ -9,6 +9,7 @@ mod forge;
 mod handshakes;
 pub mod http;
 mod impostor;
+pub mod kubernetes;
 pub mod membership;
 mod outer;
 mod overlay;

@@ -1,0 +1,119 @@
+//! Clients of `who`, the server in the lab's test image. They run as threads in the network namespace of a pod or a host.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_netns_harness::netns;
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+/// How long a client waits unless it is told otherwise. It allows for one lost SYN.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What `who` answered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Answer {
+    /// The server's host name, which is the name of its pod.
+    pub pod: String,
+    /// The server's node.
+    pub node: String,
+    /// The client's address as the server saw it.
+    pub client: IpAddr,
+}
+
+impl Answer {
+    fn parse(text: &str) -> Result<Answer> {
+        let [pod, node, "sees", client] = text.split_whitespace().collect::<Vec<_>>()[..] else {
+            bail!("an answer that is not from `who`: {text:?}");
+        };
+        Ok(Answer { pod: pod.to_owned(), node: node.to_owned(), client: client.parse()? })
+    }
+}
+
+/// An HTTP connection that can carry several requests.
+#[derive(Debug)]
+pub struct Connection {
+    stream: BufReader<TcpStream>,
+    is_closing: bool,
+}
+
+impl Connection {
+    /// Connects from a network namespace.
+    pub fn open(network: &str, to: impl Into<SocketAddr>) -> Result<Connection> {
+        let to = to.into();
+        netns::within(network, || Connection::open_here(to, TIMEOUT))
+    }
+
+    /// Connects from the namespace of this thread. The timeout also holds for each answer.
+    pub fn open_here(to: SocketAddr, timeout: Duration) -> Result<Connection> {
+        let stream = TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(Connection { stream: BufReader::new(stream), is_closing: false })
+    }
+
+    /// Sends one request.
+    pub fn ask(&mut self) -> Result<Answer> {
+        let mut body = String::new();
+        let length = self.request("/")?;
+        (&mut self.stream).take(length).read_to_string(&mut body)?;
+        Answer::parse(&body)
+    }
+
+    /// Fetches this many bytes, and returns their rate in Mbit/s.
+    pub fn download(&mut self, bytes: u64) -> Result<f64> {
+        let start = Instant::now();
+        self.request(&format!("/bytes/{bytes}"))?;
+        let mut body = BufReader::with_capacity(1 << 17, (&mut self.stream).take(bytes));
+        let received = io::copy(&mut body, &mut io::sink())?;
+        ensure!(received == bytes, "{received} of {bytes} bytes arrived");
+        Ok(bytes as f64 * 8e-6 / start.elapsed().as_secs_f64())
+    }
+
+    /// Whether the server has announced that it closes the connection.
+    pub fn is_closing(&self) -> bool {
+        self.is_closing
+    }
+
+    /// Sends a request, reads the head of the answer, and returns the length of its body.
+    fn request(&mut self, path: &str) -> Result<u64> {
+        self.stream.get_mut().write_all(format!("GET {path} HTTP/1.1\r\nHost: who\r\n\r\n").as_bytes())?;
+        let mut length = 0;
+        loop {
+            let mut line = String::new();
+            ensure!(self.stream.read_line(&mut line).context("waiting for an answer")? > 0, "the server closed");
+            match line.trim_end().split_once(": ") {
+                Some(("Content-Length", value)) => length = value.parse()?,
+                Some(("Connection", value)) => self.is_closing = value == "close",
+                None if line == "\r\n" => return Ok(length),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Asks over a new TCP connection.
+pub fn ask(network: &str, to: impl Into<SocketAddr>) -> Result<Answer> {
+    Connection::open(network, to)?.ask()
+}
+
+/// Asks by one datagram from a new port.
+pub fn ask_udp(network: &str, to: impl Into<SocketAddr>) -> Result<Answer> {
+    let to = to.into();
+    netns::within(network, || ask_udp_here(to, TIMEOUT))
+}
+
+/// Does what [`ask_udp`] does from the namespace of this thread. Only an answer from the address that was asked counts.
+pub fn ask_udp_here(to: SocketAddr, timeout: Duration) -> Result<Answer> {
+    let socket = unbound_socket(to)?;
+    socket.connect(to)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.send(b"?")?;
+    let mut buffer = [0; 512];
+    let length = socket.recv(&mut buffer).with_context(|| format!("waiting for a datagram from {to}"))?;
+    Answer::parse(&String::from_utf8_lossy(&buffer[..length]))
+}
+
+/// A UDP socket on any port, in the family of an address and the namespace of this thread.
+pub fn unbound_socket(to: SocketAddr) -> Result<UdpSocket> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    Ok(UdpSocket::bind((any, 0))?)
+}

@@ -1,0 +1,27 @@
+//! What a Kubernetes cluster is promised, measured on real clusters in namespaces, and the parts that its tests share.
+//!
+//! Each row makes a cluster of its own, which is too slow for the suite. `cargo lab soak kubernetes` runs them.
+
+mod churn;
+pub mod client;
+mod footprint;
+pub mod load;
+pub mod objects;
+mod outage;
+mod propagation;
+pub mod rollout;
+pub mod site;
+mod speed;
+
+use crate::figures::Row;
+
+/// Every row, in the order of the soak.
+pub const ROWS: &[Row] = &[
+    Row { name: "install", about: "from `kubectl apply` to a working Service", run: footprint::install },
+    Row { name: "memory", about: "what an idle node needs", run: footprint::memory },
+    Row { name: "rollout", about: "no request fails while pods are replaced and a node is drained", run: rollout::run },
+    Row { name: "endpoints", about: "a changed endpoint is used sooner than with kube-proxy", run: propagation::run },
+    Row { name: "speed", about: "a ClusterIP costs next to nothing", run: speed::run },
+    Row { name: "churn", about: "a thousand pods leave nothing behind", run: churn::run },
+    Row { name: "outage", about: "Services go on while the API server hangs or is away", run: outage::run },
+];
