@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 
 /// The directory of the package whose tests make clusters.
 const SYSTEM: &str = "tests";
-/// System tests that check times and rates against a limit, and so must run alone.
-const ALONE: [&str; 10] = [
+/// System tests that check times and rates against a limit, or need both processors, and so must run alone.
+const ALONE: [&str; 11] = [
     "containers_figures",
     "crash",
     "harness",
     "interop_wireguard",
+    "kubernetes",
     "limits",
     "membership_figures",
     "services_figures",

@@ -1,0 +1,14 @@
+//! A real Kubernetes cluster with our manifest: three nodes, both families, no kube-proxy.
+//!
+//! Making a cluster takes a minute, so all tests share one and run in the order of their names. Each leaves the cluster working,
+//! except the last, which removes the network. Any test also runs alone.
+
+mod shared;
+mod step1_installation;
+mod step2_pods;
+mod step3_services;
+mod step4_explanations;
+mod step5_outside;
+mod step6_faults;
+mod step7_membership;
+mod step8_removal;

@@ -1,0 +1,69 @@
+//! What `kubectl apply` leaves, the check before it, and the example.
+
+use anyhow::ensure;
+use overlay_netns_harness::kubernetes::{API_HOST, POD_RANGES, SERVICE_RANGES};
+use overlay_netns_harness::workspace;
+use overlay_tests::kubernetes::objects::{pod_template, workload};
+use overlay_tests::kubernetes::site::{eventually, status, wait_healthy};
+
+use crate::shared::in_turn;
+
+#[test]
+fn check_accepts_a_fresh_cluster_and_names_its_ranges() {
+    in_turn(|shared| {
+        let printed = String::from_utf8_lossy(&shared.first_check.stdout);
+        ensure!(shared.first_check.status.success(), "{:?}", shared.first_check);
+        ensure!(POD_RANGES.iter().chain(&SERVICE_RANGES).all(|range| printed.contains(range)), "{printed}");
+        Ok(())
+    });
+}
+
+#[test]
+fn check_names_another_network_plugin() {
+    in_turn(|shared| {
+        let flannel = "/apis/apps/v1/namespaces/kube-system/daemonsets";
+        let mut template = pod_template("kube-flannel-ds");
+        template["spec"]["nodeSelector"] = serde_json::json!({ "no": "node" });
+        shared.cluster.api().create(flannel, &workload(&template))?;
+        let output = shared.cluster.host(API_HOST).command(&["overlayctl", "kubernetes", "check"])?.output()?;
+        shared.cluster.api().delete(&format!("{flannel}/kube-flannel-ds"))?;
+        ensure!(!output.status.success() && String::from_utf8_lossy(&output.stdout).contains("flannel"), "{output:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn each_node_is_a_member_with_its_own_name_and_pod_cidrs() {
+    in_turn(|shared| {
+        for node in shared.cluster.spec().node_names() {
+            let status = status(&shared.cluster, &node)?;
+            let prefixes: Vec<String> = status.host.prefixes.iter().map(ToString::to_string).collect();
+            ensure!(status.host.name == node && status.peers.len() == 2, "{status:#?}");
+            ensure!(prefixes == shared.cluster.wait_registered(&node)?, "{node} has {prefixes:?}");
+        }
+        wait_healthy(&shared.cluster)
+    });
+}
+
+#[test]
+fn example_answers_by_the_name_of_its_service() {
+    in_turn(|shared| {
+        let example = workspace().join("examples/kubernetes/web.yaml");
+        shared.cluster.kubectl(&["apply", "-f", &example.to_string_lossy()])?;
+        shared.kubectl("-n shop rollout status deployment/web --timeout=90s")?;
+        let ask = || shared.kubectl("-n shop exec deployment/web -- wget -qO- http://web");
+        let answer = eventually("the example to answer", ask)?;
+        ensure!(answer.starts_with("web-"), "{answer}");
+        shared.cluster.api().delete("/apis/apps/v1/namespaces/shop/deployments/web")
+    });
+}
+
+#[test]
+fn plugin_on_the_node_needs_no_c_library() {
+    in_turn(|shared| {
+        let output = shared.cluster.host("n1").command(&["ldd", "/opt/cni/bin/overlay-cni"])?.output()?;
+        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(printed.contains("statically linked") || printed.contains("not a dynamic executable"), "{printed}");
+        Ok(())
+    });
+}

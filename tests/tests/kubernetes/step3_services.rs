@@ -1,0 +1,200 @@
+//! Services without kube-proxy, in both families.
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::kubernetes::Pod;
+use overlay_netns_harness::netns;
+use overlay_tests::kubernetes::client::{Connection, ask, ask_udp, unbound_socket};
+use overlay_tests::kubernetes::load::under_load;
+use overlay_tests::kubernetes::objects::Condition::{Ready, Stopped, Terminating};
+use overlay_tests::kubernetes::objects::{DEPLOYMENTS, SERVICE_PORT, create_service, set_endpoints};
+use overlay_tests::kubernetes::rollout::{deploy, roll_out};
+use overlay_tests::kubernetes::site::{answering_nodes, eventually, service_addresses};
+use serde_json::json;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::shared::in_turn;
+
+/// Waits until exactly these nodes answer at a Service's addresses.
+pub(crate) fn wait_answered_by(network: &str, addresses: &[IpAddr], nodes: &[&str]) -> Result<()> {
+    addresses.iter().try_for_each(|address| {
+        eventually(&format!("{address} to lead to {nodes:?}"), || {
+            let answering = answering_nodes(network, *address)?;
+            ensure!(answering == nodes, "it leads to {answering:?}");
+            Ok(())
+        })
+    })
+}
+
+/// Waits until connections to a Service's addresses are refused, rather than answered or left to time out.
+fn wait_refused(network: &str, addresses: &[IpAddr]) -> Result<()> {
+    addresses.iter().try_for_each(|address| {
+        eventually(&format!("{address} to refuse"), || {
+            let outcome = format!("{:?}", ask(network, (*address, SERVICE_PORT)));
+            ensure!(outcome.contains("refused"), "{outcome}");
+            Ok(())
+        })
+    })
+}
+
+#[test]
+fn api_server_is_reached_by_its_service() {
+    in_turn(|shared| {
+        let ([one, ..], [_, on_node, _]) = (shared.who()?, shared.pods("app=host")?);
+        for Pod { name, .. } in [one, on_node] {
+            let answer =
+                shared.kubectl(&format!("exec {name} -- curl -skS -m 10 https://kubernetes.default/version"))?;
+            ensure!(answer.contains("gitVersion"), "from {name}: {answer}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn cluster_ip_leads_pods_and_nodes_to_all_endpoints() {
+    in_turn(|shared| {
+        let ([one, ..], [_, on_node, _]) = (shared.who()?, shared.pods("app=host")?);
+        let addresses = service_addresses(&shared.cluster, "who")?;
+        ensure!(addresses.len() == 2, "{addresses:?}");
+        for network in [&one.network, &on_node.network, shared.network("n3")?] {
+            wait_answered_by(network, &addresses, &["n1", "n2", "n3"])?;
+            for address in &addresses {
+                (0..10).try_for_each(|_| ask_udp(network, (*address, SERVICE_PORT)).map(drop))?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn coredns_answers_for_services_and_headless_ones() {
+    in_turn(|shared| {
+        let pods = shared.who()?;
+        create_service(
+            &shared.cluster.api(),
+            "headless",
+            json!({ "clusterIP": "None", "selector": { "app": "who" } }),
+        )?;
+        let inside = |command: &str| shared.kubectl(&format!("exec {} -- {command}", pods[1].name));
+        let answers = inside("curl -sS -m 10 -4 http://who.default.svc.cluster.local http://who")?;
+        let answers = answers + &inside("curl -sS -m 10 -6 http://who")?;
+        ensure!(answers.matches(" sees ").count() == 3, "{answers}");
+        eventually("all addresses of the headless Service", || {
+            let found = inside("nslookup headless.default.svc.cluster.local")?;
+            let mut addresses = pods.iter().flat_map(|pod| &pod.addresses);
+            ensure!(addresses.all(|address| found.contains(&format!("{address}\n"))), "{found}");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn internal_traffic_policy_local_stays_on_the_node() {
+    in_turn(|shared| {
+        let ([one, two, three], api) = (shared.who()?, shared.cluster.api());
+        let addresses = create_service(&api, "near", json!({ "internalTrafficPolicy": "Local" }))?;
+        set_endpoints(&api, "near", &[(&two, Ready), (&three, Ready)])?;
+        wait_answered_by(&two.network, &addresses, &["n2"])?;
+        wait_answered_by(shared.network("n3")?, &addresses, &["n3"])?;
+        wait_refused(&one.network, &addresses)
+    });
+}
+
+#[test]
+fn one_way_udp_follows_the_endpoints() {
+    in_turn(|shared| {
+        let ([one, two, three], api) = (shared.who()?, shared.cluster.api());
+        let addresses = create_service(&api, "logs", json!({}))?;
+        wait_refused(&one.network, &addresses)?;
+        // Each family has one socket, and so one flow, which begins while there is no endpoint.
+        let mut flows = Vec::new();
+        for to in addresses.iter().map(|address| SocketAddr::new(*address, SERVICE_PORT)) {
+            let socket = netns::within(&one.network, || unbound_socket(to))?;
+            socket.send_to(b"!nobody", to)?;
+            flows.push((socket, to));
+        }
+        for (step, receiver) in [Some(&two), Some(&three), None, Some(&two)].into_iter().enumerate() {
+            set_endpoints(&api, "logs", receiver.map(|pod| (pod, Ready)).as_slice())?;
+            let Some(receiver) = receiver else {
+                wait_refused(&one.network, &addresses)?;
+                continue;
+            };
+            for (socket, to) in &flows {
+                let text = format!("!step {step} to {to}");
+                eventually(&format!("{text:?} at {}", receiver.node), || {
+                    socket.send_to(text.as_bytes(), to)?;
+                    let (_, log) =
+                        api.request("GET", &format!("/api/v1/namespaces/default/pods/{}/log", receiver.name), None)?;
+                    ensure!(log.contains(&text), "its log has {log}");
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn rollout_under_load_fails_no_request() {
+    in_turn(|shared| {
+        let ([one, two, _], addresses) = (shared.who()?, deploy(&shared.cluster)?);
+        let outcome = under_load(&[&one, &two], &addresses, || roll_out(&shared.cluster, 1))?;
+        ensure!(outcome.failures.is_empty() && outcome.answered > 100, "{outcome:#?}");
+        shared.cluster.api().delete(&format!("{DEPLOYMENTS}/rolling"))
+    });
+}
+
+#[test]
+fn service_without_selector_keeps_the_client_address_and_leads_a_pod_to_itself() {
+    in_turn(|shared| {
+        let ([one, two, _], api) = (shared.who()?, shared.cluster.api());
+        let addresses = create_service(&api, "manual", json!({}))?;
+        set_endpoints(&api, "manual", &[(&two, Ready)])?;
+        for client in [&one, &two] {
+            wait_answered_by(&client.network, &addresses, &["n2"])?;
+        }
+        for (address, own) in addresses.iter().zip(&one.addresses) {
+            ensure!(ask(&one.network, (*address, SERVICE_PORT))?.client == *own);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn session_affinity_keeps_a_client_with_one_endpoint() {
+    in_turn(|shared| {
+        let (pods, api) = (shared.who()?, shared.cluster.api());
+        let addresses = create_service(&api, "sticky", json!({ "sessionAffinity": "ClientIP" }))?;
+        set_endpoints(&api, "sticky", &pods.each_ref().map(|pod| (pod, Ready)))?;
+        for address in addresses {
+            eventually("the Service to answer", || ask(&pods[0].network, (address, SERVICE_PORT)))?;
+            let nodes = answering_nodes(&pods[0].network, address)?;
+            ensure!(nodes.len() == 1, "{address} leads to {nodes:?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn terminating_endpoint_keeps_its_connections_and_gets_new_ones_only_as_the_last() {
+    in_turn(|shared| {
+        let ([one, two, three], api) = (shared.who()?, shared.cluster.api());
+        let addresses = create_service(&api, "ending", json!({}))?;
+        set_endpoints(&api, "ending", &[(&two, Ready)])?;
+        wait_answered_by(&one.network, &addresses, &["n2"])?;
+        let open = |address: &IpAddr| Connection::open(&one.network, (*address, SERVICE_PORT));
+        let mut kept = addresses.iter().map(open).collect::<Result<Vec<_>>>()?;
+        for (second, third, answering) in
+            [(Terminating, Ready, Some("n3")), (Terminating, Stopped, Some("n2")), (Stopped, Stopped, None)]
+        {
+            set_endpoints(&api, "ending", &[(&two, second), (&three, third)])?;
+            match answering {
+                Some(node) => wait_answered_by(&one.network, &addresses, &[node])?,
+                None => wait_refused(&one.network, &addresses)?,
+            }
+            for connection in &mut kept {
+                ensure!(connection.ask()?.pod == two.name);
+            }
+        }
+        Ok(())
+    });
+}

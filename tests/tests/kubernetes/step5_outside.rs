@@ -1,0 +1,109 @@
+//! A machine outside the cluster joins the pod network with default settings.
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::kubernetes::{OUTSIDE_HOST, who_program};
+use overlay_netns_harness::{Container, run_in};
+use overlay_tests::kubernetes::client::{ask, ask_udp};
+use overlay_tests::kubernetes::objects::{Condition, POD_PORT, SERVICE_PORT, create_service, set_endpoints};
+use overlay_tests::kubernetes::site::{eventually, service_addresses, wait_connected};
+use serde_json::json;
+use std::net::IpAddr;
+use std::process::Stdio;
+
+use crate::shared::{Shared, in_turn};
+use crate::step3_services::wait_answered_by;
+
+/// Joins the machine unless an earlier test has, and returns its container.
+fn joined(shared: &Shared) -> Result<Container> {
+    let lab = shared.cluster.lab();
+    if let Ok(container) = lab.container("outc1") {
+        return Ok(container);
+    }
+    lab.start_daemon(OUTSIDE_HOST)?;
+    let token = shared.kubectl("-n overlay-system exec deployment/overlay-issuer -- overlayctl invite")?;
+    lab.ctl_ok(OUTSIDE_HOST, &["join", token.trim(), "--name", "laptop"])?;
+    lab.add_container(OUTSIDE_HOST, "c1")
+}
+
+#[test]
+fn machine_and_its_container_reach_pods_and_services() {
+    in_turn(|shared| {
+        let (container, [_, two, _]) = (joined(shared)?, shared.who()?);
+        let addresses = service_addresses(&shared.cluster, "who")?;
+        for network in [shared.network(OUTSIDE_HOST)?, container.view.namespace()] {
+            for address in &two.addresses {
+                eventually(&format!("{address} from {network}"), || ask(network, (*address, POD_PORT)))?;
+            }
+            wait_answered_by(network, &addresses, &["n1", "n2", "n3"])?;
+            ask_udp(network, (addresses[0], SERVICE_PORT))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn machine_is_reached_by_pods_directly_and_through_a_service() {
+    in_turn(|shared| {
+        let (container, [one, ..], api) = (joined(shared)?, shared.who()?, shared.cluster.api());
+        let mut command = shared.cluster.lab().command("outc1", &[&who_program()?.to_string_lossy()])?;
+        let mut server = command.env("NODE", "laptop").stdout(Stdio::null()).spawn()?;
+        let mut outside = one.clone();
+        (outside.node, outside.addresses) = ("laptop".to_owned(), vec![container.v4.into(), container.v6.into()]);
+        let check = || {
+            for (address, own) in outside.addresses.iter().zip(&one.addresses) {
+                let answer = eventually("the container", || ask(&one.network, (*address, POD_PORT)))?;
+                ensure!(answer.node == "laptop" && answer.client == *own, "{answer:?}");
+            }
+            let addresses = create_service(&api, "laptop", json!({}))?;
+            set_endpoints(&api, "laptop", &[(&outside, Condition::Ready)])?;
+            wait_answered_by(&one.network, &addresses, &["laptop"])
+        };
+        let outcome = check();
+        server.kill()?;
+        server.wait()?;
+        outcome
+    });
+}
+
+#[test]
+fn machine_resolves_the_names_of_the_cluster() {
+    in_turn(|shared| {
+        let container = joined(shared)?;
+        let status = shared.cluster.lab().ctl_json(OUTSIDE_HOST, &["dns", "status"])?;
+        let server = status["servers"][0].as_str().context("overlayd names no DNS server")?;
+        let addresses = service_addresses(&shared.cluster, "who")?;
+        for view in [&container.view, shared.cluster.lab().host(OUTSIDE_HOST)?.view()] {
+            eventually("the name of a Service", || {
+                let found = run_in(view, &["busybox", "nslookup", "who.default.svc.cluster.local", server])?;
+                ensure!(addresses.iter().all(|address| found.contains(&format!("{address}\n"))), "{found}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn other_gateway_takes_over_from_one_that_fails() {
+    in_turn(|shared| {
+        let (container, pods, api) = (joined(shared)?, shared.who()?, shared.cluster.api());
+        let addresses = create_service(&api, "behind", json!({}))?;
+        let gateway = eventually("a route to the Services", || gateway_of(shared, addresses[0]))?;
+        let server = pods.iter().find(|pod| pod.node != gateway).context("there are three nodes")?;
+        set_endpoints(&api, "behind", &[(server, Condition::Ready)])?;
+        wait_answered_by(container.view.namespace(), &addresses, &[&server.node])?;
+        shared.cluster.lab().cut(&gateway)?;
+        let outcome = wait_answered_by(container.view.namespace(), &addresses, &[&server.node]);
+        let successor = gateway_of(shared, addresses[0]);
+        shared.cluster.lab().heal(&gateway)?;
+        outcome?;
+        ensure!(successor? != gateway, "the route still leads to {gateway}");
+        wait_connected(&shared.cluster).map(drop)
+    });
+}
+
+/// The node that the outside machine sends packets for a ClusterIP to.
+fn gateway_of(shared: &Shared, address: IpAddr) -> Result<String> {
+    let route = shared.cluster.lab().ctl_json(OUTSIDE_HOST, &["route", "get", &address.to_string()])?;
+    Ok(route["owner"].as_str().with_context(|| format!("{route}"))?.to_owned())
+}

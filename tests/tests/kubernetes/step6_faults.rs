@@ -1,0 +1,104 @@
+//! Objects that contradict each other, missing permissions, and an API server that is away. The tables in force stay, `status`
+//! says what is wrong, and recovery needs nobody.
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::kubernetes::NAMESPACE;
+use overlay_tests::kubernetes::client::{Connection, ask};
+use overlay_tests::kubernetes::objects::{
+    Condition, POD_PORT, SERVICE_PORT, SERVICES, SLICES, create_service, set_endpoints, set_slice,
+};
+use overlay_tests::kubernetes::site::{
+    eventually, kill_container, overlayd_pod, service_addresses, status, wait_connected, wait_for_problem,
+    wait_for_warning, wait_healthy,
+};
+use serde_json::json;
+
+use crate::shared::{Shared, in_turn};
+use crate::step3_services::wait_answered_by;
+
+const ALL: [&str; 3] = ["n1", "n2", "n3"];
+
+#[test]
+fn endpoint_that_is_a_cluster_ip_is_reported_and_left_out() {
+    in_turn(|shared| {
+        let ([one, two, _], api) = (shared.who()?, shared.cluster.api());
+        let address = create_service(&api, "loop", json!({}))?[0];
+        let other = service_addresses(&shared.cluster, "who")?[0];
+        set_slice(&api, "loop", "IPv4", &json!([{ "addresses": [other] }, { "addresses": [two.addresses[0]] }]))?;
+        let outcome = wait_for_problem(&shared.cluster, "n1", "default/loop")
+            .and_then(|()| wait_answered_by(&one.network, &[address], &["n2"]));
+        api.delete(&format!("{SLICES}/loop-ipv4"))?;
+        outcome.and_then(|()| wait_healthy(&shared.cluster))
+    });
+}
+
+#[test]
+fn permissions_that_are_missing_are_named_and_saved_tables_go_on() {
+    in_turn(|shared| {
+        let ([_, two, _], api) = (shared.who()?, shared.cluster.api());
+        let role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/overlayd";
+        let rules = api.get(role)?["rules"].take();
+        let others: Vec<_> = rules
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|rule| !rule.to_string().contains("endpointslices"))
+            .collect();
+        api.patch(role, &json!({ "rules": others }))?;
+        // A watch that is open keeps its permission, so the pod is replaced, as in an update.
+        let old = overlayd_pod(&shared.cluster, "n2")?;
+        let check = || {
+            api.delete(&format!("/api/v1/namespaces/{NAMESPACE}/pods/{}", old.name))?;
+            wait_for_problem(&shared.cluster, "n2", "endpointslices")?;
+            wait_answered_by(&two.network, &service_addresses(&shared.cluster, "who")?, &ALL)?;
+            wait_for_warning(&shared.cluster, "endpointslices")
+        };
+        let outcome = check();
+        api.patch(role, &json!({ "rules": rules }))?;
+        outcome?;
+        new_service_works(shared, "permitted")
+    });
+}
+
+#[test]
+fn services_outlast_the_api_server_and_a_restart_of_overlayd_meanwhile() {
+    in_turn(|shared| {
+        let (cluster, [one, two, _]) = (&shared.cluster, shared.who()?);
+        let (addresses, ours) = (service_addresses(cluster, "who")?, overlayd_pod(cluster, "n2")?);
+        let mut kept = Connection::open(&one.network, (addresses[0], SERVICE_PORT))?;
+        let control_plane = cluster.control_plane()?;
+        control_plane.stop_api_server()?;
+        let mut meanwhile = || {
+            kill_container(cluster, &ours, "overlayd")?;
+            eventually("overlayd to end", || {
+                ensure!(!ours.processes["overlayd"].exists(), "it is running");
+                Ok(())
+            })?;
+            wait_answered_by(&two.network, &addresses, &ALL)?;
+            wait_answered_by(shared.network("n2")?, &addresses, &ALL)?;
+            ALL.iter().try_for_each(|node| wait_for_problem(cluster, node, "API server"))?;
+            kept.ask()?;
+            // A kubelet starts no pod without the API server, so n3 has its network again only afterwards.
+            cluster.node("n3")?.crash()?;
+            cluster.node("n3")?.boot()?;
+            ask(&one.network, (two.addresses[0], POD_PORT))
+        };
+        let member = status(cluster, "n3")?.host.id;
+        let outcome = meanwhile();
+        control_plane.start_api_server()?;
+        outcome?;
+        wait_connected(cluster)?;
+        ensure!(status(cluster, "n3")?.host.id == member, "n3 came back as another member");
+        new_service_works(shared, "afterwards")
+    });
+}
+
+/// Every node follows the API again, and none shows a problem.
+fn new_service_works(shared: &Shared, name: &str) -> Result<()> {
+    let (pods, api) = (shared.who()?, shared.cluster.api());
+    let addresses = create_service(&api, name, json!({}))?;
+    set_endpoints(&api, name, &[(&pods[0], Condition::Ready)])?;
+    pods.iter().try_for_each(|pod| wait_answered_by(&pod.network, &addresses, &["n1"]))?;
+    api.delete(&format!("{SERVICES}/{name}"))?;
+    wait_healthy(&shared.cluster)
+}

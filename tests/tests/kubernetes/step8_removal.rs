@@ -1,0 +1,35 @@
+//! One command removes the network from all nodes.
+
+use anyhow::ensure;
+use overlay_netns_harness::kubernetes::{API_HOST, NAMESPACE};
+use overlay_tests::Snapshot;
+
+use crate::shared::in_turn;
+
+#[test]
+fn removal_leaves_nothing_on_any_node() {
+    in_turn(|shared| {
+        let cluster = &shared.cluster;
+        let leftovers = |node: &str| -> anyhow::Result<String> {
+            let Snapshot(kernel) = Snapshot::take(cluster.lab().host(node)?.view())?;
+            // The underlay link names the lab's switch.
+            let kernel = kernel.replace(cluster.lab().switch().namespace(), "");
+            let is_ours = |line: &&str| {
+                ["overlay", "ovl", "10.244.", "10.96.", "fd00:10:", "fwmark"].iter().any(|word| line.contains(word))
+            };
+            let places = "/etc/cni/net.d /opt/cni/bin /var/lib/overlay";
+            let files =
+                cluster.host(node).run(&["sh", "-c", &format!("find {places} -mindepth 1 ! -name loopback")])?;
+            Ok(kernel.lines().filter(is_ours).map(|line| format!("{line}\n")).collect::<String>() + &files)
+        };
+        ensure!(leftovers("n1")?.contains("overlay-cni"), "the control fails");
+        cluster.host(API_HOST).run(&["overlayctl", "kubernetes", "remove", "--yes"])?;
+        for node in cluster.spec().node_names() {
+            let left = leftovers(&node)?;
+            ensure!(left.is_empty(), "on {node}:\n{left}");
+        }
+        let objects = shared.kubectl("get namespaces,clusterroles,clusterrolebindings -o name")?;
+        ensure!(!objects.contains("overlay"), "{NAMESPACE} or a role is left:\n{objects}");
+        Ok(())
+    });
+}
