@@ -1,6 +1,7 @@
 //! ADD, DEL, CHECK, GC, STATUS and VERSION.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use overlay_control::ControlError;
@@ -20,6 +21,9 @@ use crate::link::{self, AttachedLink, Control, Wanted, naming};
 
 /// Versions of the specification, oldest first.
 pub const SUPPORTED: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// How long all calls to the daemon may take for a pod. A kubelet starts dozens of pods at once on a busy node, and after
+/// a failure it makes the whole sandbox again, which adds to the load.
+const POD_BUDGET: Duration = Duration::from_secs(20);
 
 /// The output of VERSION, which is printed whatever the body contains.
 pub(super) fn version(asked: &str) -> String {
@@ -76,7 +80,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         recovered: Vec::new(),
     };
     let wanted = Wanted { request, claims, mac, names: names::of(config, environment), limits };
-    let AttachedLink { lease, host, inside, dns } = link::make(Control::at(&config.socket()), &wanted)?;
+    let AttachedLink { lease, host, inside, dns } = link::make(control(config, &config.socket()), &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 
@@ -84,7 +88,12 @@ fn delete(config: &NetworkConfig, environment: &Environment) -> Result<(), CniEr
     let (container, interface) = environment.attachment()?;
     let name = naming::endpoint(&config.name, container, interface);
     let namespace = environment.namespace().ok().map(Namespace::named);
-    Ok(link::remove(Control::at(&config.socket()), &name, interface, namespace.as_ref())?)
+    Ok(link::remove(control(config, &config.socket()), &name, interface, namespace.as_ref())?)
+}
+
+fn control<'a>(config: &NetworkConfig, socket: &'a Path) -> Control<'a> {
+    let usual = Control::at(socket);
+    if config.kubernetes { Control { budget: POD_BUDGET, ..usual } } else { usual }
 }
 
 /// The owner recorded on all of a network's endpoints. GC considers only these.
