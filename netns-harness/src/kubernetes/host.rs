@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::cgroup::{self, Group};
 use crate::journal::{self, ProcessId};
 use crate::lab::{Lab, tail};
 use crate::process::run;
 use crate::state::PREFIX;
-use crate::{cgroup, netns, wait_for};
+use crate::{netns, wait_for};
 
 /// How long the namespaces may take to be made, or a program to end.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -190,8 +191,22 @@ impl<'a> Host<'a> {
         self.write("/first-process", ProcessId::of(first).context("the host's first process has ended")?.to_string())?;
         match &groups[..] {
             [unified] if unified.mount.starts_with("cgroup2") => self.delegate(&unified.path, pid),
-            _ => Ok(()),
+            _ => self.set_programs_apart(&groups, first),
         }
+    }
+
+    /// With cgroup v1, gives the host's own programs one group for the processor, as systemd does. Otherwise each of them would
+    /// weigh half as much as all pods together.
+    fn set_programs_apart(&self, groups: &[Group], first: i32) -> Result<()> {
+        let mut list = String::new();
+        for Group { path, mount } in groups {
+            let is_processor = mount.split([' ', ',']).any(|option| option == "cpu");
+            let path = if is_processor { path.join("init") } else { path.clone() };
+            fs::create_dir_all(&path)?;
+            fs::write(path.join("cgroup.procs"), first.to_string())?;
+            list += &format!("{}\n", path.display());
+        }
+        self.write("/cgroups", list)
     }
 
     /// Empties the host's group of cgroup v2 into `init` below it, and passes its controllers on.
