@@ -114,8 +114,9 @@ fn install_reference_plugins(cluster: &Kubernetes) -> Result<()> {
         let ipam = json!({ "type": "host-local", "subnet": range, "routes": [{ "dst": "0.0.0.0/0" }] });
         let list = json!({ "cniVersion": "1.0.0", "name": "reference", "plugins": [{ "type": "ptp", "ipam": ipam }] });
         fs::create_dir_all(host.on_disk("/etc/cni/net.d"))?;
-        fs::write(host.on_disk("/etc/cni/list"), list.to_string())?;
-        host.run(&["mv", "/etc/cni/list", "/etc/cni/net.d/10-reference.conflist"])?;
+        // containerd notices a rename only within the directory.
+        fs::write(host.on_disk("/etc/cni/net.d/new"), list.to_string())?;
+        host.run(&["mv", "/etc/cni/net.d/new", "/etc/cni/net.d/10-reference.conflist"])?;
     }
     Ok(())
 }

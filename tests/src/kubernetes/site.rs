@@ -39,7 +39,7 @@ pub fn install(name: &str, spec: Spec, binaries: Binaries) -> Result<Kubernetes>
 pub fn start_who(cluster: &Kubernetes) -> Result<Vec<Pod>> {
     cluster.api().create(DAEMON_SETS, &workload(&pod_template("who")))?;
     create_service(&cluster.api(), "who", json!({ "selector": { "app": "who" } }))?;
-    wait_connected(cluster)
+    wait_connected(cluster).with_context(|| cluster.describe())
 }
 
 /// Waits until the pod of `who` on each node reaches all others, directly and through their Service. Returns the pods.
