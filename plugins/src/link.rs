@@ -86,8 +86,9 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
-    let route_query = RouteQuery::run(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
     let lease = prepare(&mut daemon, request, &known)?;
+    // Only now, because a leftover link takes its routes with it.
+    let route_query = RouteQuery::run(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
     let link =
         EndpointInfo { netns: request.netns.clone(), owner: request.owner.clone(), ..attach::endpoint_of(&lease) };
     let complete = || {
