@@ -2,6 +2,8 @@
 //!
 //! It is safe to repeat. The state directory goes last and only if all else went, because it says what is to be removed.
 
+mod native;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -25,8 +27,15 @@ const DEFAULT_GROUP: u32 = 42;
 /// Removes the plumbing, the links of pods, the network list, the plugin and the state.
 ///
 /// # Errors
-/// When overlayd still runs, in which case nothing is changed, or with everything that could not be removed.
+/// When overlayd still runs or the state is not a node's, in which case nothing is changed, or with everything that could not
+/// be removed.
 pub(crate) fn run() -> Result<()> {
+    if let Some(why) = native::evidence(Path::new(STATE_DIR), 0).with_context(|| format!("cannot read {STATE_DIR}"))? {
+        bail!(
+            "nothing was removed, because {STATE_DIR} may be that of an overlayd installed on the machine itself: {why}; if \
+             it is no longer needed, stop that overlayd and move the directory away"
+        );
+    }
     // Removing the plumbing deletes this file.
     let groups = link_groups(&fs::read(Path::new(STATE_DIR).join("plumbing.json")).unwrap_or_default());
     let plumbing = remove_plumbing()?;
