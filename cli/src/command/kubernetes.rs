@@ -18,7 +18,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
     match verb {
         Kubernetes::Check(access) => check::run(context.output, &Kubectl::new(&access)),
         Kubernetes::Status => status(context),
-        Kubernetes::Remove(removal) => remove::run(context.output, &Kubectl::new(&removal.access), &removal),
+        Kubernetes::Remove(removal) => remove::run(context.output, &removal),
     }
 }
 

@@ -23,6 +23,15 @@ impl Kubectl {
         Self(options)
     }
 
+    /// Names the context that is current now, so that a later `kubectl config use-context` cannot change the cluster.
+    pub(super) fn pin(access: &ClusterAccess) -> Result<ClusterAccess, ApiError> {
+        let context = match &access.context {
+            Some(name) => name.clone(),
+            None => Self::new(access).run(&["config", "current-context"])?.trim_end_matches('\n').to_owned(),
+        };
+        Ok(ClusterAccess { kubeconfig: access.kubeconfig.clone(), context: Some(context) })
+    }
+
     /// Gets an object or a list. A missing object is `null`.
     pub(super) fn get(&self, what: &[&str]) -> Result<Value, ApiError> {
         let printed = self.run(&[&["get"], what, &["--ignore-not-found", "--output=json"]].concat())?;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::kubectl::Kubectl;
 use super::objects::{DAEMON_SET, NAMESPACE, is_linux, items, name, readiness, text};
-use crate::args::Removal;
+use crate::args::{ClusterAccess, Removal};
 use crate::output::{Failure, Outcome, Output};
 use pods::{Installation, Progress};
 
@@ -41,7 +41,9 @@ struct Nodes {
     not_cleared: BTreeMap<String, String>,
 }
 
-pub(super) fn run(output: &mut Output, kubectl: &Kubectl, removal: &Removal) -> Outcome {
+pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
+    let access = Kubectl::pin(&removal.access)?;
+    let kubectl = &Kubectl::new(&access);
     let nodes = kubectl.get(&["nodes"])?;
     let nodes: Vec<&Value> = items(&nodes).iter().filter(|node| is_linux(node)).collect();
     let namespace = kubectl.get(&["namespace", NAMESPACE])?;
@@ -74,7 +76,7 @@ pub(super) fn run(output: &mut Output, kubectl: &Kubectl, removal: &Removal) -> 
         let shown = json!({ "changed": changed, "cleared": outcome.cleared, "not_cleared": outcome.not_cleared });
         output.object("kubernetes-remove", &shown)?;
     } else {
-        report(output, &outcome, installation.as_ref())?;
+        report(output, &outcome, installation.as_ref(), &access)?;
     }
     Ok(if outcome.not_cleared.is_empty() { exit::OK } else { exit::FAILED })
 }
@@ -180,7 +182,12 @@ fn poll(timeout: Duration, mut is_done: impl FnMut() -> Result<bool, ApiError>) 
     }
 }
 
-fn report(output: &mut Output, nodes: &Nodes, installation: Option<&Installation>) -> Result<(), Failure> {
+fn report(
+    output: &mut Output,
+    nodes: &Nodes,
+    installation: Option<&Installation>,
+    access: &ClusterAccess,
+) -> Result<(), Failure> {
     let Some(Installation { image, .. }) = installation else {
         return output.note("the overlay is not installed; to clear the nodes all the same, add --image NAME");
     };
@@ -190,16 +197,38 @@ fn report(output: &mut Output, nodes: &Nodes, installation: Option<&Installation
         output.line(&format!("{node} was not cleared: {why}"))?;
     }
     if !nodes.not_cleared.is_empty() {
-        output.line(&format!("once that is put right, run `overlayctl kubernetes remove --image {image}`"))?;
+        output.line(&format!("once that is put right, run `{}`", retry_command(access, image)))?;
     }
     output
         .note("running pods have no network now: install another plugin, then restart every pod without hostNetwork")?;
     output.note("machines that joined from outside the cluster leave with `overlayctl leave`")
 }
 
+/// The command that repeats this removal in the same cluster, quoted for a shell.
+fn retry_command(access: &ClusterAccess, image: &str) -> String {
+    let file = access.kubeconfig.as_ref().map(|file| file.to_string_lossy());
+    let options = [("kubeconfig", file.as_deref()), ("context", access.context.as_deref()), ("image", Some(image))];
+    let given = options.into_iter().filter_map(|(option, value)| {
+        let value = value?;
+        let is_plain = !value.is_empty() && value.chars().all(|c| c.is_ascii_alphanumeric() || "@:/._-".contains(c));
+        let value = if is_plain { value.to_owned() } else { format!("'{}'", value.replace('\'', r"'\''")) };
+        Some(format!(" --{option} {value}"))
+    });
+    format!("overlayctl kubernetes remove{}", given.collect::<String>())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_names_the_same_cluster() {
+        let access = ClusterAccess { kubeconfig: Some("/a b/it's".into()), context: Some("admin@test".into()) };
+        assert_eq!(
+            retry_command(&Kubectl::pin(&access).unwrap(), "r.example/o:2"),
+            r"overlayctl kubernetes remove --kubeconfig '/a b/it'\''s' --context admin@test --image r.example/o:2"
+        );
+    }
 
     #[test]
     fn every_object_of_the_manifest_outside_its_namespace_is_deleted() {
