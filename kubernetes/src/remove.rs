@@ -1,4 +1,4 @@
-//! Takes the overlay off a node whose overlayd has stopped. `overlayctl kubernetes remove` runs this once on each node.
+//! Takes the overlay off a node once its overlayd has stopped. `overlayctl kubernetes remove` runs this once on each node.
 //!
 //! It is safe to repeat. The state directory goes last and only if all else went, because it says what is to be removed.
 
@@ -7,8 +7,10 @@ mod native;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use overlay_control::ApiError;
@@ -23,6 +25,9 @@ const STATE_DIR: &str = "/var/lib/overlay";
 const DIRECTORIES: [&str; 3] = ["/run/overlay", "/run/overlay-cni", STATE_DIR];
 /// The default of `plumbing.group`.
 const DEFAULT_GROUP: u32 = 42;
+/// The variable that says how many seconds to wait for the node's pods to stop.
+const WAIT_VARIABLE: &str = "OVERLAY_WAIT_SECONDS";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Removes the plumbing, the links of pods, the network list, the plugin and the state.
 ///
@@ -35,6 +40,14 @@ pub(crate) fn run() -> Result<()> {
             "nothing was removed, because {STATE_DIR} may be that of an overlayd installed on the machine itself: {why}; if \
              it is no longer needed, stop that overlayd and move the directory away"
         );
+    }
+    let seconds = std::env::var(WAIT_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    let start = Instant::now();
+    while is_in_use(&on_node(DIRECTORIES[0]), Path::new(STATE_DIR)) {
+        if start.elapsed() >= Duration::from_secs(seconds) {
+            bail!("overlayd or its agent still runs on this node, so nothing was removed; stop it and try again");
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
     // Removing the plumbing deletes this file.
     let groups = link_groups(&fs::read(Path::new(STATE_DIR).join("plumbing.json")).unwrap_or_default());
@@ -64,6 +77,14 @@ pub(crate) fn run() -> Result<()> {
     }
     tracing::info!("the node is clear");
     Ok(())
+}
+
+/// Whether anything listens in the directory of sockets, or overlayd holds its state. The agent's socket covers the time in which
+/// the kubelet is restarting overlayd.
+fn is_in_use(sockets: &Path, state: &Path) -> bool {
+    let is_locked = |file: fs::File| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
+    fs::read_dir(sockets).into_iter().flatten().flatten().any(|entry| UnixStream::connect(entry.path()).is_ok())
+        || fs::File::open(state.join("overlayd.lock")).is_ok_and(is_locked)
 }
 
 /// Lets overlayd remove its device, routes, rules and nft tables, and put back the kernel's settings. The inner result is its
@@ -96,6 +117,19 @@ fn remove_directory(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_is_in_use_while_a_socket_listens_or_the_state_is_locked() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        let agent = std::os::unix::net::UnixListener::bind(path.join("agent.sock")).unwrap();
+        assert!(is_in_use(path, path));
+        drop(agent);
+        let lock = fs::File::create(path.join("overlayd.lock")).unwrap();
+        assert!(!is_in_use(path, path));
+        lock.lock().unwrap();
+        assert!(is_in_use(path, path));
+    }
 
     #[test]
     fn groups_are_those_on_record_or_the_default() {

@@ -100,7 +100,7 @@ fn step(output: &mut Output, what: &str) -> Result<(), Failure> {
     output.flush()
 }
 
-/// Stops our pods, and then runs one that clears each node whose kubelet answers.
+/// Starts a pod on each node whose kubelet answers, and then stops overlayd. The pods wait for that, and clear their nodes.
 fn clear_nodes(
     output: &mut Output,
     kubectl: &Kubectl,
@@ -118,10 +118,18 @@ fn clear_nodes(
     };
     send(&["apply", "--server-side", "--force-conflicts"], pods::prerequisites(ANNOTATION, installation))?;
 
+    let delete_pods =
+        || delete(kubectl, &["pods", "--selector", &format!("app={}", pods::NAME), "--force", "--grace-period=0"]);
+    delete_pods()?;
+    // The pods come first, because an admission webhook that must approve them is unreachable without the network.
+    if !nodes.is_empty() {
+        let pods = nodes.iter().map(|node| pods::pod(installation, node, timeout)).collect();
+        send(&["create"], pods).inspect_err(|_| drop(delete_pods()))?;
+    }
+
     step(output, "stopping overlayd and the issuer")?;
     let daemon_set = format!("daemonset/{DAEMON_SET}");
     delete(kubectl, &[&daemon_set, "deployment/overlay-issuer"])?;
-    delete(kubectl, &["pods", "--selector", &format!("app={}", pods::NAME), "--force", "--grace-period=0"])?;
     let list = |apps: &str| kubectl.get(&["pods", "--namespace", NAMESPACE, "--selector", &format!("app in ({apps})")]);
     // A node that is too slow is named later, when its pod finds overlayd running.
     poll(timeout, || {
@@ -130,9 +138,6 @@ fn clear_nodes(
     })?;
 
     step(output, "clearing the nodes")?;
-    if !nodes.is_empty() {
-        send(&["create"], nodes.iter().map(|node| pods::pod(installation, node)).collect())?;
-    }
     let mut progress = BTreeMap::new();
     poll(timeout, || {
         for pod in items(&list(pods::NAME)?) {

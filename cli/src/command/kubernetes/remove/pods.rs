@@ -1,5 +1,7 @@
 //! The pods that clear the nodes: what they are, and how far each has come.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -50,8 +52,8 @@ pub(super) fn prerequisites(annotation: &str, installation: &Installation) -> Ve
     ]
 }
 
-/// The pod that runs `overlay-kubernetes remove` once on a node.
-pub(super) fn pod(installation: &Installation, node: &str) -> Value {
+/// The pod that runs `overlay-kubernetes remove` once on a node. It waits at most `wait` for overlayd to stop.
+pub(super) fn pod(installation: &Installation, node: &str, wait: Duration) -> Value {
     let directories = [
         ("cni-plugins", installation.plugins.as_deref().unwrap_or("/opt/cni/bin"), "/host/opt/cni/bin"),
         ("cni-networks", installation.networks.as_deref().unwrap_or("/etc/cni/net.d"), "/host/etc/cni/net.d"),
@@ -68,7 +70,10 @@ pub(super) fn pod(installation: &Installation, node: &str) -> Value {
         "image": installation.image,
         "imagePullPolicy": "IfNotPresent",
         "command": ["overlay-kubernetes", "remove"],
-        "env": [{ "name": "OVERLAY_SYSCTL_DIR", "value": "/host/proc/sys" }],
+        "env": [
+            { "name": "OVERLAY_SYSCTL_DIR", "value": "/host/proc/sys" },
+            { "name": "OVERLAY_WAIT_SECONDS", "value": wait.as_secs().to_string() },
+        ],
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {
             "runAsUser": 0,
@@ -142,7 +147,7 @@ mod tests {
         let installation = Installation::of(&json!({ "spec": { "template": { "spec": spec } } })).unwrap();
         let namespace = &prerequisites("note", &installation)[0];
         let noted = serde_json::from_str(text(&namespace["metadata"]["annotations"]["note"])).unwrap();
-        let spec = &pod(&noted, "n1")["spec"];
+        let spec = &pod(&noted, "n1", Duration::ZERO)["spec"];
         assert_eq!(spec["containers"][0]["image"], "r.example/o:2");
         assert_eq!(spec["imagePullSecrets"][0]["name"], "login");
         assert_eq!([0, 1].map(|at| text(&spec["volumes"][at]["hostPath"]["path"])), ["/usr/lib/cni", "/etc/cni/net.d"]);
