@@ -2,7 +2,7 @@
 //! objects of the manifest.
 //!
 //! It can be interrupted and run again at any point. What it needs from the DaemonSet is noted on the namespace first, and the
-//! namespace goes last.
+//! namespace goes last, once every node is clear.
 
 mod pods;
 
@@ -53,8 +53,15 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
     if let Some(image) = &removal.image {
         installation.get_or_insert_default().image.clone_from(image);
     }
-    if !removal.yes && (installation.is_some() || !namespace.is_null()) {
-        confirm(kubectl, nodes.len())?;
+    let has_namespace = installation.is_some() || !namespace.is_null();
+    let changed = has_namespace || has_other_objects(kubectl)?;
+    if changed && !removal.yes {
+        let effect = if has_namespace {
+            format!("the pods of {} nodes lose their network, and the authority's key is deleted", nodes.len())
+        } else {
+            format!("its roles and their bindings are deleted; there is no namespace {NAMESPACE}")
+        };
+        confirm(kubectl, &effect)?;
     }
     let mut outcome = Nodes::default();
     if let Some(installation) = &installation {
@@ -63,28 +70,48 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
         }
         outcome = clear_nodes(output, kubectl, installation, &nodes, removal.timeout)?;
     }
-    let mut deleted = String::new();
     for (object, namespace) in OTHER_OBJECTS {
-        deleted += &kubectl.run(&["delete", object, "--namespace", namespace, "--ignore-not-found", "--wait=false"])?;
+        kubectl.run(&["delete", object, "--namespace", namespace, "--ignore-not-found", "--wait=false"])?;
     }
-    let changed = installation.is_some() || !namespace.is_null() || !deleted.is_empty();
-    if installation.is_some() || !namespace.is_null() {
+    if !outcome.not_cleared.is_empty() {
+        // The next attempt needs the namespace's annotation and pull secrets.
+        step(
+            output,
+            &format!("deleting the authority's key; the namespace {NAMESPACE} stays until every node is clear"),
+        )?;
+        delete(kubectl, &["secret/overlay-authority", "configmap/overlay-issuer"])?;
+        delete(kubectl, &["pods", "--all", "--force", "--grace-period=0"])?;
+    } else if has_namespace {
         step(output, &format!("deleting the namespace {NAMESPACE}"))?;
         delete_namespace(kubectl, removal.timeout)?;
     }
     if output.json {
         let shown = json!({ "changed": changed, "cleared": outcome.cleared, "not_cleared": outcome.not_cleared });
         output.object("kubernetes-remove", &shown)?;
+    } else if let Some(installation) = &installation {
+        report(output, &outcome, &retry_command(&access, &installation.image))?;
     } else {
-        report(output, &outcome, installation.as_ref(), &access)?;
+        let found = if changed {
+            "only some objects of the overlay were left, and are deleted"
+        } else {
+            "the overlay is not installed"
+        };
+        output.note(&format!("{found}; to clear the nodes all the same, add --image NAME"))?;
     }
     Ok(if outcome.not_cleared.is_empty() { exit::OK } else { exit::FAILED })
 }
 
-fn confirm(kubectl: &Kubectl, nodes: usize) -> Result<(), ApiError> {
-    let effect = format!("the pods of {nodes} nodes lose their network, and the authority's key is deleted");
-    let refused =
-        |what: &str| ApiError::new(Code::Usage, what, effect.clone(), "add --yes to go ahead without a question");
+fn has_other_objects(kubectl: &Kubectl) -> Result<bool, ApiError> {
+    for (object, namespace) in OTHER_OBJECTS {
+        if !kubectl.get(&[object, "--namespace", namespace])?.is_null() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn confirm(kubectl: &Kubectl, effect: &str) -> Result<(), ApiError> {
+    let refused = |what: &str| ApiError::new(Code::Usage, what, effect, "add --yes to go ahead without a question");
     if !io::stdin().is_terminal() {
         return Err(refused("removing the overlay needs a confirmation"));
     }
@@ -187,22 +214,14 @@ fn poll(timeout: Duration, mut is_done: impl FnMut() -> Result<bool, ApiError>) 
     }
 }
 
-fn report(
-    output: &mut Output,
-    nodes: &Nodes,
-    installation: Option<&Installation>,
-    access: &ClusterAccess,
-) -> Result<(), Failure> {
-    let Some(Installation { image, .. }) = installation else {
-        return output.note("the overlay is not installed; to clear the nodes all the same, add --image NAME");
-    };
+fn report(output: &mut Output, nodes: &Nodes, retry: &str) -> Result<(), Failure> {
     let total = nodes.cleared.len() + nodes.not_cleared.len();
     output.note(&format!("{} of {total} nodes are clear", nodes.cleared.len()))?;
     for (node, why) in &nodes.not_cleared {
         output.line(&format!("{node} was not cleared: {why}"))?;
     }
     if !nodes.not_cleared.is_empty() {
-        output.line(&format!("once that is put right, run `{}`", retry_command(access, image)))?;
+        output.line(&format!("once that is put right, run `{retry}`"))?;
     }
     output
         .note("running pods have no network now: install another plugin, then restart every pod without hostNetwork")?;
