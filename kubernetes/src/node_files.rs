@@ -2,6 +2,8 @@
 //!
 //! Every file is replaced by a rename, so the engine never runs half a plugin or reads half a list. A file that is already
 //! right is not touched, because the engine reloads its networks at every change.
+//!
+//! `overlayctl plugin cni install` uses the same names on a machine with its own overlayd. Its files are never changed.
 
 mod kubeconfig;
 
@@ -9,10 +11,10 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use overlay_config::durable;
 use overlay_plugins::cni_install::{BIN_DIR, CONF_DIR, PLUGIN};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::api::SERVER_FILE;
 
@@ -24,14 +26,20 @@ const NETWORK_LIST: &str = "10-overlay.conflist";
 const LOOPBACK: &str = "loopback";
 /// The directory with the kubelet's kubeconfig.
 const KUBELET_DIR: &str = "/etc/kubernetes";
+/// What to say about a file that `overlayctl plugin cni install` made.
+const NATIVE: &str = "belongs to an overlayd installed on the machine itself, and is left alone";
+/// What to do about such a file.
+const UNINSTALL: &str =
+    "a node runs only one overlayd, so run `overlayctl plugin cni remove` there and stop the other one";
 
 /// Copies the plugin to the node, then does [`find_api_server`].
 ///
 /// # Errors
-/// When the node's plugin directory cannot be written.
+/// When the node's plugin directory cannot be written, or has the plugin of a native installation.
 pub(crate) fn install() -> Result<()> {
     let source = std::env::current_exe().context("cannot find this program's directory")?.with_file_name(PLUGIN);
     let program = fs::read(&source).with_context(|| format!("cannot read {}", source.display()))?;
+    ensure!(!has_native_plugin(&on_node(BIN_DIR)), "the link {BIN_DIR}/{PLUGIN} {NATIVE}; {UNINSTALL}");
     install_plugins(&on_node(BIN_DIR), &program).context(
         "cannot copy the CNI plugin to the node; the volume `cni-plugins` of the DaemonSet must name the directory in \
          which the container engine looks for plugins, and that directory must be writable",
@@ -64,9 +72,14 @@ pub(crate) fn find_api_server() -> Result<()> {
 /// Writes the network list, which tells the kubelet that the node is ready for pods. Returns whether it had to be written.
 ///
 /// # Errors
-/// When the node's directory of networks cannot be written.
+/// When the node's directory of networks cannot be written, or the list is that of a native installation.
 pub(crate) fn write_network_list() -> Result<bool> {
-    put(&on_node(CONF_DIR).join(NETWORK_LIST), network_list().as_bytes(), 0o644).with_context(|| {
+    write_list(&on_node(CONF_DIR).join(NETWORK_LIST))
+}
+
+fn write_list(path: &Path) -> Result<bool> {
+    ensure!(!is_native_list(path), "{CONF_DIR}/{NETWORK_LIST} {NATIVE}; {UNINSTALL}");
+    put(path, network_list().as_bytes(), 0o644).with_context(|| {
         format!("cannot write {CONF_DIR}/{NETWORK_LIST} on the node; the directory must be writable and belong to root")
     })
 }
@@ -81,7 +94,7 @@ pub(crate) fn other_network_list() -> Option<String> {
 /// # Errors
 /// With the first file that could not be removed.
 pub(crate) fn remove() -> Result<()> {
-    let list = remove_if_there(&on_node(CONF_DIR).join(NETWORK_LIST));
+    let list = remove_list(&on_node(CONF_DIR).join(NETWORK_LIST));
     let plugins = remove_plugins(&on_node(BIN_DIR));
     list.with_context(|| format!("cannot remove {CONF_DIR}/{NETWORK_LIST}"))?;
     plugins.with_context(|| format!("cannot remove the plugin from {BIN_DIR}"))
@@ -121,7 +134,30 @@ fn install_plugins(directory: &Path, program: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether the plugin is a link. Ours is a copy.
+fn has_native_plugin(directory: &Path) -> bool {
+    directory.join(PLUGIN).is_symlink()
+}
+
+/// Whether a list runs our plugin, but not for Kubernetes.
+fn is_native_list(path: &Path) -> bool {
+    let list: Value = serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default();
+    list["plugins"][0]["type"] == PLUGIN && list["plugins"][0]["kubernetes"] != true
+}
+
+fn remove_list(path: &Path) -> io::Result<()> {
+    if is_native_list(path) {
+        tracing::warn!("{NETWORK_LIST} {NATIVE}");
+        return Ok(());
+    }
+    remove_if_there(path)
+}
+
 fn remove_plugins(directory: &Path) -> io::Result<()> {
+    if has_native_plugin(directory) {
+        tracing::warn!("the link {PLUGIN} {NATIVE}");
+        return Ok(());
+    }
     if is_loopback_ours(directory) {
         remove_if_there(&directory.join(LOOPBACK))?;
     }
@@ -180,7 +216,6 @@ mod tests {
     fn missing_loopback_is_supplied_upgraded_and_removed() {
         let directory = tempfile::tempdir().unwrap();
         let bin = directory.path();
-        symlink("/usr/bin/no-such-plugin", bin.join(PLUGIN)).unwrap();
         install_plugins(bin, b"old").unwrap();
         install_plugins(bin, b"new").unwrap();
         assert_eq!(contents(bin), ["loopback=new", "overlay-cni=new"]);
@@ -205,11 +240,25 @@ mod tests {
     fn list_is_written_once_and_again_when_somebody_changed_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(NETWORK_LIST);
-        let write = || put(&path, network_list().as_bytes(), 0o644).unwrap();
+        let write = || write_list(&path).unwrap();
         assert_eq!([write(), write()], [true, false]);
-        fs::write(&path, network_list().replace("true", "null")).unwrap();
+        fs::write(&path, network_list().replace("1.0.0", "0.4.0")).unwrap();
         assert!(write());
         assert_eq!(contents(directory.path()), [format!("{NETWORK_LIST}={}", network_list())]);
+    }
+
+    #[test]
+    fn files_of_a_native_installation_are_left_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let (bin, list) = (directory.path(), directory.path().join(NETWORK_LIST));
+        let native = json!({ "plugins": [{ "type": PLUGIN }] }).to_string();
+        fs::write(&list, &native).unwrap();
+        symlink("/usr/bin/no-such-plugin", bin.join(PLUGIN)).unwrap();
+        assert!(write_list(&list).unwrap_err().to_string().contains("plugin cni remove"));
+        remove_list(&list).unwrap();
+        remove_plugins(bin).unwrap();
+        assert_eq!(fs::read_to_string(&list).unwrap(), native);
+        assert!(has_native_plugin(bin));
     }
 
     #[test]
