@@ -8,6 +8,9 @@
 # A cluster made by kubeadm needs no settings. Others go into the optional ConfigMap `overlay-settings`, which this file leaves
 # alone: OVERLAY_API_SERVER, OVERLAY_POD_RANGES, OVERLAY_SERVICE_RANGES, OVERLAY_OUTSIDE_POOL, OVERLAY_CLUSTER_DOMAIN.
 #
+# The CNI plugin goes to /opt/cni/bin, and also to /usr/lib/cni on nodes whose /etc/containerd/config.toml names that, as Debian's
+# does. If the container engine looks elsewhere, apply this file through `sed 's|path: /opt/cni/bin|path: DIRECTORY|'`.
+#
 # On k3s, replace both `path: /etc/kubernetes` with `path: /var/lib/rancher/k3s/agent`.
 apiVersion: v1
 kind: Namespace
@@ -173,6 +176,8 @@ spec:
             capabilities: { drop: [ALL], add: [DAC_OVERRIDE] }
           volumeMounts:
             - { name: cni-plugins, mountPath: /host/opt/cni/bin }
+            - { name: containerd-config, mountPath: /host/etc/containerd, readOnly: true }
+            - { name: usr-lib, mountPath: /host/usr/lib }
             - { name: kubelet-config, mountPath: /host/etc/kubernetes, readOnly: true }
             - { name: api-server, mountPath: /run/overlay-api }
       containers:
@@ -255,6 +260,9 @@ spec:
         # `overlayctl doctor` recognises the clone of a node by it.
         - { name: machine-id, hostPath: { path: /etc/machine-id, type: FileOrCreate } }
         - { name: cni-plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
+        - { name: containerd-config, hostPath: { path: /etc/containerd, type: DirectoryOrCreate } }
+        # For /usr/lib/cni. Mounting that itself would fail on nodes that lack it and have a read-only /usr.
+        - { name: usr-lib, hostPath: { path: /usr/lib, type: DirectoryOrCreate } }
         - { name: cni-networks, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
         - { name: kubelet-config, hostPath: { path: /etc/kubernetes, type: DirectoryOrCreate } }
         - name: credentials

@@ -13,13 +13,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_config::durable;
-use overlay_plugins::cni_install::{BIN_DIR, CONF_DIR, PLUGIN};
+use overlay_plugins::cni_install::{self, BIN_DIR, CONF_DIR, CONTAINERD_CONFIG, PLUGIN};
 use serde_json::{Value, json};
 
 use crate::api::SERVER_FILE;
 
 /// Where the pods see the node's directories.
 const HOST: &str = "/host";
+/// Where Debian's containerd looks for plugins. The pods mount its parent, because it cannot be created where /usr is read-only.
+const DEBIAN_BIN_DIR: &str = "/usr/lib/cni";
 /// The name of the network list.
 const NETWORK_LIST: &str = "10-overlay.conflist";
 /// The reference plugin that containerd runs for every pod besides the network's own. Ours can stand in for it.
@@ -44,7 +46,31 @@ pub(crate) fn install() -> Result<()> {
         "cannot copy the CNI plugin to the node; the volume `cni-plugins` of the DaemonSet must name the directory in \
          which the container engine looks for plugins, and that directory must be writable",
     )?;
+    let (debian, others) = named_by_containerd(&on_node(CONTAINERD_CONFIG));
+    if let Some(directory) = debian {
+        ensure!(!has_native_plugin(&directory), "the link {DEBIAN_BIN_DIR}/{PLUGIN} {NATIVE}; {UNINSTALL}");
+        fs::create_dir_all(&directory).and_then(|()| install_plugins(&directory, &program)).with_context(|| {
+            format!(
+                "cannot copy the CNI plugin to {DEBIAN_BIN_DIR}, which the node's {CONTAINERD_CONFIG} names; on the node, run \
+                 `sed -i 's|{DEBIAN_BIN_DIR}|{BIN_DIR}|' {CONTAINERD_CONFIG}` and restart containerd"
+            )
+        })?;
+    }
+    for other in others.iter().map(|other| other.display()) {
+        tracing::warn!(
+            "containerd looks for plugins in {other}; unless the volume `cni-plugins` names that directory already, apply the \
+             manifest through `sed 's|path: {BIN_DIR}|path: {other}|'`"
+        );
+    }
     find_api_server()
+}
+
+/// The plugin directories besides [`BIN_DIR`] that containerd's configuration names: Debian's as the pod sees it, and the others,
+/// which the pod cannot reach.
+fn named_by_containerd(config: &Path) -> (Option<PathBuf>, Vec<PathBuf>) {
+    let named = cni_install::bin_dirs(config).into_iter().filter(|directory| directory != Path::new(BIN_DIR));
+    let (debian, others): (Vec<_>, _) = named.partition(|directory| directory == Path::new(DEBIAN_BIN_DIR));
+    (debian.first().map(|_| on_node(DEBIAN_BIN_DIR)), others)
 }
 
 /// Leaves the URL that the kubelet uses for the API server in [`SERVER_FILE`]. Without one, the other containers try the API
@@ -96,8 +122,11 @@ pub(crate) fn other_network_list() -> Option<String> {
 pub(crate) fn remove() -> Result<()> {
     let list = remove_list(&on_node(CONF_DIR).join(NETWORK_LIST));
     let plugins = remove_plugins(&on_node(BIN_DIR));
+    let debian =
+        named_by_containerd(&on_node(CONTAINERD_CONFIG)).0.map_or(Ok(()), |directory| remove_plugins(&directory));
     list.with_context(|| format!("cannot remove {CONF_DIR}/{NETWORK_LIST}"))?;
-    plugins.with_context(|| format!("cannot remove the plugin from {BIN_DIR}"))
+    plugins.with_context(|| format!("cannot remove the plugin from {BIN_DIR}"))?;
+    debian.with_context(|| format!("cannot remove the plugin from {DEBIAN_BIN_DIR}"))
 }
 
 /// Where a pod sees a path of the node.
@@ -259,6 +288,20 @@ mod tests {
         remove_plugins(bin).unwrap();
         assert_eq!(fs::read_to_string(&list).unwrap(), native);
         assert!(has_native_plugin(bin));
+    }
+
+    #[test]
+    fn directory_of_debian_is_used_only_where_containerd_names_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = directory.path().join("config.toml");
+        let named = |bin_dir: &str| {
+            fs::write(&config, format!("[plugins.'io.containerd.grpc.v1.cri'.cni]\nbin_dir = '{bin_dir}'")).unwrap();
+            named_by_containerd(&config)
+        };
+        assert_eq!(named_by_containerd(&config), (None, vec![]));
+        assert_eq!(named("/opt/cni/bin"), (None, vec![]));
+        assert_eq!(named("/usr/lib/cni/"), (Some("/host/usr/lib/cni".into()), vec![]));
+        assert_eq!(named("/usr/libexec/cni"), (None, vec!["/usr/libexec/cni".into()]));
     }
 
     #[test]

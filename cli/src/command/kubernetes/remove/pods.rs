@@ -57,6 +57,9 @@ pub(super) fn pod(installation: &Installation, node: &str, wait: Duration) -> Va
     let directories = [
         ("cni-plugins", installation.plugins.as_deref().unwrap_or("/opt/cni/bin"), "/host/opt/cni/bin"),
         ("cni-networks", installation.networks.as_deref().unwrap_or("/etc/cni/net.d"), "/host/etc/cni/net.d"),
+        // For the plugin directory of Debian's containerd.
+        ("containerd-config", "/etc/containerd", "/host/etc/containerd"),
+        ("usr-lib", "/usr/lib", "/host/usr/lib"),
         ("state", "/var/lib/overlay", "/var/lib/overlay"),
         ("sysctl", "/proc/sys/net", "/host/proc/sys/net"),
         // Our own directories can only be removed from their parents.
