@@ -280,18 +280,18 @@ fn stale_attachment_is_replaced_and_one_in_use_is_not() {
 }
 
 #[test]
-fn link_that_replaces_a_leftover_gets_the_default_routes() {
+fn link_that_replaces_a_leftover_gets_the_same_routes() {
     let Some(overlay) = overlay() else { return };
     let view = overlay.lab.add_namespace("again").unwrap();
     let cni = Cni::new(&overlay.lab, "h1", "1.0.0", "again", &view);
     cni.call("ADD", &[]).ok();
+    let words = "for family in -4 -6; do ip $family route show default; ip $family rule; done";
+    let routes = || run_in(&view, &["sh", "-c", words]).unwrap();
+    let first = routes();
     // Under another name the link counts as a leftover, and it still has its routes.
     if ip(&format!("-n {} link set eth0 name old0", view.namespace())).is_ok() {
         cni.call("ADD", &[]).ok();
-        for family in ["-4", "-6"] {
-            let routes = run_in(&view, &["ip", family, "route", "show", "default"]).unwrap();
-            assert!(routes.contains("dev eth0"), "{family}: {routes}");
-        }
+        assert_eq!(routes(), first);
     } else {
         eprintln!("skipped: Linux before 6.2 cannot rename a link that is up");
     }
