@@ -409,7 +409,10 @@ impl Issuer {
         ledger::make_room(next, unix_now)?;
         // Check now that a certificate with the longest name would fit, so that the joiner does not run into it.
         let name = request.name.as_deref().unwrap_or(LONGEST_NAME);
-        let nobody = IdentityKey::from_bytes(&[0; 32]).public();
+        // A key that can be foreseen could have joined, and so be revoked or hold subnets.
+        let mut seed = Zeroizing::new([0x5a; 32]);
+        seed[..random.len()].copy_from_slice(random);
+        let nobody = IdentityKey::from_bytes(&seed).public();
         self.certify(&mut next.clone(), &nobody, name, &request, unix_now).map(drop)?;
         let (id, secret) = random.split_at(8);
         let mut token = Token {

@@ -186,3 +186,13 @@ fn thousand_nodes_with_the_longest_names_and_open_tokens_fit_a_secret() {
         .set_gateways(&Gateways { ranges: vec![prefix("10.96.0.0/12"), prefix("fd96::/112")], ..gateways(&[1]) }, NOW);
     apply(&mut bench, change);
 }
+
+#[test]
+fn revoked_host_with_the_all_zero_key_stops_no_invitation() {
+    let (mut bench, first) = (bench(), node("n1", &["10.42.1.0/24"]));
+    join(&mut bench, &first, 0);
+    join(&mut bench, &first, 1);
+    assert_eq!(bench.issuer.revoked(), [key(0).host_id()]);
+    join(&mut bench, &node("n2", &["10.42.2.0/24"]), 2);
+    bench.invite(request(1), 9);
+}
