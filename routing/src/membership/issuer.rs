@@ -471,10 +471,11 @@ impl Issuer {
         if covered { Ok(()) } else { Err(IssuerError::OutsidePool(*prefix)) }
     }
 
-    /// The validity period of a new certificate. It starts later than the one it replaces, unless that start is in the
-    /// future.
+    /// The validity period of a new certificate. It starts later than the one it replaces, but never in the future. If
+    /// both start now, the serial orders them.
     fn validity(&self, replaced: Option<&Certificate>, unix_now: u64) -> (u64, u64) {
-        let earliest = replaced.filter(|held| held.not_before < unix_now).map_or(0, |held| held.not_before + 1);
+        let earliest =
+            replaced.filter(|held| held.not_before <= unix_now).map_or(0, |held| unix_now.min(held.not_before + 1));
         (unix_now.saturating_sub(BACKDATE_SECS).max(earliest), unix_now.saturating_add(self.state.config.validity_secs))
     }
 

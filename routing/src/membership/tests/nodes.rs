@@ -196,3 +196,16 @@ fn revoked_host_with_the_all_zero_key_stops_no_invitation() {
     join(&mut bench, &node("n2", &["10.42.2.0/24"]), 2);
     bench.invite(request(1), 9);
 }
+
+#[test]
+fn each_of_many_certificates_within_a_second_supersedes_the_one_before() {
+    let mut bench = bench();
+    let mut before = join(&mut bench, &node("n1", &["10.42.1.0/24"]), 1);
+    for round in 0..BACKDATE_SECS + 3 {
+        let change = bench.issuer.set_gateways(&gateways(if round % 2 == 0 { &[1] } else { &[] }), NOW);
+        apply(&mut bench, change);
+        let after = held(&bench, 1).certificate;
+        assert!(supersedes(&after, &before) && after.is_valid_at(NOW), "round {round}");
+        before = after;
+    }
+}
