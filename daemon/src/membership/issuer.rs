@@ -236,6 +236,8 @@ impl IssuerTask {
                     self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
                 }
             }
+            // The issuer's pod has given up, and asks again if it still needs to.
+            Work::Ask(IssuerRequest::Custody(_), done) if done.is_closed() => {}
             Work::Ask(request, done) => {
                 // Whoever asked may be gone; what was changed stays changed.
                 let _ = done.send(self.ask(request).await);

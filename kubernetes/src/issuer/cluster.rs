@@ -12,7 +12,7 @@ use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::admission::node::NodeInfo;
@@ -26,6 +26,8 @@ use crate::settings::Settings;
 
 /// How long a request to the API server may take. overlayd waits 8 s for a write to the Secret.
 const API_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many nodes are admitted at a time. Each waits for the writes to the Secret of those before it, and has 20 s.
+const ADMISSIONS: usize = 8;
 
 /// The Nodes by name.
 pub(super) type Nodes = Arc<BTreeMap<String, NodeInfo>>;
@@ -39,6 +41,8 @@ pub(super) struct Cluster {
     pub(super) problems: Problems,
     /// Why no node can be admitted at present.
     pub(super) obstacle: Mutex<Option<ApiError>>,
+    /// A permit for each admission that may be under way.
+    pub(super) admissions: Semaphore,
     /// Notified when a Node or the ledger has changed.
     pub(super) changed: Notify,
     /// `None` until they have been listed completely.
@@ -53,6 +57,7 @@ impl Cluster {
             events: Events::start(client.clone(), "overlay-issuer", &settings.node_name),
             problems: Problems::default(),
             obstacle: Mutex::new(Some(starting())),
+            admissions: Semaphore::new(ADMISSIONS),
             changed: Notify::new(),
             nodes: watch::Sender::new(None),
             settings,

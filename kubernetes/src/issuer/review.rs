@@ -9,6 +9,7 @@ use kube::api::PostParams;
 use overlay_control::api::{CustodyRequest, CustodyResponse, SecretText};
 use overlay_control::{ApiError, Code};
 use overlay_wire::HostId;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::cluster::{Cluster, request};
 use crate::admission::node::{NodeInfo, label};
@@ -114,6 +115,7 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     if let Some(obstacle) = cluster.obstacle.lock().clone() {
         return Err(ApiError { code: Code::NotReady.name().to_owned(), ..obstacle });
     }
+    let _turn = take_turn(&cluster.admissions, &bearer.node)?;
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), &cluster.settings.namespace);
     let (pod, node) = tokio::try_join!(request("get pods", pods.get_opt(&bearer.pod)), cluster.node(&bearer.node))?;
     check_binding(bearer, pod.as_ref(), &node)?;
@@ -128,6 +130,14 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
         }
         _ => Err(admission::unexpected()),
     }
+}
+
+/// Nobody queues for a turn: at the end of a long queue the Secret would be written for nodes that have given up.
+fn take_turn<'a>(admissions: &'a Semaphore, node: &str) -> Result<SemaphorePermit<'a>, ApiError> {
+    admissions.try_acquire().map_err(|_| {
+        let (why, next) = ("the issuer is busy with other nodes", "the node keeps trying");
+        ApiError::new(Code::Busy, format!("the node {node} has to wait"), why, next)
+    })
 }
 
 /// The API server checks that a token's pod exists, but not that its Node does.
@@ -217,5 +227,14 @@ mod tests {
             NodeInfo::example("d", 0, &[]),
         ];
         assert_eq!(nodes.each_ref().map(|node| check_subnets(node, &nodes).is_ok()), [true, false, true, false, false]);
+    }
+
+    #[test]
+    fn node_without_a_turn_is_told_to_try_again() {
+        let admissions = Semaphore::new(1);
+        let turn = take_turn(&admissions, "n1").unwrap();
+        assert_eq!(take_turn(&admissions, "n2").unwrap_err().code, Code::Busy.name());
+        drop(turn);
+        assert!(take_turn(&admissions, "n2").is_ok());
     }
 }
