@@ -31,6 +31,8 @@ const PODS_CUT_OFF: &str = "The node has other podCIDRs than before. Pods that s
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The first and the longest pause after a failure.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// The longest pause after an invitation that did not make this node a member. Each costs up to two writes to the Secret.
+const LONGEST_SETBACK: Duration = Duration::from_secs(90);
 /// How long a failure other than a refusal lasts before it is reported. After an installation the issuer is still starting.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long gossip may be without the issuer before the node asks it, the first time and later.
@@ -59,7 +61,7 @@ pub(crate) async fn run(settings: Settings, client: Client, daemon: Daemon, prob
     let update = |next: Seen| seen.send_if_modified(|seen| std::mem::replace(seen, next.clone()) != next);
     let present = || seen.borrow().clone();
     let events = Events::start(client.clone(), "overlayd", &settings.node_name);
-    let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None };
+    let joiner = Joiner { daemon, events, node_name: settings.node_name.clone(), ask_at: None, setback: None };
     let config_map = (Api::namespaced(client.clone(), &settings.namespace), CONFIG_MAP);
     let issuer = follow_one(config_map, "watch the ConfigMap overlay-issuer", &problems, |object| {
         update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
@@ -77,6 +79,27 @@ struct Joiner {
     node_name: String,
     /// When to ask the issuer, which gossip does not reach.
     ask_at: Option<Instant>,
+    setback: Option<Setback>,
+}
+
+/// An invitation that did not make this node a member.
+struct Setback {
+    error: ApiError,
+    /// It doubles with each one in a row.
+    pause: Duration,
+    /// When to ask for the next one.
+    until: Instant,
+}
+
+impl Setback {
+    fn after(earlier: Option<&Self>, error: ApiError, now: Instant) -> Self {
+        let pause = earlier.map_or(PAUSE.0, |earlier| (earlier.pause * 2).min(LONGEST_SETBACK));
+        Self { error, pause, until: now + jittered(pause) }
+    }
+
+    fn check(&self, now: Instant) -> Result<(), ApiError> {
+        if now < self.until { Err(self.error.clone()) } else { Ok(()) }
+    }
 }
 
 impl Joiner {
@@ -103,7 +126,7 @@ impl Joiner {
                 },
             };
             if timeout(wait, changes.changed()).await.is_ok() {
-                pause = PAUSE.0;
+                (pause, self.setback) = (PAUSE.0, None);
             }
         }
     }
@@ -120,9 +143,13 @@ impl Joiner {
         let member = match standing {
             NodeStanding::Foreign(cluster) => return Err(foreign(&cluster)),
             _ if seen.node == OwnNode::Deleted => return Err(deleted()),
-            NodeStanding::Standby => return self.consult(seen, None).await,
+            NodeStanding::Standby => {
+                self.setback.as_ref().map_or(Ok(()), |setback| setback.check(Instant::now()))?;
+                return self.consult(seen, None).await;
+            }
             NodeStanding::Node(member) => member,
         };
+        self.setback = None;
         if let Some(cause) = outdated(&member, seen) {
             let explain = |error: ApiError| ApiError {
                 what: format!("this node has to join again, because {cause}"),
@@ -154,7 +181,7 @@ impl Joiner {
     }
 
     /// Asks the issuer and does what it says.
-    async fn consult(&self, seen: &Seen, member: Option<&NodeMembership>) -> Result<(), ApiError> {
+    async fn consult(&mut self, seen: &Seen, member: Option<&NodeMembership>) -> Result<(), ApiError> {
         let host = member.filter(|member| !has_lost_identity(member)).map(|member| member.host);
         match ask_issuer(seen, host).await? {
             Answer::Refused(error) => Err(error),
@@ -173,7 +200,11 @@ impl Joiner {
                         tracing::info!("joined the overlay");
                         Ok(())
                     }
-                    Err(error) => Err(not_joined(error)),
+                    Err(error) => {
+                        let error = not_joined(error);
+                        self.setback = Some(Setback::after(self.setback.as_ref(), error.clone(), Instant::now()));
+                        Err(error)
+                    }
                 }
             }
         }
@@ -318,5 +349,17 @@ mod tests {
             assert!(outdated(&member(), &seen).is_some_and(|cause| cause.contains(words)), "{words}");
         }
         assert!(outdated(&NodeMembership { is_revoked: true, ..member() }, &Seen::default()).is_some());
+    }
+
+    #[test]
+    fn node_that_cannot_use_its_invitations_asks_at_once_at_first_and_then_seldom() {
+        let (now, error) = (Instant::now(), ApiError::new(Code::HostNetwork, "cni0 is in the way", "", ""));
+        let mut setback = Setback::after(None, error.clone(), now);
+        assert_eq!(setback.check(now + PAUSE.0), Ok(()));
+        for _ in 0..100 {
+            setback = Setback::after(Some(&setback), error.clone(), now);
+        }
+        assert_eq!(setback.check(now + Duration::from_secs(40)), Err(error));
+        assert_eq!(setback.check(now + LONGEST_SETBACK), Ok(()));
     }
 }
