@@ -52,7 +52,8 @@ pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
         let cluster = Arc::clone(&cluster);
         move |question| review::answer(Arc::clone(&cluster), question)
     };
-    tokio::join!(cluster.watch_nodes(), server.serve(listener, answer), keep_lending(&cluster, &published));
+    let serving = server.serve(listener, |address| cluster.is_node_address(address), answer);
+    tokio::join!(cluster.watch_nodes(), serving, keep_lending(&cluster, &published));
     Ok(())
 }
 

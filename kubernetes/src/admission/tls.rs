@@ -28,8 +28,10 @@ const MAX_MESSAGE_BYTES: u32 = 16 * 1024;
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the answer may take. It needs several requests to the API server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// The most connections at a time, in all and from one address. Further ones are closed at once.
+/// The most connections at a time, from all addresses of Nodes and from one address. Further ones are closed at once.
 const MAX_CONNECTIONS: (usize, usize) = (128, 4);
+/// The most connections at a time from all other addresses. A node behind a NAT or with several links may have one of those.
+const MAX_STRANGERS: usize = 32;
 /// How long a connection counts at least, which limits the token reviews that one address can cause.
 const MIN_STAY: Duration = Duration::from_millis(250);
 
@@ -55,13 +57,17 @@ impl Server {
         Ok(Self { acceptor: Arc::new(config).into(), certificate: made.cert.der().to_vec() })
     }
 
-    /// Answers questions for ever.
-    pub(crate) async fn serve<F>(&self, listener: TcpListener, answer: impl Fn(Question) -> F + Clone + Send + 'static)
-    where
+    /// Answers questions for ever. The addresses of Nodes have room that nobody else can fill.
+    pub(crate) async fn serve<F>(
+        &self,
+        listener: TcpListener,
+        is_node: impl Fn(IpAddr) -> bool,
+        answer: impl Fn(Question) -> F + Clone + Send + 'static,
+    ) where
         F: Future<Output = Answer> + Send,
     {
         let mut connections = JoinSet::new();
-        let mut sources: BTreeMap<tokio::task::Id, IpAddr> = BTreeMap::new();
+        let mut sources: BTreeMap<tokio::task::Id, (IpAddr, bool)> = BTreeMap::new();
         loop {
             let accepted = listener.accept().await;
             while let Some(ended) = connections.try_join_next_with_id() {
@@ -71,8 +77,12 @@ impl Server {
                 sleep(MIN_STAY).await;
                 continue;
             };
-            let of_source = sources.values().filter(|source| **source == from.ip()).count();
-            if sources.len() >= MAX_CONNECTIONS.0 || of_source >= MAX_CONNECTIONS.1 {
+            let address = from.ip().to_canonical();
+            let is_known = is_node(address);
+            let of_source = sources.values().filter(|(other, _)| *other == address).count();
+            let of_kind = sources.values().filter(|(_, was_known)| *was_known == is_known).count();
+            let room = if is_known { MAX_CONNECTIONS.0 } else { MAX_STRANGERS };
+            if of_kind >= room || of_source >= MAX_CONNECTIONS.1 {
                 continue;
             }
             let (acceptor, answer) = (self.acceptor.clone(), answer.clone());
@@ -83,7 +93,7 @@ impl Server {
                 }
                 sleep_until(stay).await;
             });
-            sources.insert(task.id(), from.ip());
+            sources.insert(task.id(), (address, is_known));
         }
     }
 }
@@ -159,12 +169,12 @@ mod tests {
 
     use super::*;
 
-    /// Starts an issuer on loopback that invites everybody with the token they sent.
+    /// Starts an issuer on loopback that invites everybody with the token they sent. Only 127.0.0.1 is a Node.
     async fn issuer() -> Published {
         let (server, listener) = (Server::new().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let (address, certificate) = (listener.local_addr().unwrap(), server.certificate.clone());
         let echo = |question: Question| async { Answer::Invitation { token: question.token, subnets: Vec::new() } };
-        tokio::spawn(async move { server.serve(listener, echo).await });
+        tokio::spawn(async move { server.serve(listener, |source| source == address.ip(), echo).await });
         Published { address, certificate, host: None, authorities: Vec::new() }
     }
 
@@ -201,5 +211,18 @@ mod tests {
             }
         };
         timeout(ANSWER_TIMEOUT, again).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn strangers_leave_room_for_nodes() {
+        let issuer = issuer().await;
+        let mut idle = Vec::new();
+        for n in 0..MAX_CONNECTIONS.0 {
+            let (socket, last) =
+                (tokio::net::TcpSocket::new_v4().unwrap(), u8::try_from(n / MAX_CONNECTIONS.1).unwrap());
+            socket.bind(([127, 0, 1, last + 1], 0).into()).unwrap();
+            idle.push(socket.connect(issuer.address).await.unwrap());
+        }
+        ask(&issuer, &question(5)).await.unwrap();
     }
 }

@@ -1,6 +1,7 @@
 //! The issuer's access to the cluster, which its tasks share: the API, the Nodes, its ConfigMap and its daemon.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,6 +101,11 @@ impl Cluster {
             let next = "see `kubectl -n overlay-system logs deployment/overlay-issuer`";
             ApiError::new(Code::NotReady, "the issuer is not ready", "it cannot list the Nodes", next)
         })
+    }
+
+    /// Whether a Node was last seen with this address.
+    pub(super) fn is_node_address(&self, address: IpAddr) -> bool {
+        self.nodes.borrow().as_ref().is_some_and(|nodes| nodes.values().any(|node| node.addresses.contains(&address)))
     }
 
     /// A Node as it is now.
