@@ -195,6 +195,16 @@ pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
     ApiError::new(Code::JoinRefused, format!("the issuer refuses the node {name}"), why, next)
 }
 
+/// The refusal of a state whose key the cluster has retired.
+pub(crate) fn retired() -> ApiError {
+    ApiError::new(
+        Code::Conflict,
+        "the Secret overlay-authority cannot be used",
+        "its key was retired by `overlayctl ca rotate --finish`, so it is from an older backup",
+        format!("restore a later backup of it; otherwise {FOUND_AGAIN}"),
+    )
+}
+
 /// The refusal of a host that is a member, but not as a node.
 pub(crate) fn foreign(cluster: &str) -> ApiError {
     ApiError::new(

@@ -131,13 +131,17 @@ impl IssuerTask {
         let own = own.ok_or_else(|| custody::foreign(&config.overlay.cluster))?;
         let mut issuer = custody::restore(lending)?;
         self.end_loan("the state is lent again").await;
+        let heard = self.heard().await;
+        if issuer.is_retired(&self.member_state.trusted.load(), &heard.authority) {
+            return Err(custody::retired());
+        }
         let is_revoked = self.member_state.revoked.load().contains(&self.host_facts.id);
         if is_revoked || !custody::is_current(&issuer, &own, &lending.node) {
             self.events.warn("node-rejoins", None, "its certificate is of another Node or another authority");
             self.member_state.leave_to_rejoin(&config, &lending.node.subnets)?;
             return Ok(CustodyResponse::Pending);
         }
-        issuer.hear(self.heard().await);
+        issuer.hear(heard);
         let change = issuer.take_over(&self.identity.public(), &custody::node(&lending.node), unix_now());
         if let Some(pending) = change.map_err(|error| node_refused(&lending.node.name, &error))? {
             return custody::to_save(0, &pending.state_bytes());

@@ -7,6 +7,8 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{Issuer, ca_id};
+use overlay_wire::gossip::Record;
+use overlay_wire::gossip::codec::Reader;
 use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
@@ -87,7 +89,11 @@ impl Standby {
             NodeStanding::Node(member) => {
                 // Without a failure the daemon is about to start as a member.
                 let Some(failure) = member.failure else { return Ok(CustodyResponse::Pending) };
-                let own = self.store.saved_membership().and_then(|saved| saved.certificate());
+                let saved = self.store.saved_membership();
+                if saved.as_ref().is_some_and(|saved| knows_as_retired(saved, &issuer)) {
+                    return Err(custody::retired());
+                }
+                let own = saved.and_then(|saved| saved.certificate());
                 let is_current = own.is_some_and(|own| custody::is_current(&issuer, &own, &lending.node));
                 if is_current && failure.code != Code::Identity.name() {
                     return Err(failure);
@@ -130,6 +136,13 @@ impl Standby {
     fn check_alone(&self, text: &str) -> Result<Config, ApiError> {
         crate::settings::load_text(text, &self.config_path, None)
     }
+}
+
+/// Whether gossip knew an issuer's key as retired when this membership was saved.
+fn knows_as_retired(saved: &SavedMembership, issuer: &Issuer) -> bool {
+    let trusted: Vec<_> = saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok()).collect();
+    let records = saved.records.iter().filter_map(|bytes| Record::decode(&mut Reader::new(&bytes.0)).ok());
+    issuer.is_retired(&trusted, &records.collect::<Vec<_>>())
 }
 
 /// The membership of a node that the ledger has, with other nodes as its first peers.

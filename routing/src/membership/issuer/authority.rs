@@ -81,6 +81,18 @@ impl Issuer {
         trusted.iter().any(|key| !own.contains(key) && !self.state().retired.contains(&ca_id(key)))
     }
 
+    /// Whether a trusted authority has retired this issuer's key. `records` are those that gossip has verified.
+    #[must_use]
+    pub fn is_retired(&self, trusted: &[IdentityPublic], records: &[Record]) -> bool {
+        // A retired key may be stolen, so what it says about others does not count.
+        let is_trusted = |record: &&Record| {
+            record.key.kind == RecordKind::AUTHORITY
+                && trusted.iter().any(|key| ca_id(key).as_owner() == record.key.owner)
+        };
+        let retires = |record: &Record| matches!(AuthorityBody::decode(&record.body), Ok(AuthorityBody::Keys { retired, .. }) if retired.contains(&self.ca()));
+        !trusted.contains(&self.ca.public()) && records.iter().filter(is_trusted).any(retires)
+    }
+
     /// Makes `successor` the signing authority, trusted alongside the current one, and returns the records to publish.
     /// `revoked` lists all hosts known to be revoked by any issuer.
     ///

@@ -209,3 +209,20 @@ fn each_of_many_certificates_within_a_second_supersedes_the_one_before() {
         before = after;
     }
 }
+
+#[test]
+fn state_from_before_a_finished_rotation_is_known_as_retired() {
+    let mut issuer = bench().issuer;
+    let old = Issuer::restore(&issuer.state_bytes()).expect("whole");
+    let pending = issuer.begin_rotation(&CaKey::from_bytes(&[1; 32]), &[]).expect("none under way");
+    let records = issuer.commit(pending).expect("fresh");
+    assert!(!old.is_retired(&issuer.trusted(), &records));
+    let pending = issuer.finish_rotation(&[]).expect("under way");
+    let records = issuer.commit(pending).expect("fresh");
+    assert!(old.is_retired(&issuer.trusted(), &records));
+    assert!(!issuer.is_retired(&issuer.trusted(), &records));
+
+    let founded_again = Issuer::found(CaKey::from_bytes(&[2; 32]), config(&["10.9.0.0/16"])).expect("valid");
+    assert!(!founded_again.is_retired(&issuer.trusted(), &records));
+    assert!(!old.is_retired(&founded_again.trusted(), &records), "their signer is not trusted");
+}
