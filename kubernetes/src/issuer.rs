@@ -139,7 +139,13 @@ fn list(ranges: &[overlay_wire::Prefix]) -> String {
 async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: SecretText) -> Result<u64, ApiError> {
     let nodes = cluster.nodes().await?;
     let own = cluster.node(&cluster.settings.node_name).await?;
-    review::check_subnets(&own, nodes.values())?;
+    let CustodyResponse::PodRanges(ranges) =
+        ask_daemon(daemon, CustodyRequest::PodRanges { state: state.clone() }).await?
+    else {
+        return Err(admission::unexpected());
+    };
+    review::check_subnets(&own, nodes.values(), &ranges)?;
+    *cluster.pod_ranges.lock() = ranges;
     let mut others: Vec<_> = nodes.values().collect();
     others.sort_by_key(|node| (!node.is_ready, node.created));
     let seeds = others.iter().take(SEEDS).map(|node| (node.facts.name.clone(), node.addresses.clone())).collect();

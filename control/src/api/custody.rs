@@ -58,6 +58,11 @@ pub enum CustodyRequest {
         /// The ranges for members outside the cluster.
         outside_pool: Vec<Prefix>,
     },
+    /// The pod ranges that a state was founded with. The daemon keeps nothing of it. Answer: `PodRanges`.
+    PodRanges {
+        /// The issuer's state, in base64.
+        state: SecretText,
+    },
     /// Lends the state. Answer: `Lent`; or `Save` or `Pending`, after which it is to be sent again.
     Lend(Box<Lending>),
     /// Keeps the loan alive and waits a moment for a change. Answer: `Save` or `Pending`.
@@ -179,6 +184,8 @@ pub enum CustodyResponse {
         /// The state, in base64.
         state: SecretText,
     },
+    /// The ranges that podCIDRs must lie in.
+    PodRanges(Vec<Prefix>),
     /// The daemon is the issuer.
     Lent,
     /// The nodes in the ledger.

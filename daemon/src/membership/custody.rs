@@ -106,8 +106,8 @@ fn first_issuer(pod_ranges: &[Prefix], outside: &[Prefix], listen_port: u16) -> 
 ///
 /// # Errors
 /// When the state is damaged or newer than this program.
-pub(crate) fn restore(lending: &Lending) -> Result<Issuer, ApiError> {
-    let bytes = STANDARD.decode(lending.state.reveal()).map(Zeroizing::new).map_err(|_| StateError::Damaged);
+pub(crate) fn restore(state: &SecretText) -> Result<Issuer, ApiError> {
+    let bytes = STANDARD.decode(state.reveal()).map(Zeroizing::new).map_err(|_| StateError::Damaged);
     bytes.and_then(|bytes| Issuer::restore(&bytes)).map_err(|error| {
         let (code, next) = match error {
             StateError::Newer(_) => (Code::StateNewer, "use the image that wrote it, or a newer one".to_owned()),

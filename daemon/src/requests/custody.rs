@@ -23,6 +23,7 @@ impl MembershipRequests {
             CustodyRequest::Found { pod_ranges, outside_pool } => {
                 return custody::found(&pod_ranges, &outside_pool, &config).await;
             }
+            CustodyRequest::PodRanges { state } => CustodyResponse::PodRanges(custody::restore(&state)?.pod_ranges()),
             // The issuer's task waits for the poll, so it cannot answer it.
             CustodyRequest::Poll { session, saved } => {
                 let loan = self.member_state.issuer.load().as_ref().and_then(|issuer| issuer.loan.clone());

@@ -11,6 +11,7 @@ use kube::runtime::watcher::Event;
 use kube::{Api, Client};
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, Code};
+use overlay_wire::Prefix;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -42,6 +43,8 @@ pub(super) struct Cluster {
     pub(super) problems: Problems,
     /// Why no node can be admitted at present.
     pub(super) obstacle: Mutex<Option<ApiError>>,
+    /// The pod ranges of the state that was lent last.
+    pub(super) pod_ranges: Mutex<Vec<Prefix>>,
     /// A permit for each admission that may be under way.
     pub(super) admissions: Semaphore,
     /// Notified when a Node or the ledger has changed.
@@ -58,6 +61,7 @@ impl Cluster {
             events: Events::start(client.clone(), "overlay-issuer", &settings.node_name),
             problems: Problems::default(),
             obstacle: Mutex::new(Some(starting())),
+            pod_ranges: Mutex::default(),
             admissions: Semaphore::new(ADMISSIONS),
             changed: Notify::new(),
             nodes: watch::Sender::new(None),

@@ -45,9 +45,9 @@ fn pod_subnet(configuration: &str) -> Option<Vec<Prefix>> {
 
 /// The stated ranges, or else that of k3s. They must hold the podCIDRs of the issuer's own node.
 fn pod_ranges(stated: Vec<Prefix>, own: &NodeInfo) -> Result<Vec<Prefix>, ApiError> {
-    super::review::check_subnets(own, [])?;
     let is_guess = stated.is_empty();
     let ranges = if is_guess { parse_ranges(K3S_PODS).unwrap_or_default() } else { stated };
+    super::review::check_subnets(own, [], &ranges)?;
     let is_outside = |subnet: &&Prefix| !ranges.iter().any(|range| range.covers(subnet));
     let Some(subnet) = own.facts.subnets.iter().find(is_outside) else { return Ok(ranges) };
     let why = if is_guess {

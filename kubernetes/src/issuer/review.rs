@@ -8,7 +8,7 @@ use kube::Api;
 use kube::api::PostParams;
 use overlay_control::api::{CustodyRequest, CustodyResponse, SecretText};
 use overlay_control::{ApiError, Code};
-use overlay_wire::HostId;
+use overlay_wire::{HostId, Prefix};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::cluster::{Cluster, request};
@@ -21,6 +21,8 @@ use crate::problems::printable;
 const AUDIENCE: &str = "overlay-issuer";
 /// The service account of the DaemonSet.
 const ACCOUNT: &str = "overlayd";
+/// The length of the podCIDRs that Kubernetes assigns by default, for IPv4 and IPv6.
+const USUAL_LENGTH: (u8, u8) = (24, 64);
 
 /// What a token is bound to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,28 +52,57 @@ pub(super) async fn answer(cluster: Arc<Cluster>, question: Question) -> Answer 
     })
 }
 
-/// Refuses a Node without podCIDRs, or with one that overlaps that of an older Node.
-pub(super) fn check_subnets<'a>(node: &NodeInfo, all: impl IntoIterator<Item = &'a NodeInfo>) -> Result<(), ApiError> {
+/// Refuses a Node without podCIDRs, with one that takes a whole pod range, or with one that an older Node has a right to.
+/// The daemon refuses those outside the pod ranges.
+pub(super) fn check_subnets<'a>(
+    node: &NodeInfo,
+    all: impl IntoIterator<Item = &'a NodeInfo>,
+    ranges: &[Prefix],
+) -> Result<(), ApiError> {
     if node.facts.subnets.is_empty() {
         let next = "run kube-controller-manager with --allocate-node-cidrs and a --cluster-cidr that has room (kubeadm: \
                     --pod-network-cidr), or set spec.podCIDRs of the Node";
         return Err(refusal(&node.name, "it has no podCIDR".to_owned(), next));
     }
+    if let Some(subnet) = node.facts.subnets.iter().find(|subnet| is_too_large(subnet, ranges)) {
+        let why = format!("its podCIDR {subnet} is the whole pod range, which leaves nothing for other nodes");
+        return Err(refusal(&node.name, why, "delete the Node, and create it again with a smaller podCIDR"));
+    }
     let is_older =
         |other: &&NodeInfo| other.name != node.name && (other.created, &other.name) < (node.created, &node.name);
-    for other in all.into_iter().filter(is_older) {
-        for subnet in &node.facts.subnets {
-            if let Some(theirs) = other.facts.subnets.iter().find(|theirs| theirs.overlaps(subnet)) {
-                let why = format!("its podCIDR {subnet} overlaps {theirs} of the older Node {}", other.name);
-                return Err(refusal(
-                    &node.name,
-                    why,
-                    "delete one of the two Nodes, and create it again with another podCIDR",
-                ));
-            }
+    let fits = |subnet: &Prefix| ranges.iter().any(|range| range.covers(subnet)) && !is_too_large(subnet, ranges);
+    let mut older: Vec<_> =
+        all.into_iter().filter(is_older).filter(|other| other.facts.subnets.iter().all(fits)).collect();
+    // The usual case, which spares comparing each Node with every other.
+    if older.iter().all(|other| overlap(node, other).is_none()) {
+        return Ok(());
+    }
+    older.sort_by_key(|other| (other.created, &other.name));
+    let mut accepted: Vec<&NodeInfo> = Vec::new();
+    for other in older {
+        if accepted.iter().any(|earlier| overlap(other, earlier).is_some()) {
+            continue;
         }
+        if let Some((subnet, theirs)) = overlap(node, other) {
+            let why = format!("its podCIDR {subnet} overlaps {theirs} of the older Node {}", other.name);
+            let next = "delete one of the two Nodes, and create it again with another podCIDR";
+            return Err(refusal(&node.name, why, next));
+        }
+        accepted.push(other);
     }
     Ok(())
+}
+
+/// Whether a podCIDR is a whole pod range that has room for several nodes.
+fn is_too_large(subnet: &Prefix, ranges: &[Prefix]) -> bool {
+    let usual = if subnet.is_ipv4() { USUAL_LENGTH.0 } else { USUAL_LENGTH.1 };
+    subnet.len() < usual && ranges.contains(subnet)
+}
+
+/// A podCIDR of each of two Nodes, if they overlap.
+fn overlap(node: &NodeInfo, other: &NodeInfo) -> Option<(Prefix, Prefix)> {
+    let theirs = |subnet: &Prefix| other.facts.subnets.iter().copied().find(|theirs| theirs.overlaps(subnet));
+    node.facts.subnets.iter().find_map(|subnet| Some((*subnet, theirs(subnet)?)))
 }
 
 async fn authenticate(cluster: &Cluster, token: &SecretText) -> Result<Bearer, ApiError> {
@@ -119,7 +150,8 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), &cluster.settings.namespace);
     let (pod, node) = tokio::try_join!(request("get pods", pods.get_opt(&bearer.pod)), cluster.node(&bearer.node))?;
     check_binding(bearer, pod.as_ref(), &node)?;
-    check_subnets(&node, cluster.nodes().await?.values())?;
+    let nodes = cluster.nodes().await?;
+    check_subnets(&node, nodes.values(), &cluster.pod_ranges.lock())?;
     let subnets = node.facts.subnets.clone();
     // All admissions share one connection, so that a crowd of nodes leaves room on the control socket.
     match ask_daemon(&cluster.daemon, CustodyRequest::Admit { node: node.facts, host }).await? {
@@ -226,7 +258,30 @@ mod tests {
             NodeInfo::example("c", 2, &["10.42.2.0/24"]),
             NodeInfo::example("d", 0, &[]),
         ];
-        assert_eq!(nodes.each_ref().map(|node| check_subnets(node, &nodes).is_ok()), [true, false, true, false, false]);
+        assert_eq!(accepted(&nodes, "10.42.0.0/16 fd42::/48"), [true, false, true, false, false]);
+    }
+
+    #[test]
+    fn refused_node_stands_in_nobodys_way() {
+        let nodes = [
+            NodeInfo::example("outside", 0, &["0.0.0.0/0"]),
+            NodeInfo::example("whole", 1, &["10.42.0.0/16"]),
+            NodeInfo::example("first", 2, &["10.42.1.0/24"]),
+            NodeInfo::example("overlapping", 3, &["10.42.0.0/17"]),
+            NodeInfo::example("last", 4, &["10.42.2.0/24"]),
+        ];
+        assert_eq!(accepted(&nodes, "10.42.0.0/16")[1..], [false, true, false, true]);
+    }
+
+    #[test]
+    fn range_with_room_for_one_node_may_be_taken_whole() {
+        let node = NodeInfo::example("n1", 0, &["10.42.0.0/24", "fd42::/64"]);
+        assert_eq!(accepted(&[node], "10.42.0.0/24 fd42::/64"), [true]);
+    }
+
+    fn accepted(nodes: &[NodeInfo], ranges: &str) -> Vec<bool> {
+        let ranges = crate::settings::parse_ranges(ranges).unwrap();
+        nodes.iter().map(|node| check_subnets(node, nodes, &ranges).is_ok()).collect()
     }
 
     #[test]

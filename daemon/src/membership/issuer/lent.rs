@@ -129,7 +129,7 @@ impl IssuerTask {
         let config = self.settings.config.load_full();
         let own = self.member_state.certificate().filter(custody::is_node);
         let own = own.ok_or_else(|| custody::foreign(&config.overlay.cluster))?;
-        let mut issuer = custody::restore(lending)?;
+        let mut issuer = custody::restore(&lending.state)?;
         self.end_loan("the state is lent again").await;
         let heard = self.heard().await;
         if issuer.is_retired(&self.member_state.trusted.load(), &heard.authority) {

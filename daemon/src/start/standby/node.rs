@@ -26,6 +26,7 @@ impl Standby {
             CustodyRequest::Found { pod_ranges, outside_pool } => {
                 return custody::found(&pod_ranges, &outside_pool, &self.config().await?).await;
             }
+            CustodyRequest::PodRanges { state } => CustodyResponse::PodRanges(custody::restore(&state)?.pod_ranges()),
             CustodyRequest::Lend(lending) => self.certify_self(&lending).await?,
             CustodyRequest::Join { token } => self.join_as_node(&token).await?,
             CustodyRequest::Leave { host, subnets } => {
@@ -82,7 +83,7 @@ impl Standby {
 
     /// One step towards being the issuer. The certificate is used only once a lent state has it, and so the Secret too.
     async fn certify_self(&self, lending: &Lending) -> Result<CustodyResponse, ApiError> {
-        let issuer = custody::restore(lending)?;
+        let issuer = custody::restore(&lending.state)?;
         match self.standing() {
             NodeStanding::Standby => {}
             NodeStanding::Foreign(cluster) => return Err(custody::foreign(&cluster)),

@@ -87,6 +87,12 @@ impl Issuer {
         nodes(&self.state)
     }
 
+    /// The ranges of the pool that Kubernetes takes the subnets of nodes from.
+    #[must_use]
+    pub fn pod_ranges(&self) -> Vec<Prefix> {
+        self.settings().pool.iter().copied().filter(|range| !is_for_others(&self.state, range)).collect()
+    }
+
     /// Makes a token for one node and withdraws its earlier ones. The host that redeems it replaces any other node with
     /// that name.
     ///
@@ -240,16 +246,21 @@ fn overlap(held: &SignedCertificate, subnets: &[Prefix]) -> Option<Prefix> {
     granted.find(|prefix| subnets.iter().any(|subnet| subnet.overlaps(prefix)))
 }
 
+/// Whether a part of a prefix is meant for the members outside the cluster.
+fn is_for_others(state: &State, prefix: &Prefix) -> bool {
+    let given = state.given.values().flatten().copied();
+    let mut of_others = state.slice.free().chain(given).chain(state.freeing.iter().map(|(_, prefix)| *prefix));
+    of_others.any(|other| other.overlaps(prefix))
+}
+
 /// Refuses a node whose subnets or name belong to the members outside the cluster.
 fn check(state: &State, node: &Node) -> Result<(), IssuerError> {
     if !matches!(node.subnets[..], [_]) && !matches!(node.subnets[..], [a, b] if a.is_ipv4() != b.is_ipv4()) {
         return Err(IssuerError::Request("a node has one subnet, or one of each address family"));
     }
     for subnet in &node.subnets {
-        let given = state.given.values().flatten().copied();
-        let mut of_others = state.slice.free().chain(given).chain(state.freeing.iter().map(|(_, prefix)| *prefix));
         let is_in_pool = state.config.settings.pool.iter().any(|range| range.covers(subnet));
-        if !is_in_pool || of_others.any(|prefix| prefix.overlaps(subnet)) {
+        if !is_in_pool || is_for_others(state, subnet) {
             return Err(IssuerError::OutsidePool(*subnet));
         }
     }

@@ -226,3 +226,10 @@ fn state_from_before_a_finished_rotation_is_known_as_retired() {
     assert!(!founded_again.is_retired(&issuer.trusted(), &records));
     assert!(!old.is_retired(&founded_again.trusted(), &records), "their signer is not trusted");
 }
+
+#[test]
+fn pod_ranges_are_the_part_of_the_pool_that_outside_members_never_get() {
+    let mut bench = bench();
+    join(&mut bench, &node("n1", &["10.42.1.0/24"]), 1);
+    assert_eq!(bench.issuer.pod_ranges(), ["10.42.0.0/16", "fd42::/48"].map(prefix));
+}
