@@ -1,6 +1,7 @@
 //! `overlay-kubernetes issuer`: keeps the issuer's state in a Secret, lends it to the overlayd of its node, admits nodes,
 //! removes the deleted ones and chooses the gateways.
 
+mod clock;
 mod cluster;
 mod founding;
 mod gateways;
@@ -102,6 +103,7 @@ async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) 
     let state = vault.claim().await?;
     // From now on nodes hear from this pod why they have to wait.
     cluster.publish(published).await?;
+    clock::check(&cluster.client).await?;
     let state = match state {
         Some(state) => state,
         None => found(cluster, &daemon, vault).await?,
