@@ -197,7 +197,14 @@ impl IssuerTask {
                 self.end_loan("the issuer's pod is gone").await;
             }
             // Kubernetes assigns the subnets of nodes, so even an old copy of the ledger may admit them at once.
-            let is_for_nodes = matches!(work, None | Some(Work::Join { .. } | Work::Ask(IssuerRequest::Custody(_), _)));
+            let is_for_nodes = match &work {
+                None | Some(Work::Ask(IssuerRequest::Custody(_), _)) => true,
+                // One with an unknown token gets no answer, and must not hold up the nodes.
+                Some(Work::Join { datagram, .. }) => {
+                    !self.issuer.as_ref().is_some_and(|issuer| issuer.may_allocate(datagram))
+                }
+                Some(_) => false,
+            };
             if matches!(work, Some(Work::Ask(IssuerRequest::Custody(CustodyRequest::Lend(_)), _))) {
                 // The pod does not poll while it lends, so nothing could be saved.
             } else if self.custody.loan.is_some() && is_for_nodes {

@@ -83,6 +83,13 @@ struct Opened<'a> {
 }
 
 impl Issuer {
+    /// Whether a JOIN names a token in the ledger that is not a node's, and so may take subnets from the slice.
+    #[must_use]
+    pub fn may_allocate(&self, datagram: &[u8]) -> bool {
+        let Ok(Envelope::Join { token, .. }) = Envelope::parse(datagram) else { return false };
+        self.state().tokens.get(&TokenId(token)).is_some_and(|entry| !entry.request.is_for_node())
+    }
+
     /// Decides how to respond to a JOIN datagram.
     pub fn handle_join(&self, datagram: &[u8], context: &JoinContext<'_>) -> JoinDecision {
         let Ok(Envelope::Join { header, ephemeral, token, nonce, ciphertext }) = Envelope::parse(datagram) else {

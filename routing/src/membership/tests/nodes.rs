@@ -233,3 +233,13 @@ fn pod_ranges_are_the_part_of_the_pool_that_outside_members_never_get() {
     join(&mut bench, &node("n1", &["10.42.1.0/24"]), 1);
     assert_eq!(bench.issuer.pod_ranges(), ["10.42.0.0/16", "fd42::/48"].map(prefix));
 }
+
+#[test]
+fn only_the_join_of_an_outside_member_may_allocate() {
+    let mut bench = bench();
+    let of_node = invite(&mut bench, &node("n1", &["10.42.1.0/24"])).expect("an invitation");
+    let of_outsider = bench.invite(request(1), 9);
+    assert!(bench.issuer.may_allocate(&joiner(&of_outsider, 2, "laptop").1));
+    assert!(!bench.issuer.may_allocate(&joiner(&of_node, 1, "any").1));
+    assert!(!bench.issuer.may_allocate(b"noise"));
+}
