@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Node;
 use overlay_control::api::NodeFacts;
 use overlay_wire::Prefix;
 
-/// The label with which an operator chooses the gateways.
-const GATEWAY_CHOICE: &str = "overlay/gateway";
+/// The label with which an operator chooses the gateways. A kubelet cannot set labels with this prefix on its own Node.
+const GATEWAY_CHOICE: &str = "node-restriction.kubernetes.io/overlay-gateway";
 /// The longest name of a host.
 const MAX_NAME: usize = 63;
 /// How many hexadecimal digits of a digest stand for a Node's name or UID.
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn node_is_summarised() {
         let node = json!({
-            "metadata": {"name": "n1", "uid": "u", "labels": {"overlay/gateway": "true"}},
+            "metadata": {"name": "n1", "uid": "u", "labels": {"node-restriction.kubernetes.io/overlay-gateway": "true"}},
             "spec": {"podCIDR": "fd42::/64", "podCIDRs": ["fd42::/64", "10.42.1.1/25"]},
             "status": {
                 "addresses": [

@@ -11,7 +11,7 @@ use crate::admission::node::NodeInfo;
 /// How many gateways there are at most.
 const MAX_GATEWAYS: usize = 3;
 /// How long a gateway may be NotReady before another node replaces it. Members use the other gateways meanwhile.
-const PATIENCE: Duration = Duration::from_secs(30);
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Remembers since when gateways are NotReady.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl Chooser {
                 (true, false) => {
                     let since = before.get(&member.host).copied().unwrap_or(now);
                     self.not_ready.insert(member.host, since);
-                    if now.duration_since(since) < PATIENCE { 0 } else { 2 }
+                    if now.duration_since(since) < NOT_READY_TIMEOUT { 0 } else { 2 }
                 }
                 (false, false) => continue,
             };
@@ -84,8 +84,8 @@ mod tests {
         let (mut chooser, mut nodes, now) = (Chooser::default(), nodes(), Instant::now());
         nodes[1].is_ready = false;
         assert_eq!(choose(&mut chooser, &nodes, &[0, 1, 2], now), [0, 1, 2]);
-        assert_eq!(choose(&mut chooser, &nodes[..3], &[0, 1, 2], now + PATIENCE), [0, 1, 2]);
-        assert_eq!(choose(&mut chooser, &nodes, &[0, 1, 2], now + PATIENCE), [0, 2, 3]);
+        assert_eq!(choose(&mut chooser, &nodes[..3], &[0, 1, 2], now + NOT_READY_TIMEOUT), [0, 1, 2]);
+        assert_eq!(choose(&mut chooser, &nodes, &[0, 1, 2], now + NOT_READY_TIMEOUT), [0, 2, 3]);
     }
 
     #[test]
