@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::state::DaemonAnswer;
 
 /// How long either side waits for the other.
-const PATIENCE: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest answer, in bytes.
 const ANSWER_BYTES: u64 = 1 << 16;
 /// Where to look when the agent has nothing more specific to say.
@@ -74,12 +74,12 @@ pub(super) async fn serve(listener: UnixListener, readiness: impl Fn() -> Result
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
             // Out of descriptors, for instance. Trying again at once would spin.
-            sleep(PATIENCE).await;
+            sleep(ANSWER_TIMEOUT).await;
             continue;
         };
         let line = format!("{}\n", serde_json::json!(readiness().err()));
         // A caller that has gone needs no answer.
-        let _ = timeout(PATIENCE, stream.write_all(line.as_bytes())).await;
+        let _ = timeout(ANSWER_TIMEOUT, stream.write_all(line.as_bytes())).await;
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) async fn ask(daemon_socket: &Path) -> Result<(), ApiError> {
         UnixStream::connect(&path).await?.take(ANSWER_BYTES).read_to_end(&mut line).await?;
         io::Result::Ok(serde_json::from_slice::<Option<ApiError>>(&line)?)
     };
-    match timeout(PATIENCE, read).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+    match timeout(ANSWER_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok(refusal) => refusal.map_or(Ok(()), Err),
         Err(error) => Err(ApiError::new(
             Code::NotRunning,

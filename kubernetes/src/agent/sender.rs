@@ -23,7 +23,7 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often unchanged problems are reported. The daemon complains after 30 s of silence.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest pause before tables that were refused are sent again.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// The problem of a daemon that is away. It is over by the time the daemon could hear of it.
 const NO_ANSWER: &str = "overlayd does not answer on this node";
 
@@ -74,9 +74,7 @@ impl Sender<'_> {
                 (self.position, self.reported) = (None, None);
             }
             // The position has lasted, so the next failure is a first one again.
-            Ok(_) if self.position.is_some() && self.next_attempt.elapsed() > LONGEST_PAUSE => {
-                self.pause = Duration::ZERO
-            }
+            Ok(_) if self.position.is_some() && self.next_attempt.elapsed() > MAX_PAUSE => self.pause = Duration::ZERO,
             Ok(_) => {}
             Err(_) => self.reported = None,
         }
@@ -156,8 +154,13 @@ impl Sender<'_> {
         }
         let now = Instant::now();
         (self.position, self.reported, self.next_check) = (None, None, now);
+        if is_restart {
+            // The tables were not refused, and the node waits for them as soon as the daemon is a member.
+            self.next_attempt = now + WAIT_INTERVAL;
+            return;
+        }
         self.next_attempt = now + self.pause;
-        self.pause = (self.pause * 2).clamp(WAIT_INTERVAL, LONGEST_PAUSE);
+        self.pause = (self.pause * 2).clamp(WAIT_INTERVAL, MAX_PAUSE);
     }
 }
 

@@ -25,7 +25,7 @@ use crate::tables::{Store, Update};
 /// The pause after a first failure. It doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 /// The longest pause between attempts.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// How long a watch must last after its list before a failure counts as over. A role may allow only the list.
 const PROOF: Duration = Duration::from_secs(1);
 /// How often a server without ServiceCIDRs is asked again. It may have been upgraded.
@@ -100,7 +100,7 @@ impl<K: Reduce> Watch<K> {
             }
             // Between half of the pause and all of it, so that the nodes do not come back together.
             sleep(pause.mul_f64(0.5 + f64::from(OsRng.next_u32()) / f64::from(u32::MAX) / 2.0)).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
