@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::desired::{Attachment, Family, Mark, service_addresses, source_for};
+use super::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
 use super::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use super::ports::table::NAMES_PORT;
 use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking};
@@ -36,7 +36,7 @@ pub fn script(
     sets(&mut text, config, learned, attachments);
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
-    raw_chains(&mut text, config, &yielded);
+    raw_chains(&mut text, config, &yielded, &learned.translated);
     forward_chain(&mut text, config, attachments, &learned.translated);
     gateway_chains(&mut text, config, &learned.translated);
     nat_chain(&mut text, config);
@@ -59,8 +59,12 @@ fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, att
 }
 
 /// Answers to the host itself are tracked, because some of them were translated on their way out.
-fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
-    let own: Vec<IpAddr> = config.host_addresses.iter().copied().chain(service_addresses(config)).collect();
+fn tracked_answers(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
+    let families =
+        Family::ALL.into_iter().filter(|family| translated.iter().any(|it| Family::of(it.addr()) == *family));
+    let gateway = families.filter_map(|family| gateway_address(config, family));
+    let own: Vec<IpAddr> =
+        config.host_addresses.iter().copied().chain(service_addresses(config)).chain(gateway).collect();
     let rule = |(ipv4, family)| {
         let own: Vec<String> = own.iter().filter(|ip| ip.is_ipv4() == ipv4).map(ToString::to_string).collect();
         let tun = &config.interface;
@@ -96,7 +100,7 @@ fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix]) {
+fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], translated: &[Prefix]) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -109,7 +113,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix]) {
         ["ip daddr != @overlay4", "ip6 daddr != @overlay6"]
             .map(|to| format!("  {ours} {from_outside} {to} fib daddr type local notrack accept"))
     }));
-    for content in first.into_iter().chain(tracked_answers(config)) {
+    for content in first.into_iter().chain(tracked_answers(config, translated)) {
         line(text, 1, format_args!("{content}"));
     }
     let lines = [
@@ -194,8 +198,8 @@ fn family_of(range: &Prefix) -> &'static str {
     if range.is_ipv4() { "ip" } else { "ip6" }
 }
 
-/// On a gateway, what other hosts send to a Service goes back into the TUN with this host's address as its source. The daemon then
-/// translates it like a connection of the host itself.
+/// On a gateway, what other hosts send to a Service goes back into the TUN with the gateway address as its source. The daemon then
+/// translates and filters it like a connection of a pod.
 fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Prefix]) {
     if translated.is_empty() {
         return;
@@ -204,7 +208,7 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
     line(text, 1, format_args!("chain gateway {{"));
     line(text, 2, format_args!("type nat hook postrouting priority srcnat - 1; policy accept;"));
     for range in translated {
-        let Some(own) = source_for(config, Family::of(range.addr())) else { continue };
+        let Some(own) = gateway_address(config, Family::of(range.addr())) else { continue };
         let family = family_of(range);
         line(
             text,
