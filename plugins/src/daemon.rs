@@ -52,7 +52,10 @@ impl Daemon {
             return Err(ControlError::Timeout(BUDGET));
         }
         self.client.set_timeout(left)?;
-        self.client.call(request)
+        // The last call had only the rest of the budget.
+        let whole =
+            |error| if matches!(error, ControlError::Timeout(_)) { ControlError::Timeout(BUDGET) } else { error };
+        self.client.call(request).map_err(whole)
     }
 
     pub(crate) fn prepare(&mut self, request: EndpointRequest) -> Result<EndpointLease, ControlError> {

@@ -61,7 +61,10 @@ impl CniError {
         let advice =
             "see this node's pod in `kubectl -n overlay-system get pods -o wide`, and the logs of its containers";
         let is_about = |code: &Code| self.details.ends_with(&format!("({})", code.name()));
-        match ([Code::NotRunning, Code::NotMember].into_iter().find(is_about), self.details.split_once("; ")) {
+        match (
+            [Code::NotRunning, Code::NotMember, Code::Timeout].into_iter().find(is_about),
+            self.details.split_once("; "),
+        ) {
             (Some(code), Some((why, _))) => Self { details: format!("{why}; {advice} ({})", code.name()), ..self },
             _ => self,
         }
