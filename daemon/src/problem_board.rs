@@ -30,6 +30,8 @@ pub(crate) enum Reporter {
     Services,
     /// `overlay-kubernetes`, or its silence.
     KubernetesAgent,
+    /// The Service ranges of Kubernetes.
+    KubernetesRanges,
     /// Saving the Kubernetes tables.
     KubernetesFile,
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_routing::gossip::{Authority, MemberView};
+use overlay_routing::gossip::{Authority, DownReason, MemberView};
 use overlay_routing::peering::Gateway;
 use overlay_services::Catalogue;
 use overlay_wire::{HostId, Prefix};
@@ -16,11 +17,16 @@ use crate::discovery::names::ClusterDns;
 use crate::gossip_view::{Gateways, HostKind};
 use crate::kubernetes::Frontends;
 
+/// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// What the director keeps about Kubernetes.
 #[derive(Debug, Default)]
 pub(crate) struct KubernetesDriver {
     pub(super) frontends: Frontends,
     pub(super) gateways: Gateways,
+    /// Until when the chosen gateway is kept although it has stopped. Gossip has it back before its data path is up again.
+    awaited_until: Option<Instant>,
 }
 
 impl KubernetesDriver {
@@ -68,7 +74,11 @@ impl Director {
     pub(super) fn update_frontends(&mut self) -> bool {
         let mut receiver = self.parts.kubernetes.receiver.lock();
         let changed = receiver.poll_changed();
-        self.kubernetes.frontends.update(receiver.tables(), changed)
+        self.kubernetes.frontends.update(
+            receiver.tables(),
+            changed,
+            self.parts.settings.config.load().overlay.listen_port,
+        )
     }
 
     /// Follows the certificates and the health of the gateways, and returns whether routes have to change.
@@ -82,8 +92,16 @@ impl Director {
         let all: Vec<Gateway> = members.iter().filter_map(of_member).chain(this.clone()).collect();
         let reachable: BTreeSet<HostId> =
             members.iter().filter(|it| it.state.is_reachable()).map(|it| it.host).collect();
-        let answers = |host| reachable.contains(&host) && !self.services.lost.contains(&host);
         let current = self.kubernetes.gateways.chosen.as_ref().map(|gateway| gateway.host);
+        let stopped = members.iter().find(|it| Some(it.host) == current && it.down_reason == Some(DownReason::Left));
+        let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > Instant::now());
+        self.kubernetes.awaited_until =
+            awaited.or(self.kubernetes.awaited_until).filter(|deadline| *deadline > Instant::now());
+        if let Some(deadline) = self.kubernetes.awaited_until {
+            self.services.wake_at(deadline);
+        }
+        let is_awaited = |host| Some(host) == current && self.kubernetes.awaited_until.is_some();
+        let answers = |host| is_awaited(host) || reachable.contains(&host) && !self.services.lost.contains(&host);
         let chosen = match HostKind::in_gossip(&self.gossip) {
             HostKind::Node => None,
             HostKind::Plain => Gateway::choose(&all, own, current, answers).cloned(),

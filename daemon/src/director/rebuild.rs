@@ -462,7 +462,7 @@ pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served
 
 fn host_policy_of(config: &Config, policy: &PolicySet, names: &Names<'_>, served: &Served) -> HostPolicy {
     let policy = HostPolicy::new(policy, names, &config.node.prefixes).with_served(served, names.networks);
-    if names.kind == HostKind::Node { policy.on_node() } else { policy }
+    if names.kind == HostKind::Node { policy.on_node(names.networks) } else { policy }
 }
 
 /// What this host has kept about itself from its last run.

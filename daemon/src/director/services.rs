@@ -51,7 +51,7 @@ pub(crate) struct ServiceDriver {
 
 impl ServiceDriver {
     /// Has the catalogue put together at a time, if not before.
-    fn wake_at(&mut self, at: Instant) {
+    pub(super) fn wake_at(&mut self, at: Instant) {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 

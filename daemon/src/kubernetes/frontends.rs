@@ -4,13 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use overlay_dataplane::service::{Algorithm, Backend, Frontend, FrontendOptions, FrontendState, ServiceCounts};
+use overlay_dataplane::service::{
+    Algorithm, Backend, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts, Unlisted,
+};
 use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
-use overlay_wire::packet::protocol;
+use overlay_wire::kubernetes::Service;
+use overlay_wire::service::PortProtocol;
 
 /// The frontends of all Services, and the ranges of their addresses.
 #[derive(Debug, Default)]
@@ -30,13 +32,14 @@ impl Frontends {
         self.by_service.values().flatten()
     }
 
-    /// Builds the Services with these keys again, and returns whether anything is different.
-    pub(crate) fn update(&mut self, tables: &Tables, changed: BTreeSet<String>) -> bool {
+    /// Builds the Services with these keys again, and returns whether anything is different. `underlay_port` is the UDP port
+    /// of the daemons.
+    pub(crate) fn update(&mut self, tables: &Tables, changed: BTreeSet<String>, underlay_port: u16) -> bool {
         let mut is_different = self.ranges != tables.service_ranges();
         self.ranges = tables.service_ranges().to_vec();
         for key in changed {
             let before = self.by_service.remove(&key).unwrap_or_default();
-            let next = build(tables, &key, &before);
+            let next = build(tables, &key, &before, underlay_port);
             is_different |= next.len() != before.len() || next.iter().zip(&before).any(|(a, b)| !Arc::ptr_eq(a, b));
             if !next.is_empty() {
                 self.by_service.insert(key, next);
@@ -46,25 +49,22 @@ impl Frontends {
     }
 }
 
-fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>]) -> Vec<Arc<Frontend>> {
+fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], underlay_port: u16) -> Vec<Arc<Frontend>> {
     let Some(service) = tables.service(key) else { return Vec::new() };
     let name: Arc<str> = key.into();
     let namespace = key.split_once('/').map_or(key, |(namespace, _)| namespace);
     let counts: Arc<ServiceCounts> = before.first().map(|it| Arc::clone(&it.state.counts)).unwrap_or_default();
     let before: HashMap<_, _> = before.iter().map(|it| ((it.vip, it.protocol), it)).collect();
-    let options = FrontendOptions {
-        // As kube-proxy does. It needs no table, which counts with thousands of Services.
-        algorithm: Algorithm::Random,
-        affinity: service.affinity_s.map(|seconds| Duration::from_secs(seconds.into())),
-        max_backends: usize::MAX,
-        ..FrontendOptions::default()
-    };
     let pairs = service.addresses.iter().flat_map(|address| service.ports.iter().map(move |port| (*address, port)));
     pairs
         .map(|(address, port)| {
             let (vip, protocol) = (SocketAddr::new(address, port.port), port.protocol.number());
             let before = before.get(&(vip, protocol)).copied();
-            let backends = backends(namespace, &tables.targets(key, address, port), before.map(Arc::as_ref));
+            let mut targets = tables.targets(key, address, port);
+            // Containers may not send to that port, and the kernel's rule for it sees a packet only before it is translated.
+            targets.retain(|target| port.protocol != PortProtocol::Udp || target.address.port() != underlay_port);
+            let (options, backends) =
+                (options(service, targets.len()), backends(namespace, &targets, before.map(Arc::as_ref)));
             let new_state = || Arc::new(FrontendState::new(Arc::clone(&counts)));
             let state = before.map_or_else(new_state, |it| Arc::clone(&it.state));
             let next = Frontend::new(Arc::clone(&name), vip, protocol, &options, backends, state);
@@ -73,14 +73,22 @@ fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>]) -> Vec<Arc<Fronte
         .collect()
 }
 
-/// The targets as backends, followed by former backends that may still have TCP connections.
-///
-/// An endpoint can leave a Service and go on running: its labels or the Service's selector have changed, or it is on its way to another
-/// slice. Its connections must not be reset for that.
+fn options(service: &Service, backends: usize) -> FrontendOptions {
+    // Random choice needs no table, which counts with thousands of Services. With affinity, a hash gives a client the same endpoint
+    // after a restart of the daemon.
+    let is_hashed = service.affinity_s.is_some() && backends <= MAX_BACKENDS;
+    FrontendOptions {
+        algorithm: if is_hashed { Algorithm::SourceHash } else { Algorithm::Random },
+        affinity: service.affinity_s.map(|seconds| Duration::from_secs(seconds.into())),
+        max_backends: usize::MAX,
+        // An endpoint can leave a Service and go on running: its labels or the selector have changed, or it moves to another slice.
+        unlisted: Unlisted::Keep,
+        ..FrontendOptions::default()
+    }
+}
+
 fn backends(namespace: &str, targets: &[Target<'_>], before: Option<&Frontend>) -> Vec<Backend> {
-    let mut former: BTreeMap<SocketAddr, &Backend> =
-        before.iter().flat_map(|it| it.backends()).map(|backend| (backend.address, backend)).collect();
-    let current = targets.iter().map(|target| Backend {
+    let backend = |target: &Target<'_>| Backend {
         id: target.pod.map_or_else(|| target.address.ip().to_string(), |pod| format!("{namespace}/{pod}")).into(),
         address: target.address,
         weight: 1,
@@ -88,21 +96,15 @@ fn backends(namespace: &str, targets: &[Target<'_>], before: Option<&Frontend>) 
         drained_at: 0,
         bridged: None,
         host: None,
-        state: former.remove(&target.address).map(|it| Arc::clone(&it.state)).unwrap_or_default(),
-    });
-    let mut backends: Vec<Backend> = current.collect();
-    if before.is_some_and(|it| it.protocol == protocol::TCP) {
-        // One that still takes new connections may get one before the workers have the next table.
-        let in_use = former.into_values().filter(|it| !it.draining || it.state.active.load(Relaxed) > 0);
-        backends.extend(in_use.map(|it| Backend { draining: true, ..it.clone() }));
-    }
-    backends
+        state: before.and_then(|it| it.backend(target.address)).map(|it| Arc::clone(&it.state)).unwrap_or_default(),
+    };
+    targets.iter().map(backend).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::kubernetes::{Endpoint, EndpointSlice, EndpointState, Port, Service, TableChanges};
-    use overlay_wire::service::PortProtocol;
+    use overlay_wire::kubernetes::{Endpoint, EndpointSlice, EndpointState, Port, TableChanges};
+    use overlay_wire::packet::protocol;
 
     use super::*;
 
@@ -110,6 +112,7 @@ mod tests {
     struct Node {
         tables: Tables,
         frontends: Frontends,
+        underlay_port: u16,
     }
 
     impl Node {
@@ -132,7 +135,7 @@ mod tests {
                 services: [("shop/web".to_owned(), Some(service))].into(),
                 slices: [("shop/web-a".to_owned(), Some(slice))].into(),
             });
-            self.frontends.update(&self.tables, changed)
+            self.frontends.update(&self.tables, changed, self.underlay_port)
         }
 
         fn backends(&self, protocol: u8) -> &[Backend] {
@@ -145,18 +148,20 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_that_left_the_service_keeps_its_connections_and_loses_its_datagrams() {
+    fn endpoint_that_stays_keeps_its_counters() {
         let mut node = Node::default();
         assert!(node.serve([1, 2]) && !node.serve([1, 2]));
-        let state = Arc::clone(&node.backends(protocol::TCP)[0].state);
-        state.active.store(1, Relaxed);
-        node.serve([3]);
-        assert_eq!(node.shown(protocol::UDP), [("shop/web-3", false)]);
-        node.serve([3]);
-        assert_eq!(node.shown(protocol::TCP), [("shop/web-3", false), ("shop/web-1", true)]);
-        state.active.store(0, Relaxed);
-        node.serve([3]);
-        assert_eq!(node.shown(protocol::TCP), [("shop/web-3", false)]);
+        let state = Arc::clone(&node.backends(protocol::TCP)[1].state);
+        assert!(node.serve([2, 3]));
+        assert_eq!(node.shown(protocol::TCP), [("shop/web-2", false), ("shop/web-3", false)]);
+        assert!(Arc::ptr_eq(&state, &node.backends(protocol::TCP)[0].state));
+    }
+
+    #[test]
+    fn no_service_leads_to_the_udp_port_of_the_daemons() {
+        let mut node = Node { underlay_port: 80, ..Node::default() };
+        node.serve([1]);
+        assert_eq!([protocol::TCP, protocol::UDP].map(|protocol| node.backends(protocol).len()), [1, 0]);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use overlay_control::api::{KubernetesRequest, KubernetesStatus, Response};
-use overlay_control::{ApiError, Code};
+use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem, Response};
+use overlay_control::{ApiError, Code, ProblemCode};
 use overlay_services::kubernetes::{ReceiveError, Receiver};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
@@ -13,11 +13,14 @@ use super::done;
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
 use crate::kubernetes::KubernetesState;
+use crate::problem_board::{ProblemBoard, Reporter};
 use crate::settings::Settings;
 
 /// The most Service ranges of a cluster; every packet is compared with each. A cluster that does not publish its ranges has one for each
 /// ClusterIP.
 const MAX_RANGES: usize = 4096;
+/// The most unusable ranges that `status` names.
+const MAX_SHOWN: usize = 8;
 
 /// Answers requests about Kubernetes.
 #[derive(Debug)]
@@ -26,6 +29,8 @@ pub(crate) struct KubernetesRequests {
     pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
+    /// What is wrong.
+    pub(super) problem_board: Arc<ProblemBoard>,
     /// The configuration.
     pub(super) settings: Arc<Settings>,
     /// The tables.
@@ -36,17 +41,14 @@ impl KubernetesRequests {
     pub(super) async fn handle(&self, request: KubernetesRequest) -> Result<Response, ApiError> {
         match request {
             KubernetesRequest::Piece { position, changes, is_last: false } => {
-                self.check(&changes)?;
-                self.state.receiver.lock().handle_piece(position, changes).map_err(refused)?;
+                self.state.receiver.lock().handle_piece(position, self.checked(changes)).map_err(refused)?;
                 Ok(done(false, Vec::new()))
             }
             KubernetesRequest::Piece { position, changes, is_last: true } => {
-                self.check(&changes)?;
-                self.apply(|receiver| receiver.handle_last_piece(position, changes)).await
+                self.apply(|receiver| receiver.handle_last_piece(position, self.checked(changes))).await
             }
             KubernetesRequest::Difference { position, changes } => {
-                self.check(&changes)?;
-                self.apply(|receiver| receiver.handle_difference(position, changes)).await
+                self.apply(|receiver| receiver.handle_difference(position, self.checked(changes))).await
             }
             KubernetesRequest::Report { problems } => {
                 self.state.handle_report(problems, Instant::now());
@@ -56,9 +58,13 @@ impl KubernetesRequests {
         }
     }
 
-    fn check(&self, changes: &TableChanges) -> Result<(), ApiError> {
-        let ranges = changes.cluster.as_ref().map_or(&[][..], |cluster| &cluster.service_ranges);
-        check_ranges(ranges, &self.settings.config.load().overlay.pool)
+    /// Leaves out and reports the ranges that cannot be used. One bad range must not freeze all Services.
+    fn checked(&self, mut changes: TableChanges) -> TableChanges {
+        if let Some(cluster) = &mut changes.cluster {
+            let problems = remove_unusable(&mut cluster.service_ranges, &self.settings.config.load().overlay.pool);
+            self.problem_board.set(Reporter::KubernetesRanges, problems);
+        }
+        changes
     }
 
     /// Changes the tables and waits until the packet path has them.
@@ -86,16 +92,31 @@ impl KubernetesRequests {
     }
 }
 
-/// Refuses ranges that would cut the node off: no packet to a Service range is forwarded untranslated.
-fn check_ranges(ranges: &[Prefix], pool: &[Prefix]) -> Result<(), ApiError> {
-    let why = |range: &Prefix| match pool.iter().find(|pool| pool.overlaps(range)) {
-        Some(pool) => Some(format!("the Service range {range} overlaps the pool {pool}")),
-        None => (range.is_default_route() || range.is_reserved()).then(|| format!("{range} cannot be a Service range")),
-    };
-    let too_many = || (ranges.len() > MAX_RANGES).then(|| format!("there are more than {MAX_RANGES} Service ranges"));
-    let next = "correct the ServiceCIDR objects or OVERLAY_SERVICE_RANGES; the tables from before stay in force";
-    let found = too_many().or_else(|| ranges.iter().find_map(why));
-    found.map_or(Ok(()), |why| Err(ApiError::new(Code::Invalid, "the Kubernetes tables are refused", why, next)))
+/// Removes the ranges that would cut the node off, since no packet to a Service range is forwarded untranslated.
+fn remove_unusable(ranges: &mut Vec<Prefix>, pool: &[Prefix]) -> Vec<Problem> {
+    let (mut problems, mut kept) = (Vec::new(), 0);
+    ranges.retain(|range| {
+        let why = match pool.iter().find(|pool| pool.overlaps(range)) {
+            Some(pool) => format!("it overlaps {pool}, from which pods and other containers get their addresses"),
+            None if range.is_default_route() || range.is_reserved() => {
+                "such addresses are never a Service's".to_owned()
+            }
+            None if kept == MAX_RANGES => format!("there are more than {MAX_RANGES} ranges"),
+            None => {
+                kept += 1;
+                return true;
+            }
+        };
+        problems.push(Problem {
+            code: ProblemCode::KubernetesObject.into(),
+            what: format!("Services with an address in {range} are not reachable"),
+            why,
+            next: "correct the ServiceCIDR objects (`kubectl get servicecidrs`) or OVERLAY_SERVICE_RANGES".to_owned(),
+        });
+        false
+    });
+    problems.truncate(MAX_SHOWN);
+    problems
 }
 
 fn refused(error: ReceiveError) -> ApiError {
@@ -111,11 +132,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn service_range_that_would_take_pods_or_the_default_route_is_refused() {
-        let check = |range: &str| check_ranges(&[range.parse().unwrap()], &["10.42.0.0/16".parse().unwrap()]);
-        assert!(check("10.96.0.0/12").is_ok() && check("fd96::/112").is_ok());
-        for range in ["10.0.0.0/8", "10.42.7.0/24", "::/0", "127.0.0.0/8"] {
-            assert!(check(range).unwrap_err().why.contains(range), "{range}");
-        }
+    fn service_range_that_would_take_pods_or_the_default_route_is_left_out() {
+        let all = ["10.0.0.0/8", "10.42.7.0/24", "10.96.0.0/12", "::/0", "127.0.0.0/8", "fd96::/112"];
+        let mut ranges: Vec<Prefix> = all.map(|text| text.parse().unwrap()).to_vec();
+        let problems = remove_unusable(&mut ranges, &["10.42.0.0/16".parse().unwrap()]);
+        assert_eq!(ranges.iter().map(ToString::to_string).collect::<Vec<_>>(), ["10.96.0.0/12", "fd96::/112"]);
+        assert_eq!(problems.len(), 4);
+        assert!(problems[1].what.contains("10.42.7.0/24") && problems[1].why.contains("10.42.0.0/16"));
     }
 }

@@ -8,6 +8,7 @@ use overlay_control::api::Problem;
 use overlay_routing::gossip::{DownReason, MemberState, MemberView};
 use overlay_wire::gossip::body::FEATURE_NAT;
 
+use crate::gossip_view::HostKind;
 use crate::health::doctor::{Cause, NoPath};
 
 /// Members that are there have answered within this time after a start.
@@ -102,6 +103,12 @@ pub(super) fn alone(members: &[MemberView], now: Instant) -> Option<Problem> {
                with a new token; else `overlayctl doctor`"
             .to_owned(),
     })
+}
+
+/// Adapts the advice of [`alone`] to a Kubernetes node, which joins by itself.
+pub(super) fn for_kind(problem: Problem, kind: HostKind) -> Problem {
+    let next = "let UDP port 51821 through between the nodes, and see `kubectl -n overlay-system get pods -o wide`; else `overlayctl doctor`";
+    if kind == HostKind::Node { Problem { next: next.to_owned(), ..problem } } else { problem }
 }
 
 #[cfg(test)]

@@ -6,11 +6,13 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Instant;
 
 use overlay_control::api::KubernetesNames;
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::Tuple;
 use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
+use overlay_forwarder::shared::Shared;
 use overlay_routing::identities::Identities;
 use overlay_wire::gossip::Labels;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
@@ -47,6 +49,8 @@ pub(super) enum Named {
 pub(super) struct Directory {
     identities: Arc<Identities>,
     services: Arc<ServiceTable>,
+    /// The packet path, whose translator knows the connections of this host's clients.
+    shared: Option<Arc<Shared>>,
 }
 
 impl Directory {
@@ -55,6 +59,7 @@ impl Directory {
         Self {
             identities: Arc::clone(&gossip_view.view.load().identities),
             services: packet_path.shared.services.load_full(),
+            shared: Some(Arc::clone(&packet_path.shared)),
         }
     }
 
@@ -97,16 +102,14 @@ impl Directory {
     pub(super) fn index(self) -> NameIndex {
         let pods = self.identities.known().filter(|(_, labels)| labels.contains_key(POD_NAME_LABEL));
         let pods = pods.map(|(address, labels)| (address, Arc::clone(labels))).collect();
-        let mut frontends: Vec<_> = self.frontends().collect();
-        // Of several Services with one endpoint, the first by name is shown.
-        frontends.sort_unstable_by(|a, b| a.service.cmp(&b.service));
         let mut ports = HashMap::new();
-        for frontend in frontends {
-            let served = |pod| Served { service: Arc::clone(&frontend.service), pod };
+        for frontend in self.frontends() {
+            let served = |pod| Served { service: Some(Arc::clone(&frontend.service)), pod };
             ports.insert((frontend.vip, frontend.protocol), served(None));
             for backend in frontend.backends() {
                 let pod = is_kubernetes(&backend.id).then(|| Arc::clone(&backend.id));
-                ports.entry((backend.address, frontend.protocol)).or_insert_with(|| served(pod));
+                let known = ports.entry((backend.address, frontend.protocol)).or_insert_with(|| served(pod));
+                known.service.take_if(|service| *service != frontend.service);
             }
         }
         NameIndex { directory: self, pods, ports }
@@ -173,14 +176,15 @@ pub(super) struct NameIndex {
 
 #[derive(Debug)]
 struct Served {
-    service: Arc<str>,
+    /// Absent for an endpoint of several Services.
+    service: Option<Arc<str>>,
     pod: Option<Arc<str>>,
 }
 
 impl NameIndex {
     /// Indexes again if pods or Services have changed.
     pub(super) fn refresh(&mut self, current: Directory) {
-        let Directory { identities, services } = &self.directory;
+        let Directory { identities, services, .. } = &self.directory;
         if !Arc::ptr_eq(identities, &current.identities) || !Arc::ptr_eq(services, &current.services) {
             *self = current.index();
         }
@@ -195,11 +199,22 @@ impl NameIndex {
             let labelled = self.pods.get(&address).and_then(|labels| pod_of(labels));
             labelled.or_else(|| Some(served?.pod.as_deref()?.to_owned()))
         };
+        let service = self.called(tuple).or_else(|| self.called(&tuple.reversed()));
+        let service = service.or_else(|| destination.or(source)?.service.as_deref());
         KubernetesNames {
             source_pod: pod(tuple.src, source),
             destination_pod: pod(tuple.dst, destination),
-            service: destination.or(source).map(|served| served.service.to_string()),
+            service: service.map(str::to_owned),
         }
+    }
+
+    /// The Service that the client of a flow called, if the client is on this node.
+    fn called(&self, tuple: &Tuple) -> Option<&str> {
+        let (client, backend) =
+            (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
+        self.ports.get(&(backend, tuple.protocol))?;
+        let vip = self.directory.shared.as_ref()?.translator.vip_of(tuple.protocol, client, backend, Instant::now())?;
+        self.ports.get(&(vip, tuple.protocol))?.service.as_deref()
     }
 }
 
@@ -248,6 +263,7 @@ pub(super) mod tests {
         let frontends = vec![
             frontend("shop/db", "10.96.0.9:5432", &[("shop/db-1!", "10.42.0.9:5000"), ("shop/db-0", "10.42.1.5:5000")]),
             frontend("shop/web", "10.96.0.8:80", &[]),
+            frontend("shop/old-db", "10.96.0.6:5432", &[("shop/db-1", "10.42.0.9:5000")]),
             frontend(
                 "ops/metrics",
                 "10.96.0.7:80",
@@ -258,6 +274,7 @@ pub(super) mod tests {
         Directory {
             identities: Arc::new(Identities::new(BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]), vec![])),
             services: Arc::new(ServiceTable::new(Vec::new(), Vec::new(), frontends, 1)),
+            shared: None,
         }
     }
 
@@ -298,6 +315,7 @@ pub(super) mod tests {
         };
         assert_eq!(names("10.42.0.5:40000", "10.42.1.5:5000"), ["shop/web", "shop/db-0", "shop/db"]);
         assert_eq!(names("10.42.1.5:5000", "10.42.0.5:40000"), ["shop/db-0", "shop/web", "shop/db"]);
+        assert_eq!(names("10.42.0.5:40000", "10.42.0.9:5000"), ["shop/web", "shop/db-1", ""], "two Services have it");
         assert_eq!(names("10.42.0.5:40000", "10.42.1.5:22"), ["shop/web", "shop/db-0", ""]);
         assert_eq!(names("10.42.0.5:40000", "10.96.0.8:80"), ["shop/web", "", "shop/web"]);
         assert_eq!(names("192.0.2.1:40000", "192.0.2.1:9100"), ["", "ops/agent", "ops/metrics"]);

@@ -119,6 +119,7 @@ impl StatusReport {
         problems.extend(self.problem_board.of(&[
             Reporter::Services,
             Reporter::KubernetesAgent,
+            Reporter::KubernetesRanges,
             Reporter::KubernetesFile,
         ]));
         if self.member_state.revoked.load().contains(&self.host_facts.id) {
@@ -129,7 +130,10 @@ impl StatusReport {
                 next: "`overlayctl leave`, then `overlayctl join` with a new token".to_owned(),
             });
         } else if self.settings.config.load().role == Role::Certified {
-            problems.extend(no_path::alone(&self.gossip_view.view.load().members, Instant::now()));
+            let view = self.gossip_view.view.load();
+            problems.extend(
+                no_path::alone(&view.members, Instant::now()).map(|problem| no_path::for_kind(problem, view.kind)),
+            );
         }
         if self.member_state.is_clock_suspect.load(Relaxed) {
             problems.push(Problem {

@@ -269,6 +269,7 @@ impl Api {
             kubernetes: KubernetesRequests {
                 director: parts.director.clone(),
                 gossip_view: parts.gossip_view.clone(),
+                problem_board: parts.problem_board.clone(),
                 settings: parts.settings.clone(),
                 state: parts.kubernetes.clone(),
             },

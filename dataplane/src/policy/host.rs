@@ -120,9 +120,7 @@ impl HostPolicy {
         if !default::admits(self.default, End::Member) {
             return self;
         }
-        let internal = networks.iter().filter(|(_, network)| network.options.internal);
-        let own = internal.flat_map(|(_, network)| &network.said).filter(|said| said.host.is_none());
-        let internal = Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal();
+        let internal = own_internal_blocks(networks);
         for ports in served.open().chunk_by(|a, b| a.ip() == b.ip()) {
             let ranges: Vec<PortRange> = ports.iter().filter_map(|at| PortRange::new(at.port(), at.port())).collect();
             // A rule without ports would match all of them.
@@ -144,9 +142,21 @@ impl HostPolicy {
         self
     }
 
-    /// The policy on a Kubernetes node, as [`Node`](super::Node) describes it.
+    /// The policy on a Kubernetes node, as [`Node`](super::Node) describes it. Its ports stay closed to internal networks.
     #[must_use]
-    pub fn on_node(self) -> Self {
+    pub fn on_node(mut self, networks: &Networks) -> Self {
+        let internal = own_internal_blocks(networks);
+        if default::admits(self.default, End::Member) && (internal.has_family(true) || internal.has_family(false)) {
+            self.to_host.push(HostRule {
+                number: self.next_number,
+                action: Action::Reject,
+                protocol: Protocol::Any,
+                ports: Vec::new(),
+                from: internal,
+                to: Addresses::Any,
+                options: RuleOptions { name: Some("internal-networks".to_owned()), ..RuleOptions::default() },
+            });
+        }
         Self { to_container: Vec::new(), is_node: true, ..self }
     }
 
@@ -177,6 +187,13 @@ impl HostPolicy {
         };
         default::decide(self.default, protocol, from, to).0
     }
+}
+
+/// Where this host's containers of internal networks are.
+fn own_internal_blocks(networks: &Networks) -> Addresses {
+    let internal = networks.iter().filter(|(_, network)| network.options.internal);
+    let own = internal.flat_map(|(_, network)| &network.said).filter(|said| said.host.is_none());
+    Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
 }
 
 fn is_label(selector: &Selector) -> bool {

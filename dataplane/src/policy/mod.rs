@@ -429,7 +429,8 @@ impl CompiledPolicy {
             }
             None if to == End::Host
                 && self.node.as_ref().is_some_and(|node| node.is_pod(tuple.src))
-                && default::admits(self.set.default, from) =>
+                && default::admits(self.set.default, from)
+                && !self.networks.is_from_internal(tuple, from) =>
             {
                 Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::OwnNode) }
             }

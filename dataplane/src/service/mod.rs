@@ -23,7 +23,7 @@ pub use log::{EndedFlow, FlowLog, Outcome};
 pub use overlay_wire::service::Algorithm;
 pub use table::{
     Backend, BackendState, CONNECT_BOUNDS_US, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, Outlier,
-    ServiceCounts, ServiceTable,
+    ServiceCounts, ServiceTable, Unlisted,
 };
 pub use translator::{Back, Ending, SavedFlow, Translator, Way};
 

@@ -1,6 +1,6 @@
 //! The services that the packet path knows: which virtual address and port leads to which backends.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -202,12 +202,25 @@ pub struct Frontend {
     pub slow_start: Duration,
     /// What is counted of it.
     pub state: Arc<FrontendState>,
+    /// What becomes of the connections to a backend that is no longer listed.
+    pub unlisted: Unlisted,
     backends: Vec<Backend>,
+    /// The places in `backends`, sorted by address.
+    by_address: Vec<usize>,
     /// Each backend's turns in order (round robin), as places in `backends`.
     pub(crate) round: Vec<u16>,
     /// Weights added up (random).
     pub(crate) cumulative: Vec<u32>,
     maglev: OnceLock<Option<Maglev>>,
+}
+
+/// What becomes of the TCP connections to a backend that its frontend no longer lists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unlisted {
+    /// Both ends are reset.
+    Reset,
+    /// They go on for as long as the frontend exists.
+    Keep,
 }
 
 /// What [`Frontend::new`] is made from.
@@ -227,6 +240,8 @@ pub struct FrontendOptions {
     pub slow_start: Duration,
     /// The most backends that are kept. Only [`Algorithm::Random`] and the two that compare backends suit more than [`MAX_BACKENDS`].
     pub max_backends: usize,
+    /// What becomes of the connections to a backend that is no longer listed.
+    pub unlisted: Unlisted,
 }
 
 impl Default for FrontendOptions {
@@ -241,6 +256,7 @@ impl Default for FrontendOptions {
             limits,
             slow_start,
             max_backends: MAX_BACKENDS,
+            unlisted: Unlisted::Reset,
         }
     }
 }
@@ -262,6 +278,8 @@ impl Frontend {
         // A round takes quadratic time to build.
         let round = if options.algorithm == Algorithm::RoundRobin { balance::round(weights()) } else { Vec::new() };
         let cumulative = balance::cumulative(weights());
+        let mut by_address: Vec<usize> = (0..backends.len()).collect();
+        by_address.sort_by_key(|at| backends[*at].address);
         Self {
             service,
             vip,
@@ -273,7 +291,9 @@ impl Frontend {
             limits: options.limits,
             slow_start: options.slow_start,
             state,
+            unlisted: options.unlisted,
             backends,
+            by_address,
             round,
             cumulative,
             maglev: OnceLock::new(),
@@ -283,7 +303,8 @@ impl Frontend {
     /// Whether another one does the same with the same backends; what they count is not compared.
     #[must_use]
     pub fn is_alike(&self, other: &Self) -> bool {
-        let rest = |it: &Self| (it.algorithm, it.affinity, it.retries, it.outlier, it.limits, it.slow_start);
+        let rest =
+            |it: &Self| (it.algorithm, it.affinity, it.retries, it.outlier, it.limits, it.slow_start, it.unlisted);
         let same = |(a, b): (&Backend, &Backend)| {
             let parts = |it: &Backend| (it.address, it.weight, it.draining, it.drained_at, it.bridged, it.host);
             a.id == b.id && parts(a) == parts(b)
@@ -303,7 +324,8 @@ impl Frontend {
     /// The backend that listens at an address.
     #[must_use]
     pub fn backend(&self, address: SocketAddr) -> Option<&Backend> {
-        self.backends.iter().find(|backend| backend.address == address)
+        let first = self.by_address.partition_point(|at| self.backends[*at].address < address);
+        self.by_address.get(first).map(|at| &self.backends[*at]).filter(|backend| backend.address == address)
     }
 
     /// Built when the first flow asks for it: a host may know thousands of services and use few.
@@ -326,6 +348,8 @@ pub struct ServiceTable {
     ranges: Vec<Prefix>,
     masks: Vec<IpAddr>,
     frontends: HashMap<(SocketAddr, u8), Arc<Frontend>>,
+    /// The virtual addresses that have an instance; built when first asked for.
+    answering: OnceLock<HashSet<IpAddr>>,
     /// Changes whenever the services do, so that each flow checks that its backend still exists.
     pub revision: u64,
     /// Whether we have heard from other hosts. Until then, an unknown service may still exist.
@@ -339,7 +363,7 @@ impl ServiceTable {
     #[must_use]
     pub fn new(ranges: Vec<Prefix>, masks: Vec<IpAddr>, frontends: Vec<Arc<Frontend>>, revision: u64) -> Self {
         let frontends = frontends.into_iter().map(|frontend| ((frontend.vip, frontend.protocol), frontend)).collect();
-        Self { ranges, masks, frontends, revision, is_settled: true }
+        Self { ranges, masks, frontends, answering: OnceLock::new(), revision, is_settled: true }
     }
 
     /// Whether there are no virtual addresses at all.
@@ -363,7 +387,7 @@ impl ServiceTable {
         frontends: impl Iterator<Item = &'a Arc<Frontend>>,
         revision: u64,
     ) -> Self {
-        let mut table = Self { revision, ..self.clone() };
+        let mut table = Self { revision, answering: OnceLock::new(), ..self.clone() };
         table.ranges.extend(ranges);
         table.frontends.extend(frontends.map(|frontend| ((frontend.vip, frontend.protocol), Arc::clone(frontend))));
         table
@@ -379,9 +403,10 @@ impl ServiceTable {
     /// Whether a service has an address and an instance.
     #[must_use]
     pub fn has_address(&self, address: IpAddr) -> bool {
-        let answers =
-            |it: &Arc<Frontend>| it.vip.ip() == address && it.backends.iter().any(|backend| backend.share() > 0);
-        self.frontends.values().any(answers)
+        let answers = |it: &&Arc<Frontend>| it.backends.iter().any(|backend| backend.share() > 0);
+        self.answering
+            .get_or_init(|| self.frontends.values().filter(answers).map(|it| it.vip.ip()).collect())
+            .contains(&address)
     }
 
     /// The service behind an address, port and protocol.

@@ -1,5 +1,7 @@
 //! Packets through virtual addresses and the whole packet path.
 
+mod kubernetes;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

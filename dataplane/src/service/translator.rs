@@ -14,7 +14,7 @@ use super::Scene;
 use super::flows::{Flow, Flows, Name, Phase};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
-use super::table::{Frontend, ServiceTable};
+use super::table::{Frontend, ServiceTable, Unlisted};
 use crate::reason::DropReason;
 use crate::tables::Route;
 
@@ -242,9 +242,9 @@ impl Translator {
                 return Err(Way::Refused(DropReason::TcpNoFlow));
             }
         }
-        let is_sure = scene.services.is_settled || scene.services.has_address(name.dst.ip());
-        let refuse = |reason| if is_sure { Way::Refused(reason) } else { Way::Dropped(reason) };
-        let frontend = scene.services.find(name.dst, name.protocol).ok_or(refuse(DropReason::NoService))?;
+        let is_sure = || scene.services.is_settled || scene.services.has_address(name.dst.ip());
+        let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
+        let frontend = scene.services.find(name.dst, name.protocol).ok_or_else(|| refuse(DropReason::NoService))?;
         let opened = opening::open(&self.flows, scene, frontend, name, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) => Way::Dropped(reason),
@@ -463,8 +463,11 @@ fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool 
     if flow.is_detour() {
         return true;
     }
-    match services.find(flow.vip, flow.protocol).and_then(|frontend| frontend.backend(flow.backend)) {
+    let frontend = services.find(flow.vip, flow.protocol);
+    let is_connected = flow.protocol == protocol::TCP && flow.phase != Phase::Opening;
+    match frontend.and_then(|frontend| frontend.backend(flow.backend)) {
         Some(backend) => backend.drained_at == 0 || now_ms < backend.drained_at,
+        None if is_connected && frontend.is_some_and(|frontend| frontend.unlisted == Unlisted::Keep) => true,
         // Right after the start we have not heard from the other hosts yet.
         None => !services.is_settled,
     }
@@ -580,6 +583,14 @@ impl Translator {
             }));
         }
         all
+    }
+
+    /// The virtual address through which a client of this host reached a backend. `client` is the source that the backend sees.
+    #[must_use]
+    pub fn vip_of(&self, protocol: u8, client: SocketAddr, backend: SocketAddr, now: Instant) -> Option<SocketAddr> {
+        let mut shard = self.flows.shard(client);
+        let (_, flow) = shard.find(&Name { protocol, src: backend, dst: client }, self.now_ms(now))?;
+        (flow.backend == backend && !flow.is_detour()).then_some(flow.vip)
     }
 
     /// The backend that a client's next connection will get, if that follows from its address or from its remembered

@@ -4,12 +4,12 @@
 'use strict';
 
 const EVERY_MS = 2000;
-const PATIENCE_MS = 8000;
+const TIMEOUT_MS = 8000;
 // With more peers than this, lines say less than a grid.
-const MOST_SPOKES = 12;
-const MOST_TILES = 300;
-const MOST_INSTANCES = 50;
-const MOST_NAMES = 8;
+const MAX_SPOKES = 12;
+const MAX_TILES = 300;
+const MAX_INSTANCES = 50;
+const MAX_NAMES = 8;
 // A connection is felt to be slow from about here.
 const LOSSY_PERCENT = 5;
 
@@ -183,8 +183,8 @@ function drawProblems() {
       for (const one of peer.problems) kinds.set(one.code, [...(kinds.get(one.code) ?? []), [peer, one]]);
     }
     for (const [[peer, one], ...others] of kinds.values()) {
-      const names = others.slice(0, MOST_NAMES).map(([{ name }]) => name).join(', ');
-      const rest = others.length - MOST_NAMES;
+      const names = others.slice(0, MAX_NAMES).map(([{ name }]) => name).join(', ');
+      const rest = others.length - MAX_NAMES;
       const more = rest > 0 ? ` and ${count(rest)} more` : '';
       told.push(problem(levelOfPeer(peer), one, peer.name, names && `The same with ${names}${more}.`));
     }
@@ -257,7 +257,7 @@ function drawPeers({ host, peers }) {
   const list = (some, side) => make('ul', { 'data-key': side }, some.map(([peer, level]) => drawPeer(peer, level, 'card')));
   const chosen = drawChosen(peers);
   let map;
-  if (all.length <= MOST_SPOKES) {
+  if (all.length <= MAX_SPOKES) {
     const half = Math.ceil(all.length / 2);
     const [left, right] = [all.slice(0, half), all.slice(half)];
     const centre = make('div.centre', { 'data-key': 'centre' }, make('b', null, host.name), make('span', null, 'this host'));
@@ -267,9 +267,9 @@ function drawPeers({ host, peers }) {
   } else {
     // What needs somebody comes first; the order is else that of the daemon, so that nothing jumps.
     const sorted = [['bad'], ['warn'], ['idle', 'good']].flatMap((levels) => all.filter(([, level]) => levels.includes(level)));
-    const rest = sorted.length - MOST_TILES;
+    const rest = sorted.length - MAX_TILES;
     map = make('div.tiles', { 'data-key': 'tiles' },
-      make('ul', null, sorted.slice(0, MOST_TILES).map(([peer, level]) => [
+      make('ul', null, sorted.slice(0, MAX_TILES).map(([peer, level]) => [
         drawPeer(peer, level, 'tile'),
         // It opens below its tile; the tiles behind it fill the row.
         peer.name === state.chosen && make('li.wide', { 'data-key': 'wide' }, chosen),
@@ -281,7 +281,7 @@ function drawPeers({ host, peers }) {
     make('span', null,
       make('svg', { viewBox: '0 0 28 4', 'aria-hidden': 'true' }, make(`path.data-${data}.${level}`, { d: 'M0 2H28' })),
       words)));
-  show('peers', map, all.length <= MOST_SPOKES && chosen, legend);
+  show('peers', map, all.length <= MAX_SPOKES && chosen, legend);
 }
 
 function drawChosen(peers) {
@@ -350,7 +350,7 @@ function drawService(service, few) {
   const troubled = works < levels.length || levels.includes('warn') || !levels.length || service.conflicts.length > 0;
   const level = !works ? 'bad' : troubled ? 'warn' : 'good';
   const ports = service.ports.map(({ port, proto }) => `${port}/${proto}`).join(', ');
-  const rest = service.instances.length - MOST_INSTANCES;
+  const rest = service.instances.length - MAX_INSTANCES;
   const sorted = ORDER.flatMap((one) => service.instances.filter((_, index) => levels[index] === one));
   return make('details.service', { 'data-key': service.name, 'data-service': service.name, open: few || troubled },
     make('summary', null,
@@ -365,7 +365,7 @@ function drawService(service, few) {
       make('thead', null, make('tr', null,
         ['State', 'Instance', 'Host', 'Address'].map((name) => make('th', { scope: 'col' }, name)),
         make('th.number', { scope: 'col', title: 'from this host, now' }, 'Connections'))),
-      make('tbody', null, sorted.slice(0, MOST_INSTANCES).map((instance) => drawInstance(instance, service))))),
+      make('tbody', null, sorted.slice(0, MAX_INSTANCES).map((instance) => drawInstance(instance, service))))),
     rest > 0 && make('p.quiet', null, `and ${count(rest)} more; see overlayctl service show ${service.name}`));
 }
 
@@ -443,7 +443,7 @@ function drawFlows() {
 // -- Asking the daemon --------------------------------------------------------------------------------------------
 
 async function ask(path) {
-  const answer = await fetch(`/v1/overlay/${path}`, { signal: AbortSignal.timeout(PATIENCE_MS), cache: 'no-store' });
+  const answer = await fetch(`/v1/overlay/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS), cache: 'no-store' });
   const told = await answer.json();
   if (!answer.ok) throw new Error(told?.error?.message ?? `the daemon answered ${answer.status}`);
   return told;
