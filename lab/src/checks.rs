@@ -118,6 +118,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
         (&crate::rows::MEMBERSHIP, "membership"),
         (&crate::rows::CONTAINERS, "containers"),
         (&crate::rows::SERVICES, "services"),
+        (&crate::rows::KUBERNETES, "kubernetes"),
     ] {
         missing.extend(crate::rows::gaps(set, &read(name)));
     }
