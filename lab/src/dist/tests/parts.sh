@@ -113,3 +113,16 @@ stop_networkd() {
 }
 
 ip link set lo up
+
+# Ends a probe. An ERROR in the daemon's journal fails it, unless the line has one of the given texts.
+passed() {
+    journalctl --boot --quiet --output cat SYSLOG_IDENTIFIER=overlayd >/tmp/journal
+    grep -q 'is up' /tmp/journal
+    journalctl --boot --quiet --output cat --priority err SYSLOG_IDENTIFIER=overlayd >/tmp/errors
+    for expected; do
+        grep -vF "$expected" /tmp/errors >/tmp/others || true
+        mv /tmp/others /tmp/errors
+    done
+    fails grep . /tmp/errors
+    echo PASSED
+}

@@ -103,4 +103,4 @@ diff /tmp/before /tmp/after
 files >/tmp/files-after
 diff /tmp/files-before /tmp/files-after
 fails dpkg -s overlayd
-echo PASSED
+passed

@@ -136,4 +136,4 @@ wait $pings || true
 tail -n 3 /tmp/pings
 overlayctl endpoint list
 test "$(overlayctl endpoint list | grep -c -e '^one ' -e '^two ')" = 2
-echo PASSED
+passed

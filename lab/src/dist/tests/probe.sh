@@ -100,4 +100,4 @@ ip netns del one
 ip netns del two
 snapshot >/tmp/after
 diff /tmp/before /tmp/after
-echo PASSED
+passed
