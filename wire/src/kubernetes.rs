@@ -25,6 +25,9 @@ pub const DNS_LABEL: &str = "k8s-dns";
 pub struct Cluster {
     /// The ranges that ClusterIPs come from.
     pub service_ranges: Vec<Prefix>,
+    /// NodePorts are served at those addresses of this node that lie in these ranges.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub node_port_ranges: Vec<Prefix>,
 }
 
 /// A port of a Service, or the port of an EndpointSlice that it leads to. The two are matched by name and protocol.
@@ -63,6 +66,29 @@ pub struct Service {
     /// Its `internalTrafficPolicy`.
     #[serde(default)]
     pub internal_traffic: TrafficPolicy,
+    /// How clients outside the cluster reach it; absent if they do not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external: Option<Box<External>>,
+}
+
+/// The ways into a Service from outside the cluster. Each leads to the ClusterIP of its family.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct External {
+    /// Its NodePorts, matched with the Service's ports by name and protocol.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub node_ports: Vec<Port>,
+    /// Its `externalIPs`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// The addresses of load balancers that deliver packets with that address as their destination.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub balancer_addresses: Vec<IpAddr>,
+    /// The clients that may use `balancer_addresses`; absent if all may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancer_sources: Option<Vec<Prefix>>,
+    /// Its `externalTrafficPolicy`.
+    #[serde(default)]
+    pub traffic: TrafficPolicy,
 }
 
 /// Whether an endpoint gets new connections. TCP connections that exist stay in every state.

@@ -60,7 +60,7 @@ fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], underlay_port: u1
         .map(|(address, port)| {
             let (vip, protocol) = (SocketAddr::new(address, port.port), port.protocol.number());
             let before = before.get(&(vip, protocol)).copied();
-            let mut targets = tables.targets(key, address, port);
+            let mut targets = tables.targets(key, address, port, service.internal_traffic);
             // Containers may not send to that port, and the kernel's rule for it sees a packet only before it is translated.
             targets.retain(|target| port.protocol != PortProtocol::Udp || target.address.port() != underlay_port);
             let (options, backends) =

@@ -177,7 +177,7 @@ impl Reduce for core_v1::Service {
         };
         let is_exposed = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"))
             || spec.external_ips.is_some_and(|all| !all.is_empty());
-        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic }, flaws)?;
+        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic, external: None }, flaws)?;
         Some(ReducedService { entry, is_exposed })
     }
 }

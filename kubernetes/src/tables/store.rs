@@ -157,7 +157,7 @@ impl Store {
         self.ranges = self.current_ranges();
         let services = self.services.records.keys().filter_map(|key| Some((key.clone(), Some(self.service(key)?))));
         let slices = self.slices.records.keys().filter_map(|key| Some((key.clone(), Some(self.slice(key)?))));
-        let cluster = Some(Cluster { service_ranges: self.ranges.clone() });
+        let cluster = Some(Cluster { service_ranges: self.ranges.clone(), ..Cluster::default() });
         Some(TableChanges { cluster, services: services.collect(), slices: slices.collect() })
     }
 
@@ -234,7 +234,7 @@ impl Store {
         let touched = self.slices.values().filter(|(_, slice)| slice.endpoints.iter().any(|it| has_moved(it.address)));
         self.changed_slices.extend(touched.map(|(key, _)| key.clone()));
         self.ranges.clone_from(&current);
-        Some(Cluster { service_ranges: current })
+        Some(Cluster { service_ranges: current, ..Cluster::default() })
     }
 
     fn service(&self, key: &str) -> Option<Service> {

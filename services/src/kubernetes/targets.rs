@@ -1,5 +1,5 @@
 //! Which endpoints a port of a Service leads to from this node, by the rules of the Kubernetes API reference for the conditions of
-//! endpoints and for `internalTrafficPolicy`.
+//! endpoints and for traffic policies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,8 +34,7 @@ impl Tables {
     /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its TCP connections. UDP
     /// has nothing that would end a flow, so an endpoint that no longer serves is left out, and its flows move on.
     #[must_use]
-    pub fn targets(&self, key: &str, address: IpAddr, port: &Port) -> Vec<Target<'_>> {
-        let Some(service) = self.service(key) else { return Vec::new() };
+    pub fn targets(&self, key: &str, address: IpAddr, port: &Port, policy: TrafficPolicy) -> Vec<Target<'_>> {
         let mut endpoints: Vec<(SocketAddr, &Endpoint)> = Vec::new();
         for slice in self.slices(key) {
             let is_meant = |it: &&Port| it.name == port.name && it.protocol == port.protocol;
@@ -46,7 +45,7 @@ impl Tables {
         // An endpoint is in two slices while it moves, and an ended pod's address may already be a new one's. The better state counts.
         endpoints.sort_by_key(|(address, endpoint)| (*address, endpoint.state));
         endpoints.dedup_by_key(|(address, _)| *address);
-        let is_eligible = |it: &Endpoint| service.internal_traffic == TrafficPolicy::Cluster || it.is_local;
+        let is_eligible = |it: &Endpoint| policy == TrafficPolicy::Cluster || it.is_local;
         let serves = |it: &Endpoint| is_eligible(it) && it.state != EndpointState::NotReady;
         let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
         let listed = endpoints.into_iter().filter(|(_, it)| port.protocol == PortProtocol::Tcp || serves(it));

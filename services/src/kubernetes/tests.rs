@@ -17,7 +17,7 @@ fn port(protocol: PortProtocol, port: u16) -> Port {
 
 fn service(internal_traffic: TrafficPolicy) -> Service {
     let addresses = vec![[10, 96, 0, 7].into()];
-    Service { addresses, ports: vec![port(Tcp, 80), port(Udp, 80)], affinity_s: None, internal_traffic }
+    Service { addresses, ports: vec![port(Tcp, 80), port(Udp, 80)], internal_traffic, ..Service::default() }
 }
 
 /// Endpoints are 10.42.0.N; those below 10 are on this node.
@@ -30,7 +30,7 @@ fn slice(service: &str, endpoints: &[(u8, EndpointState)]) -> EndpointSlice {
 
 fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
     TableChanges {
-        cluster: Some(Cluster { service_ranges: vec!["10.96.0.0/12".parse().unwrap()] }),
+        cluster: Some(Cluster { service_ranges: vec!["10.96.0.0/12".parse().unwrap()], ..Cluster::default() }),
         services: [(WEB.to_owned(), Some(service(policy)))].into(),
         slices: slices.into_iter().enumerate().map(|(at, slice)| (format!("shop/web-{at}"), Some(slice))).collect(),
     }
@@ -40,10 +40,18 @@ fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
 fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: PortProtocol) -> String {
     let mut tables = Tables::default();
     tables.apply(changes(policy, slices));
-    let shown = tables.targets(WEB, [10, 96, 0, 7].into(), &port(protocol, 80)).into_iter().map(|target| {
-        let address = target.address.to_string().replace("10.42.0.", "");
-        if target.share == Share::New { address } else { format!("({address})") }
-    });
+    let shown = tables
+        .targets(
+            WEB,
+            [10, 96, 0, 7].into(),
+            &port(protocol, 80),
+            tables.service(WEB).map_or_else(Default::default, |it| it.internal_traffic),
+        )
+        .into_iter()
+        .map(|target| {
+            let address = target.address.to_string().replace("10.42.0.", "");
+            if target.share == Share::New { address } else { format!("({address})") }
+        });
     shown.collect::<Vec<_>>().join(" ")
 }
 
