@@ -475,7 +475,8 @@ impl Director {
         let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
         // The kernel leads to virtual addresses only while there are some.
         let virtuals = parts.packet_path.shared.services.load().ranges().to_vec();
-        let routes = LearnedRoutes { announced, networks: options, virtuals, ..rebuilt.learned };
+        let external_ports = (kind == HostKind::Node).then(|| Arc::clone(self.kubernetes.frontends.external_ports()));
+        let routes = LearnedRoutes { announced, networks: options, virtuals, external_ports, ..rebuilt.learned };
         self.apply_to_host(routes, rebuilt.host_policy);
     }
 

@@ -248,8 +248,8 @@ pub fn service_addresses(config: &PlumbingConfig) -> Vec<IpAddr> {
     [first(true), first(false)].into_iter().flatten().filter_map(|prefix: &Prefix| prefix.nth(2)).collect()
 }
 
-/// The address that stands for other hosts when this one is a gateway of a Kubernetes cluster: the third of its first prefix. It is not the
-/// host address, so that they do not get the rights of the node.
+/// The address that stands for the outside clients of Kubernetes Services on a node: the third of its first prefix. It is not the host
+/// address, so that they do not get the rights of the node.
 #[must_use]
 pub fn gateway_address(config: &PlumbingConfig, family: Family) -> Option<IpAddr> {
     config.own_prefixes.iter().find(|prefix| Family::of(prefix.addr()) == family)?.nth(3)

@@ -36,7 +36,7 @@ pub fn script(
     sets(&mut text, config, learned, attachments);
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
-    raw_chains(&mut text, config, &yielded, &learned.translated);
+    raw_chains(&mut text, config, &yielded);
     forward_chain(&mut text, config, attachments, &learned.translated);
     gateway_chains(&mut text, config, &learned.translated);
     nat_chain(&mut text, config);
@@ -59,10 +59,8 @@ fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, att
 }
 
 /// Answers to the host itself are tracked, because some of them were translated on their way out.
-fn tracked_answers(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
-    let families =
-        Family::ALL.into_iter().filter(|family| translated.iter().any(|it| Family::of(it.addr()) == *family));
-    let gateway = families.filter_map(|family| gateway_address(config, family));
+fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
+    let gateway = Family::ALL.into_iter().filter_map(|family| gateway_address(config, family));
     let own: Vec<IpAddr> =
         config.host_addresses.iter().copied().chain(service_addresses(config)).chain(gateway).collect();
     let rule = |(ipv4, family)| {
@@ -100,7 +98,7 @@ fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], translated: &[Prefix]) {
+fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix]) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -113,7 +111,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], tr
         ["ip daddr != @overlay4", "ip6 daddr != @overlay6"]
             .map(|to| format!("  {ours} {from_outside} {to} fib daddr type local notrack accept"))
     }));
-    for content in first.into_iter().chain(tracked_answers(config, translated)) {
+    for content in first.into_iter().chain(tracked_answers(config)) {
         line(text, 1, format_args!("{content}"));
     }
     let lines = [

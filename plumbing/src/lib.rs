@@ -11,6 +11,7 @@ pub mod bridge_guard;
 pub mod desired;
 pub mod endpoint;
 mod error;
+pub mod external_ports;
 pub mod firewall;
 pub mod foreign_rules;
 pub mod guard;
@@ -44,6 +45,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkOptions;
@@ -112,7 +114,7 @@ pub struct PlumbingConfig {
     pub mark_socket: u32,
     /// Interface group of the host ends of container veths.
     pub group: u32,
-    /// Name of the nft tables (`inet NAME`, `arp NAME`, `inet NAME-host` and `inet NAME-nat`).
+    /// Name of the nft tables (`inet NAME`, `arp NAME`, `inet NAME-host` and others with a suffix).
     pub nft_table: String,
     /// Masquerade of own prefixes towards the outside.
     pub masquerade: Masquerade,
@@ -141,4 +143,6 @@ pub struct LearnedRoutes {
     pub virtuals: Vec<Prefix>,
     /// The ranges among them that this host translates for other hosts too, as a gateway of a Kubernetes cluster.
     pub translated: Vec<Prefix>,
+    /// The ways from outside into Kubernetes Services; `None` on a host that is not a node.
+    pub external_ports: Option<Arc<external_ports::ExternalPorts>>,
 }

@@ -36,7 +36,7 @@ pub(super) fn difference(old: &str, new: &str) -> Option<String> {
     }
 }
 
-/// A set as the scripts write it, in one line.
+/// A set or a map as the scripts write it, in one line.
 struct Set<'a> {
     name: &'a str,
     /// What stands before the elements.
@@ -46,7 +46,10 @@ struct Set<'a> {
 
 impl<'a> Set<'a> {
     fn parse(line: &'a str) -> Option<Self> {
-        let (name, rest) = line.trim_start().strip_prefix("set ")?.split_once(" { ")?;
+        let line = line.trim_start();
+        // The shortcut's maps, which borrow their types with `typeof`, change together with its chains.
+        let map = || line.strip_prefix("map ").filter(|rest| rest.contains(" { type "));
+        let (name, rest) = line.strip_prefix("set ").or_else(map)?.split_once(" { ")?;
         let rest = rest.strip_suffix(" }")?;
         let (kind, elements) = match rest.split_once(" elements = { ") {
             Some((kind, elements)) => (kind, elements.strip_suffix(" }")?.split(", ").collect()),

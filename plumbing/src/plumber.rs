@@ -6,6 +6,7 @@
 mod addresses;
 mod audit;
 mod endpoints;
+mod external;
 mod firewalls;
 pub(super) mod footprint;
 mod foreign_bridges;
@@ -34,6 +35,7 @@ use self::addresses::Addresses;
 pub(super) use self::addresses::OwnNetworks;
 use self::audit::Repair;
 use self::endpoints::Endpoints;
+use self::external::External;
 use self::firewalls::{Firewalls, InUse};
 use self::footprint::Footprints;
 use self::foreign_bridges::ForeignBridges;
@@ -66,6 +68,7 @@ pub struct Plumber {
     routing: Routing,
     guards: Guards,
     publisher: Publisher,
+    external: External,
     shortcut: Shortcut,
     settings: Settings,
     firewalls: Firewalls,
@@ -101,6 +104,7 @@ impl Plumber {
             links: Links::new(config.clone(), kernel.clone()),
             routing: Routing::new(config.clone(), kernel.clone()),
             guards: Guards::new(config.clone()),
+            external: External::new(config.clone()),
             shortcut: Shortcut::new(config.clone(), kernel.clone()),
             firewalls: Firewalls::new(config.clone()),
             foreign_bridges: ForeignBridges::new(kernel.clone(), config.group),
@@ -189,6 +193,7 @@ impl Plumber {
             tracking: self.firewalls.tracking(),
         };
         self.guards.reconcile_guard(scope, inputs, outcome);
+        self.external.reconcile(scope, self.routing.host_addresses(), outcome);
     }
 
     /// Makes packets flow: sets links up, adds routes and rules, and plans the shortcut.
@@ -238,7 +243,10 @@ impl Plumber {
     /// Says whether there is work that no caller waits for, to be done when the thread is idle.
     #[must_use]
     pub fn has_idle_work(&self) -> bool {
-        self.shortcut.is_due() || self.guards.needs_listing() || self.publisher.needs_listing()
+        self.shortcut.is_due()
+            || self.guards.needs_listing()
+            || self.publisher.needs_listing()
+            || self.external.needs_listing()
     }
 
     /// Does the work that no caller waits for: applies the shortcut and lists new tables.
@@ -251,6 +259,7 @@ impl Plumber {
     pub fn cache_table_listings(&mut self) {
         self.guards.cache_listings();
         self.publisher.cache_listing();
+        self.external.cache_listing();
     }
 
     /// Returns the kind of each kernel tunnel that is up and would decapsulate our packets, by name.
@@ -296,6 +305,7 @@ impl Plumber {
     /// Sets what the overlay reaches. It takes effect with the next reconcile.
     pub fn set_routes(&mut self, learned: LearnedRoutes) {
         self.addresses.set_cluster_networks(learned.networks.clone());
+        self.external.set(learned.external_ports.as_ref());
         self.routing.set(learned);
     }
 

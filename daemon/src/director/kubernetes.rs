@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_config::Config;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_dataplane::service::NodeAddresses;
 use overlay_routing::gossip::{Authority, DownReason, MemberView};
 use overlay_routing::peering::Gateway;
 use overlay_services::Catalogue;
@@ -15,7 +16,7 @@ use overlay_wire::{HostId, Prefix};
 use super::Director;
 use crate::discovery::names::ClusterDns;
 use crate::gossip_view::{Gateways, HostKind};
-use crate::kubernetes::Frontends;
+use crate::kubernetes::{Frontends, ThisNode};
 
 /// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,14 +59,16 @@ impl KubernetesDriver {
 impl Director {
     /// Gives the packet path what has changed in the tables.
     pub(super) fn apply_kubernetes(&mut self) {
-        let had = self.kubernetes.frontends.ranges().to_vec();
+        let had = Arc::clone(self.kubernetes.frontends.external_ports());
         if !self.update_frontends() {
             return;
         }
         self.publish_service_table();
-        if had != self.kubernetes.frontends.ranges() {
+        if had.service_ranges != self.kubernetes.frontends.ranges() {
             // Routes change too, and the overlay's own services may have to make room.
             self.rebuild_services();
+        }
+        if !Arc::ptr_eq(&had, self.kubernetes.frontends.external_ports()) {
             self.rebuild();
         }
     }
@@ -74,11 +77,24 @@ impl Director {
     pub(super) fn update_frontends(&mut self) -> bool {
         let mut receiver = self.parts.kubernetes.receiver.lock();
         let changed = receiver.poll_changed();
-        self.kubernetes.frontends.update(
-            receiver.tables(),
-            changed,
-            self.parts.settings.config.load().overlay.listen_port,
-        )
+        let config = self.parts.settings.config.load();
+        let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
+        let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port };
+        self.kubernetes.frontends.update(receiver.tables(), changed, node)
+    }
+
+    /// What tells a node's clients apart; nothing on a host that has no Services of its own to translate.
+    pub(super) fn node_addresses(&self) -> NodeAddresses {
+        if self.kubernetes.frontends.ranges().is_empty() {
+            return NodeAddresses::default();
+        }
+        let config = self.parts.settings.config.load();
+        let own = &config.node.prefixes;
+        let gateway = |ipv4: bool| own.iter().find(|prefix| prefix.is_ipv4() == ipv4)?.nth(3);
+        NodeAddresses {
+            inside: config.overlay.pool.iter().chain(own).chain(&config.node.announce).copied().collect(),
+            gateway: [true, false].into_iter().filter_map(gateway).collect(),
+        }
     }
 
     /// Follows the certificates and the health of the gateways, and returns whether routes have to change.

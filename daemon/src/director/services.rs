@@ -297,11 +297,8 @@ impl Director {
     pub(super) fn publish_service_table(&self) {
         let (path, kubernetes) = (&self.parts.packet_path, &self.kubernetes.frontends);
         let revision = path.shared.services.load().revision + 1;
-        path.shared.services.store(Arc::new(self.services.table.joined(
-            kubernetes.ranges(),
-            kubernetes.all(),
-            revision,
-        )));
+        let table = self.services.table.joined(kubernetes.ranges(), kubernetes.all(), revision);
+        path.shared.services.store(Arc::new(table.on_node(self.node_addresses())));
         path.workers.notify_tables_changed();
     }
 }

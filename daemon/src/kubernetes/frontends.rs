@@ -7,24 +7,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_dataplane::service::{
-    Algorithm, Backend, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts, Unlisted,
+    Algorithm, Backend, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts, Unlisted,
 };
+use overlay_plumbing::external_ports::{Destination, Entrance, ExternalPorts};
 use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::Service;
+use overlay_wire::kubernetes::{Port, Service, TrafficPolicy};
 use overlay_wire::service::PortProtocol;
 
-/// The frontends of all Services, and the ranges of their addresses.
+use super::external::{self, ThisNode};
+
+/// Entries for the kernel's maps.
+type Entrances = Vec<((PortProtocol, Entrance), Destination)>;
+
+/// The frontends of all Services, the ranges of their addresses, and the ways to them from outside.
 #[derive(Debug, Default)]
 pub(crate) struct Frontends {
-    ranges: Vec<Prefix>,
     by_service: BTreeMap<String, Vec<Arc<Frontend>>>,
+    entrances: BTreeMap<String, Entrances>,
+    external_ports: Arc<ExternalPorts>,
 }
 
 impl Frontends {
     /// The ranges that ClusterIPs come from.
     pub(crate) fn ranges(&self) -> &[Prefix] {
-        &self.ranges
+        &self.external_ports.service_ranges
+    }
+
+    /// What the kernel has to lead to the frontends. It is another `Arc` only if it is different.
+    pub(crate) fn external_ports(&self) -> &Arc<ExternalPorts> {
+        &self.external_ports
     }
 
     /// All frontends.
@@ -32,45 +44,123 @@ impl Frontends {
         self.by_service.values().flatten()
     }
 
-    /// Builds the Services with these keys again, and returns whether anything is different. `underlay_port` is the UDP port
-    /// of the daemons.
-    pub(crate) fn update(&mut self, tables: &Tables, changed: BTreeSet<String>, underlay_port: u16) -> bool {
-        let mut is_different = self.ranges != tables.service_ranges();
-        self.ranges = tables.service_ranges().to_vec();
+    /// Builds the Services with these keys again, and returns whether anything is different.
+    pub(crate) fn update(&mut self, tables: &Tables, mut changed: BTreeSet<String>, node: ThisNode<'_>) -> bool {
+        let have_ranges_moved = self.ranges() != tables.service_ranges();
+        if have_ranges_moved {
+            let is_external = |key: &&str| tables.service(key).is_some_and(|service| service.external.is_some());
+            changed.extend(tables.keys().filter(is_external).map(str::to_owned));
+        }
+        let mut have_ports_moved =
+            have_ranges_moved || self.external_ports.node_port_ranges != tables.node_port_ranges();
+        let mut is_different = false;
         for key in changed {
             let before = self.by_service.remove(&key).unwrap_or_default();
-            let next = build(tables, &key, &before, underlay_port);
+            let (next, entrances) = build(tables, &key, &before, node);
             is_different |= next.len() != before.len() || next.iter().zip(&before).any(|(a, b)| !Arc::ptr_eq(a, b));
+            have_ports_moved |= self.entrances.remove(&key).unwrap_or_default() != entrances;
+            if !entrances.is_empty() {
+                self.entrances.insert(key.clone(), entrances);
+            }
             if !next.is_empty() {
                 self.by_service.insert(key, next);
             }
         }
-        is_different
+        if have_ports_moved {
+            self.external_ports = Arc::new(ExternalPorts {
+                service_ranges: tables.service_ranges().to_vec(),
+                node_port_ranges: tables.node_port_ranges().to_vec(),
+                entrances: self.entrances.values().flatten().cloned().collect(),
+            });
+        }
+        is_different || have_ports_moved
     }
 }
 
-fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], underlay_port: u16) -> Vec<Arc<Frontend>> {
-    let Some(service) = tables.service(key) else { return Vec::new() };
-    let name: Arc<str> = key.into();
-    let namespace = key.split_once('/').map_or(key, |(namespace, _)| namespace);
-    let counts: Arc<ServiceCounts> = before.first().map(|it| Arc::clone(&it.state.counts)).unwrap_or_default();
-    let before: HashMap<_, _> = before.iter().map(|it| ((it.vip, it.protocol), it)).collect();
-    let pairs = service.addresses.iter().flat_map(|address| service.ports.iter().map(move |port| (*address, port)));
-    pairs
-        .map(|(address, port)| {
-            let (vip, protocol) = (SocketAddr::new(address, port.port), port.protocol.number());
-            let before = before.get(&(vip, protocol)).copied();
-            let mut targets = tables.targets(key, address, port, service.internal_traffic);
+fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], node: ThisNode<'_>) -> (Vec<Arc<Frontend>>, Entrances) {
+    let Some(service) = tables.service(key) else { return Default::default() };
+    let mut builder = Builder {
+        tables,
+        node,
+        service,
+        key: key.into(),
+        counts: before.first().map(|it| Arc::clone(&it.state.counts)).unwrap_or_default(),
+        before: before.iter().map(|it| ((it.vip, it.protocol, it.clients), it)).collect(),
+        frontends: Vec::new(),
+        entrances: Vec::new(),
+    };
+    for address in &service.addresses {
+        for port in &service.ports {
+            builder.add_port(SocketAddr::new(*address, port.port), port);
+        }
+    }
+    builder.frontends.shrink_to_fit();
+    (builder.frontends, builder.entrances)
+}
+
+/// Builds one Service.
+struct Builder<'a> {
+    tables: &'a Tables,
+    node: ThisNode<'a>,
+    service: &'a Service,
+    key: Arc<str>,
+    counts: Arc<ServiceCounts>,
+    before: HashMap<(SocketAddr, u8, Clients), &'a Arc<Frontend>>,
+    frontends: Vec<Arc<Frontend>>,
+    entrances: Entrances,
+}
+
+impl Builder<'_> {
+    /// Adds the frontends and entrances of a port at a ClusterIP. `internalTrafficPolicy` is for clients inside that call the ClusterIP,
+    /// and `externalTrafficPolicy` for clients outside. All others get any endpoint.
+    fn add_port(&mut self, vip: SocketAddr, port: &Port) {
+        let (tables, node, service, key) = (self.tables, self.node, self.service, Arc::clone(&self.key));
+        let targets = |policy| {
+            let mut targets = tables.targets(&key, vip.ip(), port, policy);
             // Containers may not send to that port, and the kernel's rule for it sees a packet only before it is translated.
-            targets.retain(|target| port.protocol != PortProtocol::Udp || target.address.port() != underlay_port);
-            let (options, backends) =
-                (options(service, targets.len()), backends(namespace, &targets, before.map(Arc::as_ref)));
-            let new_state = || Arc::new(FrontendState::new(Arc::clone(&counts)));
-            let state = before.map_or_else(new_state, |it| Arc::clone(&it.state));
-            let next = Frontend::new(Arc::clone(&name), vip, protocol, &options, backends, state);
-            before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone)
-        })
-        .collect()
+            targets.retain(|target| !node.is_underlay(port.protocol, target.address.port()));
+            targets
+        };
+        self.add(vip, port, Clients::Inside, &targets(service.internal_traffic));
+        if service.internal_traffic == TrafficPolicy::Local {
+            self.add(vip, port, Clients::Gateway, &targets(TrafficPolicy::Cluster));
+        }
+        let Some(external) = &service.external else { return };
+        let entrances = external::entrances(external, (vip.ip(), port), node, tables.service_ranges());
+        if entrances.is_empty() {
+            return;
+        }
+        let (any, mut target) = (targets(TrafficPolicy::Cluster), vip);
+        match external.traffic {
+            TrafficPolicy::Cluster => self.add(vip, port, Clients::OutsideMasked, &any),
+            TrafficPolicy::Local => {
+                let mut local = targets(TrafficPolicy::Local);
+                target = external::direct_target(&local, node).unwrap_or(vip);
+                local.retain(|it| node.is_pod(it.address.ip()));
+                self.add(vip, port, Clients::Outside, &local);
+            }
+        }
+        for (entrance, sources) in entrances {
+            self.entrances.push(((port.protocol, entrance), external::destination(target, sources)));
+            if let Entrance::Address(address) = entrance
+                && node.pods_may_use(address.ip(), sources)
+            {
+                self.add(address, port, Clients::InsideAtExternalAddress, &any);
+            }
+        }
+    }
+
+    fn add(&mut self, vip: SocketAddr, port: &Port, clients: Clients, targets: &[Target<'_>]) {
+        let namespace = self.key.split_once('/').map_or(&*self.key, |(namespace, _)| namespace);
+        let protocol = port.protocol.number();
+        let before = self.before.get(&(vip, protocol, clients)).copied();
+        let options = FrontendOptions { clients, ..options(self.service, targets.len()) };
+        let backends = backends(namespace, targets, before.map(Arc::as_ref));
+        let new_state = || Arc::new(FrontendState::new(Arc::clone(&self.counts)));
+        let state = before.map_or_else(new_state, |it| Arc::clone(&it.state));
+        let next = Frontend::new(Arc::clone(&self.key), vip, protocol, &options, backends, state);
+        self.frontends.push(before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone));
+    }
 }
 
 fn options(service: &Service, backends: usize) -> FrontendOptions {
@@ -103,7 +193,7 @@ fn backends(namespace: &str, targets: &[Target<'_>], before: Option<&Frontend>) 
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::kubernetes::{Endpoint, EndpointSlice, EndpointState, Port, TableChanges};
+    use overlay_wire::kubernetes::{Cluster, Endpoint, EndpointSlice, EndpointState, External, TableChanges};
     use overlay_wire::packet::protocol;
 
     use super::*;
@@ -135,7 +225,11 @@ mod tests {
                 services: [("shop/web".to_owned(), Some(service))].into(),
                 slices: [("shop/web-a".to_owned(), Some(slice))].into(),
             });
-            self.frontends.update(&self.tables, changed, self.underlay_port)
+            self.frontends.update(
+                &self.tables,
+                changed,
+                ThisNode { underlay_port: self.underlay_port, ..ThisNode::default() },
+            )
         }
 
         fn backends(&self, protocol: u8) -> &[Backend] {
@@ -162,6 +256,87 @@ mod tests {
         let mut node = Node { underlay_port: 80, ..Node::default() };
         node.serve([1]);
         assert_eq!([protocol::TCP, protocol::UDP].map(|protocol| node.backends(protocol).len()), [1, 0]);
+    }
+
+    /// The frontends of a Service at 10.96.0.7:80 with these endpoints, of which those below .10 are on this node, 10.42.1.0/24.
+    fn exposed(external: External, endpoints: &[&str]) -> Frontends {
+        let ports = vec![Port { name: String::new(), protocol: PortProtocol::Tcp, port: 80 }];
+        let endpoint = |address: &&str| Endpoint {
+            address: address.parse().unwrap(),
+            state: EndpointState::Ready,
+            is_local: address.rsplit('.').next().unwrap().len() == 1,
+            pod: None,
+        };
+        let service = Service {
+            addresses: vec![[10, 96, 0, 7].into()],
+            ports: ports.clone(),
+            external: Some(Box::new(external)),
+            ..Service::default()
+        };
+        let slice = EndpointSlice {
+            service: "shop/web".to_owned(),
+            ports,
+            endpoints: endpoints.iter().map(endpoint).collect(),
+        };
+        let (mut tables, mut frontends) = (Tables::default(), Frontends::default());
+        let changed = tables.apply(TableChanges {
+            cluster: Some(Cluster { service_ranges: vec![prefix("10.96.0.0/12")], ..Cluster::default() }),
+            services: [("shop/web".to_owned(), Some(service))].into(),
+            slices: [("shop/web-a".to_owned(), Some(slice))].into(),
+        });
+        let node = ThisNode { pods: &[prefix("10.42.1.0/24")], pool: &[prefix("10.42.0.0/16")], underlay_port: 51821 };
+        frontends.update(&tables, changed, node);
+        frontends
+    }
+
+    fn prefix(text: &str) -> Prefix {
+        text.parse().unwrap()
+    }
+
+    fn serving(frontends: &Frontends, clients: Clients) -> Option<Vec<&str>> {
+        let frontend = frontends.all().find(|it| it.clients == clients)?;
+        Some(frontend.backends().iter().filter(|it| !it.draining).map(|it| &*it.id).collect())
+    }
+
+    fn led_to(frontends: &Frontends) -> Vec<String> {
+        frontends.external_ports().entrances.values().map(|it| it.address.to_string()).collect()
+    }
+
+    fn balanced(traffic: TrafficPolicy) -> External {
+        External { balancer_addresses: vec![[203, 0, 113, 1].into()], traffic, ..External::default() }
+    }
+
+    #[test]
+    fn local_policy_holds_for_the_outside_and_not_for_pods() {
+        let both = ["10.42.1.5", "10.42.2.15"];
+        let local = exposed(balanced(TrafficPolicy::Local), &both);
+        assert_eq!(serving(&local, Clients::Outside).unwrap(), both[..1]);
+        assert_eq!(serving(&local, Clients::InsideAtExternalAddress).unwrap(), both);
+        assert_eq!(led_to(&local), ["10.96.0.7:80"]);
+        assert_eq!(serving(&exposed(balanced(TrafficPolicy::Cluster), &both), Clients::OutsideMasked).unwrap(), both);
+    }
+
+    #[test]
+    fn kernel_leads_straight_to_a_local_endpoint_with_host_network() {
+        let target = |endpoints| led_to(&exposed(balanced(TrafficPolicy::Local), endpoints));
+        assert_eq!(target(&["192.0.2.1", "10.42.2.15"]), ["192.0.2.1:80"]);
+        assert_eq!(target(&["192.0.2.1", "10.42.1.5"]), ["10.96.0.7:80"]);
+    }
+
+    #[test]
+    fn pods_outside_the_source_ranges_are_not_led_past_the_load_balancer() {
+        for (range, is_led) in [("10.0.0.0/8", true), ("10.42.1.0/25", false), ("198.51.100.0/24", false)] {
+            let external = External { balancer_sources: Some(vec![prefix(range)]), ..balanced(TrafficPolicy::Cluster) };
+            let frontends = exposed(external, &["10.42.1.5"]);
+            assert_eq!(serving(&frontends, Clients::InsideAtExternalAddress).is_some(), is_led, "{range}");
+        }
+    }
+
+    #[test]
+    fn external_address_cannot_take_that_of_a_pod_or_another_service() {
+        let addresses = ["10.42.2.9", "10.96.0.10", "127.0.0.1", "2001:db8::1"].map(|it| it.parse().unwrap()).into();
+        let frontends = exposed(External { addresses, ..External::default() }, &["10.42.1.5"]);
+        assert_eq!((frontends.all().count(), led_to(&frontends)), (1, Vec::new()));
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! Kubernetes, as far as the daemon is concerned: the tables that `overlay-kubernetes` sends, their copy on disk, and the frontends that
 //! the packet path gets from them. The daemon itself never talks to the API server.
 
+mod external;
 mod file;
 mod frontends;
 mod state;
 mod task;
 
+pub(crate) use external::ThisNode;
 pub(crate) use file::TableFile;
 pub(crate) use frontends::Frontends;
 pub(crate) use state::KubernetesState;

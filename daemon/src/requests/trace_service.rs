@@ -56,7 +56,7 @@ impl Tracer {
     pub(super) fn lead(&self, packet: &TracedPacket) -> Option<(TraceStep, Option<SocketAddr>)> {
         let table = self.packet_path.shared.services.load();
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
-        if !table.is_virtual(vip.ip()) {
+        if !table.is_virtual(vip.ip()) && table.find(vip, packet.protocol).is_none() {
             return None;
         }
         let host = self.settings.config.load().node.name.clone();

@@ -40,6 +40,8 @@ pub enum Grounds {
     Node,
     /// A pod connects to its own node, and no rule says otherwise.
     OwnNode,
+    /// A machine outside reaches a pod through a Service or a hostPort, and no rule says otherwise.
+    Exposed,
 }
 
 impl fmt::Display for Grounds {
@@ -60,6 +62,7 @@ impl fmt::Display for Grounds {
             Self::Internal => "an internal network has no way to the outside, whatever the rules say",
             Self::Node => "a Kubernetes node always reaches its own pods, and endpoints outside the overlay",
             Self::OwnNode => "pods may connect to their own node",
+            Self::Exposed => "the outside may connect to the pods that a Service leads it to",
         })
     }
 }

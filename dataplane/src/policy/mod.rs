@@ -434,6 +434,13 @@ impl CompiledPolicy {
             {
                 Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::OwnNode) }
             }
+            // The kernel drops what the outside sends to a pod's own address, so such a packet has been translated.
+            None if (from, to) == (End::Outside, End::Member)
+                && self.node.as_ref().is_some_and(|node| node.is_pod(tuple.dst))
+                && default::admits(self.set.default, End::Member) =>
+            {
+                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Exposed) }
+            }
             None => {
                 let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);
                 // Traffic that comes through this host belongs to no network, like the host itself.

@@ -84,6 +84,13 @@ mod tests {
     }
 
     #[test]
+    fn outside_reaches_pods_of_this_node_unless_the_policy_forbids_it() {
+        let outside = ("198.51.100.7", End::Outside);
+        assert!(allows("default members", outside, POD) && !allows("default members", outside, POD_ELSEWHERE));
+        assert!(!allows("default deny", outside, POD) && !allows("deny any from 198.51.100.0/24 to any", outside, POD));
+    }
+
+    #[test]
     fn node_reaches_endpoints_outside_the_overlay_under_every_policy() {
         let (mask, outside) = (("10.42.1.2", End::Member), ("192.0.2.100", End::Outside));
         assert!(allows("default deny", mask, outside));

@@ -22,8 +22,8 @@ use crate::tables::Tables;
 pub use log::{EndedFlow, FlowLog, Outcome};
 pub use overlay_wire::service::Algorithm;
 pub use table::{
-    Backend, BackendState, CONNECT_BOUNDS_US, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, Outlier,
-    ServiceCounts, ServiceTable, Unlisted,
+    Backend, BackendState, CONNECT_BOUNDS_US, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS,
+    NodeAddresses, Outlier, ServiceCounts, ServiceTable, Unlisted,
 };
 pub use translator::{Back, Ending, SavedFlow, Translator, Way};
 

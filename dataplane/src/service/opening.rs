@@ -11,7 +11,7 @@ use parking_lot::MutexGuard;
 use super::Scene;
 use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, Name, Shard};
-use super::table::{Backend, Frontend};
+use super::table::{Backend, Clients, Frontend};
 use crate::end::End;
 use crate::policy::{Decision, Tuple};
 use crate::reason::DropReason;
@@ -78,7 +78,8 @@ fn choose(
         frontend.state.counts.empty.fetch_add(1, Ordering::Relaxed);
         return Err(DropReason::NoBackend);
     };
-    let mask = mask(flows, scene, backend, name, now)?;
+    let stand_in = (frontend.clients == Clients::OutsideMasked).then(|| scene.services.gateway_address(client));
+    let mask = mask(flows, scene, backend, name, stand_in.flatten(), now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
@@ -147,7 +148,7 @@ pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, scene: Scen
 /// Records that a backend failed, and gives its flow, already removed from the table, to another backend if that is
 /// allowed.
 fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> {
-    let frontend = scene.services.find(old.vip, old.protocol)?;
+    let frontend = scene.services.find_for(old.client.ip(), old.vip, old.protocol)?;
     note_failure(frontend, old.backend, now.ms);
     // A retry needs the saved SYN.
     let may_move = old.protocol != protocol::TCP || old.syn.is_some();
@@ -206,17 +207,20 @@ fn draw(flows: &Flows, frontend: &Frontend, name: &Name, turn: u64, now_ms: u64)
 /// The source that the backend should see. Its reply must come back through the packet path, which would not happen for
 /// a neighbour on a bridge, a client talking to itself or to its own host, or the host talking to its containers. The
 /// reply must also be distinguishable from replies to the client's other connections, which may use the same port
-/// because the kernel chose it for another destination.
+/// because the kernel chose it for another destination. `stand_in` replaces a client from outside in any case.
 fn mask(
     flows: &Flows,
     scene: Scene<'_>,
     backend: &Backend,
     name: &Name,
+    stand_in: Option<IpAddr>,
     now: Now,
 ) -> Result<Option<SocketAddr>, DropReason> {
-    let client = name.src.ip();
-    let shown = if scene.hides(name.protocol, name.src, backend) {
+    let client = stand_in.unwrap_or(name.src.ip());
+    let shown = if scene.hides(name.protocol, SocketAddr::new(client, name.src.port()), backend) {
         scene.services.mask(client).ok_or(DropReason::NoBackend)?
+    } else if stand_in.is_some() {
+        client
     } else {
         let answers = Name { protocol: name.protocol, src: backend.address, dst: name.src };
         let is_taken = flows.shard(name.src).is_in_use(&answers)
@@ -230,6 +234,13 @@ fn mask(
 }
 
 impl Scene<'_> {
+    /// Whether a source is a machine outside the overlay, and this host a Kubernetes node, whose kernel leads such clients to Services.
+    pub(super) fn is_outside_client(&self, source: IpAddr) -> bool {
+        self.services.gateway_address(source).is_some()
+            && self.tables.owner(source).is_none()
+            && !self.tables.in_pool(source)
+    }
+
     /// Whether the backend must see this host as the client, because its reply would otherwise bypass the packet path.
     #[must_use]
     pub fn hides(&self, protocol: u8, client: SocketAddr, backend: &Backend) -> bool {
@@ -266,7 +277,9 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
     let is_on_host = is_host(backend.ip()) || scene.tables.policy.is_served_here(backend);
     if is_hidden && is_on_host && !is_host(client.ip()) {
-        let decision = ask(scene, flow.protocol, client, backend);
+        let stand_in = scene.services.gateway_address(client.ip()).filter(|_| scene.is_outside_client(client.ip()));
+        let decision =
+            ask(scene, flow.protocol, SocketAddr::new(stand_in.unwrap_or(client.ip()), client.port()), backend);
         if decision.missing().is_some() {
             return Some(DropReason::IdentityUnknown);
         }

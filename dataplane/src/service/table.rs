@@ -204,6 +204,8 @@ pub struct Frontend {
     pub state: Arc<FrontendState>,
     /// What becomes of the connections to a backend that is no longer listed.
     pub unlisted: Unlisted,
+    /// Whom it serves.
+    pub clients: Clients,
     backends: Vec<Backend>,
     /// The places in `backends`, sorted by address.
     by_address: Vec<usize>,
@@ -221,6 +223,30 @@ pub enum Unlisted {
     Reset,
     /// They go on for as long as the frontend exists.
     Keep,
+}
+
+/// Whom a frontend serves. On a Kubernetes node one port of a virtual address may have a frontend for each kind of client.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Clients {
+    /// This host, its containers and the networks behind it.
+    Inside,
+    /// The same, at an address outside the ranges whose other ports are not ours.
+    InsideAtExternalAddress,
+    /// Those to whom the kernel has given the gateway address. Without such a frontend they are served as inside.
+    Gateway,
+    /// Machines outside the overlay, which the kernel has led here. The backend sees their address.
+    Outside,
+    /// The same, but the backend sees the gateway address.
+    OutsideMasked,
+}
+
+/// What tells the kinds of clients apart on a Kubernetes node.
+#[derive(Clone, Debug, Default)]
+pub struct NodeAddresses {
+    /// The sources that are inside.
+    pub inside: Vec<Prefix>,
+    /// The gateway addresses, one per family.
+    pub gateway: Vec<IpAddr>,
 }
 
 /// What [`Frontend::new`] is made from.
@@ -242,6 +268,8 @@ pub struct FrontendOptions {
     pub max_backends: usize,
     /// What becomes of the connections to a backend that is no longer listed.
     pub unlisted: Unlisted,
+    /// Whom it serves.
+    pub clients: Clients,
 }
 
 impl Default for FrontendOptions {
@@ -257,6 +285,7 @@ impl Default for FrontendOptions {
             slow_start,
             max_backends: MAX_BACKENDS,
             unlisted: Unlisted::Reset,
+            clients: Clients::Inside,
         }
     }
 }
@@ -292,6 +321,7 @@ impl Frontend {
             slow_start: options.slow_start,
             state,
             unlisted: options.unlisted,
+            clients: options.clients,
             backends,
             by_address,
             round,
@@ -309,7 +339,8 @@ impl Frontend {
             let parts = |it: &Backend| (it.address, it.weight, it.draining, it.drained_at, it.bridged, it.host);
             a.id == b.id && parts(a) == parts(b)
         };
-        (&self.service, self.vip, self.protocol) == (&other.service, other.vip, other.protocol)
+        (&self.service, self.vip, self.protocol, self.clients)
+            == (&other.service, other.vip, other.protocol, other.clients)
             && rest(self) == rest(other)
             && self.backends.len() == other.backends.len()
             && self.backends.iter().zip(&other.backends).all(same)
@@ -348,6 +379,13 @@ pub struct ServiceTable {
     ranges: Vec<Prefix>,
     masks: Vec<IpAddr>,
     frontends: HashMap<(SocketAddr, u8), Arc<Frontend>>,
+    /// The frontends for [`Clients::Gateway`].
+    for_gateway: HashMap<(SocketAddr, u8), Arc<Frontend>>,
+    /// The frontends for machines outside the overlay.
+    for_outside: HashMap<(SocketAddr, u8), Arc<Frontend>>,
+    /// The addresses of frontends outside the ranges, sorted.
+    external_addresses: Vec<IpAddr>,
+    node: NodeAddresses,
     /// The virtual addresses that have an instance; built when first asked for.
     answering: OnceLock<HashSet<IpAddr>>,
     /// Changes whenever the services do, so that each flow checks that its backend still exists.
@@ -363,7 +401,7 @@ impl ServiceTable {
     #[must_use]
     pub fn new(ranges: Vec<Prefix>, masks: Vec<IpAddr>, frontends: Vec<Arc<Frontend>>, revision: u64) -> Self {
         let frontends = frontends.into_iter().map(|frontend| ((frontend.vip, frontend.protocol), frontend)).collect();
-        Self { ranges, masks, frontends, answering: OnceLock::new(), revision, is_settled: true }
+        Self { ranges, masks, frontends, revision, is_settled: true, ..Self::default() }
     }
 
     /// Whether there are no virtual addresses at all.
@@ -389,8 +427,55 @@ impl ServiceTable {
     ) -> Self {
         let mut table = Self { revision, answering: OnceLock::new(), ..self.clone() };
         table.ranges.extend(ranges);
-        table.frontends.extend(frontends.map(|frontend| ((frontend.vip, frontend.protocol), Arc::clone(frontend))));
+        table.frontends.reserve(frontends.size_hint().0);
+        for frontend in frontends {
+            let map = match frontend.clients {
+                Clients::Inside | Clients::InsideAtExternalAddress => &mut table.frontends,
+                Clients::Gateway => &mut table.for_gateway,
+                Clients::Outside | Clients::OutsideMasked => &mut table.for_outside,
+            };
+            map.insert((frontend.vip, frontend.protocol), Arc::clone(frontend));
+            if frontend.clients == Clients::InsideAtExternalAddress {
+                table.external_addresses.push(frontend.vip.ip());
+            }
+        }
+        table.external_addresses.sort_unstable();
+        table.external_addresses.dedup();
         table
+    }
+
+    /// This table on a Kubernetes node.
+    #[must_use]
+    pub fn on_node(self, node: NodeAddresses) -> Self {
+        Self { node, ..self }
+    }
+
+    /// Whether an address outside the ranges has ports of services.
+    #[inline]
+    #[must_use]
+    pub fn is_external(&self, address: IpAddr) -> bool {
+        self.external_addresses.binary_search(&address).is_ok()
+    }
+
+    /// The gateway address in a client's family; `None` on a host that is not a node.
+    #[must_use]
+    pub fn gateway_address(&self, client: IpAddr) -> Option<IpAddr> {
+        self.node.gateway.iter().copied().find(|address| address.is_ipv4() == client.is_ipv4())
+    }
+
+    /// The frontend that serves a client at an address, port and protocol. One from outside gets that for the inside if it has
+    /// none of its own, so that its connections go on when a port closes.
+    #[inline]
+    #[must_use]
+    pub fn find_for(&self, client: IpAddr, vip: SocketAddr, protocol: u8) -> Option<&Arc<Frontend>> {
+        let special = if self.node.gateway.contains(&client) {
+            self.for_gateway.get(&(vip, protocol))
+        } else if self.node.inside.iter().any(|prefix| prefix.contains(client)) {
+            None
+        } else {
+            self.for_outside.get(&(vip, protocol))
+        };
+        special.or_else(|| self.find(vip, protocol))
     }
 
     /// Whether an address is a virtual one, used or not.
@@ -409,7 +494,7 @@ impl ServiceTable {
             .contains(&address)
     }
 
-    /// The service behind an address, port and protocol.
+    /// The service behind an address, port and protocol, for clients inside.
     #[inline]
     #[must_use]
     pub fn find(&self, vip: SocketAddr, protocol: u8) -> Option<&Arc<Frontend>> {
@@ -422,7 +507,7 @@ impl ServiceTable {
         self.masks.iter().copied().find(|mask| mask.is_ipv4() == client.is_ipv4())
     }
 
-    /// All ports of all services, in no order.
+    /// All ports of all services for clients inside, in no order.
     pub fn frontends(&self) -> impl Iterator<Item = &Arc<Frontend>> {
         self.frontends.values()
     }

@@ -14,7 +14,7 @@ use super::Scene;
 use super::flows::{Flow, Flows, Name, Phase};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
-use super::table::{Frontend, ServiceTable, Unlisted};
+use super::table::{Clients, Frontend, ServiceTable, Unlisted};
 use crate::reason::DropReason;
 use crate::tables::Route;
 
@@ -103,9 +103,13 @@ impl Translator {
         if !scene.services.is_virtual(headers.dst) {
             return Way::Direct;
         }
-        if scene.tables.owners.lookup(headers.src) != Some(&Route::Local) {
+        if scene.tables.owners.lookup(headers.src) != Some(&Route::Local) && !scene.is_outside_client(headers.src) {
             return Way::Dropped(DropReason::SpoofedSource);
         }
+        self.translate(scene, headers, packet, sums, now)
+    }
+
+    fn translate(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
         let (now_ms, now) = self.both(now);
         if headers.is_later_fragment() {
             return match self.later_fragment(headers, packet, now_ms) {
@@ -127,10 +131,36 @@ impl Translator {
         Way::Translated
     }
 
-    /// Checks a packet that is not for a virtual address. The client's kernel may have given it the same port as a
-    /// connection that reaches the same instance through a virtual address. It then gets another source port, so that
-    /// the replies differ.
+    /// Whether a packet to an external address is for a service. A connection that began before the service had the address is not.
+    fn is_for_service(&self, scene: Scene<'_>, headers: &Headers, packet: &[u8], now_ms: u64) -> bool {
+        if scene.tables.owners.lookup(headers.src) != Some(&Route::Local) {
+            return false;
+        }
+        if headers.is_later_fragment() {
+            return self.fragmented.lock().ends_of(headers, now_ms).is_some();
+        }
+        let has_flow = |name: Name| {
+            let mut shard = self.flows.shard(name.src);
+            shard.find(&name, now_ms).is_some_and(|(_, flow)| !flow.is_detour() && flow.client == name.src)
+        };
+        if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
+            let quoted = Quote::parse(packet, headers).and_then(|quote| Some((quote.protocol, quoted_ends(&quote)?)));
+            return quoted.is_some_and(|(protocol, (src, dst))| has_flow(Name { protocol, src: dst, dst: src }));
+        }
+        let Some((src_port, dst_port)) = ports(headers) else { return false };
+        let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
+        opens(headers) && scene.services.find(dst, headers.protocol).is_some()
+            || has_flow(Name { protocol: headers.protocol, src, dst })
+    }
+
+    /// Checks a packet that is not for a virtual address. It may be for a service's external address, and is then translated.
+    ///
+    /// The client's kernel may also have given it the same port as a connection that reaches the same instance through a virtual
+    /// address. It then gets another source port, so that the replies differ.
     pub fn direct(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
+        if scene.services.is_external(headers.dst) && self.is_for_service(scene, headers, packet, self.now_ms(now)) {
+            return self.translate(scene, headers, packet, sums, now);
+        }
         let is_first = headers.tcp().is_some() && opens(headers);
         let may_clash = is_first || headers.protocol == protocol::UDP || self.detours.load(Ordering::Relaxed) > 0;
         let Some((src_port, dst_port)) = ports(headers).filter(|_| may_clash && !self.is_empty()) else {
@@ -244,10 +274,18 @@ impl Translator {
         }
         let is_sure = || scene.services.is_settled || scene.services.has_address(name.dst.ip());
         let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
-        let frontend = scene.services.find(name.dst, name.protocol).ok_or_else(|| refuse(DropReason::NoService))?;
+        let frontend = scene.services.find_for(name.src.ip(), name.dst, name.protocol);
+        let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
+        if !matches!(frontend.clients, Clients::Outside | Clients::OutsideMasked)
+            && scene.is_outside_client(name.src.ip())
+        {
+            return Err(Way::Dropped(DropReason::SpoofedSource));
+        }
         let opened = opening::open(&self.flows, scene, frontend, name, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) => Way::Dropped(reason),
+            // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
+            (DropReason::NoBackend, _) if frontend.clients == Clients::Outside => Way::Dropped(reason),
             _ => refuse(reason),
         })?;
         // A SYN with data is not kept: its data may have been delivered.
@@ -450,7 +488,7 @@ fn is_its_own(headers: &Headers, flow: &Flow, services: &ServiceTable) -> bool {
         protocol::ICMP => matches!(icmp.code, 9 | 10 | 13),
         _ => matches!(icmp.code, 1 | 5 | 6),
     };
-    let host = || services.find(flow.vip, flow.protocol)?.backend(flow.backend)?.host;
+    let host = || services.find_for(flow.client.ip(), flow.vip, flow.protocol)?.backend(flow.backend)?.host;
     !is_prohibited && (headers.src == flow.backend.ip() || host() == Some(headers.src))
 }
 
@@ -463,7 +501,7 @@ fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool 
     if flow.is_detour() {
         return true;
     }
-    let frontend = services.find(flow.vip, flow.protocol);
+    let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
     let is_connected = flow.protocol == protocol::TCP && flow.phase != Phase::Opening;
     match frontend.and_then(|frontend| frontend.backend(flow.backend)) {
         Some(backend) => backend.drained_at == 0 || now_ms < backend.drained_at,
@@ -475,7 +513,7 @@ fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool 
 
 /// Counts a flow of an earlier run with the others of its backend.
 fn adopt(services: &ServiceTable, flow: &mut Flow) {
-    let Some(frontend) = services.find(flow.vip, flow.protocol) else { return };
+    let Some(frontend) = services.find_for(flow.client.ip(), flow.vip, flow.protocol) else { return };
     let Some(backend) = frontend.backend(flow.backend) else { return };
     flow.count_with(frontend, backend);
 }

@@ -15,7 +15,7 @@ use crate::desired::Family;
 use crate::lease::write_durably;
 use crate::netlink::{Kernel, Link};
 use crate::sysctl::Sysctl;
-use crate::{PlumbingConfig, PlumbingError, TeardownErrors, host_policy, nft, ports, shortcut};
+use crate::{PlumbingConfig, PlumbingError, TeardownErrors, external_ports, host_policy, nft, ports, shortcut};
 
 /// Version of the file.
 const VERSION: u32 = 1;
@@ -53,7 +53,11 @@ impl Footprint {
                 table("bridge", name),
                 table("inet", &host_policy::table(config)),
             ],
-            others: vec![table("netdev", &shortcut::table(config)), table("inet", &ports::table::table(config))],
+            others: vec![
+                table("netdev", &shortcut::table(config)),
+                table("inet", &ports::table::table(config)),
+                table("inet", &external_ports::table(config)),
+            ],
         }
     }
 

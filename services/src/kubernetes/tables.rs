@@ -27,6 +27,12 @@ impl Tables {
         &self.cluster.service_ranges
     }
 
+    /// The ranges in which the node's addresses have NodePorts.
+    #[must_use]
+    pub fn node_port_ranges(&self) -> &[Prefix] {
+        &self.cluster.node_port_ranges
+    }
+
     /// The Service with this key.
     #[must_use]
     pub fn service(&self, key: &str) -> Option<&Service> {
@@ -108,9 +114,13 @@ impl Tables {
     }
 }
 
-/// The packet path has an entry for each pair of address and port.
+/// The packet path has an entry for each pair of address and port, and the kernel one more for each source range.
 fn service_entries(service: &Service) -> usize {
-    1 + service.addresses.len() * service.ports.len()
+    let external = service.external.as_deref().map_or(0, |it| {
+        let sources = it.balancer_sources.as_ref().map_or(0, Vec::len);
+        it.addresses.len() + it.balancer_addresses.len() * (1 + sources) + it.node_ports.len().min(1)
+    });
+    1 + (service.addresses.len() + external) * service.ports.len()
 }
 
 fn slice_entries(slice: &EndpointSlice) -> usize {

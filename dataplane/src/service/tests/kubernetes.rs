@@ -35,3 +35,74 @@ fn client_is_masked_where_the_kernel_would_drop_its_packet_or_bypass_the_answer(
     assert_eq!([source(CLIENT, "192.0.2.1:6443"), source(CLIENT, "192.0.2.9:6443")], [MASK, CLIENT]);
     assert_eq!([source("10.42.1.1", "192.0.2.9:6443"), source("10.42.1.1", TWO[0])], [MASK, "10.42.1.1"]);
 }
+
+const OUTSIDE: &str = "198.51.100.7";
+const GATEWAY: &str = "10.42.1.3";
+const OWN_POD: &str = "10.42.1.9:8080";
+
+/// A node whose Service leads pods to `TWO[0]`, with a further frontend at port 80 of an address.
+fn node_with(clients: Clients, address: &str, backends: &[&str]) -> Host {
+    let mut host = Host::new(&TWO[..1], &FrontendOptions::default());
+    let backend = |address: &&str| Backend {
+        address: at(address),
+        ..host.services.frontends().next().unwrap().backends()[0].clone()
+    };
+    let options = FrontendOptions { clients, ..FrontendOptions::default() };
+    let (vip, backends) = (at(&format!("{address}:80")), backends.iter().map(backend).collect());
+    let frontend = Arc::new(Frontend::new("web".into(), vip, protocol::TCP, &options, backends, Arc::default()));
+    let node = NodeAddresses { inside: vec![prefix("10.42.0.0/16")], gateway: vec![ip(GATEWAY)] };
+    host.services = host.services.joined(&[], [frontend].iter(), 2).on_node(node);
+    host
+}
+
+/// The source address and the destination that a client's SYN gets.
+fn translated(host: &mut Host, client: &str) -> Result<(IpAddr, SocketAddr), Way> {
+    let mut syn = segment(client, 1000, VIP, 80, SYN, 1000, 0, 0);
+    let way = host.forward(&mut syn);
+    let (seen, backend) = ends(&syn);
+    if way == Way::Translated { Ok((seen.ip(), backend)) } else { Err(way) }
+}
+
+#[test]
+fn each_kind_of_client_gets_its_own_backends() {
+    let pod = Ok((ip(CLIENT), at(TWO[0])));
+    let mut host = node_with(Clients::Outside, VIP, &[OWN_POD]);
+    assert_eq!([translated(&mut host, OUTSIDE), translated(&mut host, CLIENT)], [Ok((ip(OUTSIDE), at(OWN_POD))), pod]);
+    let mut host = node_with(Clients::Gateway, VIP, &TWO[1..]);
+    assert_eq!([translated(&mut host, GATEWAY), translated(&mut host, CLIENT)], [Ok((ip(GATEWAY), at(TWO[1]))), pod]);
+}
+
+#[test]
+fn masked_client_from_outside_gets_its_answers() {
+    let mut host = node_with(Clients::OutsideMasked, VIP, &TWO[1..]);
+    let mut syn = segment(OUTSIDE, 1000, VIP, 80, SYN, 1000, 0, 0);
+    assert_eq!(host.forward(&mut syn), Way::Translated);
+    let (seen, backend) = ends(&syn);
+    assert_eq!((seen.ip(), backend), (ip(GATEWAY), at(TWO[1])));
+    let mut answer = segment(&backend.ip().to_string(), backend.port(), GATEWAY, seen.port(), SYN | ACK, 5000, 1001, 0);
+    assert_eq!(host.backward(&mut answer), Back::Translated);
+    assert_eq!(ends(&answer), (at("10.96.0.1:80"), at("198.51.100.7:1000")));
+}
+
+#[test]
+fn outside_gets_nothing_but_what_is_meant_for_it() {
+    let spoofed = Err(Way::Dropped(DropReason::SpoofedSource));
+    assert_eq!(translated(&mut node_with(Clients::Gateway, VIP, &TWO[1..]), OUTSIDE), spoofed);
+    assert_eq!(translated(&mut node_with(Clients::Outside, VIP, &[OWN_POD]), "10.42.2.7"), spoofed);
+    let without_endpoint = translated(&mut node_with(Clients::Outside, VIP, &[]), OUTSIDE);
+    assert_eq!(without_endpoint, Err(Way::Dropped(DropReason::NoBackend)));
+}
+
+#[test]
+fn external_address_is_translated_at_the_ports_of_its_service_alone() {
+    let host = node_with(Clients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
+    let sent_to = |source_port, port, flags| {
+        let mut packet = segment(CLIENT, source_port, "203.0.113.1", port, flags, 1000, 0, 0);
+        let headers = Headers::parse(&packet).unwrap();
+        let way = host.translator.direct(host.scene(), &headers, &mut packet, Sums::Complete, host.world.now);
+        (way, ends(&packet).1)
+    };
+    assert_eq!([sent_to(1000, 80, SYN), sent_to(1000, 80, ACK)], [(Way::Translated, at(TWO[1])); 2]);
+    assert_eq!(sent_to(1000, 22, SYN), (Way::Direct, at("203.0.113.1:22")));
+    assert_eq!(sent_to(1001, 80, ACK), (Way::Direct, at("203.0.113.1:80")), "it began before the Service");
+}

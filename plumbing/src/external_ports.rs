@@ -1,0 +1,274 @@
+//! The nft table `inet NAME-services` of a Kubernetes node, as text. It leads NodePorts and external addresses to the ClusterIP of their
+//! Service, and the daemon chooses the endpoint. Ports are elements of maps, so the number of rules is fixed.
+//!
+//! Destinations are translated after kube-proxy's chains. The kernel translates a connection once, so whatever kube-proxy has rules for
+//! stays its own, and the rest is ours. Neither program needs to know whether the other runs.
+//!
+//! Sources are translated before kube-proxy's chains, for its connections too, so that every answer passes the filter and then comes
+//! back to where the kernel tracks its connection:
+//!
+//! | from | to | source |
+//! | --- | --- | --- |
+//! | outside | a ClusterIP | kept; the daemon masks it unless `externalTrafficPolicy` is `Local` |
+//! | outside | a pod of this node, if kube-proxy asks for no masquerade | kept |
+//! | anywhere | a pod of this node, without passing the TUN | the host address |
+//! | anywhere else | the TUN | the gateway address (`.3`) |
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_wire::Prefix;
+use overlay_wire::service::PortProtocol;
+
+use super::PlumbingConfig;
+use super::desired::{Family, gateway_address, source_for};
+use super::nft::{line, list_of, prefix_set};
+
+/// The bit by which kube-proxy marks the packets that it is going to masquerade.
+const KUBE_PROXY_MARK: u32 = 0x4000;
+
+/// Where clients outside the cluster connect to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Entrance {
+    /// A port at the node's addresses of a family.
+    NodePort(Family, u16),
+    /// An external address or that of a load balancer.
+    Address(SocketAddr),
+}
+
+/// Where an entrance leads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Destination {
+    /// A ClusterIP, or a program on this node.
+    pub address: SocketAddr,
+    /// The clients that may use an [`Entrance::Address`]; `None` if all may.
+    pub sources: Option<Vec<Prefix>>,
+}
+
+/// The ways from outside into the Services of a Kubernetes cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExternalPorts {
+    /// The ranges that ClusterIPs come from.
+    pub service_ranges: Vec<Prefix>,
+    /// NodePorts are served at the node's addresses in these ranges.
+    pub node_port_ranges: Vec<Prefix>,
+    /// Every entrance.
+    pub entrances: BTreeMap<(PortProtocol, Entrance), Destination>,
+}
+
+impl ExternalPorts {
+    /// Where a packet to this address is led. `host_addresses` are those of this node.
+    #[must_use]
+    pub fn target(&self, protocol: PortProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {
+        let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
+        let node_port = is_node.then(|| Entrance::NodePort(Family::of(to.ip()), to.port()));
+        let mut entrances = [Some(Entrance::Address(to)), node_port].into_iter().flatten();
+        entrances.find_map(|entrance| self.entrances.get(&(protocol, entrance))).map(|it| it.address)
+    }
+}
+
+/// The name of the table. A hyphen is in no configured name, so it is nobody else's.
+#[must_use]
+pub fn table(config: &PlumbingConfig) -> String {
+    format!("{}-services", config.nft_table)
+}
+
+/// The whole script that installs the table.
+#[must_use]
+pub fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
+    let name = table(config);
+    let mut text = String::with_capacity(4096);
+    // Adding first makes the deletion succeed on a host that has no such table.
+    line(&mut text, 0, format_args!("table inet {name}"));
+    line(&mut text, 0, format_args!("delete table inet {name}"));
+    line(&mut text, 0, format_args!("table inet {name} {{"));
+    prefix_set(&mut text, "pool", config.pool.iter().chain(&config.own_prefixes).copied());
+    prefix_set(&mut text, "own", config.own_prefixes.iter().copied());
+    prefix_set(&mut text, "cluster_ips", ports.service_ranges.iter().copied());
+    prefix_set(&mut text, "node", ports.node_port_ranges.iter().copied());
+    for family in Family::ALL {
+        maps(&mut text, family, ports);
+    }
+    for content in destinations(config).into_iter().chain(sources(config)) {
+        line(&mut text, 1, format_args!("{content}"));
+    }
+    line(&mut text, 0, format_args!("}}"));
+    text
+}
+
+/// What `nft` calls a family and the type of its addresses, and the suffix of our sets for it.
+fn words(family: Family) -> (&'static str, &'static str, u8) {
+    match family {
+        Family::V4 => ("ip", "ipv4_addr", 4),
+        Family::V6 => ("ip6", "ipv6_addr", 6),
+    }
+}
+
+fn maps(text: &mut String, family: Family, ports: &ExternalPorts) {
+    let (mut node_ports, mut addresses, mut restricted, mut allowed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for ((protocol, entrance), Destination { address, sources }) in &ports.entrances {
+        let (protocol, target) = (protocol.number(), format!("{} . {}", address.ip(), address.port()));
+        match *entrance {
+            Entrance::NodePort(of, port) if of == family => node_ports.push(format!("{protocol} . {port} : {target}")),
+            Entrance::Address(at) if Family::of(at.ip()) == family => {
+                let key = format!("{} . {protocol} . {}", at.ip(), at.port());
+                addresses.push(format!("{key} : {target}"));
+                if let Some(sources) = sources {
+                    allowed.extend(widest(sources, family).into_iter().map(|range| format!("{key} . {range}")));
+                    restricted.push(key);
+                }
+            }
+            Entrance::NodePort(..) | Entrance::Address(_) => {}
+        }
+    }
+    let (_, address, suffix) = words(family);
+    let (port, target) = ("inet_proto . inet_service", format!("{address} . inet_service"));
+    for (what, kind, elements) in [
+        ("map node_ports", format!("{port} : {target};"), node_ports),
+        ("map addresses", format!("{address} . {port} : {target};"), addresses),
+        ("set restricted", format!("{address} . {port};"), restricted),
+        ("set allowed", format!("{address} . {port} . {address}; flags interval;"), allowed),
+    ] {
+        line(text, 1, format_args!("{what}{suffix} {{ type {kind}{} }}", list_of(&elements)));
+    }
+}
+
+/// The ranges of a family that lie in no other one. The kernel refuses elements that overlap.
+fn widest(ranges: &[Prefix], family: Family) -> Vec<Prefix> {
+    let mut widest: Vec<Prefix> = ranges.iter().filter(|it| Family::of(it.addr()) == family).copied().collect();
+    widest.sort_unstable_by_key(|range| (range.addr(), range.len()));
+    widest.dedup_by(|range, earlier| earlier.covers(range));
+    widest
+}
+
+fn destinations(config: &PlumbingConfig) -> Vec<String> {
+    let mut lines = vec![
+        "chain entrances {".to_owned(),
+        "  ip daddr 127.0.0.0/8 return".to_owned(),
+        "  ip6 daddr ::1 return".to_owned(),
+    ];
+    for family in Family::ALL {
+        let (ip, _, n) = words(family);
+        let port = "meta l4proto . th dport";
+        let key = format!("{ip} daddr . {port}");
+        lines.extend([
+            format!(
+                "  {key} @restricted{n} {key} . {ip} saddr != @allowed{n} counter drop comment \"outside loadBalancerSourceRanges\""
+            ),
+            format!("  meta l4proto {{ 6, 17 }} dnat {ip} addr . port to {key} map @addresses{n}"),
+            format!(
+                "  meta l4proto {{ 6, 17 }} {ip} daddr @node{n} fib daddr type local dnat {ip} addr . port to {port} map @node_ports{n}"
+            ),
+        ]);
+    }
+    lines.extend([
+        "}".to_owned(),
+        "chain prerouting {".to_owned(),
+        "  type nat hook prerouting priority dstnat + 5; policy accept;".to_owned(),
+        // The daemon has translated what pods may use.
+        format!("  iifname != \"{}\" jump entrances", config.interface),
+        "}".to_owned(),
+        "chain output {".to_owned(),
+        "  type nat hook output priority -95; policy accept;".to_owned(),
+        "  jump entrances".to_owned(),
+        "}".to_owned(),
+    ]);
+    lines
+}
+
+fn sources(config: &PlumbingConfig) -> Vec<String> {
+    let (tun, group) = (&config.interface, config.group);
+    let mut lines = vec![
+        "chain postrouting {".to_owned(),
+        // After published ports, and before the gateway's chain and kube-proxy's.
+        "  type nat hook postrouting priority srcnat - 2; policy accept;".to_owned(),
+    ];
+    for family in Family::ALL {
+        let (Some(host), Some(gateway)) = (source_for(config, family), gateway_address(config, family)) else {
+            continue;
+        };
+        let (ip, _, n) = words(family);
+        let translated = format!("ct status & dnat == dnat {ip} saddr != {host}");
+        // A packet of this host has no incoming interface, and so no group to compare.
+        let outside =
+            format!("{translated} oifname \"{tun}\" iifgroup != {group} iifname != \"{tun}\" {ip} saddr != @pool{n}");
+        let keep = format!("snat {ip} to {ip} saddr");
+        lines.extend([
+            format!("  {outside} {ip} daddr @cluster_ips{n} {keep}"),
+            format!("  {outside} {ip} daddr @own{n} meta mark & 0x{KUBE_PROXY_MARK:x} == 0 {keep}"),
+            format!("  {translated} oifgroup {group} snat {ip} to {host}"),
+            format!("  {translated} oifname \"{tun}\" snat {ip} to {gateway} fully-random"),
+            // A pod with hostNetwork may bind its socket to the node's address, which no other host would take from us.
+            format!("  oifname \"{tun}\" {ip} saddr != @own{n} fib saddr type local snat {ip} to {host}"),
+        ]);
+    }
+    lines.push("}".to_owned());
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::tests::config;
+    use crate::{nft, nft_elements};
+
+    fn at(text: &str) -> SocketAddr {
+        text.parse().unwrap()
+    }
+
+    fn prefixes(all: &[&str]) -> Vec<Prefix> {
+        all.iter().map(|it| it.parse().unwrap()).collect()
+    }
+
+    /// So many NodePorts from 30000 on, and a load balancer's address of each family.
+    fn ports(node_ports: u16) -> ExternalPorts {
+        let open = |address| Destination { address: at(address), sources: None };
+        let node_port =
+            |port| ((PortProtocol::Udp, Entrance::NodePort(Family::V4, 30_000 + port)), open("10.96.0.7:80"));
+        let mut entrances: BTreeMap<_, _> = (0..node_ports).map(node_port).collect();
+        let sources = Some(prefixes(&["198.51.100.7/32", "198.51.100.0/24", "198.51.100.0/24", "2001:db8:7::/48"]));
+        for (from, to) in [("203.0.113.1:443", "10.96.0.8:443"), ("[2001:db8:1::1]:443", "[fd00:96::8]:443")] {
+            let destination = Destination { sources: sources.clone(), ..open(to) };
+            entrances.insert((PortProtocol::Tcp, Entrance::Address(at(from))), destination);
+        }
+        let (service_ranges, node_port_ranges) = (prefixes(&["10.96.0.0/12"]), prefixes(&["192.0.2.0/24"]));
+        ExternalPorts { service_ranges, node_port_ranges, entrances }
+    }
+
+    fn text(node_ports: u16) -> String {
+        script(&config(Path::new("/nowhere")), &ports(node_ports))
+    }
+
+    #[test]
+    fn another_port_is_one_element_and_no_rule() {
+        assert_eq!(text(2000).lines().count(), text(0).lines().count());
+        assert_eq!(
+            nft_elements::difference(&text(2000), &text(2001)).as_deref(),
+            Some("add element inet overlay-services node_ports4 { 17 . 32000 : 10.96.0.7 . 80 }\n")
+        );
+    }
+
+    #[test]
+    fn source_ranges_that_overlap_become_one() {
+        assert!(text(0).contains("elements = { 203.0.113.1 . 6 . 443 . 198.51.100.0/24 }"), "{}", text(0));
+    }
+
+    #[test]
+    fn node_port_is_served_at_the_nodes_own_addresses_in_the_ranges() {
+        let own = ["192.0.2.1", "172.17.0.1"].map(|it| it.parse().unwrap());
+        let target = |to| ports(1).target(PortProtocol::Udp, at(to), &own);
+        assert_eq!(target("192.0.2.1:30000"), Some(at("10.96.0.7:80")));
+        assert_eq!(["192.0.2.2:30000", "172.17.0.1:30000", "192.0.2.1:30001"].map(target), [None; 3]);
+    }
+
+    #[test]
+    fn kernel_takes_the_table() {
+        for text in [text(0), text(3), script(&config(Path::new("/nowhere")), &ExternalPorts::default())] {
+            let output = nft::run(&["-c", "-f", "-"], &text).unwrap();
+            let said = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() || said.contains("Operation not permitted"), "{said}\n{text}");
+        }
+    }
+}

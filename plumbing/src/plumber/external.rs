@@ -1,0 +1,84 @@
+//! Installs the nft table for the external ports of Kubernetes Services, and moves UDP flows when a port comes, goes or changes.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_wire::service::PortProtocol;
+
+use super::outcome::{Reconciled, Scope};
+use crate::PlumbingConfig;
+use crate::external_ports::{self, ExternalPorts};
+use crate::nft::Installation;
+use crate::ports::{Flow, forget};
+
+/// The external ports and their nft table.
+#[derive(Debug)]
+pub(super) struct External {
+    config: Arc<PlumbingConfig>,
+    table: Installation,
+    /// The ports and their script. Until they are set, the table of an earlier run stays as it is.
+    wanted: Option<(Arc<ExternalPorts>, String)>,
+    in_force: Arc<ExternalPorts>,
+}
+
+impl External {
+    pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
+        let table = Installation::new("install the ports of Services", vec![("inet", external_ports::table(&config))]);
+        Self { config, table, wanted: None, in_force: Arc::default() }
+    }
+
+    /// Sets the ports for the next reconcile; `None` on a host that is not a node.
+    pub(super) fn set(&mut self, ports: Option<&Arc<ExternalPorts>>) {
+        if ports != self.wanted.as_ref().map(|(ports, _)| ports) {
+            self.wanted = ports.map(|ports| (Arc::clone(ports), external_ports::script(&self.config, ports)));
+        }
+    }
+
+    /// Says whether the table has been installed but not listed yet.
+    pub(super) fn needs_listing(&self) -> bool {
+        self.table.needs_listing()
+    }
+
+    /// Lists the table if it is newly installed, for later comparison.
+    pub(super) fn cache_listing(&mut self) {
+        // A table that cannot be listed is installed again by the next full reconcile.
+        let _ = self.table.cache_listing();
+    }
+
+    /// Installs the table, or removes it from a host that is no longer a node.
+    pub(super) fn reconcile(&mut self, scope: Scope, host_addresses: &[IpAddr], outcome: &mut Reconciled) {
+        let name = external_ports::table(&self.config);
+        let Some((ports, script)) = &self.wanted else {
+            if self.table.is_installed() {
+                outcome.note(self.table.remove(), || format!("removed the nft table {name}"));
+            }
+            return;
+        };
+        let result = self.table.ensure(script, scope.verification());
+        if result.is_ok() && !Arc::ptr_eq(ports, &self.in_force) {
+            forget_stale_flows(&self.in_force, ports, host_addresses);
+            self.in_force = Arc::clone(ports);
+        }
+        outcome.note_if_changed(result, || format!("installed the ports of Services in {name}"));
+    }
+}
+
+/// The kernel translates a flow as it did its first packet, and a UDP client that keeps sending would never get to the new target.
+fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresses: &[IpAddr]) {
+    let is_udp = |((protocol, _), _): &(&(PortProtocol, _), _)| *protocol == PortProtocol::Udp;
+    let (had, has) = (before.entrances.iter().filter(is_udp), now.entrances.iter().filter(is_udp));
+    if had.eq(has) && before.node_port_ranges == now.node_port_ranges {
+        return;
+    }
+    // Flows that kube-proxy has translated have neither target, and stay.
+    let is_stale = |flow: &Flow| {
+        let [old, new] =
+            [before, now].map(|it| it.target(PortProtocol::Udp, flow.to, host_addresses).unwrap_or(flow.to));
+        old != new && (flow.answers == old || flow.answers == flow.to && new != flow.to)
+    };
+    for ipv4 in [true, false] {
+        if let Err(error) = forget(ipv4, overlay_control::api::PortProtocol::Udp, is_stale) {
+            tracing::warn!(cause = %error, "UDP flows to changed ports of Services stay until they end by themselves");
+        }
+    }
+}
