@@ -17,12 +17,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::binaries::{Binaries, workspace};
+use crate::command::ip_batch;
 use crate::image::{OVERLAYD_IMAGE, overlayd_image};
 use crate::lab::Lab;
 use crate::process::feed;
@@ -126,9 +128,14 @@ impl Kubernetes {
 
     /// Builds our image from the lab's programs and imports it on every node.
     pub fn load_image(&self) -> Result<()> {
+        self.load_image_of(&self.lab.binaries, OVERLAYD_IMAGE)
+    }
+
+    /// Does what [`Kubernetes::load_image`] does with other programs and another name.
+    pub fn load_image_of(&self, programs: &Binaries, name: &str) -> Result<()> {
         // Beside the programs, where the next cluster finds it unless they have changed.
-        let archive = std::path::absolute(self.lab.binaries.path("overlayd-image.tar"))?;
-        overlayd_image(&self.lab.binaries, OVERLAYD_IMAGE, &archive)?;
+        let archive = std::path::absolute(programs.path("overlayd-image.tar"))?;
+        overlayd_image(programs, name, &archive)?;
         self.on_all_nodes(|node| node.import(&archive))
     }
 
@@ -136,6 +143,23 @@ impl Kubernetes {
     pub fn apply_manifest(&self) -> Result<()> {
         let manifest = workspace().join("dist/kubernetes/overlayd.yaml");
         self.kubectl(&["apply", "-f", &manifest.to_string_lossy()]).map(drop)
+    }
+
+    /// Switches kube-proxy on all nodes as an administrator does. One that runs is stopped, and `kube-proxy --cleanup` removes its
+    /// rules. This returns once the rules of the new mode are in force.
+    pub fn switch_kube_proxy(&self, mode: KubeProxy) -> Result<()> {
+        let control_plane = self.control_plane()?;
+        self.on_all_nodes(|node| node.switch_kube_proxy(&control_plane, mode))
+    }
+
+    /// Makes the underlay deliver packets for these addresses to a node, as a router or a load balancer does.
+    pub fn route_to(&self, node: &str, addresses: &[IpAddr]) -> Result<()> {
+        let host = self.lab.host(node)?;
+        let route = |address: &IpAddr| {
+            let via: IpAddr = if address.is_ipv4() { host.underlay_v4().into() } else { host.underlay_v6().into() };
+            format!("route replace {address} via {via} dev {node}")
+        };
+        ip_batch(self.lab.switch().namespace(), &addresses.iter().map(route).collect::<Vec<_>>())
     }
 
     /// Waits until all nodes, our pods and CoreDNS are ready.

@@ -10,9 +10,12 @@ use super::host::Host;
 use super::images::PAUSE_IMAGE;
 use super::programs::REFERENCE_PLUGINS;
 use super::spec::{DNS_ADDRESS, KubeProxy, POD_RANGES, Spec};
-use crate::wait_for;
+use crate::{wait_for, wait_slowly};
 
 const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(60);
+const KUBE_PROXY_TIMEOUT: Duration = Duration::from_secs(90);
+/// A node runs kube-proxy while this file exists, also after a boot.
+const KUBE_PROXY_CONFIG: &str = "/var/lib/kube-proxy/config.conf";
 
 /// One node of a cluster.
 #[derive(Debug)]
@@ -35,13 +38,7 @@ impl Node<'_> {
         fs::create_dir_all(host.on_disk("/opt/cni/bin"))?;
         // containerd calls it for every pod, whatever the network list says.
         fs::copy(Path::new(REFERENCE_PLUGINS).join("loopback"), host.on_disk("/opt/cni/bin/loopback"))?;
-        let mode = match self.spec.kube_proxy {
-            KubeProxy::None => return Ok(()),
-            KubeProxy::Iptables => "iptables",
-            KubeProxy::Nftables => "nftables",
-        };
-        host.write("/var/lib/kube-proxy/kubeconfig.conf", control_plane.kubeconfig("system:kube-proxy", None)?)?;
-        host.write("/var/lib/kube-proxy/config.conf", kube_proxy_config(mode, &self.spec.per_family(POD_RANGES)))
+        self.configure_kube_proxy(control_plane, self.spec.kube_proxy)
     }
 
     /// Switches the host on and starts containerd.
@@ -60,14 +57,54 @@ impl Node<'_> {
         self.host.run(&[&words[..], &[&archive.to_string_lossy()]].concat()).map(drop)
     }
 
-    /// Starts the kubelet and, if the cluster has it, kube-proxy.
+    /// Starts the kubelet and, if the node has it, kube-proxy.
     pub(super) fn start(&self) -> Result<()> {
         self.start_kubelet()?;
-        if self.spec.kube_proxy != KubeProxy::None {
-            let words = ["kube-proxy", "--config", "/var/lib/kube-proxy/config.conf"];
-            self.host.start("kube-proxy", &words)?;
+        if self.has_kube_proxy() {
+            self.host.start("kube-proxy", &["kube-proxy", "--config", KUBE_PROXY_CONFIG])?;
         }
         Ok(())
+    }
+
+    /// Stops kube-proxy and removes its rules if it runs, then starts it in a mode and waits for its rules.
+    pub(super) fn switch_kube_proxy(&self, control_plane: &ControlPlane<'_>, mode: KubeProxy) -> Result<()> {
+        if self.has_kube_proxy() {
+            self.host.kill("kube-proxy")?;
+            self.host.run(&["kube-proxy", "--config", KUBE_PROXY_CONFIG, "--cleanup"])?;
+            fs::remove_file(self.host.on_disk(KUBE_PROXY_CONFIG))?;
+        }
+        // kube-proxy writes the rules of a family at once, and those for NodePorts with all others.
+        let listings = match mode {
+            KubeProxy::None => return Ok(()),
+            KubeProxy::Iptables => ["iptables -t nat -S KUBE-SERVICES", "ip6tables -t nat -S KUBE-SERVICES"],
+            KubeProxy::Nftables => ["nft list chain ip kube-proxy services", "nft list chain ip6 kube-proxy services"],
+        };
+        self.configure_kube_proxy(control_plane, mode)?;
+        self.host.start("kube-proxy", &["kube-proxy", "--config", KUBE_PROXY_CONFIG])?;
+        for listing in self.spec.per_family(listings).split(',') {
+            let rules = || self.host.run(&listing.split(' ').collect::<Vec<_>>()).ok();
+            let is_written = || rules().filter(|rules| rules.to_lowercase().contains("nodeports"));
+            wait_slowly("the rules of kube-proxy", KUBE_PROXY_TIMEOUT, is_written)
+                .with_context(|| self.host.log_tail("kube-proxy"))?;
+        }
+        Ok(())
+    }
+
+    fn has_kube_proxy(&self) -> bool {
+        self.host.on_disk(KUBE_PROXY_CONFIG).exists()
+    }
+
+    fn configure_kube_proxy(&self, control_plane: &ControlPlane<'_>, mode: KubeProxy) -> Result<()> {
+        let mode = match mode {
+            KubeProxy::None => return Ok(()),
+            KubeProxy::Iptables => "iptables",
+            KubeProxy::Nftables => "nftables",
+        };
+        let kubeconfig = "/var/lib/kube-proxy/kubeconfig.conf";
+        if !self.host.on_disk(kubeconfig).exists() {
+            self.host.write(kubeconfig, control_plane.kubeconfig("system:kube-proxy", None)?)?;
+        }
+        self.host.write(KUBE_PROXY_CONFIG, kube_proxy_config(mode, &self.spec.per_family(POD_RANGES)))
     }
 
     /// Kills the kubelet and starts it again, which registers the node anew if its Node object was deleted.

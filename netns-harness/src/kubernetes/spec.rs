@@ -22,7 +22,7 @@ pub struct Spec {
     pub nodes: usize,
     /// The address families of pods and Services.
     pub families: Families,
-    /// How kube-proxy runs on the nodes.
+    /// How kube-proxy runs on the nodes at first.
     pub kube_proxy: KubeProxy,
 }
 
