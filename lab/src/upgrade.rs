@@ -4,11 +4,10 @@
 //! each other, is all that was set still there, does a change made on either release arrive on the other, and do programs
 //! written against the older release find every field of JSON that they knew.
 
-mod older;
 mod recorded;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, ping, wait_for};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, older, ping, wait_for};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -25,7 +25,7 @@ pub const OVERLAYD_IMAGE: &str = concat!("localhost/overlayd:", env!("CARGO_PKG_
 /// The time of every file, and of the image itself.
 const CREATED: &str = "2024-01-01T00:00:00Z";
 /// Our programs: the name that cargo builds, and the name in the image.
-const PROGRAMS: [(&str, &str); 4] = [
+pub(crate) const PROGRAMS: [(&str, &str); 4] = [
     ("overlayd", "overlayd"),
     ("overlayctl", "overlayctl"),
     ("overlay-kubernetes", "overlay-kubernetes"),
@@ -195,7 +195,7 @@ fn sha256(file: &Path) -> Result<String> {
     sum.with_context(|| format!("sha256sum cannot read {}", file.display()))
 }
 
-fn cargo() -> Command {
+pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(workspace());
     command

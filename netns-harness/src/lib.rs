@@ -27,6 +27,7 @@ pub mod machine;
 mod nat;
 pub mod netns;
 pub mod newest;
+pub mod older;
 pub mod packages;
 mod ping;
 mod plain;

@@ -1,15 +1,35 @@
 //! The programs of an older commit, built beside this source tree and kept in the build directory.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::{Binaries, run, target_directory, workspace};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::programs::cargo;
+use crate::binaries::{Binaries, target_directory, workspace};
+use crate::image::{PROGRAMS, cargo};
+use crate::process::run;
 
 /// Builds `overlayd`, `overlayctl` and the plugins of a commit, unless that was done before.
-pub(super) fn build(revision: &str) -> Result<Binaries> {
+pub fn build(revision: &str) -> Result<Binaries> {
+    build_targets(revision, &["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"], "overlay-docker")
+}
+
+/// Builds the programs of a commit's image, unless that was done before. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.
+pub fn build_image_programs(revision: &str) -> Result<Binaries> {
+    if let Some(directory) = std::env::var_os("OVERLAY_OLDER_BIN_DIR") {
+        return Ok(Binaries::at(directory.into()));
+    }
+    let programs = PROGRAMS.iter().flat_map(|(program, _)| ["--bin", program]);
+    build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "overlay-kubernetes")
+}
+
+/// A file of the source tree as it was in a commit.
+pub fn file(revision: &str, path: &str) -> Result<String> {
+    run(Command::new("git").current_dir(workspace()).args(["show", &format!("{revision}:{path}")]))
+}
+
+/// Runs `cargo build` with these targets, unless the program `mark` shows that they are there.
+fn build_targets(revision: &str, targets: &[&str], mark: &str) -> Result<Binaries> {
     let mut ask = Command::new("git");
     ask.current_dir(workspace()).args(["rev-parse", "--verify", "--quiet", &format!("{revision}^{{commit}}")]);
     let output = ask.output().context("git could not be started")?;
@@ -18,7 +38,7 @@ pub(super) fn build(revision: &str) -> Result<Binaries> {
     let home = target_directory()?.join("older").join(&commit[..12]);
     let source = home.join("source");
     let programs = home.join("target/debug");
-    if programs.join("overlay-docker").exists() {
+    if [mark, "overlayd"].iter().all(|program| programs.join(program).exists()) {
         return Ok(Binaries::at(programs));
     }
     println!("building the programs of {revision} in {}", home.display());
@@ -30,7 +50,7 @@ pub(super) fn build(revision: &str) -> Result<Binaries> {
     let mut command = cargo();
     command.current_dir(&source).env_remove("CARGO_TARGET_DIR").arg("build").arg("--config").arg(&profile);
     command.arg("--target-dir").arg(home.join("target"));
-    command.args(["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"]);
+    command.args(targets);
     let status = command.stdin(Stdio::null()).status().context("cargo could not be started")?;
     ensure!(status.success(), "{revision} does not compile; the compiler's messages are above");
     Ok(Binaries::at(programs))
