@@ -4,10 +4,13 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::netns;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
 
 /// How long a client waits unless it is told otherwise. It allows for one lost SYN.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a client waits for an answer that must not come.
+const SILENCE: Duration = Duration::from_millis(700);
 
 /// What `who` answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,11 +108,53 @@ pub fn ask_udp(network: &str, to: impl Into<SocketAddr>) -> Result<Answer> {
 pub fn ask_udp_here(to: SocketAddr, timeout: Duration) -> Result<Answer> {
     let socket = unbound_socket(to)?;
     socket.connect(to)?;
+    ask_on(&socket, timeout)
+}
+
+/// Asks by one datagram on a connected socket.
+pub fn ask_on(socket: &UdpSocket, timeout: Duration) -> Result<Answer> {
+    let to = socket.peer_addr()?;
     socket.set_read_timeout(Some(timeout))?;
     socket.send(b"?")?;
     let mut buffer = [0; 512];
     let length = socket.recv(&mut buffer).with_context(|| format!("waiting for a datagram from {to}"))?;
     Answer::parse(&String::from_utf8_lossy(&buffer[..length]))
+}
+
+/// Asks over TCP and over UDP.
+pub fn ask_both(network: &str, to: SocketAddr) -> Result<[Answer; 2]> {
+    Ok([ask(network, to)?, ask_udp(network, to)?])
+}
+
+/// Ensures that a port of each address gives the right answer over TCP and UDP.
+pub fn ensure_answers(
+    network: &str,
+    addresses: &[IpAddr],
+    port: u16,
+    is_right: impl Fn(&Answer) -> bool,
+) -> Result<()> {
+    ensure!(!addresses.is_empty(), "there is no address to ask");
+    addresses.iter().try_for_each(|address| {
+        let answers = ask_both(network, (*address, port).into()).with_context(|| format!("from {network}"))?;
+        ensure!(answers.iter().all(&is_right), "port {port} of {address} from {network}: {answers:?}");
+        Ok(())
+    })
+}
+
+/// Ensures that a port of these addresses answers neither TCP nor UDP, and returns how each attempt failed.
+pub fn ensure_unanswered(network: &str, addresses: &[IpAddr], port: u16) -> Result<Vec<io::ErrorKind>> {
+    let attempts: [fn(SocketAddr) -> Result<()>; 2] =
+        [|to| Connection::open_here(to, SILENCE).map(drop), |to| ask_udp_here(to, SILENCE).map(drop)];
+    let fail = |to: SocketAddr, attempt: fn(SocketAddr) -> Result<()>| match attempt(to) {
+        Ok(()) => bail!("{to} answers {network}"),
+        Err(error) => Ok(error.downcast::<io::Error>()?.kind()),
+    };
+    std::thread::scope(|scope| {
+        let start = |to, attempt| scope.spawn(move || netns::within(network, || fail(to, attempt)));
+        let all = addresses.iter().flat_map(|address| attempts.map(|attempt| start((*address, port).into(), attempt)));
+        let threads: Vec<_> = all.collect();
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    })
 }
 
 /// A UDP socket on any port, in the family of an address and the namespace of this thread.

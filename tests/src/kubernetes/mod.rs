@@ -2,16 +2,20 @@
 //!
 //! Each row makes a cluster of its own, which is too slow for the suite. `cargo lab soak kubernetes` runs them.
 
+pub mod checks;
 mod churn;
 pub mod client;
+pub mod fixture;
 mod footprint;
 pub mod load;
 pub mod objects;
 mod outage;
 mod propagation;
+mod restarts;
 pub mod rollout;
 pub mod site;
 mod speed;
+mod upgrade;
 
 use crate::figures::Row;
 
@@ -24,4 +28,7 @@ pub const ROWS: &[Row] = &[
     Row { name: "speed", about: "a ClusterIP costs next to nothing", run: speed::run },
     Row { name: "churn", about: "a thousand pods leave nothing behind", run: churn::run },
     Row { name: "outage", about: "Services go on while the API server hangs or is away", run: outage::run },
+    Row { name: "checks", about: "what users expect works without kube-proxy and beside it", run: checks::run },
+    Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
+    Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
 ];

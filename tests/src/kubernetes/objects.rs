@@ -62,11 +62,28 @@ pub fn workload(template: &Value) -> Value {
     json!({ "metadata": { "name": labels["app"] }, "spec": { "selector": { "matchLabels": labels }, "template": template } })
 }
 
+/// The TCP and the UDP port of a Service.
+fn service_ports() -> Value {
+    let port = |protocol: &str| json!({ "name": protocol.to_lowercase(), "protocol": protocol, "port": SERVICE_PORT, "targetPort": POD_PORT });
+    json!([port("TCP"), port("UDP")])
+}
+
+/// Adds a NodePort for TCP and UDP to the specification of a Service. Its type is NodePort unless it has another.
+pub fn node_port_spec(node_port: u16, mut spec: Value) -> Value {
+    spec["ports"] = service_ports();
+    (0..2).for_each(|index| spec["ports"][index]["nodePort"] = json!(node_port));
+    if spec["type"].is_null() {
+        spec["type"] = json!("NodePort");
+    }
+    spec
+}
+
 /// Creates a Service in every family that the cluster has, and returns its ClusterIPs. `spec` adds to its specification.
 pub fn create_service(api: &Api, name: &str, mut spec: Value) -> Result<Vec<IpAddr>> {
-    let port = |protocol: &str| json!({ "name": protocol.to_lowercase(), "protocol": protocol, "port": SERVICE_PORT, "targetPort": POD_PORT });
     spec["ipFamilyPolicy"] = json!("PreferDualStack");
-    spec["ports"] = json!([port("TCP"), port("UDP")]);
+    if spec["ports"].is_null() {
+        spec["ports"] = service_ports();
+    }
     Ok(cluster_ips(&api.create(SERVICES, &json!({ "metadata": { "name": name }, "spec": spec }))?))
 }
 

@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use overlay_control::api::{Request, Response, Status};
-use overlay_netns_harness::kubernetes::{Families, KubeProxy, Kubernetes, NAMESPACE, Pod, Spec};
-use overlay_netns_harness::{Binaries, wait_slowly};
+use overlay_netns_harness::kubernetes::{Families, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Pod, Spec};
+use overlay_netns_harness::{Binaries, Container, wait_slowly};
 use serde_json::json;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -123,6 +123,26 @@ pub fn wait_for_warning(cluster: &Kubernetes, words: &str) -> Result<()> {
         ensure!(texts.iter().any(|text| text.contains(words)), "there are {texts:#?}");
         Ok(())
     })
+}
+
+/// How often the containers of the pods at a path have been restarted.
+pub fn restarts(cluster: &Kubernetes, pods: &str) -> Result<u64> {
+    let pods = cluster.api().list(pods)?;
+    let containers = pods.iter().filter_map(|pod| pod["status"]["containerStatuses"].as_array()).flatten();
+    Ok(containers.filter_map(|container| container["restartCount"].as_u64()).sum())
+}
+
+/// Makes the machine outside a member unless it is one, and returns its container.
+pub fn join_outside(cluster: &Kubernetes) -> Result<Container> {
+    let lab = cluster.lab();
+    if let Ok(container) = lab.container("outc1") {
+        return Ok(container);
+    }
+    lab.start_daemon(OUTSIDE_HOST)?;
+    let token =
+        cluster.kubectl(&["-n", NAMESPACE, "exec", "deployment/overlay-issuer", "--", "overlayctl", "invite"])?;
+    lab.ctl_ok(OUTSIDE_HOST, &["join", token.trim(), "--name", "laptop"])?;
+    lab.add_container(OUTSIDE_HOST, "c1")
 }
 
 /// Kills a container's first process. The kubelet starts the container again.

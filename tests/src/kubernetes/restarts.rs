@@ -1,0 +1,90 @@
+//! Our pods are replaced, their programs are killed, and nodes reboot, while clients use Services in every way.
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE};
+use std::time::Duration;
+
+use super::fixture::{Fixture, ways};
+use super::load::{Connections, Outcome, Way, under_load_of};
+use super::objects::{PODS, SERVICE_PORT};
+use super::rollout::figures;
+use super::site::{self, THREE_NODES, eventually, kill_container, overlayd_pod, wait_connected, wait_healthy};
+use crate::figures::{Bound, Figure, Run};
+use crate::lab_name;
+
+/// How long a rebooting node is off. Kubernetes does not notice so soon, and keeps its pods as endpoints.
+const OFF: Duration = Duration::from_secs(5);
+
+pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
+    let fixture = Fixture::new(site::install(&lab_name("krestart"), THREE_NODES, run.binaries.clone())?)?;
+    let cluster = &fixture.cluster;
+    let ways = [fixture.working_ways("n1")?, ways_to_all_nodes(&fixture, "n3")?].concat();
+    let rolled = under_load_of(&ways, Connections::BOTH, || {
+        cluster.kubectl(&["-n", NAMESPACE, "rollout", "restart", "daemonset/overlayd", "deployment/overlay-issuer"])?;
+        wait_rolled_out(cluster)
+    })?;
+    let mut all = figures("DaemonSet rolled out", &rolled);
+    // Each container is killed once. The kubelet would wait ten seconds before a second restart.
+    for container in ["overlayd", "agent"] {
+        let kill = || cluster.spec().node_names().iter().try_for_each(|node| kill(cluster, node, container));
+        all.extend(figures(&format!("{container} killed"), &under_load_of(&ways, Connections::BOTH, kill)?));
+    }
+    all.push(restarted_pods(cluster)?);
+    // n1 has the issuer.
+    for (node, other) in [("n3", "n1"), ("n1", "n3")].into_iter().take(run.count(2, 1) as usize) {
+        let [elsewhere, everywhere] = reboot(&fixture, node, other)?;
+        all.extend(figures(&format!("{node} rebooted, no endpoint there"), &elsewhere));
+        all.extend(figures(&format!("{node} rebooted, one of three endpoints there, new connections"), &everywhere));
+    }
+    Ok(all)
+}
+
+/// Waits until our DaemonSet and the issuer have only new pods, and all is well.
+pub(super) fn wait_rolled_out(cluster: &Kubernetes) -> Result<()> {
+    for workload in ["daemonset/overlayd", "deployment/overlay-issuer"] {
+        cluster.kubectl(&["-n", NAMESPACE, "rollout", "status", workload, "--timeout=300s"])?;
+    }
+    wait_connected(cluster)?;
+    wait_healthy(cluster)
+}
+
+/// How often the kubelets have restarted a container that is not ours.
+pub(super) fn restarted_pods(cluster: &Kubernetes) -> Result<Figure> {
+    let count = site::restarts(cluster, PODS)? + site::restarts(cluster, "/api/v1/namespaces/kube-system/pods")?;
+    Ok(Figure::new("restarts of pods with liveness probes", count as f64, "restarts", Bound::AtMost(0.0)))
+}
+
+/// The ways from the pod of a node to the Service `who`, which has an endpoint on each node.
+pub(super) fn ways_to_all_nodes(fixture: &Fixture, node: &str) -> Result<Vec<Way>> {
+    Ok(ways(&format!("a pod of {node}"), &fixture.who_on(node)?.network, &fixture.service("who")?, SERVICE_PORT))
+}
+
+/// Kills a container of our pod on a node, and waits until it works again.
+fn kill(cluster: &Kubernetes, node: &str, container: &str) -> Result<()> {
+    let old = overlayd_pod(cluster, node)?;
+    kill_container(cluster, &old, container)?;
+    eventually(&format!("{container} to run again on {node}"), || {
+        ensure!(overlayd_pod(cluster, node)?.processes.get(container) != old.processes.get(container), "it is the old");
+        Ok(())
+    })?;
+    wait_connected(cluster)?;
+    wait_healthy(cluster)
+}
+
+/// Pulls the plug of a node and boots it. Returns what the clients of other nodes met at a Service without an endpoint there,
+/// and at one with such an endpoint. A connection to that endpoint ends with it, so the second load begins after the crash.
+fn reboot(fixture: &Fixture, node: &str, other: &str) -> Result<[Outcome; 2]> {
+    let (cluster, to_all) = (&fixture.cluster, ways_to_all_nodes(fixture, other)?);
+    let mut everywhere = Outcome::default();
+    let elsewhere = under_load_of(&fixture.working_ways(other)?, Connections::BOTH, || {
+        cluster.node(node)?.crash()?;
+        everywhere = under_load_of(&to_all, &[Connections::OnePerRequest], || {
+            std::thread::sleep(OFF);
+            cluster.node(node)?.boot()?;
+            wait_connected(cluster)?;
+            wait_healthy(cluster)
+        })?;
+        Ok(())
+    })?;
+    Ok([elsewhere, everywhere])
+}

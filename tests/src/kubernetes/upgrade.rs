@@ -1,0 +1,85 @@
+//! A cluster is upgraded under load by applying the new manifest, and a machine outside it is upgraded in place.
+//!
+//! The last release had no manifest, so the cluster begins with the first commit that has all of one. The first run builds the
+//! programs of both commits, which takes a quarter of an hour.
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::image::OVERLAYD_IMAGE;
+use overlay_netns_harness::kubernetes::{Kubernetes, NAMESPACE, OUTSIDE_HOST};
+use overlay_netns_harness::older;
+use std::time::{Duration, Instant};
+
+use super::fixture::{Fixture, wait_for_ways, ways};
+use super::load::{Connections, under_load_of};
+use super::objects::{POD_PORT, SERVICE_PORT};
+use super::restarts::{restarted_pods, wait_rolled_out, ways_to_all_nodes};
+use super::rollout::figures;
+use super::site::{THREE_NODES, join_outside, status};
+use crate::figures::{Bound, Figure, Run};
+use crate::lab_name;
+
+/// The commit that the cluster begins with. It serves ClusterIPs only.
+const OLDER_CLUSTER: &str = "c55004a";
+/// The release that the machine outside begins with. It reaches pods only.
+const OLDER_MACHINE: &str = "772f268";
+const OLDER_IMAGE: &str = "localhost/overlayd:older";
+/// How long the clients ask before the machine is upgraded.
+const LEAD_IN: Duration = Duration::from_secs(3);
+
+pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
+    let (of_cluster, of_machine) = (older::build_image_programs(OLDER_CLUSTER)?, older::build(OLDER_MACHINE)?);
+    let cluster = Kubernetes::create(&lab_name("kupgrade"), THREE_NODES, run.binaries.clone())?;
+    cluster.load_image_of(&of_cluster, OLDER_IMAGE)?;
+    cluster.load_image()?;
+    let manifest = older::file(OLDER_CLUSTER, "dist/kubernetes/overlayd.yaml")?;
+    cluster.apply(&manifest.replace("localhost/overlayd:0.1.0", OLDER_IMAGE))?;
+    let fixture = Fixture::new(cluster)?;
+    let (cluster, lab) = (&fixture.cluster, fixture.cluster.lab());
+
+    lab.install(OUTSIDE_HOST, of_machine)?;
+    let container = join_outside(cluster)?;
+    let ([one], machine) = (fixture.pods("app=one")?, fixture.network(OUTSIDE_HOST)?);
+    let from_outside = |addresses: &[_], port| {
+        let of_container = ways("the machine's container", container.view.namespace(), addresses, port);
+        [ways("the machine", machine, addresses, port), of_container].concat()
+    };
+    let to_pod = from_outside(&one.addresses, POD_PORT);
+    let all = [fixture.cluster_ip_ways("n1")?, ways_to_all_nodes(&fixture, "n3")?, to_pod.clone()].concat();
+    wait_for_ways(&all)?;
+
+    let members = || -> Result<Vec<_>> {
+        ["n1", "n2", "n3", OUTSIDE_HOST].iter().map(|host| Ok(status(cluster, host)?.host.id)).collect()
+    };
+    let before = members()?;
+    ensure_image(cluster, OLDER_IMAGE)?;
+    let rolled = under_load_of(&all, Connections::BOTH, || {
+        cluster.apply_manifest()?;
+        wait_rolled_out(cluster)
+    })?;
+    ensure_image(cluster, OVERLAYD_IMAGE)?;
+    wait_for_ways(&fixture.node_port_ways("n1")?)?;
+
+    let mut seconds = 0.0;
+    let in_place = under_load_of(&to_pod, Connections::BOTH, || {
+        std::thread::sleep(LEAD_IN);
+        lab.stop_daemon(OUTSIDE_HOST)?;
+        lab.install(OUTSIDE_HOST, run.binaries.clone())?;
+        let start = Instant::now();
+        lab.start_daemon(OUTSIDE_HOST)?;
+        wait_for_ways(&from_outside(&fixture.service("one")?, SERVICE_PORT))?;
+        seconds = start.elapsed().as_secs_f64();
+        Ok(())
+    })?;
+    ensure!(members()? == before, "a host has become another member");
+    let served = Figure::new("machine upgraded: until it reaches Services", seconds, "s", Bound::AtMost(30.0));
+    let rest = vec![served, restarted_pods(cluster)?];
+    Ok([figures("cluster upgraded", &rolled), figures("machine upgraded", &in_place), rest].concat())
+}
+
+/// Ensures that all pods of our DaemonSet run an image.
+fn ensure_image(cluster: &Kubernetes, image: &str) -> Result<()> {
+    let pods = cluster.api().list(&format!("/api/v1/namespaces/{NAMESPACE}/pods?labelSelector=app=overlayd"))?;
+    let images: Vec<_> = pods.iter().map(|pod| &pod["spec"]["containers"][0]["image"]).collect();
+    ensure!(images == [image; 3], "our pods run {images:?} instead of {image}");
+    Ok(())
+}
