@@ -1,4 +1,4 @@
-//! A real Kubernetes cluster with our manifest: three nodes, both families, no kube-proxy.
+//! A real Kubernetes cluster with our manifest: three nodes, both families, and kube-proxy for one test only.
 //!
 //! Making a cluster takes a minute, so all tests share one and run in the order of their names. Each leaves the cluster working,
 //! except the last, which removes the network. Any test also runs alone.
@@ -7,8 +7,10 @@ mod shared;
 mod step1_installation;
 mod step2_pods;
 mod step3_services;
+mod step3_ways_in;
 mod step4_explanations;
 mod step5_outside;
+mod step5_with_kube_proxy;
 mod step6_faults;
 mod step7_membership;
 mod step8_removal;

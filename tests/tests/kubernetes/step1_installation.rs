@@ -1,18 +1,19 @@
 //! What `kubectl apply` leaves, the check before it, and the example.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, POD_RANGES, SERVICE_RANGES};
 use overlay_netns_harness::workspace;
 use overlay_tests::kubernetes::objects::{pod_template, workload};
 use overlay_tests::kubernetes::site::{eventually, status, wait_healthy};
 
-use crate::shared::in_turn;
+use crate::shared::{FIRST_CHECK, in_turn};
 
 #[test]
 fn check_accepts_a_fresh_cluster_and_names_its_ranges() {
-    in_turn(|shared| {
-        let printed = String::from_utf8_lossy(&shared.first_check.stdout);
-        ensure!(shared.first_check.status.success(), "{:?}", shared.first_check);
+    in_turn(|_| {
+        let output = FIRST_CHECK.get().context("the check was not made")?;
+        let printed = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "{output:?}");
         ensure!(POD_RANGES.iter().chain(&SERVICE_RANGES).all(|range| printed.contains(range)), "{printed}");
         Ok(())
     });

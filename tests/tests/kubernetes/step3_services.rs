@@ -1,13 +1,11 @@
 //! Services without kube-proxy, in both families.
 
 use anyhow::{Result, ensure};
-use overlay_netns_harness::kubernetes::Pod;
 use overlay_netns_harness::netns;
+use overlay_tests::kubernetes::checks::{self, ensure_passed};
 use overlay_tests::kubernetes::client::{Connection, ask, ask_udp, unbound_socket};
-use overlay_tests::kubernetes::load::under_load;
 use overlay_tests::kubernetes::objects::Condition::{Ready, Stopped, Terminating};
-use overlay_tests::kubernetes::objects::{DEPLOYMENTS, SERVICE_PORT, create_service, set_endpoints};
-use overlay_tests::kubernetes::rollout::{deploy, roll_out};
+use overlay_tests::kubernetes::objects::{SERVICE_PORT, create_service, set_endpoints};
 use overlay_tests::kubernetes::site::{answering_nodes, eventually, service_addresses};
 use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
@@ -37,19 +35,6 @@ fn wait_refused(network: &str, addresses: &[IpAddr]) -> Result<()> {
 }
 
 #[test]
-fn api_server_is_reached_by_its_service() {
-    in_turn(|shared| {
-        let ([one, ..], [_, on_node, _]) = (shared.who()?, shared.pods("app=host")?);
-        for Pod { name, .. } in [one, on_node] {
-            let answer =
-                shared.kubectl(&format!("exec {name} -- curl -skS -m 10 https://kubernetes.default/version"))?;
-            ensure!(answer.contains("gitVersion"), "from {name}: {answer}");
-        }
-        Ok(())
-    });
-}
-
-#[test]
 fn cluster_ip_leads_pods_and_nodes_to_all_endpoints() {
     in_turn(|shared| {
         let ([one, ..], [_, on_node, _]) = (shared.who()?, shared.pods("app=host")?);
@@ -66,25 +51,13 @@ fn cluster_ip_leads_pods_and_nodes_to_all_endpoints() {
 }
 
 #[test]
+fn cluster_ips_work_with_affinity_for_the_client_itself_and_for_the_api_server() {
+    in_turn(|shared| ensure_passed(shared, checks::CLUSTER_IPS));
+}
+
+#[test]
 fn coredns_answers_for_services_and_headless_ones() {
-    in_turn(|shared| {
-        let pods = shared.who()?;
-        create_service(
-            &shared.cluster.api(),
-            "headless",
-            json!({ "clusterIP": "None", "selector": { "app": "who" } }),
-        )?;
-        let inside = |command: &str| shared.kubectl(&format!("exec {} -- {command}", pods[1].name));
-        let answers = inside("curl -sS -m 10 -4 http://who.default.svc.cluster.local http://who")?;
-        let answers = answers + &inside("curl -sS -m 10 -6 http://who")?;
-        ensure!(answers.matches(" sees ").count() == 3, "{answers}");
-        eventually("all addresses of the headless Service", || {
-            let found = inside("nslookup headless.default.svc.cluster.local")?;
-            let mut addresses = pods.iter().flat_map(|pod| &pod.addresses);
-            ensure!(addresses.all(|address| found.contains(&format!("{address}\n"))), "{found}");
-            Ok(())
-        })
-    });
+    in_turn(|shared| ensure_passed(shared, checks::DNS));
 }
 
 #[test]
@@ -135,12 +108,7 @@ fn one_way_udp_follows_the_endpoints() {
 
 #[test]
 fn rollout_under_load_fails_no_request() {
-    in_turn(|shared| {
-        let ([one, two, _], addresses) = (shared.who()?, deploy(&shared.cluster)?);
-        let outcome = under_load(&[&one, &two], &addresses, || roll_out(&shared.cluster, 1))?;
-        ensure!(outcome.failures.is_empty() && outcome.answered > 100, "{outcome:#?}");
-        shared.cluster.api().delete(&format!("{DEPLOYMENTS}/rolling"))
-    });
+    in_turn(|shared| ensure_passed(shared, checks::UPDATE));
 }
 
 #[test]
@@ -160,17 +128,23 @@ fn service_without_selector_keeps_the_client_address_and_leads_a_pod_to_itself()
 }
 
 #[test]
-fn session_affinity_keeps_a_client_with_one_endpoint() {
+fn traffic_distribution_prefers_the_node_or_the_zone_and_falls_back() {
     in_turn(|shared| {
-        let (pods, api) = (shared.who()?, shared.cluster.api());
-        let addresses = create_service(&api, "sticky", json!({ "sessionAffinity": "ClientIP" }))?;
-        set_endpoints(&api, "sticky", &pods.each_ref().map(|pod| (pod, Ready)))?;
-        for address in addresses {
-            eventually("the Service to answer", || ask(&pods[0].network, (address, SERVICE_PORT)))?;
-            let nodes = answering_nodes(&pods[0].network, address)?;
-            ensure!(nodes.len() == 1, "{address} leads to {nodes:?}");
+        let ([one, _, three], api) = (shared.who()?, shared.cluster.api());
+        for (node, zone) in [("n1", "east"), ("n2", "east"), ("n3", "west")] {
+            let labels = json!({ "metadata": { "labels": { "topology.kubernetes.io/zone": zone } } });
+            api.patch(&format!("/api/v1/nodes/{node}"), &labels)?;
         }
-        Ok(())
+        let create = |name: &str, app: &str, preference: &str| {
+            create_service(&api, name, json!({ "selector": { "app": app }, "trafficDistribution": preference }))
+        };
+        let node = create("same-node", "who", "PreferSameNode")?;
+        wait_answered_by(&one.network, &node, &["n1"])?;
+        wait_answered_by(shared.network("n2")?, &node, &["n2"])?;
+        let zone = create("same-zone", "who", "PreferClose")?;
+        wait_answered_by(&one.network, &zone, &["n1", "n2"])?;
+        wait_answered_by(&three.network, &zone, &["n3"])?;
+        wait_answered_by(&three.network, &create("far", "one", "PreferSameNode")?, &["n2"])
     });
 }
 

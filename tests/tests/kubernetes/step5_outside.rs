@@ -2,33 +2,22 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{OUTSIDE_HOST, who_program};
-use overlay_netns_harness::{Container, run_in};
+use overlay_netns_harness::run_in;
 use overlay_tests::kubernetes::client::{ask, ask_udp};
+use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{Condition, POD_PORT, SERVICE_PORT, create_service, set_endpoints};
-use overlay_tests::kubernetes::site::{eventually, service_addresses, wait_connected};
+use overlay_tests::kubernetes::site::{eventually, join_outside, service_addresses, wait_connected, wait_healthy};
 use serde_json::json;
 use std::net::IpAddr;
 use std::process::Stdio;
 
-use crate::shared::{Shared, in_turn};
+use crate::shared::in_turn;
 use crate::step3_services::wait_answered_by;
-
-/// Joins the machine unless an earlier test has, and returns its container.
-fn joined(shared: &Shared) -> Result<Container> {
-    let lab = shared.cluster.lab();
-    if let Ok(container) = lab.container("outc1") {
-        return Ok(container);
-    }
-    lab.start_daemon(OUTSIDE_HOST)?;
-    let token = shared.kubectl("-n overlay-system exec deployment/overlay-issuer -- overlayctl invite")?;
-    lab.ctl_ok(OUTSIDE_HOST, &["join", token.trim(), "--name", "laptop"])?;
-    lab.add_container(OUTSIDE_HOST, "c1")
-}
 
 #[test]
 fn machine_and_its_container_reach_pods_and_services() {
     in_turn(|shared| {
-        let (container, [_, two, _]) = (joined(shared)?, shared.who()?);
+        let (container, [_, two, _]) = (join_outside(&shared.cluster)?, shared.who()?);
         let addresses = service_addresses(&shared.cluster, "who")?;
         for network in [shared.network(OUTSIDE_HOST)?, container.view.namespace()] {
             for address in &two.addresses {
@@ -44,7 +33,7 @@ fn machine_and_its_container_reach_pods_and_services() {
 #[test]
 fn machine_is_reached_by_pods_directly_and_through_a_service() {
     in_turn(|shared| {
-        let (container, [one, ..], api) = (joined(shared)?, shared.who()?, shared.cluster.api());
+        let (container, [one, ..], api) = (join_outside(&shared.cluster)?, shared.who()?, shared.cluster.api());
         let mut command = shared.cluster.lab().command("outc1", &[&who_program()?.to_string_lossy()])?;
         let mut server = command.env("NODE", "laptop").stdout(Stdio::null()).spawn()?;
         let mut outside = one.clone();
@@ -68,7 +57,7 @@ fn machine_is_reached_by_pods_directly_and_through_a_service() {
 #[test]
 fn machine_resolves_the_names_of_the_cluster() {
     in_turn(|shared| {
-        let container = joined(shared)?;
+        let container = join_outside(&shared.cluster)?;
         let status = shared.cluster.lab().ctl_json(OUTSIDE_HOST, &["dns", "status"])?;
         let server = status["servers"][0].as_str().context("overlayd names no DNS server")?;
         let addresses = service_addresses(&shared.cluster, "who")?;
@@ -86,7 +75,7 @@ fn machine_resolves_the_names_of_the_cluster() {
 #[test]
 fn other_gateway_takes_over_from_one_that_fails() {
     in_turn(|shared| {
-        let (container, pods, api) = (joined(shared)?, shared.who()?, shared.cluster.api());
+        let (container, pods, api) = (join_outside(&shared.cluster)?, shared.who()?, shared.cluster.api());
         let addresses = create_service(&api, "behind", json!({}))?;
         let gateway = eventually("a route to the Services", || gateway_of(shared, addresses[0]))?;
         let server = pods.iter().find(|pod| pod.node != gateway).context("there are three nodes")?;
@@ -102,8 +91,25 @@ fn other_gateway_takes_over_from_one_that_fails() {
     });
 }
 
+#[test]
+fn second_service_cidr_is_served_to_pods_nodes_and_the_machine() {
+    in_turn(|shared| {
+        let (container, [one, ..], api) = (join_outside(&shared.cluster)?, shared.who()?, shared.cluster.api());
+        let ranges =
+            json!({ "metadata": { "name": "more" }, "spec": { "cidrs": ["10.112.0.0/24", "fd00:10:112::/112"] } });
+        api.create("/apis/networking.k8s.io/v1/servicecidrs", &ranges)?;
+        let spec = json!({ "selector": { "app": "one" }, "clusterIP": "10.112.0.9", "clusterIPs": ["10.112.0.9", "fd00:10:112::9"] });
+        let addresses = eventually("the range to be ready", || create_service(&api, "later", spec.clone()))?;
+        for network in [&one.network, shared.network("n3")?, container.view.namespace()] {
+            wait_answered_by(network, &addresses, &["n2"])?;
+            wait_answered_by(network, &shared.service("one")?, &["n2"])?;
+        }
+        wait_healthy(&shared.cluster)
+    });
+}
+
 /// The node that the outside machine sends packets for a ClusterIP to.
-fn gateway_of(shared: &Shared, address: IpAddr) -> Result<String> {
+fn gateway_of(shared: &Fixture, address: IpAddr) -> Result<String> {
     let route = shared.cluster.lab().ctl_json(OUTSIDE_HOST, &["route", "get", &address.to_string()])?;
     Ok(route["owner"].as_str().with_context(|| format!("{route}"))?.to_owned())
 }

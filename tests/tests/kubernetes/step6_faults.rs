@@ -4,6 +4,7 @@
 use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::NAMESPACE;
 use overlay_tests::kubernetes::client::{Connection, ask};
+use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{
     Condition, POD_PORT, SERVICE_PORT, SERVICES, SLICES, create_service, set_endpoints, set_slice,
 };
@@ -13,7 +14,7 @@ use overlay_tests::kubernetes::site::{
 };
 use serde_json::json;
 
-use crate::shared::{Shared, in_turn};
+use crate::shared::in_turn;
 use crate::step3_services::wait_answered_by;
 
 const ALL: [&str; 3] = ["n1", "n2", "n3"];
@@ -94,7 +95,7 @@ fn services_outlast_the_api_server_and_a_restart_of_overlayd_meanwhile() {
 }
 
 /// Every node follows the API again, and none shows a problem.
-fn new_service_works(shared: &Shared, name: &str) -> Result<()> {
+fn new_service_works(shared: &Fixture, name: &str) -> Result<()> {
     let (pods, api) = (shared.who()?, shared.cluster.api());
     let addresses = create_service(&api, name, json!({}))?;
     set_endpoints(&api, name, &[(&pods[0], Condition::Ready)])?;

@@ -3,12 +3,13 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{CONTROL_PLANE_LABEL, NAMESPACE, OUTSIDE_HOST};
 use overlay_netns_harness::run_in;
-use overlay_tests::kubernetes::client::ask;
+use overlay_tests::kubernetes::client::ensure_unanswered;
+use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{POD_PORT, pod};
 use overlay_tests::kubernetes::site::{eventually, status, wait_connected, wait_for_warning, wait_healthy};
 use serde_json::{Value, json};
 
-use crate::shared::{Shared, in_turn};
+use crate::shared::in_turn;
 
 const ISSUER_AUDIENCE: &str = "overlay-issuer";
 /// Asks the issuer as a node does, and prints the answer. Arguments: ADDRESS CERTIFICATE TOKEN.
@@ -67,7 +68,7 @@ fn deleted_node_is_revoked_and_gets_its_subnets_again_at_once() {
         cluster.lab().expect_error("revoked this host");
         cluster.api().delete("/api/v1/nodes/n2")?;
         wait_forgotten(shared, "n1", "n2")?;
-        ensure!(ask(&two.network, (one.addresses[0], POD_PORT)).is_err(), "a pod of the deleted node reaches n1");
+        ensure_unanswered(&two.network, &one.addresses, POD_PORT)?;
         // Kubernetes would choose the next free ranges; these are the ones that have just been freed.
         let spec = json!({ "podCIDR": ranges[0], "podCIDRs": ranges });
         cluster.api().create("/api/v1/nodes", &json!({ "metadata": { "name": "n2" }, "spec": spec }))?;
@@ -148,7 +149,7 @@ fn token_of_a_node_gets_only_its_name_and_subnets() {
 }
 
 /// A token like the one that the kubelet gives our pod, for a Node that has no kubelet.
-fn token_of(shared: &Shared, node: &str, audience: &str) -> Result<String> {
+fn token_of(shared: &Fixture, node: &str, audience: &str) -> Result<String> {
     let (api, ours) = (shared.cluster.api(), format!("/api/v1/namespaces/{NAMESPACE}"));
     let mut stand_in = pod(node, node);
     stand_in["metadata"] = json!({ "generateName": "stand-in-" });
@@ -161,7 +162,7 @@ fn token_of(shared: &Shared, node: &str, audience: &str) -> Result<String> {
 }
 
 /// What the issuer answers to a token.
-fn ask_issuer(shared: &Shared, token: &str) -> Result<Value> {
+fn ask_issuer(shared: &Fixture, token: &str) -> Result<Value> {
     let published = shared.cluster.api().get(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlay-issuer"))?;
     let field =
         |name: &str| published["data"][name].as_str().with_context(|| format!("the issuer published no {name}"));
@@ -169,7 +170,7 @@ fn ask_issuer(shared: &Shared, token: &str) -> Result<Value> {
     Ok(serde_json::from_str(&run_in(shared.cluster.lab().host(OUTSIDE_HOST)?.view(), &words)?)?)
 }
 
-fn move_issuer(shared: &Shared, from: &str, to: &str) -> Result<()> {
+fn move_issuer(shared: &Fixture, from: &str, to: &str) -> Result<()> {
     set_control_plane(shared, to, json!(""))?;
     set_control_plane(shared, from, Value::Null)?;
     shared.cluster.api().delete(&format!("/api/v1/namespaces/{NAMESPACE}/pods?labelSelector=app=overlay-issuer"))?;
@@ -178,20 +179,20 @@ fn move_issuer(shared: &Shared, from: &str, to: &str) -> Result<()> {
     Ok(())
 }
 
-fn set_control_plane(shared: &Shared, node: &str, value: Value) -> Result<()> {
+fn set_control_plane(shared: &Fixture, node: &str, value: Value) -> Result<()> {
     let change = json!({ "metadata": { "labels": { CONTROL_PLANE_LABEL: value } } });
     shared.cluster.api().patch(&format!("/api/v1/nodes/{node}"), &change).map(drop)
 }
 
 /// Does at once what Kubernetes does a minute after a Node is deleted.
-fn delete_pods_of(shared: &Shared, node: &str) -> Result<()> {
+fn delete_pods_of(shared: &Fixture, node: &str) -> Result<()> {
     ["default", NAMESPACE].into_iter().try_for_each(|namespace| {
         let pods = format!("/api/v1/namespaces/{namespace}/pods?fieldSelector=spec.nodeName={node}");
         shared.cluster.api().delete(&format!("{pods}&gracePeriodSeconds=0"))
     })
 }
 
-fn wait_forgotten(shared: &Shared, by: &str, node: &str) -> Result<()> {
+fn wait_forgotten(shared: &Fixture, by: &str, node: &str) -> Result<()> {
     eventually(&format!("{by} to forget {node}"), || {
         let peers = status(&shared.cluster, by)?.peers;
         ensure!(peers.iter().all(|peer| peer.name != node), "it is still a peer");

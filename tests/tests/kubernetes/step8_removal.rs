@@ -15,7 +15,9 @@ fn removal_leaves_nothing_on_any_node() {
             // The underlay link names the lab's switch.
             let kernel = kernel.replace(cluster.lab().switch().namespace(), "");
             let is_ours = |line: &&str| {
-                ["overlay", "ovl", "10.244.", "10.96.", "fd00:10:", "fwmark"].iter().any(|word| line.contains(word))
+                ["overlay", "ovl", "10.244.", "10.96.", "10.112.", "fd00:10:", "fwmark"]
+                    .iter()
+                    .any(|word| line.contains(word))
             };
             let places = "/etc/cni/net.d /opt/cni/bin /var/lib/overlay";
             let files =
