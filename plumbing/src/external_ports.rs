@@ -26,6 +26,7 @@ use super::nft::{line, list_of, prefix_set};
 
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
+const PROTOCOLS: [PortProtocol; 2] = [PortProtocol::Tcp, PortProtocol::Udp];
 
 /// Where clients outside the cluster connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,6 +89,9 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
     prefix_set(&mut text, "node", ports.node_port_ranges.iter().copied());
     for family in Family::ALL {
         maps(&mut text, family, ports);
+        for protocol in PROTOCOLS {
+            source_sets(&mut text, family, protocol, ports);
+        }
     }
     for content in destinations(config).into_iter().chain(sources(config)) {
         line(&mut text, 1, format_args!("{content}"));
@@ -105,32 +109,43 @@ fn words(family: Family) -> (&'static str, &'static str, u8) {
 }
 
 fn maps(text: &mut String, family: Family, ports: &ExternalPorts) {
-    let (mut node_ports, mut addresses, mut restricted, mut allowed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for ((protocol, entrance), Destination { address, sources }) in &ports.entrances {
+    let (mut node_ports, mut addresses) = (Vec::new(), Vec::new());
+    for ((protocol, entrance), Destination { address, .. }) in &ports.entrances {
         let (protocol, target) = (protocol.number(), format!("{} . {}", address.ip(), address.port()));
         match *entrance {
             Entrance::NodePort(of, port) if of == family => node_ports.push(format!("{protocol} . {port} : {target}")),
             Entrance::Address(at) if Family::of(at.ip()) == family => {
-                let key = format!("{} . {protocol} . {}", at.ip(), at.port());
-                addresses.push(format!("{key} : {target}"));
-                if let Some(sources) = sources {
-                    allowed.extend(widest(sources, family).into_iter().map(|range| format!("{key} . {range}")));
-                    restricted.push(key);
-                }
+                addresses.push(format!("{} . {protocol} . {} : {target}", at.ip(), at.port()));
             }
             Entrance::NodePort(..) | Entrance::Address(_) => {}
         }
     }
-    let (_, address, suffix) = words(family);
-    let (port, target) = ("inet_proto . inet_service", format!("{address} . inet_service"));
-    for (what, kind, elements) in [
-        ("map node_ports", format!("{port} : {target};"), node_ports),
-        ("map addresses", format!("{address} . {port} : {target};"), addresses),
-        ("set restricted", format!("{address} . {port};"), restricted),
-        ("set allowed", format!("{address} . {port} . {address}; flags interval;"), allowed),
-    ] {
-        line(text, 1, format_args!("{what}{suffix} {{ type {kind}{} }}", list_of(&elements)));
+    let (_, address, n) = words(family);
+    let kind = format!("inet_proto . inet_service : {address} . inet_service");
+    line(text, 1, format_args!("map node_ports{n} {{ type {kind};{} }}", list_of(&node_ports)));
+    line(text, 1, format_args!("map addresses{n} {{ type {address} . {kind};{} }}", list_of(&addresses)));
+}
+
+/// The addresses that only some clients may use, and those clients. Each protocol has its own sets, because the kernel refuses what
+/// `nft` 1.0.6 makes of a protocol in a set with ranges.
+fn source_sets(text: &mut String, family: Family, protocol: PortProtocol, ports: &ExternalPorts) {
+    let (mut restricted, mut allowed) = (Vec::new(), Vec::new());
+    for (key, destination) in &ports.entrances {
+        let ((of, Entrance::Address(at)), Some(sources)) = (key, &destination.sources) else { continue };
+        if *of == protocol && Family::of(at.ip()) == family {
+            let key = format!("{} . {}", at.ip(), at.port());
+            allowed.extend(widest(sources, family).into_iter().map(|range| format!("{key} . {range}")));
+            restricted.push(key);
+        }
     }
+    let (_, address, n) = words(family);
+    let (name, kind) = (protocol.name(), format!("{address} . inet_service"));
+    line(text, 1, format_args!("set restricted_{name}{n} {{ type {kind};{} }}", list_of(&restricted)));
+    line(
+        text,
+        1,
+        format_args!("set allowed_{name}{n} {{ type {kind} . {address}; flags interval;{} }}", list_of(&allowed)),
+    );
 }
 
 /// The ranges of a family that lie in no other one. The kernel refuses elements that overlap.
@@ -149,12 +164,14 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
     ];
     for family in Family::ALL {
         let (ip, _, n) = words(family);
+        lines.extend(PROTOCOLS.map(PortProtocol::name).map(|name| {
+            let (key, drop) =
+                (format!("{ip} daddr . {name} dport"), "counter drop comment \"outside loadBalancerSourceRanges\"");
+            format!("  {key} @restricted_{name}{n} {key} . {ip} saddr != @allowed_{name}{n} {drop}")
+        }));
         let port = "meta l4proto . th dport";
         let key = format!("{ip} daddr . {port}");
         lines.extend([
-            format!(
-                "  {key} @restricted{n} {key} . {ip} saddr != @allowed{n} counter drop comment \"outside loadBalancerSourceRanges\""
-            ),
             format!("  meta l4proto {{ 6, 17 }} dnat {ip} addr . port to {key} map @addresses{n}"),
             format!(
                 "  meta l4proto {{ 6, 17 }} {ip} daddr @node{n} fib daddr type local dnat {ip} addr . port to {port} map @node_ports{n}"
@@ -252,7 +269,7 @@ mod tests {
 
     #[test]
     fn source_ranges_that_overlap_become_one() {
-        assert!(text(0).contains("elements = { 203.0.113.1 . 6 . 443 . 198.51.100.0/24 }"), "{}", text(0));
+        assert!(text(0).contains("elements = { 203.0.113.1 . 443 . 198.51.100.0/24 }"), "{}", text(0));
     }
 
     #[test]
