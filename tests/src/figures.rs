@@ -29,7 +29,7 @@ pub struct Run {
     pub size: Size,
 }
 
-/// How much of the full size is done. The limits are the same for each.
+/// How much of the full size is done. The limits are the same for each, unless they are in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Size {
     /// A few of everything: for the suite.
