@@ -6,7 +6,8 @@
 # `overlayctl kubernetes remove` takes everything off again.
 #
 # A cluster made by kubeadm needs no settings. Others go into the optional ConfigMap `overlay-settings`, which this file leaves
-# alone: OVERLAY_API_SERVER, OVERLAY_POD_RANGES, OVERLAY_SERVICE_RANGES, OVERLAY_OUTSIDE_POOL, OVERLAY_CLUSTER_DOMAIN.
+# alone: OVERLAY_API_SERVER, OVERLAY_POD_RANGES, OVERLAY_SERVICE_RANGES, OVERLAY_NODE_PORT_RANGES, OVERLAY_OUTSIDE_POOL,
+# OVERLAY_CLUSTER_DOMAIN.
 #
 # The CNI plugin goes to /opt/cni/bin, and also to /usr/lib/cni on nodes whose /etc/containerd/config.toml names that, as Debian's
 # does. If the container engine looks elsewhere, apply this file through `sed 's|path: /opt/cni/bin|path: DIRECTORY|'`.

@@ -53,7 +53,7 @@ async fn supply(settings: &Settings, client: &Client, state: &State) -> Infallib
     // Each kind of report has its own queue, so that many bad objects cannot hold up the news about this node.
     let events = || Events::start(client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
-        never = watches::run(client, &settings.service_ranges, state) => never,
+        never = watches::run(client, settings, state) => never,
         never = sender::run(daemon.clone(), state) => never,
         never = object_reports::run(events(), state) => never,
         never = node_reports::run(daemon, events(), state) => never,

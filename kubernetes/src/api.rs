@@ -164,6 +164,12 @@ pub(crate) async fn service_ranges(client: &Client, settings: &Settings) -> Resu
     Ok(outermost(texts.filter_map(|text| settings::parse_ranges(&text).ok()).flatten()))
 }
 
+/// Parses a range as the API does, which accepts bits that are set after its length.
+pub(crate) fn parse_cidr(text: &str) -> Option<Prefix> {
+    let (address, length) = text.split_once('/')?;
+    Prefix::truncating(address.parse().ok()?, length.parse().ok()?).ok()
+}
+
 /// Sorts ranges and leaves out those that another one covers. ServiceCIDR objects may overlap.
 pub(crate) fn outermost(ranges: impl IntoIterator<Item = Prefix>) -> Vec<Prefix> {
     let mut ranges: Vec<_> = ranges.into_iter().collect();

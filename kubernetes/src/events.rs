@@ -107,16 +107,6 @@ impl Events {
         });
     }
 
-    /// Writes a Normal event that every node would write alike. Its name is always the same.
-    pub(crate) fn shared_notice(&self, object: &ObjectReference, reason: &str, message: &str) {
-        let key = key(object, &[reason]);
-        self.enqueue(key, || {
-            let mut event = self.event(object, "Normal", reason, message);
-            event.metadata.name = Some(name(key));
-            event
-        });
-    }
-
     fn enqueue(&self, key: Key, event: impl FnOnce() -> Event) {
         let mut recent = self.recent.lock();
         if recent.get(&key).is_some_and(|written| written.elapsed() < REPEAT) {

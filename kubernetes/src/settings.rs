@@ -30,6 +30,8 @@ pub(crate) struct Settings {
     pub(crate) pod_ranges: Vec<Prefix>,
     /// `OVERLAY_SERVICE_RANGES`: the ranges that ClusterIPs come from; empty if they are to be found out.
     pub(crate) service_ranges: Vec<Prefix>,
+    /// `OVERLAY_NODE_PORT_RANGES`: NodePorts are served at the node's addresses in these ranges; empty for those of its Node.
+    pub(crate) node_port_ranges: Vec<Prefix>,
     /// `OVERLAY_OUTSIDE_POOL`: the ranges for members outside the cluster; empty for the issuer's default.
     pub(crate) outside_pool: Vec<Prefix>,
     /// `OVERLAY_CLUSTER_DOMAIN`: the cluster's DNS domain, in lower case and without a final dot.
@@ -64,6 +66,7 @@ impl Settings {
             api_server: reader.checked("OVERLAY_API_SERVER", parse_server),
             pod_ranges: reader.checked("OVERLAY_POD_RANGES", parse_ranges).unwrap_or_default(),
             service_ranges: reader.checked("OVERLAY_SERVICE_RANGES", parse_ranges).unwrap_or_default(),
+            node_port_ranges: reader.checked("OVERLAY_NODE_PORT_RANGES", parse_node_port_ranges).unwrap_or_default(),
             outside_pool: reader.checked("OVERLAY_OUTSIDE_POOL", parse_ranges).unwrap_or_default(),
             cluster_domain: (reader.checked("OVERLAY_CLUSTER_DOMAIN", parse_domain))
                 .unwrap_or_else(|| CLUSTER_DOMAIN.to_owned()),
@@ -141,7 +144,23 @@ pub(crate) fn parse_ranges(text: &str) -> Result<Vec<Prefix>, String> {
         Ok(range) => Ok(range),
         Err(error) => Err(format!("{word} is not a range like 10.96.0.0/12 ({error})")),
     };
-    text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty()).map(parse).collect()
+    words(text).map(parse).collect()
+}
+
+/// As [`parse_ranges`], but `0.0.0.0/0` and `::/0` are allowed: they stand for all addresses of the node.
+fn parse_node_port_ranges(text: &str) -> Result<Vec<Prefix>, String> {
+    let parse = |word: &str| match word.parse::<Prefix>() {
+        Ok(range) if range.is_reserved() => {
+            Err(format!("NodePorts are never served at loopback or link-local addresses such as {range}"))
+        }
+        Ok(range) => Ok(range),
+        Err(error) => Err(format!("{word} is not a range like 192.0.2.0/24 ({error})")),
+    };
+    words(text).map(parse).collect()
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty())
 }
 
 /// Parses the API server's URL. `HOST:PORT` stands for `https://HOST:PORT`.
@@ -203,6 +222,13 @@ mod tests {
         assert_eq!(settings.api_server.as_deref(), Some("https://[2001:db8::1]:6443"));
         assert_eq!(settings.service_ranges.len(), 2);
         assert_eq!(settings.cluster_domain, "shop.example");
+    }
+
+    #[test]
+    fn node_ports_may_be_served_everywhere_but_not_on_loopback() {
+        let ranges = |text| parse(&[("NODE_NAME", "n1"), ("OVERLAY_NODE_PORT_RANGES", text)]).map(|it| it.node_port_ranges);
+        assert_eq!(ranges("0.0.0.0/0, ::/0").unwrap().len(), 2);
+        assert!(ranges("192.0.2.0/24,127.0.0.0/8").unwrap_err().why.contains("loopback"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! [`reduce`] judges one object by itself. [`Store`] holds the results and judges them against each other.
 
+mod entrances;
 mod findings;
 mod flaw;
 pub(crate) mod pieces;
@@ -11,4 +12,4 @@ mod store;
 pub(crate) mod tests;
 
 pub(crate) use findings::Findings;
-pub(crate) use store::{Store, Update};
+pub(crate) use store::{HealthCheck, Store, Update};

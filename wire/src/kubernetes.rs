@@ -103,6 +103,35 @@ pub enum EndpointState {
     NotReady,
 }
 
+/// What a topology hint says about an endpoint, seen from the node that has the table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Hint {
+    /// It is meant for this node, or for this node's zone.
+    Here,
+    /// It is meant only for others.
+    Elsewhere,
+}
+
+/// An endpoint's topology hints, which Kubernetes writes for a Service with a `trafficDistribution`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hints {
+    /// From `forNodes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<Hint>,
+    /// From `forZones`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<Hint>,
+}
+
+impl Hints {
+    /// Whether there are none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// One address behind a Service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
@@ -116,6 +145,9 @@ pub struct Endpoint {
     /// The name of its pod, in the Service's namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
+    /// Whose traffic it is meant for.
+    #[serde(default, skip_serializing_if = "Hints::is_empty")]
+    pub hints: Hints,
 }
 
 /// An EndpointSlice.

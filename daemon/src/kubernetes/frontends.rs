@@ -217,6 +217,7 @@ mod tests {
                 state: EndpointState::Ready,
                 is_local: false,
                 pod: Some(format!("web-{number}")),
+                hints: Default::default(),
             };
             let endpoints = pods.into_iter().map(endpoint).collect();
             let slice = EndpointSlice { service: "shop/web".to_owned(), ports: ports.to_vec(), endpoints };

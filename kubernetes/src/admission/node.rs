@@ -7,6 +7,8 @@ use k8s_openapi::api::core::v1::Node;
 use overlay_control::api::NodeFacts;
 use overlay_wire::Prefix;
 
+use crate::api::parse_cidr;
+
 /// The label with which an operator chooses the gateways. A kubelet cannot set labels with this prefix on its own Node.
 const GATEWAY_CHOICE: &str = "node-restriction.kubernetes.io/overlay-gateway";
 /// The longest name of a host.
@@ -79,12 +81,6 @@ fn host_name(node: &str) -> String {
 
 fn digest(text: &str) -> String {
     Blake2s256::digest(text).iter().take(DIGITS / 2).map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// The API accepts a podCIDR with bits set after its length.
-fn parse_cidr(text: &str) -> Option<Prefix> {
-    let (address, length) = text.split_once('/')?;
-    Prefix::truncating(address.parse().ok()?, length.parse().ok()?).ok()
 }
 
 #[cfg(test)]

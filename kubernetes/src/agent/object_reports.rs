@@ -1,6 +1,5 @@
 //! Reports the objects that are not in force as they were written: in every node's `status`, and as events on the objects.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -14,26 +13,17 @@ use crate::tables::Findings;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How often the events of unchanged findings are offered again, for those that have expired or found the queue full.
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
-/// What is said about a Service that is exposed outside the cluster. It is no problem, since kube-proxy may be running.
-const NODE_PORTS: &str = "the overlay serves ClusterIPs; node ports, load balancer addresses and externalIPs need \
-                          kube-proxy for now";
 
 /// Keeps the problems and events about objects up to date.
 pub(super) async fn run(events: Events, state: &State) -> Infallible {
     let (mut revision, mut findings) = (0, Findings::default());
     let mut next_events = Instant::now();
-    let mut noticed = BTreeSet::new();
-    let mut is_notice_logged = false;
     loop {
         sleep(INTERVAL).await;
         if let Some(current) = changed_findings(state, &mut revision).filter(|current| *current != findings) {
             findings = current;
             state.problems.set("objects", findings.summary());
             next_events = Instant::now();
-        }
-        if !is_notice_logged && findings.exposed().next().is_some() {
-            tracing::info!("{NODE_PORTS}");
-            is_notice_logged = true;
         }
         if Instant::now() < next_events || !state.speaks_for_cluster() {
             continue;
@@ -42,10 +32,6 @@ pub(super) async fn run(events: Events, state: &State) -> Infallible {
         for (object, problem) in findings.by_object() {
             events.shared_problem(&object, &problem);
         }
-        for service in findings.exposed().filter(|service| !noticed.contains(&service.uid)) {
-            events.shared_notice(&service, "OverlayNodePorts", NODE_PORTS);
-        }
-        noticed = findings.exposed().map(|service| service.uid).collect();
     }
 }
 

@@ -8,17 +8,17 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client};
-use overlay_wire::Prefix;
 use rand_core::{OsRng, RngCore as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::state::State;
 use crate::api;
+use crate::settings::Settings;
 use crate::tables::reduce::{HEADLESS_LABEL, PROXY_NAME_LABEL, Parsed, Reduce};
 use crate::tables::{Store, Update};
 
@@ -43,8 +43,9 @@ struct Watch<K: Reduce> {
     do_without: Option<fn(&mut Store)>,
 }
 
-/// Follows all kinds. ServiceCIDRs are not watched if `service_ranges` says what the ranges are.
-pub(super) async fn run(client: &Client, service_ranges: &[Prefix], state: &State) -> Infallible {
+/// Follows all kinds. ServiceCIDRs are not watched if a setting says what the ranges are.
+pub(super) async fn run(client: &Client, settings: &Settings, state: &State) -> Infallible {
+    let service_ranges = &settings.service_ranges;
     let services = Watch::<Service> {
         action: "watch Services",
         config: api::watch_config().labels(&format!("!{PROXY_NAME_LABEL}")),
@@ -69,12 +70,20 @@ pub(super) async fn run(client: &Client, service_ranges: &[Prefix], state: &Stat
         update: Store::update_cidrs,
         do_without: Some(Store::do_without_cidrs),
     };
+    let node = Watch::<Node> {
+        action: "watch this Node",
+        config: api::watch_config().fields(&format!("metadata.name={}", settings.node_name)),
+        update: Store::update_node,
+        do_without: None,
+    };
+    state.change(|store| store.declare_node_port_ranges(&settings.node_port_ranges));
     if !service_ranges.is_empty() {
-        state.change(|store| store.declare_ranges(service_ranges.to_vec()));
+        state.change(|store| store.declare_ranges(service_ranges.clone()));
     }
     tokio::select! {
         never = services.run(client, state) => never,
         never = slices.run(client, state) => never,
+        never = node.run(client, state) => never,
         never = policies.run(client, state) => never,
         never = cidrs.run(client, state), if service_ranges.is_empty() => never,
     }

@@ -24,7 +24,6 @@ pub(crate) struct Findings {
     flaw_count: usize,
     policies: Vec<Object>,
     policy_count: usize,
-    exposed: Vec<Object>,
 }
 
 /// An object's API version and kind.
@@ -74,12 +73,6 @@ impl Findings {
         }
     }
 
-    pub(super) fn add_exposed<T>(&mut self, key: &str, record: &Record<T>) {
-        if self.exposed.len() < KEPT {
-            self.exposed.push(Object::new(("v1", "Service"), key, record));
-        }
-    }
-
     /// The problems for `status`.
     pub(crate) fn summary(&self) -> Vec<Problem> {
         let mut problems: Vec<_> = self.flaws.iter().take(SHOWN_FLAWS).map(|(_, problem)| problem.clone()).collect();
@@ -113,11 +106,6 @@ impl Findings {
             )
         });
         policies.chain(self.flaws.iter().map(|(object, problem)| (object.reference(), problem.clone())))
-    }
-
-    /// The Services that have node ports, a load balancer or external addresses.
-    pub(crate) fn exposed(&self) -> impl Iterator<Item = ObjectReference> {
-        self.exposed.iter().map(Object::reference)
     }
 }
 

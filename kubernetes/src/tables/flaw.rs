@@ -30,6 +30,16 @@ pub(crate) enum Flaw {
     AddressTaken { address: IpAddr, owner: String },
     /// Its ClusterIP is in none of the Service ranges.
     OutsideRanges(IpAddr),
+    /// It has an external address, and no ClusterIP of that family.
+    OtherFamily(IpAddr),
+    /// It has an external address in a range of Services or pods.
+    InsideCluster(IpAddr),
+    /// An older Service has one of its NodePorts, or a port of one of its external addresses.
+    EntranceTaken { lost: String, shared: String, owner: String },
+    /// It has more external addresses than this.
+    TooManyAddresses(usize),
+    /// It has a malformed source range.
+    SourceRange(String),
 }
 
 impl Flaw {
@@ -83,6 +93,31 @@ impl Flaw {
                 format!("ClusterIP {address} of {object} is outside the Service ranges"),
                 "no range covers it, so only pods and nodes reach it, and no member outside the cluster".to_owned(),
                 "add its range as a ServiceCIDR, or to OVERLAY_SERVICE_RANGES if that is set; or create the Service again",
+            ),
+            Self::OtherFamily(address) => (
+                format!("{object} is not reachable at {address}"),
+                "it has no ClusterIP of that family".to_owned(),
+                "set its ipFamilyPolicy to PreferDualStack, or remove the address",
+            ),
+            Self::InsideCluster(address) => (
+                format!("{object} is not reachable at {address}"),
+                "Services or pods get their addresses from that range, and it would take their traffic".to_owned(),
+                "give it an external address outside the cluster's ranges",
+            ),
+            Self::EntranceTaken { lost, shared, owner } => (
+                format!("{object} is not reachable at {lost}"),
+                format!("the older Service {owner} has {shared} and keeps it"),
+                "give one of the two another port or address",
+            ),
+            Self::TooManyAddresses(room) => (
+                format!("some external addresses of {object} are left out"),
+                format!("with its number of ports there is room for {room}"),
+                "split it into several objects",
+            ),
+            Self::SourceRange(text) => (
+                format!("source range {text:?} of {object} admits no client"),
+                "it is not a range like 192.0.2.0/24".to_owned(),
+                correct,
             ),
         };
         Problem { code: ProblemCode::KubernetesObject.into(), what, why, next: next.to_owned() }

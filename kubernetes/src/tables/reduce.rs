@@ -1,6 +1,9 @@
 //! Reduces one object to what the tables need of it. Absent fields mean what the Kubernetes API reference says they mean.
 
+mod external;
+
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core_v1;
@@ -9,7 +12,7 @@ use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Endpoint, EndpointSlice, EndpointState, Port, Service, TrafficPolicy};
+use overlay_wire::kubernetes::{Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Service, TrafficPolicy};
 use overlay_wire::service::PortProtocol;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -17,6 +20,7 @@ use serde_json::Value;
 
 use super::flaw::Flaw;
 use super::pieces;
+use crate::api::outermost;
 use crate::problems::printable;
 use crate::settings::parse_ranges;
 
@@ -26,6 +30,12 @@ pub(crate) const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-n
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 /// The label of a slice that names its Service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// The label of a Node that names its zone.
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The taint with which the cluster autoscaler announces that it will delete a Node.
+const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
+/// The most addresses of a Node at which NodePorts are served.
+const MAX_NODE_ADDRESSES: usize = 256;
 /// The API's default for `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const DEFAULT_AFFINITY_S: u32 = 10_800;
 /// How many flaws are kept of one object. The others show once these are corrected.
@@ -56,8 +66,40 @@ pub(crate) struct Record<T> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReducedService {
     pub(super) entry: Service,
-    /// Whether it also has node ports, a load balancer or external addresses.
-    pub(super) is_exposed: bool,
+    /// Its `healthCheckNodePort`.
+    pub(super) health_port: Option<u16>,
+}
+
+/// An EndpointSlice, in a form that does not depend on this node's zone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ReducedSlice {
+    /// Every zone hint in it says "elsewhere".
+    pub(super) entry: EndpointSlice,
+    /// The zones that hints name, each with the indexes of its endpoints.
+    pub(super) zones: Vec<(String, Vec<usize>)>,
+}
+
+impl ReducedSlice {
+    /// The entry for a node in this zone.
+    pub(super) fn seen_from(&self, zone: Option<&str>) -> EndpointSlice {
+        let mut slice = self.entry.clone();
+        for index in self.zones.iter().filter(|(name, _)| Some(name.as_str()) == zone).flat_map(|(_, indexes)| indexes) {
+            if let Some(endpoint) = slice.endpoints.get_mut(*index) {
+                endpoint.hints.zone = Some(Hint::Here);
+            }
+        }
+        slice
+    }
+}
+
+/// This node's Node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ReducedNode {
+    /// Its InternalIPs and ExternalIPs, sorted.
+    pub(super) addresses: Vec<Prefix>,
+    pub(super) zone: Option<String>,
+    /// Whether it is being deleted, or is about to be.
+    pub(super) is_leaving: bool,
 }
 
 /// A kind of object that is watched.
@@ -103,7 +145,9 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
         if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
             // They are most of an object, and a whole page of objects is in memory at a time.
             metadata.remove("managedFields");
-            metadata.remove("annotations");
+            if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+                annotations.retain(|key, _| key == external::SOURCE_RANGES_ANNOTATION);
+            }
         }
         let text = |field| Some(value.get("metadata")?.get(field)?.as_str()?.to_owned());
         let metadata = ObjectMeta {
@@ -155,7 +199,7 @@ impl Reduce for core_v1::Service {
         if label(&self.metadata, PROXY_NAME_LABEL).is_some() || spec.type_.as_deref() == Some("ExternalName") {
             return None;
         }
-        let texts = spec.cluster_ips.filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from_iter(spec.cluster_ip));
+        let texts = spec.cluster_ips.as_deref().filter(|all| !all.is_empty()).unwrap_or(spec.cluster_ip.as_slice());
         let mut addresses: Vec<IpAddr> = Vec::new();
         for text in texts.iter().filter(|text| !matches!(text.as_str(), "" | "None")) {
             let is_new_family = |address: IpAddr| addresses.iter().all(|other| other.is_ipv4() != address.is_ipv4());
@@ -165,8 +209,12 @@ impl Reduce for core_v1::Service {
         if addresses.is_empty() {
             return None;
         }
-        let ports = spec.ports.into_iter().flatten();
-        let ports = ports.filter_map(|given| port(given.name, given.protocol, given.port, flaws)).collect();
+        let ports = spec.ports.iter().flatten();
+        let ports: Vec<_> =
+            ports.filter_map(|given| port(given.name.clone(), given.protocol.clone(), given.port, flaws)).collect();
+        let object = external::Object { metadata: &self.metadata, spec: &spec, status: self.status.as_ref() };
+        let external = object.external(&addresses, ports.len(), flaws).map(Box::new);
+        let health_port = object.health_port(flaws);
         let timeout_s = spec.session_affinity_config.and_then(|config| config.client_ip?.timeout_seconds);
         let timeout_s = timeout_s.and_then(|seconds| u32::try_from(seconds).ok()).filter(|seconds| *seconds > 0);
         let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
@@ -175,17 +223,15 @@ impl Reduce for core_v1::Service {
             Some("Local") => TrafficPolicy::Local,
             _ => TrafficPolicy::Cluster,
         };
-        let is_exposed = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"))
-            || spec.external_ips.is_some_and(|all| !all.is_empty());
-        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic, external: None }, flaws)?;
-        Some(ReducedService { entry, is_exposed })
+        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic, external }, flaws)?;
+        Some(ReducedService { entry, health_port })
     }
 }
 
 impl Reduce for discovery::EndpointSlice {
-    type Reduced = EndpointSlice;
+    type Reduced = ReducedSlice;
 
-    fn reduce(self, node_name: &str, flaws: &mut Vec<Flaw>) -> Option<EndpointSlice> {
+    fn reduce(self, node_name: &str, flaws: &mut Vec<Flaw>) -> Option<ReducedSlice> {
         if [PROXY_NAME_LABEL, HEADLESS_LABEL].iter().any(|key| label(&self.metadata, key).is_some()) {
             return None;
         }
@@ -196,30 +242,54 @@ impl Reduce for discovery::EndpointSlice {
             "IPv6" => false,
             other => {
                 flaws.push(Flaw::AddressType(printable(other, QUOTED_BYTES)));
-                return Some(EndpointSlice { service, ..EndpointSlice::default() });
+                return Some(ReducedSlice { entry: EndpointSlice { service, ..EndpointSlice::default() }, zones: Vec::new() });
             }
         };
         // A port without a number is no target for a Service. A protocol that is not carried is reported for the Service.
         let is_carried = |given: &discovery::EndpointPort| protocol(given.protocol.as_deref()).is_some();
         let ports = self.ports.into_iter().flatten().filter(is_carried);
         let ports = ports.filter_map(|given| port(given.name, given.protocol, given.port?, flaws)).collect();
-        let endpoint = |given: discovery::Endpoint| {
+        let mut endpoints = Vec::with_capacity(self.endpoints.len());
+        let mut zones: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+        for given in self.endpoints {
             // The API defines no meaning for addresses after the first.
-            let address = address(given.addresses.first()?, |address| address.is_ipv4() == is_ipv4, flaws)?;
+            let first = given.addresses.first();
+            let Some(address) = first.and_then(|text| address(text, |it| it.is_ipv4() == is_ipv4, flaws)) else { continue };
             let pod = given.target_ref.filter(|target| {
                 target.kind.as_deref() == Some("Pod") && target.namespace.as_deref().is_none_or(|own| own == namespace)
             });
-            Some(Endpoint {
+            let given_hints = given.hints.unwrap_or_default();
+            let hints = hints(&given_hints, node_name);
+            for zone in given_hints.for_zones.into_iter().flatten() {
+                zones.entry(zone.name).or_default().push(endpoints.len());
+            }
+            endpoints.push(Endpoint {
                 address,
                 state: state(&given.conditions.unwrap_or_default()),
                 is_local: given.node_name.as_deref() == Some(node_name),
                 pod: pod.and_then(|target| target.name),
-            })
-        };
-        let mut endpoints: Vec<_> = self.endpoints.into_iter().filter_map(endpoint).collect();
-        // Collecting reuses the allocation of the much larger originals.
-        endpoints.shrink_to_fit();
-        if_small(EndpointSlice { service, ports, endpoints }, flaws)
+                hints,
+            });
+        }
+        let entry = if_small(EndpointSlice { service, ports, endpoints }, flaws)?;
+        Some(ReducedSlice { entry, zones: zones.into_iter().collect() })
+    }
+}
+
+impl Reduce for core_v1::Node {
+    type Reduced = ReducedNode;
+
+    fn reduce(self, _: &str, _: &mut Vec<Flaw>) -> Option<ReducedNode> {
+        let listed = self.status.into_iter().filter_map(|status| status.addresses).flatten();
+        let listed = listed.filter(|entry| matches!(entry.type_.as_str(), "InternalIP" | "ExternalIP"));
+        let parsed = listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+        let usable = parsed.map(|address| Prefix::host(address.to_canonical())).filter(|host| !host.is_reserved());
+        let mut taints = self.spec.into_iter().filter_map(|spec| spec.taints).flatten();
+        Some(ReducedNode {
+            addresses: outermost(usable.take(MAX_NODE_ADDRESSES)),
+            zone: label(&self.metadata, ZONE_LABEL).cloned(),
+            is_leaving: self.metadata.deletion_timestamp.is_some() || taints.any(|taint| taint.key == DELETION_TAINT),
+        })
     }
 }
 
@@ -286,6 +356,13 @@ fn state(conditions: &discovery::EndpointConditions) -> EndpointState {
     } else {
         EndpointState::NotReady
     }
+}
+
+fn hints(given: &discovery::EndpointHints, node_name: &str) -> Hints {
+    let nodes = given.for_nodes.as_ref().filter(|nodes| !nodes.is_empty());
+    let zones = given.for_zones.as_ref().filter(|zones| !zones.is_empty());
+    let is_named = nodes.map(|nodes| nodes.iter().any(|node| node.name == node_name));
+    Hints { node: is_named.map(|is_named| if is_named { Hint::Here } else { Hint::Elsewhere }), zone: zones.map(|_| Hint::Elsewhere) }
 }
 
 fn if_small<T: Serialize>(entry: T, flaws: &mut Vec<Flaw>) -> Option<T> {

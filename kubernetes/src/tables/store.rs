@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, Service, TableChanges};
 
+use super::entrances::{Entrance, Entrances};
 use super::findings::Findings;
 use super::flaw::Flaw;
-use super::reduce::{MAX_FLAWS, Record, ReducedService};
+use super::reduce::{MAX_FLAWS, Record, ReducedNode, ReducedService, ReducedSlice};
 use crate::api::outermost;
 
 /// News about one kind of object.
@@ -63,13 +64,29 @@ impl<T: PartialEq> List<T> {
     }
 }
 
+/// What a Service's `healthCheckNodePort` tells about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct HealthCheck {
+    /// The key of the Service.
+    pub(crate) service: String,
+    /// How many ready endpoints it has on this node. A pod with an address of each family counts once.
+    pub(crate) local_endpoints: usize,
+}
+
 /// What is known of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     services: List<ReducedService>,
-    slices: List<EndpointSlice>,
+    slices: List<ReducedSlice>,
     cidrs: List<Vec<Prefix>>,
     policies: List<()>,
+    /// This node's Node as it was last seen; `None` until it has been listed.
+    node: Option<ReducedNode>,
+    /// The ranges of the setting that replaces the Node's addresses.
+    node_port_setting: Vec<Prefix>,
+    /// The ranges that pods and other containers get their addresses from, sorted and disjoint.
+    pool: Vec<Prefix>,
+    entrances: Entrances,
     /// The Services that have each ClusterIP, as creation time and key. The first one keeps it.
     claims: BTreeMap<IpAddr, BTreeSet<(i64, String)>>,
     /// The ranges of the setting or of the ServiceCIDR objects, sorted and disjoint.
@@ -79,6 +96,7 @@ pub(crate) struct Store {
     changed_services: BTreeSet<String>,
     changed_slices: BTreeSet<String>,
     may_ranges_differ: bool,
+    have_node_port_ranges_changed: bool,
     /// Goes up whenever a record changes.
     revision: u64,
 }
@@ -101,13 +119,14 @@ impl Store {
                 }
                 self.may_ranges_differ |= !contains(&self.declared_ranges, *address);
             }
+            self.changed_services.extend(self.entrances.replace(&key, former.as_ref(), self.services.records.get(&key)));
             self.changed_services.insert(key);
             self.revision += 1;
         }
     }
 
     /// Applies news about EndpointSlices.
-    pub(crate) fn update_slices(&mut self, update: Update<EndpointSlice>) {
+    pub(crate) fn update_slices(&mut self, update: Update<ReducedSlice>) {
         for (key, _) in self.slices.apply(update) {
             self.changed_slices.insert(key);
             self.revision += 1;
@@ -138,14 +157,82 @@ impl Store {
         self.revision += self.policies.apply(update).len() as u64;
     }
 
-    /// A number that changes whenever the findings may have.
+    /// Applies news about this node's Node. One that is gone keeps its addresses and its zone, since its pods still run.
+    pub(crate) fn update_node(&mut self, update: Update<ReducedNode>) {
+        let record = match update {
+            Update::One(_, record) => record,
+            Update::All(records) => records.into_values().next(),
+        };
+        let before = self.node.take().unwrap_or_default();
+        let node = record.and_then(|it| it.value).unwrap_or_else(|| ReducedNode { is_leaving: true, ..before.clone() });
+        if node.zone != before.zone {
+            let hinted = self.slices.values().filter(|(_, slice)| !slice.zones.is_empty());
+            self.changed_slices.extend(hinted.map(|(key, _)| key.clone()));
+        }
+        self.have_node_port_ranges_changed |= self.node_port_setting.is_empty() && node.addresses != before.addresses;
+        self.revision += u64::from(node != before);
+        self.node = Some(node);
+    }
+
+    /// Sets the ranges in which NodePorts are served. Without any, they are served at the Node's addresses.
+    pub(crate) fn declare_node_port_ranges(&mut self, ranges: &[Prefix]) {
+        self.node_port_setting = outermost(ranges.iter().copied());
+        self.have_node_port_ranges_changed = true;
+    }
+
+    /// Sets the ranges that pods and other containers get their addresses from.
+    pub(crate) fn set_pool(&mut self, pool: &[Prefix]) {
+        let pool = outermost(pool.iter().copied());
+        if pool != self.pool {
+            let before = std::mem::replace(&mut self.pool, pool.clone());
+            self.mark_external(|address| contains(&before, address) != contains(&pool, address));
+            self.revision += 1;
+        }
+    }
+
+    /// NodePorts are served at this node's addresses in these ranges.
+    pub(crate) fn node_port_ranges(&self) -> &[Prefix] {
+        let node = self.node.as_ref().filter(|_| self.node_port_setting.is_empty());
+        node.map_or(&self.node_port_setting, |node| &node.addresses)
+    }
+
+    /// Whether the Node is gone, is being deleted, or is about to be.
+    pub(crate) fn is_node_leaving(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.is_leaving)
+    }
+
+    /// The addresses of all load balancers.
+    pub(crate) fn balancer_addresses(&self) -> BTreeSet<IpAddr> {
+        let externals = self.services.values().filter_map(|(_, service)| service.entry.external.as_ref());
+        externals.flat_map(|external| &external.balancer_addresses).copied().collect()
+    }
+
+    /// The health checks by port.
+    pub(crate) fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
+        let ports = self.services.values().filter_map(|(key, service)| Some((key.as_str(), service.health_port?)));
+        let owned = ports.filter(|(key, port)| self.entrances.owner(Entrance::health_port(*port)) == Some(*key));
+        let mut found: BTreeMap<_, _> = owned.map(|(key, port)| (key, (port, BTreeSet::new()))).collect();
+        for (_, ReducedSlice { entry, .. }) in self.slices.values() {
+            if let Some((_, addresses)) = found.get_mut(entry.service.as_str()) {
+                let ready = entry.endpoints.iter().filter(|it| it.is_local && it.state == EndpointState::Ready);
+                addresses.extend(ready.map(|it| it.address));
+            }
+        }
+        let check = |(key, (port, addresses)): (&str, (u16, BTreeSet<IpAddr>))| {
+            let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+            (port, HealthCheck { service: key.to_owned(), local_endpoints: ipv4.max(addresses.len() - ipv4) })
+        };
+        found.into_iter().map(check).collect()
+    }
+
+    /// A number that changes whenever the findings or the health checks may have.
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }
 
     /// Whether everything that the tables are made from has been listed.
     pub(crate) fn is_complete(&self) -> bool {
-        self.services.is_complete && self.slices.is_complete && self.cidrs.is_complete
+        self.services.is_complete && self.slices.is_complete && self.cidrs.is_complete && self.node.is_some()
     }
 
     /// The whole tables, from which differences then count; `None` until all lists are complete.
@@ -157,13 +244,13 @@ impl Store {
         self.ranges = self.current_ranges();
         let services = self.services.records.keys().filter_map(|key| Some((key.clone(), Some(self.service(key)?))));
         let slices = self.slices.records.keys().filter_map(|key| Some((key.clone(), Some(self.slice(key)?))));
-        let cluster = Some(Cluster { service_ranges: self.ranges.clone(), ..Cluster::default() });
-        Some(TableChanges { cluster, services: services.collect(), slices: slices.collect() })
+        Some(TableChanges { cluster: Some(self.cluster()), services: services.collect(), slices: slices.collect() })
     }
 
     /// What has changed since the tables or a difference were last taken; `None` if nothing has.
     pub(crate) fn take_difference(&mut self) -> Option<TableChanges> {
-        let cluster = if self.may_ranges_differ { self.refresh_ranges() } else { None };
+        let have_ranges_changed = self.may_ranges_differ && self.refresh_ranges();
+        let cluster = (have_ranges_changed || self.have_node_port_ranges_changed).then(|| self.cluster());
         let services = self.changed_services.iter().map(|key| (key.clone(), self.service(key))).collect();
         let slices = self.changed_slices.iter().map(|key| (key.clone(), self.slice(key))).collect();
         self.forget_changes();
@@ -175,6 +262,7 @@ impl Store {
         self.changed_services.clear();
         self.changed_slices.clear();
         self.may_ranges_differ = false;
+        self.have_node_port_ranges_changed = false;
     }
 
     /// What there is to say about the objects.
@@ -183,19 +271,19 @@ impl Store {
         for (key, record) in &self.cidrs.records {
             findings.add_flaws(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());
         }
+        let ranges = self.current_ranges();
         for (key, record) in &self.services.records {
             let addresses = record.value.iter().flat_map(|service| &service.entry.addresses);
-            let flaws = addresses.filter_map(|address| self.flaw_of_cluster_ip(key, *address)).collect();
-            findings.add_flaws(("v1", "Service"), key, record, flaws);
-            if record.value.as_ref().is_some_and(|service| service.is_exposed) {
-                findings.add_exposed(key, record);
+            let mut flaws: Vec<_> = addresses.filter_map(|address| self.flaw_of_cluster_ip(key, *address)).collect();
+            if let Some(service) = &record.value {
+                flaws.extend(self.flaws_of_entrances(key, service, &ranges).take(MAX_FLAWS));
             }
+            findings.add_flaws(("v1", "Service"), key, record, flaws);
         }
-        let ranges = self.current_ranges();
         for (key, record) in &self.slices.records {
             // A slice without a Service of ours gets no traffic whatever it says.
-            if record.value.as_ref().is_none_or(|slice| self.services.value(&slice.service).is_some()) {
-                let addresses = record.value.iter().flat_map(|slice| &slice.endpoints).map(|endpoint| endpoint.address);
+            if record.value.as_ref().is_none_or(|slice| self.services.value(&slice.entry.service).is_some()) {
+                let addresses = record.value.iter().flat_map(|slice| &slice.entry.endpoints).map(|endpoint| endpoint.address);
                 let flaws = addresses.filter(|address| contains(&ranges, *address)).map(Flaw::ServiceAddress);
                 let flaws = flaws.take(MAX_FLAWS).collect();
                 findings.add_flaws(("discovery.k8s.io/v1", "EndpointSlice"), key, record, flaws);
@@ -215,6 +303,31 @@ impl Store {
         is_outside.then_some(Flaw::OutsideRanges(address))
     }
 
+    fn flaws_of_entrances<'a>(
+        &'a self,
+        key: &'a str,
+        service: &'a ReducedService,
+        ranges: &'a [Prefix],
+    ) -> impl Iterator<Item = Flaw> {
+        let node_ports = service.entry.external.iter().flat_map(|it| &it.node_ports).map(Entrance::node_port);
+        let ports = node_ports.chain(service.health_port.map(Entrance::health_port));
+        let of_addresses = external_addresses(&service.entry)
+            .filter_map(move |address| self.flaw_of_external_address(key, &service.entry, address, ranges));
+        ports.filter_map(move |entrance| self.flaw_of_entrance(key, entrance)).chain(of_addresses)
+    }
+
+    fn flaw_of_entrance(&self, key: &str, entrance: Entrance) -> Option<Flaw> {
+        let owner = self.entrances.owner(entrance).filter(|owner| *owner != key)?;
+        Some(Flaw::EntranceTaken { lost: entrance.loss(), shared: entrance.to_string(), owner: owner.to_owned() })
+    }
+
+    fn flaw_of_external_address(&self, key: &str, service: &Service, address: IpAddr, ranges: &[Prefix]) -> Option<Flaw> {
+        if contains(ranges, address) || contains(&self.pool, address) {
+            return Some(Flaw::InsideCluster(address));
+        }
+        Entrance::all_at(address, service).find_map(|entrance| self.flaw_of_entrance(key, entrance))
+    }
+
     fn owner(&self, address: IpAddr) -> Option<&str> {
         self.claims.get(&address)?.first().map(|(_, key)| key.as_str())
     }
@@ -224,30 +337,56 @@ impl Store {
         outermost(outside.map(|address| Prefix::host(*address)).chain(self.declared_ranges.iter().copied()))
     }
 
-    /// Brings the ranges up to date, and marks the slices with an endpoint that has entered or left them.
-    fn refresh_ranges(&mut self) -> Option<Cluster> {
+    /// Brings the ranges up to date, and marks the objects with an address that has entered or left them. Returns whether
+    /// they have changed.
+    fn refresh_ranges(&mut self) -> bool {
         let current = self.current_ranges();
         if current == self.ranges {
-            return None;
+            return false;
         }
-        let has_moved = |address| contains(&current, address) != contains(&self.ranges, address);
-        let touched = self.slices.values().filter(|(_, slice)| slice.endpoints.iter().any(|it| has_moved(it.address)));
+        let before = std::mem::replace(&mut self.ranges, current.clone());
+        let has_moved = |address| contains(&current, address) != contains(&before, address);
+        let touched = self.slices.values().filter(|(_, slice)| slice.entry.endpoints.iter().any(|it| has_moved(it.address)));
         self.changed_slices.extend(touched.map(|(key, _)| key.clone()));
-        self.ranges.clone_from(&current);
-        Some(Cluster { service_ranges: current, ..Cluster::default() })
+        self.mark_external(has_moved);
+        true
+    }
+
+    /// Marks the Services that have such an external address as changed.
+    fn mark_external(&mut self, is_meant: impl Fn(IpAddr) -> bool) {
+        let touched = self.services.values().filter(|(_, service)| external_addresses(&service.entry).any(&is_meant));
+        self.changed_services.extend(touched.map(|(key, _)| key.clone()));
+    }
+
+    fn cluster(&self) -> Cluster {
+        Cluster { service_ranges: self.ranges.clone(), node_port_ranges: self.node_port_ranges().to_vec() }
     }
 
     fn service(&self, key: &str) -> Option<Service> {
         let mut service = self.services.value(key)?.entry.clone();
         service.addresses.retain(|address| self.owner(*address) == Some(key));
+        if let Some(mut external) = service.external.take() {
+            let is_usable = |address: &IpAddr| {
+                service.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4())
+                    && self.flaw_of_external_address(key, &service, *address, &self.ranges).is_none()
+            };
+            external.addresses.retain(is_usable);
+            external.balancer_addresses.retain(is_usable);
+            external.node_ports.retain(|port| self.flaw_of_entrance(key, Entrance::node_port(port)).is_none());
+            service.external = Some(external);
+        }
         (!service.addresses.is_empty()).then_some(service)
     }
 
     fn slice(&self, key: &str) -> Option<EndpointSlice> {
-        let mut slice = self.slices.value(key)?.clone();
+        let mut slice = self.slices.value(key)?.seen_from(self.node.as_ref().and_then(|node| node.zone.as_deref()));
         slice.endpoints.retain(|endpoint| !contains(&self.ranges, endpoint.address));
         Some(slice)
     }
+}
+
+fn external_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
+    service.external.iter().flat_map(|it| it.addresses.iter().chain(&it.balancer_addresses)).copied()
 }
 
 fn claims_of(record: Option<&Record<ReducedService>>) -> Vec<(IpAddr, i64)> {

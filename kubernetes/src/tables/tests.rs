@@ -1,8 +1,11 @@
 //! From objects, as JSON, to tables and problems.
 
+mod external;
+mod node;
+
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::Service as ServiceObject;
+use k8s_openapi::api::core::v1::{Node, Service as ServiceObject};
 use k8s_openapi::api::discovery::v1::EndpointSlice as SliceObject;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use overlay_control::frame::MAX_REQUEST_BYTES;
@@ -35,6 +38,20 @@ pub(crate) fn cidr(range: &str) -> Value {
     json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": [range]}})
 }
 
+/// The Node `n1` with one address.
+pub(crate) fn node(address: &str) -> Value {
+    json!({"metadata": {"name": "n1"}, "status": {"addresses": [{"type": "InternalIP", "address": address}]}})
+}
+
+/// A Service with a load balancer, the NodePort 30080 and the policy `Local`.
+pub(crate) fn balanced(name: &str, address: &str, health_port: u16) -> Value {
+    let spec = json!({
+        "type": "LoadBalancer", "clusterIP": address, "ports": [{"port": 80, "nodePort": 30080}],
+        "externalTrafficPolicy": "Local", "healthCheckNodePort": health_port,
+    });
+    with(service(name, address), &["spec"], spec)
+}
+
 /// Applies changes as overlayd does.
 pub(crate) fn apply(tables: &mut TableChanges, changes: TableChanges) {
     tables.cluster = changes.cluster.or(tables.cluster.take());
@@ -64,6 +81,7 @@ fn one<K: Reduce>(object: &Value) -> Update<K::Reduced> {
 
 fn store(services: &[Value], slices: &[Value]) -> Store {
     let mut store = Store::default();
+    store.update_node(all::<Node>(&[node("192.0.2.1")]));
     store.update_cidrs(all::<ServiceCIDR>(&[cidr("10.96.0.0/16")]));
     store.update_services(all::<ServiceObject>(services));
     store.update_slices(all::<SliceObject>(slices));
@@ -88,6 +106,8 @@ fn tables_wait_for_every_list_but_that_of_policies() {
     store.do_without_cidrs();
     assert_eq!(store.take_whole(), None);
     store.update_slices(all::<SliceObject>(&[]));
+    assert_eq!(store.take_whole(), None);
+    store.update_node(all::<Node>(&[]));
     assert!(store.take_whole().is_some());
 }
 
@@ -188,16 +208,6 @@ fn fqdn_slice_has_no_endpoints_and_is_reported_if_its_service_is_ours() {
     assert_eq!(tables["slices"]["shop/web-1"]["endpoints"], json!([]));
     assert_eq!(reported, ["EndpointSlice shop/web-1 is left out"]);
     assert_eq!(outcome(&[service("web", "None")], &slices).1, [""; 0]);
-}
-
-#[test]
-fn node_port_service_has_its_cluster_ip_and_is_no_problem() {
-    let typed = |name, address, kind| with(service(name, address), &["spec", "type"], json!(kind));
-    let services =
-        [typed("a", "10.96.0.5", "NodePort"), typed("b", "10.96.0.6", "LoadBalancer"), service("c", "10.96.0.7")];
-    let mut store = store(&services, &[]);
-    assert_eq!((store.take_whole().unwrap().services.len(), whats(&store).len()), (3, 0));
-    assert_eq!(store.findings().exposed().filter_map(|object| object.name).collect::<Vec<_>>(), ["a", "b"]);
 }
 
 #[test]
@@ -306,6 +316,11 @@ proptest! {
                 0 | 1 => {
                     let created = json!(format!("202{year}-01-01T00:00:00Z"));
                     let object = with(service(&name, &address), &["metadata", "creationTimestamp"], created);
+                    let external = json!([format!("10.{}.7.7", 97 + year), "203.0.113.1"]);
+                    let object = with(object, &["spec", "externalIPs"], external);
+                    let object = with(object, &["spec", "type"], json!("NodePort"));
+                    let ports = json!([{"port": 80 + action, "nodePort": 30_000 + u16::from(year)}]);
+                    let object = with(object, &["spec", "ports"], ports);
                     running.update_services(one::<ServiceObject>(&object));
                     services.insert(name, object);
                 }

@@ -1,9 +1,9 @@
 //! Which endpoints a port of a Service leads to from this node, by the rules of the Kubernetes API reference for the conditions of
-//! endpoints and for traffic policies.
+//! endpoints, for traffic policies and for topology hints.
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::kubernetes::{Endpoint, EndpointState, Port, TrafficPolicy};
+use overlay_wire::kubernetes::{Endpoint, EndpointState, Hint, Hints, Port, TrafficPolicy};
 use overlay_wire::service::PortProtocol;
 
 use super::tables::Tables;
@@ -33,6 +33,7 @@ impl Tables {
     ///
     /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its TCP connections. UDP
     /// has nothing that would end a flow, so an endpoint that no longer serves is left out, and its flows move on.
+    /// Topology hints narrow down who gets new flows, unless the policy is `Local`.
     #[must_use]
     pub fn targets(&self, key: &str, address: IpAddr, port: &Port, policy: TrafficPolicy) -> Vec<Target<'_>> {
         let mut endpoints: Vec<(SocketAddr, &Endpoint)> = Vec::new();
@@ -48,10 +49,13 @@ impl Tables {
         let is_eligible = |it: &Endpoint| policy == TrafficPolicy::Cluster || it.is_local;
         let serves = |it: &Endpoint| is_eligible(it) && it.state != EndpointState::NotReady;
         let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
+        let hint = (policy == TrafficPolicy::Cluster).then(|| hint_in_force(&endpoints)).flatten();
+        let is_preferred = |it: &Endpoint| hint.is_none_or(|hint| hint(it.hints) == Some(Hint::Here));
         let listed = endpoints.into_iter().filter(|(_, it)| port.protocol == PortProtocol::Tcp || serves(it));
         listed
             .map(|(address, it)| {
-                let share = if serves(it) && Some(it.state) == best { Share::New } else { Share::Existing };
+                let is_chosen = serves(it) && Some(it.state) == best && is_preferred(it);
+                let share = if is_chosen { Share::New } else { Share::Existing };
                 Target { address, pod: it.pod.as_deref(), share }
             })
             .collect()
@@ -61,4 +65,15 @@ impl Tables {
     fn can_serve(&self, endpoint: IpAddr, cluster_ip: IpAddr) -> bool {
         endpoint.is_ipv4() == cluster_ip.is_ipv4() && !self.service_ranges().iter().any(|it| it.contains(endpoint))
     }
+}
+
+/// Reads one kind of hint.
+type HintKind = fn(Hints) -> Option<Hint>;
+
+/// The kind of hint that decides: the one for nodes, or else the one for zones. A kind counts only if every ready endpoint has
+/// it and one is meant for this node, so hints that are half written never leave a client without an endpoint.
+fn hint_in_force(endpoints: &[(SocketAddr, &Endpoint)]) -> Option<HintKind> {
+    let ready = || endpoints.iter().filter(|(_, it)| it.state == EndpointState::Ready).map(|(_, it)| it.hints);
+    let kinds: [HintKind; 2] = [|hints| hints.node, |hints| hints.zone];
+    kinds.into_iter().find(|kind| ready().all(|it| kind(it).is_some()) && ready().any(|it| kind(it) == Some(Hint::Here)))
 }

@@ -2,7 +2,7 @@
 
 use overlay_wire::kubernetes::EndpointState::{NotReady, Ready, Terminating};
 use overlay_wire::kubernetes::{
-    Cluster, Endpoint, EndpointSlice, EndpointState, Port, Position, Service, TableChanges, TrafficPolicy,
+    Cluster, Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Position, Service, TableChanges, TrafficPolicy,
 };
 use overlay_wire::service::PortProtocol::{self, Tcp, Udp};
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ fn service(internal_traffic: TrafficPolicy) -> Service {
 /// Endpoints are 10.42.0.N; those below 10 are on this node.
 fn slice(service: &str, endpoints: &[(u8, EndpointState)]) -> EndpointSlice {
     let endpoint =
-        |&(last, state)| Endpoint { address: [10, 42, 0, last].into(), state, is_local: last < 10, pod: None };
+        |&(last, state)| Endpoint { address: [10, 42, 0, last].into(), state, is_local: last < 10, pod: None, hints: Hints::default() };
     let ports = vec![port(Tcp, 8080), port(Udp, 8053)];
     EndpointSlice { service: service.to_owned(), ports, endpoints: endpoints.iter().map(endpoint).collect() }
 }
@@ -76,6 +76,45 @@ fn local_policy_prefers_a_terminating_endpoint_here_to_a_ready_one_elsewhere() {
     let endpoints = [(1, Terminating), (11, Ready)];
     assert_eq!(of(&endpoints, Tcp), "1:8080 (11:8080)");
     assert_eq!(of(&endpoints[1..], Udp), "");
+}
+
+/// The targets of endpoints 1, 11 and 12. Each has a letter for its node hint and one for its zone hint: here, elsewhere or none.
+fn hinted(policy: TrafficPolicy, states: [EndpointState; 3], letters: [&str; 3], protocol: PortProtocol) -> String {
+    let mut slice = slice(WEB, &[(1, states[0]), (11, states[1]), (12, states[2])]);
+    for (endpoint, letters) in slice.endpoints.iter_mut().zip(letters) {
+        let hint = |at: usize| match &letters[at..=at] {
+            "h" => Some(Hint::Here),
+            "e" => Some(Hint::Elsewhere),
+            _ => None,
+        };
+        endpoint.hints = Hints { node: hint(0), zone: hint(1) };
+    }
+    targets(policy, vec![slice], protocol).replace(":8080", "").replace(":8053", "")
+}
+
+#[test]
+fn hints_for_the_node_come_before_those_for_the_zone_and_count_only_if_complete() {
+    for (letters, expected) in [
+        (["hh", "eh", "ee"], "1 (11) (12)"),
+        (["eh", "eh", "ee"], "1 11 (12)"),
+        (["hh", "-h", "ee"], "1 11 (12)"),
+        (["-e", "-h", "-e"], "(1) 11 (12)"),
+        (["-h", "-h", "--"], "1 11 12"),
+        (["ee", "ee", "ee"], "1 11 12"),
+    ] {
+        for protocol in [Tcp, Udp] {
+            assert_eq!(hinted(TrafficPolicy::Cluster, [Ready; 3], letters, protocol), expected, "{letters:?}");
+        }
+    }
+}
+
+#[test]
+fn hints_of_endpoints_that_are_not_ready_and_under_the_local_policy_do_not_count() {
+    let of = |states, letters| hinted(TrafficPolicy::Cluster, states, letters, Tcp);
+    assert_eq!(of([Terminating, Ready, Ready], ["-h", "-e", "-e"]), "(1) 11 12");
+    assert_eq!(of([NotReady, Ready, Ready], ["--", "-h", "-e"]), "(1) 11 (12)");
+    assert_eq!(of([Terminating; 3], ["-h", "-e", "-e"]), "1 11 12");
+    assert_eq!(hinted(TrafficPolicy::Local, [Ready; 3], ["-e", "-h", "-e"], Tcp), "1 (11) (12)");
 }
 
 #[test]
