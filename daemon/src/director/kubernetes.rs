@@ -123,8 +123,7 @@ impl Director {
             HostKind::Plain => Gateway::choose(&all, own, current, answers).cloned(),
         };
         // A gateway translates by its tables, so it takes only the ranges that it has them for.
-        let is_granted = |range: &&Prefix| this.iter().flat_map(|it| &it.ranges).any(|grant| grant.covers(range));
-        let translated = self.kubernetes.frontends.ranges().iter().filter(is_granted).copied().collect();
+        let translated = this.iter().flat_map(|it| it.granted_parts(self.kubernetes.frontends.ranges())).collect();
         let next = Gateways { names: all.iter().map(|it| it.name.clone()).collect(), chosen, translated };
         if next == self.kubernetes.gateways {
             return false;

@@ -41,6 +41,14 @@ impl Gateway {
         Some(Self { host, name: certificate.name.clone(), ranges, domain, dns })
     }
 
+    /// The parts of these ranges that it may translate. Its certificate lags behind a range that has just been widened.
+    pub fn granted_parts<'a>(&'a self, ranges: &'a [Prefix]) -> impl Iterator<Item = Prefix> + 'a {
+        ranges.iter().flat_map(|range| {
+            let shared = self.ranges.iter().filter(|grant| grant.overlaps(range));
+            shared.map(|grant| if grant.covers(range) { *range } else { *grant })
+        })
+    }
+
     /// Chooses the gateway for the member `own`, which uses `current` so far. If none answers, it keeps one all the same, so that
     /// packets for Services never leave by the host's default route.
     pub fn choose(
@@ -84,6 +92,14 @@ mod tests {
             not_after: 1,
         };
         Gateway::of(HostId([number; 16]), &certificate, &[prefix("10.42.0.0/16")])
+    }
+
+    #[test]
+    fn gateway_keeps_translating_the_granted_part_of_a_widened_range() {
+        let ranges = ["10.96.0.0/16", "10.200.0.0/16"].map(prefix).to_vec();
+        let gateway = Gateway { host: HostId([0; 16]), name: String::new(), ranges, domain: String::new(), dns: None };
+        let tables = ["10.96.0.0/12", "10.200.0.0/24", "10.201.0.0/24"].map(prefix);
+        assert_eq!(gateway.granted_parts(&tables).collect::<Vec<_>>(), ["10.96.0.0/16", "10.200.0.0/24"].map(prefix));
     }
 
     #[test]
