@@ -30,7 +30,7 @@ pub use endpoint::{
     cni_container, link_alias,
 };
 pub use error::{ApiError, Problem};
-pub use kubernetes::{KubernetesRequest, KubernetesStatus};
+pub use kubernetes::{Handler, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, ServiceTraffic};
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{
     CertificateInfo, Export, InitRequest, Invitation, InviteRequest, Joined, MembershipRequest, MembershipResponse,

@@ -122,6 +122,9 @@ problem_codes! {
     KubernetesApi "KUBERNETES_API" Host
         "Yes, by the Services and endpoints that were last known."
         "The problem says whether the API server is unreachable or refuses the node. It ends by itself once the API server answers ([kubernetes-troubleshooting.md](kubernetes-troubleshooting.md)).";
+    KubernetesHealthPort "KUBERNETES_HEALTH_PORT" Host
+        "Yes, but load balancers that ask this port get no answer from the overlay, and may avoid the node."
+        "Stop the program that has the port; `ss -ltnp` on the node names it. The agent keeps trying.";
     KubernetesJoin "KUBERNETES_JOIN" Host
         "No: the node is not admitted to the overlay, or only as an earlier Node."
         "The problem says why. `kubectl -n overlay-system logs deployment/overlay-issuer` has the issuer's side.";
@@ -134,6 +137,9 @@ problem_codes! {
     KubernetesPolicy "KUBERNETES_POLICY" Host
         "Yes, also those that a NetworkPolicy forbids."
         "NetworkPolicy objects are not enforced. Write the restrictions as [rules](policy.md), which can name namespaces and pods.";
+    KubernetesProxy "KUBERNETES_PROXY" Host
+        "Those of pods do. Those of the node and from outside follow kube-proxy's rules, which may be out of date."
+        "Run kube-proxy in iptables or nftables mode, or stop it and run `kube-proxy --cleanup` on the node.";
     KubernetesRange "KUBERNETES_RANGE" Host
         "Yes, but the overlay's own services have no address in that family."
         "Set `services.cidr` to a range that Kubernetes does not use, the same on all hosts.";

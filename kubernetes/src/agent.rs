@@ -1,7 +1,9 @@
-//! `overlay-kubernetes agent`: joins the node, supplies its overlayd with the cluster's Services, and says what is wrong.
+//! `overlay-kubernetes agent`: joins the node, supplies its overlayd with the cluster's Services, answers the
+//! health checks of load balancers, and says what is wrong.
 //!
 //! Once it has started it never gives up. While the API server or overlayd is away, it reports that and keeps trying.
 
+mod health;
 mod network_list;
 mod node_reports;
 mod object_reports;
@@ -43,6 +45,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
         never = joining => match never {},
         never = network_list::run(&state, &list) => match never {},
         never = supply(&settings, &client, &state) => match never {},
+        never = health::run(health::Ports::STANDARD, &state) => match never {},
         never = readiness::serve(listener, is_ready) => match never {},
     }
 }

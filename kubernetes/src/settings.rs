@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn node_ports_may_be_served_everywhere_but_not_on_loopback() {
-        let ranges = |text| parse(&[("NODE_NAME", "n1"), ("OVERLAY_NODE_PORT_RANGES", text)]).map(|it| it.node_port_ranges);
+        let ranges =
+            |text| parse(&[("NODE_NAME", "n1"), ("OVERLAY_NODE_PORT_RANGES", text)]).map(|it| it.node_port_ranges);
         assert_eq!(ranges("0.0.0.0/0, ::/0").unwrap().len(), 2);
         assert!(ranges("192.0.2.0/24,127.0.0.0/8").unwrap_err().why.contains("loopback"));
     }

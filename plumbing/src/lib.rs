@@ -20,6 +20,7 @@ pub mod host_networks;
 pub mod host_policy;
 pub mod interfaces;
 pub mod ipam;
+pub mod kube_proxy;
 pub mod lease;
 pub mod ledger;
 pub mod names;

@@ -5,7 +5,7 @@ mod kubectl;
 mod objects;
 mod remove;
 
-use overlay_control::api::{KubernetesRequest, Request, Response};
+use overlay_control::api::{Handler, KubeProxy, KubernetesRequest, Request, Response, ServiceTraffic};
 use overlay_control::codes::exit;
 
 use super::Context;
@@ -47,5 +47,33 @@ fn status(context: &mut Context<'_>) -> Outcome {
     ] {
         output.line(&format!("{name:<15} {value}"))?;
     }
+    if let Some(traffic) = &status.service_traffic {
+        for (name, by) in [
+            ("from pods", traffic.pods),
+            ("from the node", traffic.node),
+            ("from outside", traffic.outside),
+            ("health checks", traffic.health_checks),
+        ] {
+            output.line(&format!("{name:<15} {}", handler(by, traffic)))?;
+        }
+    }
     Ok(exit::OK)
+}
+
+/// Who handles which traffic for Services, in one line.
+pub(super) fn traffic_summary(traffic: &ServiceTraffic) -> String {
+    let (pods, others) = (handler(traffic.pods, traffic), handler(traffic.outside, traffic));
+    if pods == others {
+        return format!("{pods} for pods, the node and the outside");
+    }
+    format!("{pods} for pods; {others} for the node and the outside")
+}
+
+fn handler(handler: Handler, traffic: &ServiceTraffic) -> String {
+    match (handler, traffic.kube_proxy) {
+        (Handler::Overlayd, _) => "overlayd".to_owned(),
+        (Handler::KubeProxy, Some(KubeProxy { mode, running: true, .. })) => format!("kube-proxy ({mode})"),
+        (Handler::KubeProxy, Some(KubeProxy { mode, .. })) => format!("kube-proxy ({mode}, not running)"),
+        (Handler::KubeProxy, None) => "kube-proxy".to_owned(),
+    }
 }

@@ -69,6 +69,9 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     ] {
         output.line(&format!("  {name:<11} {value}"))?;
     }
+    if let Some(traffic) = &status.service_traffic {
+        output.line(&format!("  {:<11} {}", "services", super::kubernetes::traffic_summary(traffic)))?;
+    }
     output.line("")?;
     peers(output, &status.peers)
 }

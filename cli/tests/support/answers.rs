@@ -147,6 +147,19 @@ fn status() -> Status {
             ..problem("CLOCK")
         }],
         fallbacks: vec![problem("PATH_MTU")],
+        service_traffic: Some(service_traffic()),
+    }
+}
+
+/// A node whose kube-proxy has stopped and left its rules.
+fn service_traffic() -> overlay_control::api::ServiceTraffic {
+    use overlay_control::api::{Handler, KubeProxy, KubeProxyMode, ServiceTraffic};
+    ServiceTraffic {
+        pods: Handler::Overlayd,
+        node: Handler::KubeProxy,
+        outside: Handler::KubeProxy,
+        health_checks: Handler::Overlayd,
+        kube_proxy: Some(KubeProxy { mode: KubeProxyMode::Nftables, running: false, has_rules: true }),
     }
 }
 
@@ -454,6 +467,8 @@ pub(crate) fn answer(request: &Request) -> Answer {
             services: 12,
             endpoints: 31,
             gateways: vec!["n1".into(), "n2".into()],
+            pool: vec!["10.42.0.0/16".parse().expect("a prefix")],
+            service_traffic: Some(service_traffic()),
         }),
         Request::Version => Response::Version(version()),
         Request::PolicyApply { .. } => done(&["2 flows were cut"]),

@@ -4,6 +4,8 @@
 //! numbering. A message out of sequence is refused with `CONFLICT`, as is any difference after a restart of the daemon. The
 //! sender then begins a new session. Until its last piece arrives, the tables from before stay in force.
 
+use std::fmt;
+
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{Position, TableChanges};
 use serde::{Deserialize, Serialize};
@@ -38,6 +40,9 @@ requests! {
         Report {
             /// What is wrong now.
             problems: Vec<Problem>,
+            /// The mode of the kube-proxy that runs on this node, if one does.
+            #[serde(default)]
+            kube_proxy: Option<KubeProxyMode>,
         } => changes: true,
         /// The tables in force. Answer: `Kubernetes`.
         Status => changes: false,
@@ -59,4 +64,72 @@ pub struct KubernetesStatus {
     pub endpoints: u64,
     /// The names of the nodes that translate Service addresses for members outside the cluster.
     pub gateways: Vec<String>,
+    /// The ranges that pods and other containers get their addresses from.
+    #[serde(default)]
+    pub pool: Vec<Prefix>,
+    /// Who handles which traffic for Services; absent on a host that is not a node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_traffic: Option<ServiceTraffic>,
+}
+
+/// Who handles which traffic for Services on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTraffic {
+    /// What pods send to ClusterIPs.
+    pub pods: Handler,
+    /// What the node itself and its hostNetwork pods send.
+    pub node: Handler,
+    /// What arrives for NodePorts, `externalIPs` and load balancer addresses.
+    pub outside: Handler,
+    /// The health checks of load balancers.
+    pub health_checks: Handler,
+    /// Absent if kube-proxy neither runs nor has rules in the kernel.
+    pub kube_proxy: Option<KubeProxy>,
+}
+
+/// A program that handles traffic for Services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Handler {
+    /// The overlay.
+    Overlayd,
+    /// kube-proxy, or the rules that it has left.
+    KubeProxy,
+}
+
+/// What there is of kube-proxy on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KubeProxy {
+    /// Its mode.
+    pub mode: KubeProxyMode,
+    /// Whether it runs.
+    pub running: bool,
+    /// Whether its rules are in the kernel. They outlast it.
+    pub has_rules: bool,
+}
+
+/// How kube-proxy programs the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KubeProxyMode {
+    /// With iptables, old or new.
+    Iptables,
+    /// With nft tables of its own.
+    Nftables,
+    /// With IPVS, which the overlay does not support.
+    Ipvs,
+    /// It does not say, or names a mode that this release does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for KubeProxyMode {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Iptables => "iptables",
+            Self::Nftables => "nftables",
+            Self::Ipvs => "ipvs",
+            Self::Unknown => "unknown",
+        })
+    }
 }

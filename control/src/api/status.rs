@@ -187,4 +187,7 @@ pub struct Status {
     /// Faults of the kernel, a network card or a path that the daemon works around. Packets flow, so they leave the health as it is.
     #[serde(default)]
     pub fallbacks: Vec<Problem>,
+    /// Who handles which traffic for the Services of Kubernetes; absent on a host that is not a node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_traffic: Option<super::ServiceTraffic>,
 }

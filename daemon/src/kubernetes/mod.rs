@@ -4,6 +4,7 @@
 mod external;
 mod file;
 mod frontends;
+mod kube_proxy;
 mod state;
 mod task;
 

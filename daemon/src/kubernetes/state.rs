@@ -3,10 +3,12 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::Problem;
+use overlay_control::api::{KubeProxyMode, Problem, ServiceTraffic};
 use overlay_services::kubernetes::{Receiver, Tables};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use super::kube_proxy::Process;
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
@@ -20,8 +22,17 @@ pub(crate) struct KubernetesState {
     pub(crate) receiver: Mutex<Receiver>,
     /// When they last changed in this run.
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
+    /// Who handles which traffic for Services, if this host is a node. The task writes it.
+    pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
     /// The last report and its time; until the first one, the time of the start.
-    report: Mutex<(Vec<Problem>, Instant)>,
+    report: Mutex<(Report, Instant)>,
+}
+
+/// What the agent has reported.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Report {
+    pub(super) problems: Vec<Problem>,
+    pub(super) kube_proxy: Process,
 }
 
 impl KubernetesState {
@@ -30,18 +41,20 @@ impl KubernetesState {
         Self {
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
-            report: Mutex::new((Vec::new(), now)),
+            traffic: Mutex::new(None),
+            report: Mutex::new((Report { problems: Vec::new(), kube_proxy: Process::Unknown }, now)),
         }
     }
 
-    /// Replaces the reported problems.
-    pub(crate) fn handle_report(&self, mut problems: Vec<Problem>, now: Instant) {
+    /// Replaces the last report.
+    pub(crate) fn handle_report(&self, mut problems: Vec<Problem>, kube_proxy: Option<KubeProxyMode>, now: Instant) {
         problems.truncate(MAX_PROBLEMS);
-        *self.report.lock() = (problems, now);
+        *self.report.lock() =
+            (Report { problems, kube_proxy: kube_proxy.map_or(Process::Absent, Process::Running) }, now);
     }
 
-    /// The reported problems, unless the report is too old to be believed.
-    pub(crate) fn reported(&self, now: Instant) -> Option<Vec<Problem>> {
+    /// The last report, unless it is too old to be believed.
+    pub(super) fn reported(&self, now: Instant) -> Option<Report> {
         let report = self.report.lock();
         (now.saturating_duration_since(report.1) < SILENT_AFTER).then(|| report.0.clone())
     }
@@ -69,8 +82,9 @@ mod tests {
     fn report_counts_until_its_sender_falls_silent() {
         let start = Instant::now();
         let state = KubernetesState::new(Tables::default(), start);
-        assert_eq!([state.reported(start), state.reported(start + SILENT_AFTER)], [Some(Vec::new()), None]);
-        state.handle_report(vec![silent(); 1000], start + SILENT_AFTER);
-        assert_eq!(state.reported(start + SILENT_AFTER).map(|problems| problems.len()), Some(MAX_PROBLEMS));
+        let seen = |now| state.reported(now).map(|report| (report.problems.len(), report.kube_proxy));
+        assert_eq!([seen(start), seen(start + SILENT_AFTER)], [Some((0, Process::Unknown)), None]);
+        state.handle_report(vec![silent(); 1000], None, start + SILENT_AFTER);
+        assert_eq!(seen(start + SILENT_AFTER), Some((MAX_PROBLEMS, Process::Absent)));
     }
 }

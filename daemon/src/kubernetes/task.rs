@@ -1,4 +1,4 @@
-//! The task that saves the tables and puts the problems of Kubernetes on the board.
+//! The task that saves the tables, looks out for kube-proxy, and puts the problems of Kubernetes on the board.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,6 +8,7 @@ use overlay_control::api::Problem;
 use overlay_wire::kubernetes::NODE_LABEL;
 use tokio::sync::watch;
 
+use super::kube_proxy::{Observer, Process, RuleFinder};
 use super::state::silent;
 use super::{KubernetesState, TableFile};
 use crate::membership::MembershipState;
@@ -34,6 +35,7 @@ impl KubernetesTask {
     /// Runs until `stop` is set, and saves what has changed before it ends.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let (mut saved, mut next_save) = (None, Instant::now());
+        let (mut finder, mut observer) = (RuleFinder::default(), Observer::default());
         let mut tick = tokio::time::interval(MIN_PAUSE);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -53,7 +55,15 @@ impl KubernetesTask {
             }
             let is_node =
                 self.member_state.certificate().is_some_and(|own| own.certificate.labels.contains_key(NODE_LABEL));
-            let problems = self.state.reported(now).unwrap_or_else(|| is_node.then(silent).into_iter().collect());
+            let (mut problems, process) = match self.state.reported(now) {
+                Some(report) => (report.problems, report.kube_proxy),
+                None => (Vec::from_iter(is_node.then(silent)), Process::Unknown),
+            };
+            if is_node {
+                let (traffic, problem) = observer.handle_sighting(process, finder.find(process).await, now);
+                *self.state.traffic.lock() = Some(traffic);
+                problems.extend(problem);
+            }
             self.problem_board.set(Reporter::KubernetesAgent, problems);
         }
     }

@@ -50,8 +50,8 @@ impl KubernetesRequests {
             KubernetesRequest::Difference { position, changes } => {
                 self.apply(|receiver| receiver.handle_difference(position, self.checked(changes))).await
             }
-            KubernetesRequest::Report { problems } => {
-                self.state.handle_report(problems, Instant::now());
+            KubernetesRequest::Report { problems, kube_proxy } => {
+                self.state.handle_report(problems, kube_proxy, Instant::now());
                 Ok(self.status())
             }
             KubernetesRequest::Status => Ok(self.status()),
@@ -88,6 +88,8 @@ impl KubernetesRequests {
             services: tables.keys().len() as u64,
             endpoints: tables.endpoint_count() as u64,
             gateways: view.gateways.names.clone(),
+            pool: self.settings.config.load().overlay.pool.clone(),
+            service_traffic: *self.state.traffic.lock(),
         })
     }
 }

@@ -26,6 +26,7 @@ use crate::clock::{EARLIEST_UNIX, unix_ms};
 use crate::discovery::names::NameState;
 use crate::gossip_view::GossipView;
 use crate::host_facts::HostFacts;
+use crate::kubernetes::KubernetesState;
 use crate::membership::MembershipState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
@@ -53,6 +54,8 @@ pub(crate) struct StatusReport {
     pub(super) gossip_view: Arc<GossipView>,
     /// This host.
     pub(super) host_facts: Arc<HostFacts>,
+    /// What is known of Kubernetes.
+    pub(super) kubernetes: Arc<KubernetesState>,
     /// The membership.
     pub(super) member_state: Arc<MembershipState>,
     /// Names.
@@ -246,6 +249,7 @@ impl StatusReport {
             peers,
             problems,
             fallbacks: fallbacks::all(&self.packet_path),
+            service_traffic: *self.kubernetes.traffic.lock(),
         }
     }
 

@@ -218,6 +218,7 @@ impl Api {
         let status_report = Arc::new(StatusReport {
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
+            kubernetes: parts.kubernetes.clone(),
             member_state: parts.member_state.clone(),
             name_state: parts.name_state.clone(),
             packet_path: parts.packet_path.clone(),

@@ -410,7 +410,7 @@ impl Backend for Standby {
                 Ok(Response::Done { changed: true, notes: vec!["this host is a member no more".to_owned()] })
             }
             Request::Membership(MembershipRequest::Custody(request)) => self.custody(request).await,
-            Request::Kubernetes(KubernetesRequest::Report { mut problems }) => {
+            Request::Kubernetes(KubernetesRequest::Report { mut problems, .. }) => {
                 problems.truncate(MAX_REPORTED);
                 *self.reported.lock() = problems;
                 Ok(Response::Kubernetes(KubernetesStatus::default()))
@@ -585,7 +585,7 @@ mod tests {
         let (standby, paths) = standby(place.path());
         std::fs::write(&standby.config_path, paths).expect("writable");
         let [code, what, why, next] = ["KUBERNETES_JOIN", "refused", "no podCIDR", "set one"].map(str::to_owned);
-        let report = KubernetesRequest::Report { problems: vec![Problem { code, what, why, next }] };
+        let report = KubernetesRequest::Report { problems: vec![Problem { code, what, why, next }], kube_proxy: None };
         let caller = Caller { uid: 0, gid: 0, pid: None };
         standby.handle(caller, Request::Kubernetes(report)).await.expect("it is taken");
         let refusal = standby.handle(caller, Request::Status).await.expect_err("no member");

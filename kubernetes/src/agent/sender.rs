@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use overlay_control::api::{KubernetesRequest, KubernetesStatus, Problem};
+use overlay_control::api::{KubeProxyMode, KubernetesRequest, KubernetesStatus, Problem};
 use overlay_control::{ApiError, Code, ProblemCode, Request, Response};
 use overlay_wire::kubernetes::{Position, TableChanges};
 use rand_core::{OsRng, RngCore as _};
@@ -32,8 +32,8 @@ struct Sender<'a> {
     state: &'a State,
     /// The last message that the daemon accepted; `None` if it needs the whole tables.
     position: Option<Position>,
-    /// The problems that the daemon has, and when it got them.
-    reported: Option<(Vec<Problem>, Instant)>,
+    /// What the daemon was last told about problems and kube-proxy, and when.
+    reported: Option<(Vec<Problem>, Option<KubeProxyMode>, Instant)>,
     next_check: Instant,
     /// Before this instant the whole tables are not sent again.
     next_attempt: Instant,
@@ -78,6 +78,9 @@ impl Sender<'_> {
             Ok(_) => {}
             Err(_) => self.reported = None,
         }
+        if let Ok(status) = &answer {
+            self.state.store.lock().set_pool(&status.pool);
+        }
         // Why the node is not a member is for the task that joins it to say.
         let failure = answer.as_ref().err().filter(|error| error.code != Code::NotMember.name());
         let problem = failure.map(|error| problem(NO_ANSWER, error));
@@ -89,13 +92,16 @@ impl Sender<'_> {
     async fn ask(&mut self) -> Result<KubernetesStatus, ApiError> {
         let mut problems = self.state.problems.all();
         problems.retain(|problem| problem.what != NO_ANSWER);
+        let kube_proxy = *self.state.kube_proxy.lock();
         let request = match &self.reported {
-            Some((reported, at)) if *reported == problems && at.elapsed() < REPORT_INTERVAL => {
+            Some((reported, mode, at))
+                if *reported == problems && *mode == kube_proxy && at.elapsed() < REPORT_INTERVAL =>
+            {
                 KubernetesRequest::Status
             }
             _ => {
-                self.reported = Some((problems.clone(), Instant::now()));
-                KubernetesRequest::Report { problems }
+                self.reported = Some((problems.clone(), kube_proxy, Instant::now()));
+                KubernetesRequest::Report { problems, kube_proxy }
             }
         };
         match self.daemon.call(Request::Kubernetes(request)).await? {

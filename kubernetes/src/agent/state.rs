@@ -1,7 +1,7 @@
 //! What the agent's tasks share.
 
 use overlay_control::ApiError;
-use overlay_control::api::KubernetesStatus;
+use overlay_control::api::{KubeProxyMode, KubernetesStatus};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -22,6 +22,8 @@ pub(super) struct State {
     pub(super) changed: Notify,
     /// The sender writes it.
     pub(super) daemon: watch::Sender<DaemonAnswer>,
+    /// The mode of the kube-proxy that runs on this node, if one does. The task of the health checks writes it.
+    pub(super) kube_proxy: Mutex<Option<KubeProxyMode>>,
     /// The problems of all tasks.
     pub(super) problems: Problems,
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use self::mock_api::{Fault, MockApi};
 use self::mock_daemon::MockDaemon;
 use super::*;
-use crate::tables::tests::{cidr, service, slice};
+use crate::tables::tests::{balanced, cidr, node, service, slice};
 
 struct Bed {
     api: MockApi,
@@ -82,6 +82,21 @@ async fn changes_follow_the_whole_tables_as_differences() {
         assert!(daemon.position.unwrap().number < 20, "changes that queue up are joined");
     })
     .await;
+}
+
+#[tokio::test]
+async fn node_ports_reach_the_daemon_and_follow_the_address_of_the_node() {
+    let bed = Bed::new().await;
+    bed.api.put("services", balanced("web", "10.96.0.5", 32_000));
+    let tables = || json!(bed.daemon.get().tables);
+    bed.run(async {
+        for address in ["192.0.2.1", "192.0.2.2"] {
+            bed.api.put("nodes", node(address));
+            bed.until(address, || tables()["cluster"]["node_port_ranges"] == json!([format!("{address}/32")])).await;
+        }
+    })
+    .await;
+    assert_eq!(tables()["services"]["shop/web"]["external"]["node_ports"][0]["port"], 30_080);
 }
 
 #[tokio::test]

@@ -83,7 +83,8 @@ impl ReducedSlice {
     /// The entry for a node in this zone.
     pub(super) fn seen_from(&self, zone: Option<&str>) -> EndpointSlice {
         let mut slice = self.entry.clone();
-        for index in self.zones.iter().filter(|(name, _)| Some(name.as_str()) == zone).flat_map(|(_, indexes)| indexes) {
+        for index in self.zones.iter().filter(|(name, _)| Some(name.as_str()) == zone).flat_map(|(_, indexes)| indexes)
+        {
             if let Some(endpoint) = slice.endpoints.get_mut(*index) {
                 endpoint.hints.zone = Some(Hint::Here);
             }
@@ -242,7 +243,10 @@ impl Reduce for discovery::EndpointSlice {
             "IPv6" => false,
             other => {
                 flaws.push(Flaw::AddressType(printable(other, QUOTED_BYTES)));
-                return Some(ReducedSlice { entry: EndpointSlice { service, ..EndpointSlice::default() }, zones: Vec::new() });
+                return Some(ReducedSlice {
+                    entry: EndpointSlice { service, ..EndpointSlice::default() },
+                    zones: Vec::new(),
+                });
             }
         };
         // A port without a number is no target for a Service. A protocol that is not carried is reported for the Service.
@@ -254,7 +258,9 @@ impl Reduce for discovery::EndpointSlice {
         for given in self.endpoints {
             // The API defines no meaning for addresses after the first.
             let first = given.addresses.first();
-            let Some(address) = first.and_then(|text| address(text, |it| it.is_ipv4() == is_ipv4, flaws)) else { continue };
+            let Some(address) = first.and_then(|text| address(text, |it| it.is_ipv4() == is_ipv4, flaws)) else {
+                continue;
+            };
             let pod = given.target_ref.filter(|target| {
                 target.kind.as_deref() == Some("Pod") && target.namespace.as_deref().is_none_or(|own| own == namespace)
             });
@@ -362,7 +368,10 @@ fn hints(given: &discovery::EndpointHints, node_name: &str) -> Hints {
     let nodes = given.for_nodes.as_ref().filter(|nodes| !nodes.is_empty());
     let zones = given.for_zones.as_ref().filter(|zones| !zones.is_empty());
     let is_named = nodes.map(|nodes| nodes.iter().any(|node| node.name == node_name));
-    Hints { node: is_named.map(|is_named| if is_named { Hint::Here } else { Hint::Elsewhere }), zone: zones.map(|_| Hint::Elsewhere) }
+    Hints {
+        node: is_named.map(|is_named| if is_named { Hint::Here } else { Hint::Elsewhere }),
+        zone: zones.map(|_| Hint::Elsewhere),
+    }
 }
 
 fn if_small<T: Serialize>(entry: T, flaws: &mut Vec<Flaw>) -> Option<T> {

@@ -119,7 +119,11 @@ impl Store {
                 }
                 self.may_ranges_differ |= !contains(&self.declared_ranges, *address);
             }
-            self.changed_services.extend(self.entrances.replace(&key, former.as_ref(), self.services.records.get(&key)));
+            self.changed_services.extend(self.entrances.replace(
+                &key,
+                former.as_ref(),
+                self.services.records.get(&key),
+            ));
             self.changed_services.insert(key);
             self.revision += 1;
         }
@@ -283,7 +287,8 @@ impl Store {
         for (key, record) in &self.slices.records {
             // A slice without a Service of ours gets no traffic whatever it says.
             if record.value.as_ref().is_none_or(|slice| self.services.value(&slice.entry.service).is_some()) {
-                let addresses = record.value.iter().flat_map(|slice| &slice.entry.endpoints).map(|endpoint| endpoint.address);
+                let addresses =
+                    record.value.iter().flat_map(|slice| &slice.entry.endpoints).map(|endpoint| endpoint.address);
                 let flaws = addresses.filter(|address| contains(&ranges, *address)).map(Flaw::ServiceAddress);
                 let flaws = flaws.take(MAX_FLAWS).collect();
                 findings.add_flaws(("discovery.k8s.io/v1", "EndpointSlice"), key, record, flaws);
@@ -321,7 +326,13 @@ impl Store {
         Some(Flaw::EntranceTaken { lost: entrance.loss(), shared: entrance.to_string(), owner: owner.to_owned() })
     }
 
-    fn flaw_of_external_address(&self, key: &str, service: &Service, address: IpAddr, ranges: &[Prefix]) -> Option<Flaw> {
+    fn flaw_of_external_address(
+        &self,
+        key: &str,
+        service: &Service,
+        address: IpAddr,
+        ranges: &[Prefix],
+    ) -> Option<Flaw> {
         if contains(ranges, address) || contains(&self.pool, address) {
             return Some(Flaw::InsideCluster(address));
         }
@@ -346,7 +357,8 @@ impl Store {
         }
         let before = std::mem::replace(&mut self.ranges, current.clone());
         let has_moved = |address| contains(&current, address) != contains(&before, address);
-        let touched = self.slices.values().filter(|(_, slice)| slice.entry.endpoints.iter().any(|it| has_moved(it.address)));
+        let touched =
+            self.slices.values().filter(|(_, slice)| slice.entry.endpoints.iter().any(|it| has_moved(it.address)));
         self.changed_slices.extend(touched.map(|(key, _)| key.clone()));
         self.mark_external(has_moved);
         true

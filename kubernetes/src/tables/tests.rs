@@ -75,11 +75,11 @@ fn all<K: Reduce>(objects: &[Value]) -> Update<K::Reduced> {
     Update::All(parsed.filter_map(|object| Some((object.key(), object.record("n1")?))).collect())
 }
 
-fn one<K: Reduce>(object: &Value) -> Update<K::Reduced> {
+pub(crate) fn one<K: Reduce>(object: &Value) -> Update<K::Reduced> {
     Update::One(parsed::<K>(object).key(), parsed::<K>(object).record("n1"))
 }
 
-fn store(services: &[Value], slices: &[Value]) -> Store {
+pub(crate) fn store(services: &[Value], slices: &[Value]) -> Store {
     let mut store = Store::default();
     store.update_node(all::<Node>(&[node("192.0.2.1")]));
     store.update_cidrs(all::<ServiceCIDR>(&[cidr("10.96.0.0/16")]));

@@ -69,7 +69,7 @@ pub fn forget(ipv4: bool, protocol: PortProtocol, is_meant: impl Fn(&Flow) -> bo
 }
 
 /// Sends a request and hands out the attributes of each message that answers it.
-fn ask(socket: &Socket, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
+pub(crate) fn ask(socket: &Socket, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
     socket.send(request, 0)?;
     let mut buffer = Vec::with_capacity(BUFFER);
     loop {
@@ -98,7 +98,7 @@ fn split(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
     Some((kind, body, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
 }
 
-fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> Vec<u8> {
+pub(crate) fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> Vec<u8> {
     let length = HEADERS + attributes.len();
     let mut bytes = Vec::with_capacity(length);
     bytes.extend(u32::try_from(length).unwrap_or_default().to_ne_bytes());
@@ -172,7 +172,7 @@ fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     None
 }
 
-fn put(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
+pub(crate) fn put(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
     attributes.extend(u16::try_from(value.len() + 4).unwrap_or_default().to_ne_bytes());
     attributes.extend(kind.to_ne_bytes());
     attributes.extend(value);

@@ -75,5 +75,7 @@ type HintKind = fn(Hints) -> Option<Hint>;
 fn hint_in_force(endpoints: &[(SocketAddr, &Endpoint)]) -> Option<HintKind> {
     let ready = || endpoints.iter().filter(|(_, it)| it.state == EndpointState::Ready).map(|(_, it)| it.hints);
     let kinds: [HintKind; 2] = [|hints| hints.node, |hints| hints.zone];
-    kinds.into_iter().find(|kind| ready().all(|it| kind(it).is_some()) && ready().any(|it| kind(it) == Some(Hint::Here)))
+    kinds
+        .into_iter()
+        .find(|kind| ready().all(|it| kind(it).is_some()) && ready().any(|it| kind(it) == Some(Hint::Here)))
 }

@@ -22,8 +22,13 @@ fn service(internal_traffic: TrafficPolicy) -> Service {
 
 /// Endpoints are 10.42.0.N; those below 10 are on this node.
 fn slice(service: &str, endpoints: &[(u8, EndpointState)]) -> EndpointSlice {
-    let endpoint =
-        |&(last, state)| Endpoint { address: [10, 42, 0, last].into(), state, is_local: last < 10, pod: None, hints: Hints::default() };
+    let endpoint = |&(last, state)| Endpoint {
+        address: [10, 42, 0, last].into(),
+        state,
+        is_local: last < 10,
+        pod: None,
+        hints: Hints::default(),
+    };
     let ports = vec![port(Tcp, 8080), port(Udp, 8053)];
     EndpointSlice { service: service.to_owned(), ports, endpoints: endpoints.iter().map(endpoint).collect() }
 }

@@ -43,7 +43,7 @@ fn gather(kubectl: &Kubectl) -> Result<Facts, ApiError> {
     Ok(Facts {
         nodes: items(&kubectl.get(&["nodes"])?).to_vec(),
         daemon_sets: get(&["daemonsets", "--all-namespaces"]),
-        services: get(&["services", "--all-namespaces"]),
+        kube_proxy: get(&["configmap", "kube-proxy", "--namespace", "kube-system"]),
         network_policies: get(&["networkpolicies.networking.k8s.io", "--all-namespaces"]),
         service_cidrs: get(&["servicecidrs"]),
         kubeadm: get(&["configmap", "kubeadm-config", "--namespace", "kube-system"]),

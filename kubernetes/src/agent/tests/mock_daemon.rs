@@ -100,7 +100,7 @@ impl Contents {
                 apply(&mut self.tables, changes);
                 self.position = Some(position);
             }
-            KubernetesRequest::Report { problems } => {
+            KubernetesRequest::Report { problems, .. } => {
                 self.problems = problems;
                 return Ok(self.status());
             }

@@ -26,7 +26,12 @@ pub(super) struct Object<'a> {
 
 impl Object<'_> {
     /// Its ways in, given its usable ClusterIPs and the number of its usable ports; `None` if it has none.
-    pub(super) fn external(&self, cluster_ips: &[IpAddr], port_count: usize, flaws: &mut Vec<Flaw>) -> Option<External> {
+    pub(super) fn external(
+        &self,
+        cluster_ips: &[IpAddr],
+        port_count: usize,
+        flaws: &mut Vec<Flaw>,
+    ) -> Option<External> {
         let has_node_ports = self.is_balanced() || self.spec.type_.as_deref() == Some("NodePort");
         // A port that is left out has been reported already.
         let is_carried = |given: &&ServicePort| {
@@ -48,8 +53,10 @@ impl Object<'_> {
             addresses.truncate(room - balancer_addresses.len());
         }
         let balancer_sources = self.sources(flaws);
-        let external = External { node_ports, addresses, balancer_addresses, balancer_sources, traffic: self.traffic() };
-        Some(external).filter(|it| !(it.node_ports.is_empty() && it.addresses.is_empty() && it.balancer_addresses.is_empty()))
+        let external =
+            External { node_ports, addresses, balancer_addresses, balancer_sources, traffic: self.traffic() };
+        Some(external)
+            .filter(|it| !(it.node_ports.is_empty() && it.addresses.is_empty() && it.balancer_addresses.is_empty()))
     }
 
     /// The port at which load balancers ask whether this node has endpoints.
@@ -99,7 +106,11 @@ impl Object<'_> {
 }
 
 /// The usable ones of these addresses, sorted.
-fn addresses<'a>(texts: impl Iterator<Item = &'a String>, cluster_ips: &[IpAddr], flaws: &mut Vec<Flaw>) -> Vec<IpAddr> {
+fn addresses<'a>(
+    texts: impl Iterator<Item = &'a String>,
+    cluster_ips: &[IpAddr],
+    flaws: &mut Vec<Flaw>,
+) -> Vec<IpAddr> {
     let mut usable = Vec::new();
     for text in texts {
         match address(text, |_| true, flaws) {

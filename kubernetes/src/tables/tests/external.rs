@@ -53,7 +53,9 @@ fn source_ranges_come_from_the_field_or_else_the_annotation_and_malformed_ones_a
 
 #[test]
 fn external_address_that_cannot_be_served_is_left_out_and_reported() {
-    for bad in ["0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1", "10.96.0.10", "2001:db8::1", "::ffff:10.96.0.1", "x"] {
+    for bad in
+        ["0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1", "10.96.0.10", "2001:db8::1", "::ffff:10.96.0.1", "x"]
+    {
         let (external, reported) = ways_in(&[with_external_ips("web", "10.96.0.5", &[bad, "203.0.113.1"])]);
         assert_eq!(external["addresses"], json!(["203.0.113.1"]), "{bad}");
         assert!(matches!(&reported[..], [what] if what.contains(bad)), "{bad}: {reported:?}");
@@ -93,7 +95,10 @@ fn older_service_keeps_a_node_port_and_a_health_port() {
     let services = [balanced("web", "10.96.0.5", 32_000), older(balanced("a", "10.96.0.6", 32_000))];
     let (external, reported) = ways_in(&services);
     assert_eq!(external, json!({"traffic": "local"}));
-    assert_eq!(reported, [30_080, 32_000].map(|port| format!("Service shop/web is not reachable at NodePort {port}/tcp")));
+    assert_eq!(
+        reported,
+        [30_080, 32_000].map(|port| format!("Service shop/web is not reachable at NodePort {port}/tcp"))
+    );
     assert_eq!(store(&services, &[]).health_checks()[&32_000].service, "shop/a");
 }
 

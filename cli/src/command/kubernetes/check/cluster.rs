@@ -1,5 +1,6 @@
 //! Checks a cluster's nodes, and what else runs in it.
 
+use overlay_wire::Prefix;
 use serde_json::Value;
 
 use super::facts::{Facts, Finding, Status, addresses, pod_cidrs};
@@ -22,6 +23,8 @@ const OTHER_PLUGINS: [&str; 12] = [
     "ovnkube-node",
     "weave-net",
 ];
+/// The label that every Node gets before a move from flannel.
+const FLANNEL_LABEL: &str = "overlay/flannel";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The taints that the issuer's Deployment tolerates.
 pub(super) const TOLERATED: [&str; 7] = [
@@ -39,7 +42,8 @@ const TESTED_KERNEL: (u32, u32) = (6, 1);
 const OVERHEAD: u32 = 80;
 
 pub(super) fn check(facts: &Facts) -> Vec<Finding> {
-    let mut findings = vec![other_plugin(facts), kube_proxy(facts), mtu(facts), kernels(facts), issuer_node(facts)];
+    let mut findings =
+        vec![other_plugin(facts), kube_proxy(facts), node_ports(facts), mtu(facts), kernels(facts), issuer_node(facts)];
     findings.push(network_policies(facts));
     findings.extend(k3s(facts));
     findings
@@ -64,6 +68,12 @@ fn other_plugin(facts: &Facts) -> Finding {
         OTHER_PLUGINS.contains(&name.split_once("-ds").map_or(name, |(start, _)| start))
     };
     let others: Vec<String> = sets.iter().filter(is_plugin).map(full_name).collect();
+    if !others.is_empty() && sets.iter().filter(is_plugin).all(|set| name(set).contains("flannel")) {
+        let is_prepared = facts.linux_nodes().all(|node| !node["metadata"]["labels"][FLANNEL_LABEL].is_null());
+        let status = if is_prepared { Status::Warning } else { Status::Bad };
+        let why = format!("flannel is installed: {}", some_of(&others));
+        return status.because(check, why, "follow docs/kubernetes-from-flannel.md, which moves the nodes one by one");
+    }
     if !others.is_empty() {
         let next = "uninstall it, delete its file in /etc/cni/net.d on every node, and reboot the nodes";
         return Status::Bad.because(check, format!("another network plugin is installed: {}", some_of(&others)), next);
@@ -85,30 +95,63 @@ fn other_plugin(facts: &Facts) -> Finding {
 
 fn kube_proxy(facts: &Facts) -> Finding {
     let check = "kube-proxy";
-    let (sets, services) = match (&facts.daemon_sets, &facts.services) {
-        (Ok(sets), Ok(services)) => (items(sets), items(services)),
-        (Err(why), _) | (_, Err(why)) => return Finding::unreadable(check, why),
+    let sets = match &facts.daemon_sets {
+        Ok(sets) => items(sets),
+        Err(why) => return Finding::unreadable(check, why),
     };
-    if let Some(set) = sets.iter().find(|set| name(set) == "kube-proxy") {
-        let why = "kube-proxy runs. The overlay does not need it for ClusterIPs, and its node ports may not reach a pod on \
-                   the node that was asked";
+    let Some(set) = sets.iter().find(|set| name(set) == "kube-proxy") else {
+        return Finding::ok(
+            check,
+            "there is no kube-proxy DaemonSet; the overlay serves Services and NodePorts itself",
+        );
+    };
+    let mode = kube_proxy_mode(set, facts);
+    if mode == Some("ipvs") {
         let namespace = text(&set["metadata"]["namespace"]);
         let next = format!(
-            "unless you need node ports, run `kubectl -n {namespace} delete daemonset kube-proxy` and reboot the nodes, or \
-             make the cluster with `kubeadm init --skip-phases=addon/kube-proxy`"
+            "set its mode to nftables or iptables, or run `kubectl -n {namespace} delete daemonset kube-proxy`; then run \
+             `kube-proxy --cleanup` on every node, or reboot them"
         );
-        return Status::Warning.because(check, why, next);
+        return Status::Bad.because(check, "kube-proxy runs in IPVS mode, which the overlay does not support", next);
     }
-    let is_external = |service: &&Value| {
-        matches!(text(&service["spec"]["type"]), "NodePort" | "LoadBalancer")
-            || !list(&service["spec"]["externalIPs"]).is_empty()
+    let mode = mode.map(|mode| format!(" in {mode} mode")).unwrap_or_default();
+    Finding::ok(
+        check,
+        format!("kube-proxy runs{mode} and keeps the traffic from nodes and from outside; it may stay or go"),
+    )
+}
+
+/// The mode in kube-proxy's configuration file, or else on its command line.
+fn kube_proxy_mode<'a>(set: &'a Value, facts: &'a Facts) -> Option<&'a str> {
+    let files = facts.kube_proxy.iter().filter_map(|map| map["data"].as_object()).flat_map(|data| data.values());
+    let configured = files.flat_map(|file| text(file).lines()).filter_map(|line| line.strip_prefix("mode:"));
+    let containers = list(&set["spec"]["template"]["spec"]["containers"]).iter();
+    let words = containers.flat_map(|it| list(&it["command"]).iter().chain(list(&it["args"])));
+    let given = words.filter_map(|word| Some(text(word).split_once("--proxy-mode=")?.1));
+    let values = configured.chain(given).filter_map(|rest| rest.split_whitespace().next());
+    values.map(|value| value.trim_matches(['"', '\''])).find(|mode| !mode.is_empty())
+}
+
+/// A malformed setting would keep the agents from starting.
+fn node_ports(facts: &Facts) -> Finding {
+    let (check, key) = ("node-ports", "OVERLAY_NODE_PORT_RANGES");
+    let Some(setting) = facts.setting(key) else {
+        return Finding::ok(check, format!("served at each node's InternalIP and ExternalIP; {key} chooses others"));
     };
-    let external: Vec<String> = services.iter().filter(is_external).map(full_name).collect();
-    if external.is_empty() {
-        return Finding::ok(check, "there is no kube-proxy DaemonSet; the overlay serves ClusterIPs itself");
+    let words = || setting.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
+    let parse = |word: &str| word.parse::<Prefix>().ok().filter(|range| !range.is_reserved());
+    let next = format!("correct {key} with `kubectl -n {NAMESPACE} edit configmap overlay-settings`");
+    if let Some(word) = words().find(|word| parse(word).is_none()) {
+        return Status::Bad.because(check, format!("{word:?} is not a range in which NodePorts can be served"), next);
     }
-    let why = format!("the overlay serves only the ClusterIPs of these Services: {}", some_of(&external));
-    Status::Warning.because(check, why, "use hostPort for traffic from outside, or join its machines to the overlay")
+    let is_served =
+        |node: &Value| addresses(node).any(|own| words().filter_map(parse).any(|range| range.contains(own)));
+    let others: Vec<&str> = facts.linux_nodes().filter(|node| !is_served(node)).map(name).collect();
+    if others.is_empty() {
+        return Finding::ok(check, format!("served at each node's addresses in {setting}"));
+    }
+    let why = format!("these Nodes list no address in {setting}: {}", some_of(&others));
+    Status::Warning.because(check, why, format!("unless they have other addresses there, {next}"))
 }
 
 /// The API does not tell a node's MTU, so it is only known where this command runs on a node.

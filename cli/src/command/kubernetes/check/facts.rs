@@ -16,7 +16,8 @@ pub(super) type Answer = Result<Value, String>;
 pub(super) struct Facts {
     pub(super) nodes: Vec<Value>,
     pub(super) daemon_sets: Answer,
-    pub(super) services: Answer,
+    /// The ConfigMap `kube-proxy`.
+    pub(super) kube_proxy: Answer,
     pub(super) network_policies: Answer,
     pub(super) service_cidrs: Answer,
     /// The ConfigMap `kubeadm-config`.

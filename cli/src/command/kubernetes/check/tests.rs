@@ -29,7 +29,7 @@ fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
     let mut facts = Facts {
         nodes: vec![node(1), node(2)],
         daemon_sets: Ok(Value::Null),
-        services: one("default", "kubernetes", json!({ "type": "ClusterIP" })),
+        kube_proxy: Ok(Value::Null),
         network_policies: Ok(Value::Null),
         service_cidrs: one("", "kubernetes", json!({ "cidrs": ["10.96.0.0/12"] })),
         kubeadm: setting("ClusterConfiguration", "networking:\n  podSubnet: 10.244.0.0/16,fd00:10::/56\n"),
@@ -89,12 +89,10 @@ fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
 }
 
 #[test]
-fn other_networks_and_proxies_are_named() {
+fn other_networks_are_named() {
     let runs = |name| move |facts: &mut Facts| facts.daemon_sets = one("kube-system", name, Value::Null);
     finds("other-plugin bad", "kube-system/kube-flannel-ds", runs("kube-flannel-ds"));
     assert_eq!(after(runs("aws-node-termination-handler")), [""; 0]);
-    finds("kube-proxy warning", "kube-proxy runs", runs("kube-proxy"));
-    finds("kube-proxy warning", "shop/web", |facts| facts.services = one("shop", "web", json!({ "type": "NodePort" })));
     let ready = |facts: &mut Facts| facts.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
     finds("other-plugin warning", "already: n2", ready);
     let installed = |facts: &mut Facts| {
@@ -102,6 +100,43 @@ fn other_networks_and_proxies_are_named() {
         facts.daemon_sets = one("overlay-system", "overlayd", Value::Null);
     };
     assert_eq!(after(installed), [""; 0]);
+}
+
+#[test]
+fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
+    let labelled = |count| {
+        move |facts: &mut Facts| {
+            facts.daemon_sets = one("kube-flannel", "kube-flannel-ds", Value::Null);
+            for node in facts.nodes.iter_mut().take(count) {
+                node["metadata"]["labels"]["overlay/flannel"] = json!("pending");
+            }
+        }
+    };
+    finds("other-plugin bad", "flannel is installed", labelled(1));
+    finds("other-plugin warning", "flannel is installed", labelled(2));
+}
+
+#[test]
+fn kube_proxy_may_stay_unless_it_uses_ipvs() {
+    let runs = |file: &'static str, argument: &'static str| {
+        move |facts: &mut Facts| {
+            let spec = json!({ "template": { "spec": { "containers": [{ "command": ["kube-proxy", argument] }] } } });
+            facts.daemon_sets = one("kube-system", "kube-proxy", spec);
+            facts.kube_proxy = setting("config.conf", file);
+        }
+    };
+    assert_eq!(after(runs("ipvs:\n  scheduler: rr\nmode: \"\"\n", "--v=2")), [""; 0]);
+    assert_eq!(after(runs("mode: nftables\n", "--v=2")), [""; 0]);
+    finds("kube-proxy bad", "IPVS", runs("kind: KubeProxyConfiguration\nmode: \"ipvs\"\n", "--v=2"));
+    finds("kube-proxy bad", "IPVS", runs("", "--proxy-mode=ipvs"));
+}
+
+#[test]
+fn node_port_ranges_must_be_usable_and_should_cover_every_node() {
+    let set = |value| move |facts: &mut Facts| facts.settings = setting("OVERLAY_NODE_PORT_RANGES", value);
+    assert_eq!(after(set("0.0.0.0/0, ::/0")), [""; 0]);
+    finds("node-ports bad", "127.0.0.0/8", set("192.0.2.0/24,127.0.0.0/8"));
+    finds("node-ports warning", ": n2", set("192.0.2.0/31"));
 }
 
 #[test]

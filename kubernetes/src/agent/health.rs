@@ -1,0 +1,164 @@
+//! Answers the health checks of load balancers in kube-proxy's place: each Service's `healthCheckNodePort`, and port 10256.
+//!
+//! The ports are held only while no kube-proxy runs on the node. One that starts opens its metrics port first and the Services'
+//! ports a moment later, and may not try those again for an hour. So they are released as soon as that first port is taken.
+
+mod answers;
+mod kube_proxy;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{KubeProxyMode, Problem};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use self::answers::Facts;
+use self::server::Server;
+use super::readiness;
+use super::state::State;
+
+/// How often kube-proxy is looked for while a Service's port is held. It needs longer to write its first rules.
+const ALERT_INTERVAL: Duration = Duration::from_millis(25);
+/// How often the answers are brought up to date, and kube-proxy is looked for otherwise.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// How often a port that is taken is tried again, and its holder is asked who it is.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a port must be taken before that is a problem. A kube-proxy that is ending still has it for a moment.
+const GRACE: Duration = Duration::from_secs(3);
+/// How many ports that are taken `status` shows.
+const SHOWN_PORTS: usize = 5;
+
+/// kube-proxy's own ports.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ports {
+    /// Where it tells its mode.
+    metrics: u16,
+    /// Where load balancers ask about the node as a whole.
+    node_health: u16,
+}
+
+impl Ports {
+    /// Its defaults.
+    pub(super) const STANDARD: Self = Self { metrics: 10_249, node_health: 10_256 };
+}
+
+/// A port that could not be opened.
+struct Failure {
+    error: io::Error,
+    since: Instant,
+}
+
+struct Keeper<'a> {
+    ports: Ports,
+    state: &'a State,
+    facts: Arc<Mutex<Facts>>,
+    /// The revision of the store that the facts are from.
+    revision: Option<u64>,
+    server: Server,
+    failures: BTreeMap<u16, Failure>,
+    kube_proxy: Option<KubeProxyMode>,
+}
+
+/// Keeps the right ports open, and tells the other tasks whether kube-proxy runs.
+pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
+    let facts = Arc::new(Mutex::new(Facts::default()));
+    let server = Server::new(Arc::clone(&facts), ports.node_health);
+    let mut keeper =
+        Keeper { ports, state, facts, revision: None, server, failures: BTreeMap::new(), kube_proxy: None };
+    let (mut was_taken, mut next_refresh, mut next_retry) = (false, Instant::now(), Instant::now());
+    loop {
+        let (is_taken, now) = (kube_proxy::is_taken(ports.metrics), Instant::now());
+        if is_taken && !was_taken {
+            keeper.server.retain(|_| false);
+        }
+        let is_retry_due = is_taken != std::mem::replace(&mut was_taken, is_taken) || now >= next_retry;
+        if is_retry_due {
+            keeper.identify().await;
+            next_retry = now + RETRY_INTERVAL;
+        }
+        if is_retry_due || now >= next_refresh {
+            keeper.refresh_facts();
+            keeper.open_ports(|failure| is_retry_due || failure.is_none());
+            next_refresh = now + INTERVAL;
+        }
+        let is_in_the_way = keeper.server.ports().any(|port| port != ports.node_health);
+        sleep(if is_in_the_way { ALERT_INTERVAL } else { INTERVAL }).await;
+    }
+}
+
+impl Keeper<'_> {
+    /// Finds out whether kube-proxy runs. One whose metrics are turned off is known by its answer at the node's health port.
+    async fn identify(&mut self) {
+        let Ports { metrics, node_health } = self.ports;
+        let addresses = self.facts.lock().node_addresses();
+        let mut found = None;
+        if kube_proxy::is_taken(metrics) {
+            // One that is too busy to answer still runs.
+            found = kube_proxy::ask_mode(&addresses, metrics).await.or(self.kube_proxy);
+        }
+        if found.is_none() && !self.server.has(node_health) && kube_proxy::is_taken(node_health) {
+            let answers = kube_proxy::answers_health_check(&addresses, node_health).await;
+            found = answers.then_some(KubeProxyMode::Unknown).or(self.kube_proxy);
+        }
+        match (std::mem::replace(&mut self.kube_proxy, found), found) {
+            (None, Some(mode)) => tracing::info!(%mode, "kube-proxy runs on this node and answers the health checks"),
+            (Some(_), None) => tracing::info!("kube-proxy has stopped, so the agent answers the health checks"),
+            _ => {}
+        }
+        *self.state.kube_proxy.lock() = found;
+    }
+
+    fn refresh_facts(&mut self) {
+        let mut facts = self.facts.lock();
+        facts.has_tables = readiness::has_tables(&self.state.daemon.borrow(), &[]).is_ok();
+        let store = self.state.store.lock();
+        if store.is_complete() && self.revision.replace(store.revision()) != Some(store.revision()) {
+            facts.checks = store.health_checks();
+            facts.balancer_addresses = store.balancer_addresses();
+            facts.node_port_ranges = store.node_port_ranges().to_vec();
+            facts.is_node_leaving = store.is_node_leaving();
+        }
+    }
+
+    /// Closes the ports that are no longer wanted, and opens those that are missing and due.
+    fn open_ports(&mut self, is_due: impl Fn(Option<&Failure>) -> bool) {
+        let facts = self.facts.lock();
+        // Before the first lists it is not known at which addresses to answer.
+        let is_our_turn = self.kube_proxy.is_none() && self.revision.is_some();
+        let is_wanted = |port| is_our_turn && (port == self.ports.node_health || facts.checks.contains_key(&port));
+        self.server.retain(is_wanted);
+        self.failures.retain(|port, _| is_wanted(*port));
+        for port in facts.checks.keys().copied().chain([self.ports.node_health]).filter(|port| is_wanted(*port)) {
+            if self.server.has(port) || !is_due(self.failures.get(&port)) {
+                continue;
+            }
+            let since = self.failures.remove(&port).map_or_else(Instant::now, |failure| failure.since);
+            if let Err(error) = self.server.open(port) {
+                self.failures.insert(port, Failure { error, since });
+            }
+        }
+        let lasting = self.failures.iter().filter(|(_, failure)| failure.since.elapsed() >= GRACE).take(SHOWN_PORTS);
+        self.state
+            .problems
+            .set("health", lasting.map(|(port, failure)| problem(*port, &failure.error, &facts)).collect());
+    }
+}
+
+fn problem(port: u16, error: &io::Error, facts: &Facts) -> Problem {
+    let subject =
+        facts.checks.get(&port).map_or_else(|| "this node".to_owned(), |it| format!("Service {}", it.service));
+    Problem {
+        code: ProblemCode::KubernetesHealthPort.into(),
+        what: format!("the health checks for {subject} are not answered"),
+        why: format!("TCP port {port} cannot be opened: {error}"),
+        next: format!("stop the program that `ss -ltnp sport = :{port}` shows on the node; the agent keeps trying"),
+    }
+}

@@ -1,0 +1,54 @@
+//! Finds a running kube-proxy by its ports. The agent shares the node's network, but does not see its processes.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use overlay_control::api::KubeProxyMode;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::answers::SERVER_HEADER;
+use super::server::bind;
+
+/// How long a question may take at all addresses together.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much of an answer is read, in bytes.
+const ANSWER_BYTES: u64 = 4096;
+
+/// Whether a program listens at a port, at any address. Finding out sends no packet, so it can be done often.
+pub(super) fn is_taken(port: u16) -> bool {
+    bind(port).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
+/// The mode that kube-proxy's metrics server tells; `None` if another program has the port.
+pub(super) async fn ask_mode(node_addresses: &[IpAddr], port: u16) -> Option<KubeProxyMode> {
+    let answer = get(node_addresses, port, "/proxyMode").await?;
+    match answer.split_once("\r\n\r\n")?.1.trim() {
+        "iptables" => Some(KubeProxyMode::Iptables),
+        "nftables" => Some(KubeProxyMode::Nftables),
+        "ipvs" => Some(KubeProxyMode::Ipvs),
+        _ => None,
+    }
+}
+
+/// Whether the program at a port answers a health check as kube-proxy does.
+pub(super) async fn answers_health_check(node_addresses: &[IpAddr], port: u16) -> bool {
+    let answer = get(node_addresses, port, "/healthz").await;
+    answer.is_some_and(|answer| answer.contains("\"lastUpdated\"") && !answer.contains(SERVER_HEADER))
+}
+
+/// The answer at the first address that takes the connection, beginning with loopback.
+async fn get(node_addresses: &[IpAddr], port: u16, path: &str) -> Option<String> {
+    let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let places: Vec<_> = loopback.iter().chain(node_addresses).map(|address| SocketAddr::new(*address, port)).collect();
+    let exchange = async {
+        let mut stream = TcpStream::connect(&places[..]).await?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+        let mut answer = String::new();
+        stream.take(ANSWER_BYTES).read_to_string(&mut answer).await?;
+        io::Result::Ok(answer)
+    };
+    timeout(ANSWER_TIMEOUT, exchange).await.ok()?.ok()
+}
