@@ -146,8 +146,8 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
 
-/// The ranges that ClusterIPs come from: the setting, or else those of the ServiceCIDR objects. It is empty if the server
-/// is too old to have them.
+/// The ranges that ClusterIPs come from: the setting, or else those of the ServiceCIDR objects, oldest first. They may
+/// overlap. It is empty if the server is too old to have them.
 ///
 /// # Errors
 /// When the request fails.
@@ -155,13 +155,14 @@ pub(crate) async fn service_ranges(client: &Client, settings: &Settings) -> Resu
     if !settings.service_ranges.is_empty() {
         return Ok(settings.service_ranges.clone());
     }
-    let objects = match Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await {
+    let mut objects = match Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await {
         Ok(list) => list.items,
         Err(error) if status_code(&error) == Some(404) => Vec::new(),
         Err(error) => return Err(error),
     };
+    objects.sort_by_key(|object| object.metadata.creation_timestamp.as_ref().map(|time| time.0));
     let texts = objects.into_iter().filter_map(|object| object.spec?.cidrs).flatten();
-    Ok(outermost(texts.filter_map(|text| settings::parse_ranges(&text).ok()).flatten()))
+    Ok(texts.filter_map(|text| settings::parse_ranges(&text).ok()).flatten().collect())
 }
 
 /// Parses a range as the API does, which accepts bits that are set after its length.

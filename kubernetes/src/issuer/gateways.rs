@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::LedgerNode;
-use overlay_wire::HostId;
+use overlay_wire::{HostId, Prefix};
 
 use crate::admission::node::NodeInfo;
+use crate::api::outermost;
 
 /// How many gateways there are at most.
 const MAX_GATEWAYS: usize = 3;
@@ -45,6 +46,15 @@ impl Chooser {
         ranked.sort_unstable();
         ranked.into_iter().take(MAX_GATEWAYS).map(|(.., host)| host).collect()
     }
+}
+
+/// At most `room` disjoint ranges that cover as many of the first of these as they can. A new range thus never pushes out
+/// one that is in use.
+pub(super) fn fitting_ranges(oldest_first: &[Prefix], room: usize) -> Vec<Prefix> {
+    let mut widest = outermost(oldest_first.iter().copied());
+    widest.sort_by_cached_key(|wide| oldest_first.iter().position(|range| wide.covers(range)));
+    widest.truncate(room);
+    widest
 }
 
 #[cfg(test)]
@@ -86,6 +96,14 @@ mod tests {
         assert_eq!(choose(&mut chooser, &nodes, &[0, 1, 2], now), [0, 1, 2]);
         assert_eq!(choose(&mut chooser, &nodes[..3], &[0, 1, 2], now + NOT_READY_TIMEOUT), [0, 1, 2]);
         assert_eq!(choose(&mut chooser, &nodes, &[0, 1, 2], now + NOT_READY_TIMEOUT), [0, 2, 3]);
+    }
+
+    #[test]
+    fn oldest_ranges_fit_and_a_wide_one_stands_for_those_inside_it() {
+        let ranges = |text| crate::settings::parse_ranges(text).unwrap();
+        let all = ranges("10.99.0.0/24 fd96::/112 10.97.0.0/24 10.99.1.0/24 10.99.0.0/16");
+        assert_eq!(fitting_ranges(&all, 2), ranges("10.99.0.0/16 fd96::/112"));
+        assert_eq!(fitting_ranges(&all, 8).len(), 3);
     }
 
     #[test]

@@ -8,16 +8,17 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::Api;
 use kube::api::ListParams;
-use overlay_control::api::{CustodyRequest, CustodyResponse, Ledger, LedgerNode};
-use overlay_control::{ApiError, Code};
-use overlay_wire::Prefix;
+use overlay_control::api::{CustodyRequest, CustodyResponse, KubernetesRequest, Ledger, LedgerNode};
+use overlay_control::{ApiError, Code, Request, Response};
+use overlay_wire::membership::certificate::MAX_GRANTS;
+use overlay_wire::{HostId, Prefix};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, Nodes, request};
-use super::gateways::Chooser;
+use super::gateways::{Chooser, fitting_ranges};
 use crate::admission::node::label;
 use crate::admission::{self, Published, ask_daemon};
-use crate::daemon::Daemon;
+use crate::daemon::{self, Daemon};
 use crate::{api, events};
 
 /// The shortest and the longest time between two rounds.
@@ -28,6 +29,7 @@ const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// What gateways announce.
 #[derive(Debug, Clone)]
 struct Services {
+    /// Oldest first, and without those that overlap the pool, which every node reports.
     ranges: Vec<Prefix>,
     dns: Option<IpAddr>,
 }
@@ -110,14 +112,38 @@ impl Upkeep<'_> {
             return Err(ApiError::new(Code::Config, "no node can be made a gateway", why, next));
         }
         let hosts = self.chooser.choose(&ledger.nodes, &nodes.values().collect::<Vec<_>>(), Instant::now());
-        let domain = self.cluster.settings.cluster_domain.clone();
-        ask_daemon(&self.daemon, CustodyRequest::Gateways { hosts: hosts.clone(), ranges, domain, dns }).await?;
+        let granted = self.certify(&hosts, &ranges, dns).await?;
         for member in ledger.nodes.iter().filter(|member| member.is_gateway != hosts.contains(&member.host)) {
             let Some(node) = nodes.values().find(|node| node.facts == member.node) else { continue };
             let verb = if member.is_gateway { "no longer translates" } else { "translates" };
             self.cluster.note(&node.name, "OverlayGateway", &format!("The node {verb} Services for outside members"));
         }
-        Ok(())
+        let Some(range) = ranges.iter().find(|range| !granted.iter().any(|it| it.covers(range))) else { return Ok(()) };
+        Err(ApiError::new(
+            Code::Config,
+            format!("members outside the cluster do not reach the Services in {range}"),
+            format!(
+                "a gateway's certificate has room for only {} Service ranges; pods and nodes reach all",
+                granted.len()
+            ),
+            "create one ServiceCIDR that covers several of the others",
+        ))
+    }
+
+    /// Makes these nodes the gateways for as many ranges as their certificates hold, and returns those. That depends on their
+    /// names and subnets, so it is tried out.
+    async fn certify(&self, hosts: &[HostId], all: &[Prefix], dns: Option<IpAddr>) -> Result<Vec<Prefix>, ApiError> {
+        let mut ranges = fitting_ranges(all, MAX_GRANTS);
+        loop {
+            let domain = self.cluster.settings.cluster_domain.clone();
+            let request = CustodyRequest::Gateways { hosts: hosts.to_vec(), ranges: ranges.clone(), domain, dns };
+            match ask_daemon(&self.daemon, request).await {
+                Err(error) if error.code == Code::Invalid.name() && ranges.len() > 1 => {
+                    ranges = fitting_ranges(all, ranges.len() - 1);
+                }
+                outcome => return outcome.map(|_| ranges),
+            }
+        }
     }
 
     async fn services(&mut self) -> Result<Services, ApiError> {
@@ -125,7 +151,12 @@ impl Upkeep<'_> {
             return Ok(services.clone());
         }
         let Cluster { client, settings, .. } = self.cluster;
-        let ranges = request("list ServiceCIDRs", api::service_ranges(client, settings)).await?;
+        let mut ranges = request("list ServiceCIDRs", api::service_ranges(client, settings)).await?;
+        let pool = match self.daemon.call(Request::Kubernetes(KubernetesRequest::Status)).await? {
+            Response::Kubernetes(status) => status.pool,
+            other => return Err(daemon::unexpected(&other)),
+        };
+        ranges.retain(|range| !pool.iter().any(|part| part.overlaps(range)));
         let objects = Api::<Service>::namespaced(client.clone(), "kube-system");
         let dns = request("get the Service kube-dns", objects.get_opt("kube-dns")).await?;
         let addresses = dns.and_then(|service| service.spec?.cluster_ips).unwrap_or_default();
@@ -143,8 +174,6 @@ fn deleted(ledger: &Ledger, labels: impl Iterator<Item = String>) -> Vec<&Ledger
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::HostId;
-
     use super::*;
     use crate::admission::node::NodeInfo;
 
