@@ -266,6 +266,7 @@ mod tests {
             address: address.parse().unwrap(),
             state: EndpointState::Ready,
             is_local: address.rsplit('.').next().unwrap().len() == 1,
+            hints: Default::default(),
             pod: None,
         };
         let service = Service {
