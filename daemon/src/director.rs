@@ -36,7 +36,9 @@ use overlay_plumbing::{Desired, LearnedRoutes, PlumbingHandle};
 use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, OwnHost, StaticMember};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::gossip::RouteAnnouncement;
-use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_COPIES, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_TRACE};
+use overlay_wire::gossip::body::{
+    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_TRACE,
+};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::mpsc;
 
@@ -530,6 +532,15 @@ impl Director {
             Change::Labels(done) => {
                 let _ = done.send(self.publish_labels());
             }
+            Change::AskLabels(addresses, done) => {
+                let missing = self.gossip.labels_to_ask_for(&addresses);
+                self.want_labels(&missing);
+                let _ = done.send(missing);
+            }
+            Change::SearchLabels(labels, done) => {
+                let _ = done.send(self.gossip.search_labels(&labels));
+                self.transmit();
+            }
             Change::Reload(done) => {
                 let (path, layer) = (&self.parts.settings.path, self.parts.settings.layer.as_ref());
                 let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
@@ -760,7 +771,12 @@ pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr
         wireguard_key: host_facts.keys.public(),
         encapsulation: config.overlay.encapsulation,
         mtu: host_facts.mtu,
-        features: FEATURE_CLOCK | FEATURE_PATHS | FEATURE_TRACE | FEATURE_COPIES | FEATURE_ON_FAIL,
+        features: FEATURE_CLOCK
+            | FEATURE_PATHS
+            | FEATURE_TRACE
+            | FEATURE_COPIES
+            | FEATURE_ON_FAIL
+            | FEATURE_LABEL_REQUESTS,
         software: env!("CARGO_PKG_VERSION").to_owned(),
         prefixes: config.node.prefixes.clone(),
     }

@@ -1,12 +1,13 @@
 //! The requests that other tasks send to the director, and the handle that they send them with.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_routing::gossip::{Introduction, MemberView};
 use overlay_wire::HostId;
-use overlay_wire::gossip::{Record, TraceAnswer, TracedPacket};
+use overlay_wire::gossip::{Labels, Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -43,6 +44,10 @@ pub enum Change {
     Kubernetes(oneshot::Sender<()>),
     /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
     Labels(oneshot::Sender<Option<u64>>),
+    /// Ask for the labels that these addresses' owners tell only on request; the addresses that were asked for.
+    AskLabels(Vec<IpAddr>, oneshot::Sender<Vec<IpAddr>>),
+    /// Ask such owners for their addresses with these labels; how many owners were asked.
+    SearchLabels(Labels, oneshot::Sender<usize>),
 }
 
 /// What the issuer and the API ask of the director about membership.

@@ -19,6 +19,13 @@ pub struct HostLabels {
     pub addresses: Vec<(IpAddr, Arc<Labels>)>,
 }
 
+impl HostLabels {
+    fn get(&self, address: IpAddr) -> Option<&Arc<Labels>> {
+        let at = self.addresses.binary_search_by_key(&address, |(address, _)| *address).ok()?;
+        self.addresses.get(at).map(|(_, labels)| labels)
+    }
+}
+
 /// The known labels of all overlay addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identities {
@@ -37,6 +44,17 @@ impl Identities {
         Self { hosts, uncertain }
     }
 
+    /// Replaces the labels of one host; `None` is this one.
+    pub(crate) fn replace(&mut self, host: Option<HostId>, labels: Arc<HostLabels>) {
+        self.hosts.insert(host, labels);
+    }
+
+    /// The labels of an address of one member, if they are known.
+    #[must_use]
+    pub fn of_member(&self, member: HostId, address: IpAddr) -> Option<&Arc<Labels>> {
+        self.hosts.get(&Some(member))?.get(address)
+    }
+
     /// Every address that is known, with its labels.
     pub fn known(&self) -> impl Iterator<Item = (IpAddr, &Arc<Labels>)> {
         self.hosts.values().flat_map(|host| host.addresses.iter().map(|(address, labels)| (*address, labels)))
@@ -51,11 +69,7 @@ impl Identities {
     /// The labels of an address; `None` when they are unknown.
     #[must_use]
     pub fn labels(&self, address: IpAddr) -> Option<Arc<Labels>> {
-        let of_host = |host: &Arc<HostLabels>| {
-            let at = host.addresses.binary_search_by_key(&address, |(address, _)| *address).ok()?;
-            host.addresses.get(at).map(|(_, labels)| Arc::clone(labels))
-        };
-        let found = self.hosts.values().find_map(of_host);
+        let found = self.hosts.values().find_map(|host| host.get(address)).cloned();
         let is_uncertain = || self.uncertain.iter().any(|prefix| prefix.contains(address));
         found.or_else(|| (!is_uncertain()).then(Arc::default))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Severity::{Error, Info, Warn};
-use overlay_routing::gossip::{GossipEvent, Shares};
+use overlay_routing::gossip::{GossipEvent, Shares, Sharing};
 use overlay_wire::HostId;
 
 use crate::health::events::EventLog;
@@ -68,6 +68,18 @@ impl Journal {
             GossipEvent::ReflexiveAddress { address } => {
                 let cause = format!("members see this host at {address}, which is not its own: there is a NAT between");
                 (Info, "underlay-nat", NOBODY, cause)
+            }
+            GossipEvent::SharingChanged(Sharing::OnRequest) => {
+                let cause = "the cluster is large, so members now ask for the labels of the pods that they need";
+                (Info, "label-sharing", NOBODY, cause.to_owned())
+            }
+            GossipEvent::SharingChanged(Sharing::Records) => {
+                (Info, "label-sharing", NOBODY, "every member gets the labels and names of all pods again".to_owned())
+            }
+            GossipEvent::SharingChanged(Sharing::RecordsFor(host)) => {
+                let cause = "its release cannot ask for labels, so every member is told of every pod, which costs much \
+                             traffic in a cluster of this size; upgrade it";
+                (Warn, "label-sharing", *host, cause.to_owned())
             }
             GossipEvent::RoutesChanged => (Info, "routes-changed", NOBODY, "the routes in use changed".to_owned()),
             _ => return tracing::debug!(?event, "gossip"),

@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_routing::ownership::Owner;
 use overlay_wire::PeerIndex;
 
 use super::Director;
@@ -36,13 +35,7 @@ impl Director {
 
     /// Packets wait for the labels of these addresses.
     pub(super) fn want_labels(&mut self, addresses: &[IpAddr]) {
-        let now = Instant::now();
-        let rib = self.gossip.rib();
-        for address in addresses {
-            if let Some(Owner::Member(host)) = rib.owner(*address) {
-                self.gossip.ask_labels(host, now);
-            }
-        }
+        self.gossip.ask_labels(addresses, Instant::now());
         self.transmit();
     }
 
@@ -52,7 +45,7 @@ impl Director {
         for (address, peer) in pairs {
             let peer = peers.iter().find(|known| known.index == *peer);
             if let Some(PeerKind::Member(host)) = peer.map(|peer| &peer.kind) {
-                self.gossip.introduce_labels(*host, *address);
+                self.gossip.introduce_labels(*host, *address, Instant::now());
             }
         }
         self.transmit();

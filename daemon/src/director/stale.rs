@@ -87,6 +87,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::TrustChanged => true,
         GossipEvent::Equivocation { .. }
         | GossipEvent::LabelsRefused { .. }
+        | GossipEvent::SharingChanged(_)
         | GossipEvent::OwnIdentityElsewhere { .. }
         | GossipEvent::IdentityInUseTwice { .. }
         | GossipEvent::CheckAnswered { .. }

@@ -55,6 +55,10 @@ impl Director {
         if self.traces.asked.len() >= ASKED {
             return;
         }
+        // The member judges by labels, and has had no flow that would have brought them.
+        for address in [packet.src, packet.dst] {
+            self.gossip.introduce_labels(host, address, Instant::now());
+        }
         match self.gossip.ask_trace(host, packet, Instant::now()) {
             Some(nonce) => self.traces.asked.push((nonce, answer)),
             // Whoever asked may be gone.

@@ -1,5 +1,6 @@
 //! Captures: which packets, and how each is shown.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,9 +16,10 @@ use overlay_forwarder::shared::SharedRef;
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::packet::{Headers, Transport};
 
-use super::not_found;
 use super::pod_names::{Directory, NameIndex, Named};
+use super::{label_lookup, not_found};
 use crate::control_socket::Batches;
+use crate::director_handle::DirectorHandle;
 use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
 
@@ -25,18 +27,25 @@ use crate::packet_path::PacketPath;
 const BATCH_BYTES: usize = 384 << 10;
 /// How long packets are gathered.
 const GATHER: Duration = Duration::from_millis(20);
+/// How many addresses a capture remembers having asked for.
+const MAX_ASKED: usize = 4096;
 
 /// A capture that is read.
 pub(crate) struct Reading {
+    director: Arc<DirectorHandle>,
     gossip_view: Arc<GossipView>,
     packet_path: Arc<PacketPath>,
     capture: Capture,
     index: NameIndex,
+    /// The addresses whose labels were asked for.
+    asked: HashSet<IpAddr>,
 }
 
 /// Answers requests about captures.
 #[derive(Debug)]
 pub(crate) struct CaptureRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
     /// The packet path.
@@ -71,7 +80,11 @@ impl CaptureRequests {
         if let Some(lease) = leases.into_iter().find(|lease| lease.name == name) {
             return Ok(lease.addresses);
         }
-        match Directory::current(&self.gossip_view, &self.packet_path).find(name)? {
+        let directory = || Directory::current(&self.gossip_view, &self.packet_path);
+        if let Some(labels) = directory().unknown_pod(name) {
+            label_lookup::search(&self.director, &self.gossip_view, labels).await;
+        }
+        match directory().find(name)? {
             Some(Named::Pod(addresses)) => Ok(addresses),
             Some(Named::Service { addresses, endpoints }) => Ok([addresses, endpoints].concat()),
             None => Err(not_found("endpoint", name, "overlayctl endpoint list")),
@@ -107,7 +120,28 @@ impl CaptureRequests {
             )
         })?;
         let index = Directory::current(&self.gossip_view, &self.packet_path).index();
-        Ok(Reading { gossip_view: self.gossip_view.clone(), packet_path: self.packet_path.clone(), capture, index })
+        Ok(Reading {
+            director: self.director.clone(),
+            asked: HashSet::new(),
+            gossip_view: self.gossip_view.clone(),
+            packet_path: self.packet_path.clone(),
+            capture,
+            index,
+        })
+    }
+}
+
+impl Reading {
+    /// Asks for the labels of addresses that are seen for the first time, so that later packets have names.
+    fn ask_for_labels(&mut self, packets: &[Packet]) {
+        if self.asked.len() > MAX_ASKED {
+            self.asked.clear();
+        }
+        let addresses = packets.iter().filter_map(|packet| packet.headers.as_ref()).flat_map(|it| [it.src, it.dst]);
+        let new: Vec<IpAddr> = addresses.filter(|address| self.asked.insert(*address)).collect();
+        if !new.is_empty() {
+            label_lookup::prefetch(&self.director, new);
+        }
     }
 }
 
@@ -116,6 +150,7 @@ impl Batches for Reading {
         self.capture.tap.arrived().await;
         tokio::time::sleep(GATHER).await;
         let (packets, lost) = self.capture.tap.take(BATCH_BYTES);
+        self.ask_for_labels(&packets);
         self.index.refresh(Directory::current(&self.gossip_view, &self.packet_path));
         let packets = packets.iter().map(|packet| shown(&self.packet_path.shared, &self.index, packet)).collect();
         Captured { packets, lost }

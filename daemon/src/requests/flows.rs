@@ -9,13 +9,17 @@ use overlay_control::api::{Flow, FlowSelector as RequestedSelector, Response};
 use overlay_dataplane::{FlowSelector, FlowSnapshot};
 use overlay_wire::packet::protocol;
 
+use super::label_lookup;
 use super::pod_names::{Directory, NameIndex};
+use crate::director_handle::DirectorHandle;
 use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
 
 /// Answers requests about flows.
 #[derive(Debug)]
 pub(crate) struct FlowRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
     /// The packet path.
@@ -35,12 +39,14 @@ impl FlowRequests {
         })
     }
 
-    pub(super) fn flow_list(&self, asked: &RequestedSelector, limit: u32) -> Result<Response, ApiError> {
+    pub(super) async fn flow_list(&self, asked: &RequestedSelector, limit: u32) -> Result<Response, ApiError> {
         let selector = self.selector(asked)?;
         let limit = (limit as usize).min(MAX_LISTED);
         let mut flows = self.packet_path.conntrack.flows(&selector, limit + 1, Instant::now());
         let more = flows.len() > limit;
         flows.truncate(limit);
+        let addresses = flows.iter().flat_map(|flow| [flow.tuple.src, flow.tuple.dst]).collect();
+        label_lookup::fetch(&self.director, &self.gossip_view, addresses).await;
         let snapshot = self.packet_path.shared.snapshot.load();
         let name =
             |flow: &FlowSnapshot| flow.peer.and_then(|peer| snapshot.tables.peer(peer)).map(|peer| peer.name.clone());

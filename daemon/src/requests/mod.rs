@@ -14,6 +14,7 @@ mod flows;
 mod grants;
 mod held;
 mod kubernetes;
+mod label_lookup;
 mod limits;
 mod membership;
 mod metrics;
@@ -157,7 +158,7 @@ impl Backend for Api {
             Request::PolicyTest(test) => Ok(self.policy_requests.policy_test(&test)),
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,
-            Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit),
+            Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit).await,
             Request::FlowKill { selector } => self.flows.flow_kill(&selector),
             Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request).await,
             Request::EndpointCommit { lease } => self.endpoint_requests.endpoint_commit(lease).await,

@@ -1,6 +1,6 @@
 //! The names of Kubernetes pods and Services in `trace`, `capture` and `flow list`.
 //!
-//! Pods are known by the labels that gossip spreads, so every member knows them. Services are known from the packet path's
+//! Pods are known by the labels that gossip spreads, or that `label_lookup` fetches in a large cluster. Services are known from the packet path's
 //! table, so only nodes know them. That table also has the hostNetwork pods that are behind a Service.
 
 use std::collections::{BTreeSet, HashMap};
@@ -15,10 +15,14 @@ use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
 use overlay_forwarder::shared::Shared;
 use overlay_routing::identities::Identities;
 use overlay_wire::gossip::Labels;
+use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 
 use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
+
+/// An index is kept at least this many times as long as it took to build. In a large cluster something changes all the time.
+const INDEX_PAUSE_FACTOR: u32 = 20;
 
 /// Whether a name in the packet path's table is one of Kubernetes. The overlay's own services have no `/` in theirs.
 pub(super) fn is_kubernetes(name: &str) -> bool {
@@ -93,6 +97,18 @@ impl Directory {
         }
     }
 
+    /// The labels of the pod that a word would name, if nothing of that name is known here.
+    pub(super) fn unknown_pod(&self, word: &str) -> Option<Labels> {
+        let (["pod" | "pods" | "po", namespace, name] | [namespace, name]) = word.split('/').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        let pairs = [(POD_NAMESPACE_LABEL, namespace.to_owned()), (POD_NAME_LABEL, pod_name_label(name))];
+        let labels: Labels = pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let is_unknown = self.find(word).is_err_and(|error| error.code == Code::NotFound.name());
+        (is_unknown && check_labels(&labels).is_ok()).then_some(labels)
+    }
+
     /// The pod that has an address of the overlay.
     pub(super) fn pod_at(&self, address: IpAddr) -> Option<String> {
         pod_of(&*self.identities.labels(address)?)
@@ -100,6 +116,7 @@ impl Directory {
 
     /// Indexes the names by address. It takes a pass over all pods and endpoints.
     pub(super) fn index(self) -> NameIndex {
+        let began = Instant::now();
         let pods = self.identities.known().filter(|(_, labels)| labels.contains_key(POD_NAME_LABEL));
         let pods = pods.map(|(address, labels)| (address, Arc::clone(labels))).collect();
         let mut ports = HashMap::new();
@@ -112,7 +129,7 @@ impl Directory {
                 known.service.take_if(|service| *service != frontend.service);
             }
         }
-        NameIndex { directory: self, pods, ports }
+        NameIndex { directory: self, pods, ports, kept_until: began + began.elapsed() * INDEX_PAUSE_FACTOR }
     }
 
     fn frontends(&self) -> impl Iterator<Item = &Arc<Frontend>> {
@@ -172,6 +189,8 @@ pub(super) struct NameIndex {
     pods: HashMap<IpAddr, Arc<Labels>>,
     /// The ports of Services and of their endpoints, with the protocol.
     ports: HashMap<(SocketAddr, u8), Served>,
+    /// It is not built again before this.
+    kept_until: Instant,
 }
 
 #[derive(Debug)]
@@ -185,7 +204,8 @@ impl NameIndex {
     /// Indexes again if pods or Services have changed.
     pub(super) fn refresh(&mut self, current: Directory) {
         let Directory { identities, services, .. } = &self.directory;
-        if !Arc::ptr_eq(identities, &current.identities) || !Arc::ptr_eq(services, &current.services) {
+        let is_stale = !Arc::ptr_eq(identities, &current.identities) || !Arc::ptr_eq(services, &current.services);
+        if is_stale && Instant::now() >= self.kept_until {
             *self = current.index();
         }
     }
@@ -302,6 +322,18 @@ pub(super) mod tests {
         let code = |word| directory().find(word).unwrap_err().code;
         assert_eq!(["shop/none", "pod/shop/db", "svc/shop/db-0", "/"].map(code), ["NOT_FOUND"; 4]);
         assert_eq!(["job/shop/web", "a/b/c/d"].map(code), ["INVALID"; 2]);
+    }
+
+    #[test]
+    fn only_a_pod_that_is_not_known_is_sought() {
+        let sought = |word| pod_of(&directory().unknown_pod(word)?);
+        assert_eq!(["shop/none", "pod/shop/db"].map(sought), ["shop/none", "shop/db"].map(|it| Some(it.to_owned())));
+        assert!(
+            ["web", "bank/web", "shop/web", "shop/db", "svc/shop/none", "a b/c"]
+                .map(sought)
+                .iter()
+                .all(Option::is_none)
+        );
     }
 
     #[test]

@@ -23,8 +23,8 @@ use overlay_wire::packet::Headers;
 use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, gossip};
 
-use super::not_found;
 use super::pod_names::{Directory, Named, pod_of};
+use super::{label_lookup, not_found};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
 use crate::host_facts::{HostFacts, host_address};
@@ -83,6 +83,10 @@ pub(crate) struct Tracer {
 impl Tracer {
     pub(super) async fn trace(&self, request: &TraceRequest) -> Result<Response, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
+        for labels in [&request.from, &request.to].map(|word| self.directory().unknown_pod(word)).into_iter().flatten()
+        {
+            label_lookup::search(&self.director, &self.gossip_view, labels).await;
+        }
         let (from, to) = self.ends(request, &leases)?;
         let echo = if from.is_ipv4() { 1 } else { 58 };
         let protocol = match request.protocol {
@@ -100,6 +104,8 @@ impl Tracer {
         self.check_translated_here(&packet)?;
         let lead = self.lead(&packet);
         let backend = lead.as_ref().and_then(|(_, backend)| *backend);
+        let addresses = [from, to].into_iter().chain(backend.map(|backend| backend.ip())).collect();
+        label_lookup::fetch(&self.director, &self.gossip_view, addresses).await;
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
         let (steps, missing) = match lead {
             None => self.both_parts(&packet, &leases).await?,

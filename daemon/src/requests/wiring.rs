@@ -113,12 +113,16 @@ impl Api {
             layer_editor: Arc::clone(&layer_editor),
         });
         let captures = Arc::new(CaptureRequests {
+            director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
             plumbing: parts.plumbing.clone(),
         });
-        let flows =
-            Arc::new(FlowRequests { gossip_view: parts.gossip_view.clone(), packet_path: parts.packet_path.clone() });
+        let flows = Arc::new(FlowRequests {
+            director: parts.director.clone(),
+            gossip_view: parts.gossip_view.clone(),
+            packet_path: parts.packet_path.clone(),
+        });
         let rates = Arc::new(LimitRequests {
             director: parts.director.clone(),
             limits: parts.limits.clone(),

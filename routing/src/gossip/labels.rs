@@ -1,10 +1,11 @@
 //! Container labels: published by the container's host, and accepted only if that host owns the address.
 //!
 //! A record is pushed to a few members as soon as it is published, and to any member that a new flow goes to. From
-//! there it spreads like any other record. A member that is missing one asks for it.
+//! there it spreads like any other record. A member that is missing one asks for it. Labels that arrive by subscription
+//! take precedence over records, because they are never older.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,6 +35,9 @@ const DIRECT_MEMBERS: usize = 16;
 /// The minimum interval between two requests to one member.
 const ASK_GAP: Duration = Duration::from_secs(1);
 
+/// The most addresses of one member whose labels are kept by subscription: a thousand pods in both families.
+pub(super) const MAX_RECEIVED: usize = 2048;
+
 /// The inputs to a host's labels apart from the routes: its records by shard, version and signature, and its
 /// certificate.
 type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
@@ -46,6 +50,8 @@ pub(super) struct LabelTable {
     own: Arc<HostLabels>,
     /// The labels of this host's containers, as the driver gave them.
     published: Published,
+    /// The labels that members have sent by subscription.
+    received: BTreeMap<(HostId, IpAddr), Arc<Labels>>,
     /// Local addresses whose labels are not known yet.
     awaited: BTreeSet<IpAddr>,
     is_awaiting_changed: bool,
@@ -59,6 +65,16 @@ pub(super) struct LabelExchange {
     sent: BTreeMap<u16, u64>,
     /// When the member was last asked for its own.
     asked: Option<Instant>,
+    /// The version of its newest update in this run.
+    version: u64,
+}
+
+impl LabelExchange {
+    /// Notes the version of an update, and returns whether no newer one came before it.
+    pub(super) fn advance_to(&mut self, version: u64) -> bool {
+        self.version = self.version.max(version);
+        self.version == version
+    }
 }
 
 impl LabelTable {
@@ -66,15 +82,68 @@ impl LabelTable {
         &self.all
     }
 
-    /// Replaces the labels of this host's containers, with effect from the next rebuild.
-    pub(super) fn set_own(&mut self, labels: &Published) {
-        self.published.clone_from(labels);
+    /// The labels of this host's containers.
+    pub(super) fn own(&self) -> &Published {
+        &self.published
     }
 
-    /// Replaces the local addresses whose labels are not known yet.
-    pub(super) fn set_awaited(&mut self, awaited: &BTreeSet<IpAddr>) {
+    /// Replaces the labels of this host's containers, with effect from the next rebuild. Returns the addresses that have changed.
+    pub(super) fn set_own(&mut self, labels: &Published) -> Vec<IpAddr> {
+        let before = std::mem::replace(&mut self.published, labels.clone());
+        let gone = before.keys().filter(|address| !labels.contains_key(address));
+        let different = labels.iter().filter(|(address, labels)| before.get(address) != Some(labels));
+        gone.chain(different.map(|(address, _)| address)).copied().collect()
+    }
+
+    /// Puts the labels of this host's containers in force without a rebuild, which takes a pass over all members.
+    pub(super) fn refresh_own(&mut self, own_host: &OwnHost, trust: &Trust, outbox: &mut Outbox) {
+        let own = self.own_labels(own_host, trust);
+        if *self.own != own {
+            self.own = Arc::new(own);
+            Arc::make_mut(&mut self.all).replace(None, Arc::clone(&self.own));
+            outbox.emit(GossipEvent::LabelsChanged);
+        }
+    }
+
+    /// Replaces the local addresses whose labels are not known yet, and returns whether they have changed.
+    pub(super) fn set_awaited(&mut self, awaited: &BTreeSet<IpAddr>) -> bool {
         self.is_awaiting_changed |= self.awaited != *awaited;
         self.awaited.clone_from(awaited);
+        self.is_awaiting_changed
+    }
+
+    /// The labels that a member has sent by subscription.
+    pub(super) fn received_from(&self, host: HostId) -> impl Iterator<Item = (IpAddr, &Arc<Labels>)> {
+        let all = (host, Ipv4Addr::UNSPECIFIED.into())..=(host, Ipv6Addr::from_bits(u128::MAX).into());
+        self.received.range(all).map(|((_, address), labels)| (*address, labels))
+    }
+
+    /// Puts a member's update in force without a rebuild.
+    pub(super) fn receive(
+        &mut self,
+        peer: &Peer,
+        entries: BTreeMap<IpAddr, Option<Labels>>,
+        (store, rib): (&Store, &Rib),
+        outbox: &mut Outbox,
+    ) {
+        let mut count = self.received_from(peer.host).count();
+        for (address, labels) in entries {
+            count -= usize::from(self.received.remove(&(peer.host, address)).is_some());
+            let Some(labels) = labels else { continue };
+            if count < MAX_RECEIVED && rib.owner(address) == Some(Owner::Member(peer.host)) {
+                self.received.insert((peer.host, address), Arc::new(labels));
+                count += 1;
+            } else {
+                outbox.counters.identities_refused += 1;
+            }
+        }
+        let (labels, _) = labels_of(store, peer, rib, self.received_from(peer.host));
+        // A member without an entry is new, and the rebuild that is due adds it.
+        if let Some((_, known)) = self.members.get_mut(&peer.host).filter(|(_, known)| **known != labels) {
+            *known = Arc::new(labels);
+            Arc::make_mut(&mut self.all).replace(Some(peer.host), Arc::clone(known));
+            outbox.emit(GossipEvent::LabelsChanged);
+        }
     }
 
     /// Merges the labels that members published for addresses that they own.
@@ -89,14 +158,17 @@ impl LabelTable {
         }
         let before = self.members.len();
         self.members.retain(|host, _| peers.get(host).is_some());
-        changed |= self.members.len() != before;
+        if self.members.len() != before {
+            self.received.retain(|(host, _), _| peers.contains_key(host));
+            changed = true;
+        }
         let mut refusals = Vec::new();
         for peer in peers.values() {
             let stamp = stamp_of(store, peer);
             if !routes_moved && self.members.get(&peer.host).is_some_and(|(known, _)| *known == stamp) {
                 continue;
             }
-            let (labels, refused) = labels_of(store, peer, rib);
+            let (labels, refused) = labels_of(store, peer, rib, self.received_from(peer.host));
             let is_news = self.members.get(&peer.host).is_none_or(|(known, _)| *known != stamp);
             if let Some(address) = refused.first().filter(|_| is_news) {
                 refusals.push((peer.host, *address, refused.len()));
@@ -195,7 +267,12 @@ fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
 }
 
 /// The labels of a member's addresses, and the addresses that it does not own or may not label.
-fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostLabels, Vec<IpAddr>) {
+fn labels_of<'a>(
+    store: &Store,
+    peer: &Peer,
+    rib: &Rib,
+    received: impl Iterator<Item = (IpAddr, &'a Arc<Labels>)>,
+) -> (HostLabels, Vec<IpAddr>) {
     let owner = Some(Owner::Member(peer.host));
 
     let prefixes = store.host_body(peer.host).map(|body| body.prefixes).unwrap_or_default();
@@ -216,6 +293,8 @@ fn labels_of(store: &Store, peer: &Peer, rib: &Rib) -> (HostLabels, Vec<IpAddr>)
             }
         }
     }
+    let received = received.filter(|(address, _)| rib.owner(*address) == owner);
+    found.extend(received.map(|(address, labels)| (address, (0, Arc::clone(labels)))));
     let of_host = match &peer.authority {
         Authority::Static => Arc::default(),
         Authority::Certificate(certificate) => Arc::new(certificate.certificate.labels.clone()),

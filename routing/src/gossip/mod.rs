@@ -38,9 +38,11 @@ mod reissued;
 mod renewal;
 mod reunion;
 mod services;
+mod sharing;
 mod sources;
 mod spread;
 mod store;
+mod subscriptions;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -60,6 +62,7 @@ pub use membership::{Authority, Introduction, Membership, Standing};
 pub use paths::DataPath;
 pub use reflexive::{ReflexiveUse, is_private, is_reachable_from_elsewhere};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
+pub use sharing::Sharing;
 pub use view::{DownReason, GossipCounters, GossipEvent, MemberState, MemberView};
 
 use check::Questions;
@@ -72,9 +75,11 @@ use publish::Publisher;
 use reflexive::Reflexive;
 use renewal::Renewal;
 use services::ServiceCache;
+use sharing::Sharer;
 use sources::Sources;
 use spread::Spreader;
 use store::Store;
+use subscriptions::Subscriptions;
 use tables::Tables;
 use transport::Transport;
 use trust::Trust;
@@ -106,6 +111,8 @@ pub struct Gossip {
     policy: CurrentPolicy,
     tables: Tables,
     service_cache: ServiceCache,
+    sharer: Sharer,
+    subscriptions: Subscriptions,
     /// When the next protocol period begins.
     next_tick: Instant,
 }
@@ -137,6 +144,8 @@ impl Gossip {
             policy: CurrentPolicy::default(),
             tables: Tables::new(config.foreign, now),
             service_cache: ServiceCache::default(),
+            sharer: Sharer::default(),
+            subscriptions: Subscriptions::default(),
             next_tick: now + TICK,
             local,
         };

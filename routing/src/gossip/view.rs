@@ -133,6 +133,8 @@ pub enum GossipEvent {
     RoutesChanged,
     /// [`super::Gossip::networks`] changed.
     NetworksChanged,
+    /// Other members learn about this host's containers in another way from now on.
+    SharingChanged(super::Sharing),
     /// [`super::Gossip::identities`] changed.
     LabelsChanged,
     /// A member labelled addresses that it does not own, or its own host addresses. The labels are ignored.

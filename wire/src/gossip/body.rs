@@ -36,6 +36,8 @@ pub const FEATURE_TRACE: u64 = 16;
 pub const FEATURE_COPIES: u64 = 32;
 /// Feature bit: the host reads definitions of services that keep the connections of failed instances.
 pub const FEATURE_ON_FAIL: u64 = 64;
+/// Feature bit: the host asks for the labels of single addresses, and answers such requests.
+pub const FEATURE_LABEL_REQUESTS: u64 = 128;
 
 /// What a host says about itself in its HOST record.
 #[derive(Clone, PartialEq, Eq, Debug)]

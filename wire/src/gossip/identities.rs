@@ -68,7 +68,7 @@ pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
     }
 }
 
-fn labels_len(labels: &Labels) -> usize {
+pub(super) fn labels_len(labels: &Labels) -> usize {
     labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum()
 }
 
@@ -109,11 +109,7 @@ impl IdentitiesBody {
     pub fn encode(&self) -> Result<Vec<u8>, BodyError> {
         let mut out = vec![VERSION, self.groups.len().min(255) as u8];
         for (labels, addresses) in &self.groups {
-            out.push(labels.len().min(255) as u8);
-            for (key, value) in labels {
-                put_name(&mut out, key);
-                put_name(&mut out, value);
-            }
+            put_labels(&mut out, labels);
             out.push(addresses.len().min(255) as u8);
             addresses.iter().for_each(|address| put_ip(&mut out, *address));
         }
@@ -182,7 +178,15 @@ impl IdentitiesBody {
     }
 }
 
-fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
+pub(super) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
+    out.push(labels.len().min(255) as u8);
+    for (key, value) in labels {
+        put_name(out, key);
+        put_name(out, value);
+    }
+}
+
+pub(super) fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
     let mut labels = Labels::new();
     for _ in 0..reader.count("labels of a group", MAX_LABELS)? {
         let key = reader.name("label key", MAX_NAME_BYTES)?;
@@ -196,7 +200,7 @@ fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
     Ok(labels)
 }
 
-fn address_len(address: &IpAddr) -> usize {
+pub(super) fn address_len(address: &IpAddr) -> usize {
     if address.is_ipv4() { 5 } else { 17 }
 }
 

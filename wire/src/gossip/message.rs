@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
+use crate::gossip::label_message::LabelMessage;
 use crate::gossip::record::{Record, RecordKey};
 use crate::gossip::trace::{TraceAnswer, TracedPacket};
 use crate::membership::join::{certificate, put_certificate};
@@ -186,6 +187,8 @@ pub enum Message {
     },
     /// Asks an issuer to change a member's grants; the reissued certificate is the answer. Sent only to hosts with an ISSUER record.
     Regrant(Regrant),
+    /// About the labels of single addresses. Sent only to hosts with the feature.
+    Labels(LabelMessage),
 }
 
 impl Message {
@@ -229,6 +232,7 @@ impl Message {
             Self::Suspect { host } => out.extend_from_slice(&host.0),
             Self::Leave => {}
             Self::Regrant(request) => request.encode(out),
+            Self::Labels(message) => message.encode(out),
             Self::VerdictRequest { version } => out.extend_from_slice(&version.to_be_bytes()),
             Self::Verdicts { version, entries } => {
                 out.extend_from_slice(&version.to_be_bytes());
@@ -331,6 +335,7 @@ impl Message {
             19 => Self::TraceRequest { nonce: reader.u64("nonce")?, packet: TracedPacket::decode(&mut reader)? },
             20 => Self::Trace { nonce: reader.u64("nonce")?, answer: TraceAnswer::decode(&mut reader)? },
             21 => Self::Regrant(Regrant::decode(&mut reader)?),
+            22 => Self::Labels(LabelMessage::decode(&mut reader)?),
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;
@@ -362,6 +367,7 @@ impl Message {
             Self::TraceRequest { .. } => "trace-request",
             Self::Trace { .. } => "trace",
             Self::Regrant(_) => "regrant",
+            Self::Labels(_) => "labels",
         }
     }
 
@@ -388,6 +394,7 @@ impl Message {
             Self::TraceRequest { .. } => 19,
             Self::Trace { .. } => 20,
             Self::Regrant(_) => 21,
+            Self::Labels(_) => 22,
         }
     }
 

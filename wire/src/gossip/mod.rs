@@ -5,6 +5,7 @@
 pub mod body;
 pub mod envelope;
 pub mod identities;
+pub mod label_message;
 pub mod message;
 pub mod names;
 pub mod networks;
@@ -21,6 +22,7 @@ pub use body::{BodyError, HostBody, RouteAnnouncement, RoutesBody};
 pub use codec::DecodeError;
 pub use grant::{Grant, GrantError, GrantKind};
 pub use identities::{IdentitiesBody, Labels};
+pub use label_message::LabelMessage;
 pub use message::{Message, PlainStatus, RouteVerdict};
 pub use names::NamesBody;
 pub use networks::{NetworkEntry, NetworkMode, NetworkOptions, NetworksBody};

@@ -1,26 +1,19 @@
-//! The driver's interface to what hosts publish about containers: networks, labels, names and services.
+//! The driver's interface to what hosts publish about containers: networks and services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::identities::Identities as Published;
-use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
-use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_SHARDS};
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
 use overlay_wire::gossip::services::{MAX_DEFINITION_SHARDS, MAX_SERVICE_SHARDS, Place, TimedDefinition};
-use overlay_wire::gossip::{
-    DefinitionsBody, IdentitiesBody, NamesBody, NetworkEntry, NetworksBody, RecordKey, RecordKind, ServicesBody,
-};
+use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, NetworksBody, RecordKey, RecordKind, ServicesBody};
 use overlay_wire::service::Instance;
 
 use crate::gossip::config::GossipError;
 use crate::gossip::services::ReceivedServices;
 use crate::gossip::sources::Sources;
-use crate::gossip::{Gossip, labels, names, services};
-use crate::identities::Identities;
+use crate::gossip::{Gossip, labels, services};
 use crate::networks::Networks;
 
 impl Gossip {
@@ -43,64 +36,6 @@ impl Gossip {
     #[must_use]
     pub fn networks(&self) -> Arc<Networks> {
         Arc::clone(self.tables.networks.get())
-    }
-
-    /// Sets the addresses of local containers whose labels are still pending. This takes effect when labels are next
-    /// published. The addresses are in no record, so every host treats them as unknown.
-    pub fn await_labels(&mut self, awaited: &BTreeSet<IpAddr>) {
-        self.tables.labels.set_awaited(awaited);
-    }
-
-    /// Publishes the labels of this host's containers, including those that have none. Returns how many addresses did
-    /// not fit.
-    pub fn publish_labels(&mut self, identities: &Published, now: Instant) -> usize {
-        let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
-        let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
-        // Encoding cannot fail: the labels are valid and the piece is within its size limit.
-        let bodies =
-            pieces.iter().map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
-        let changed = self.update_shards(RecordKind::IDENTITIES, bodies.collect(), now);
-        self.tables.labels.set_own(identities);
-        labels::send_at_once(&mut self.transport, &changed);
-        self.tables.invalidate();
-        self.settle_routes();
-        left_out
-    }
-
-    /// Sends a member the record with a local container's labels, unless it was sent before. Call it when a flow from
-    /// that container to the member begins.
-    pub fn introduce_labels(&mut self, member: HostId, address: IpAddr) {
-        labels::send_for_address(&mut self.transport, &self.store, member, address);
-    }
-
-    /// Asks a member for the labels of its containers, at most once a second.
-    pub fn ask_labels(&mut self, member: HostId, now: Instant) {
-        labels::request(&mut self.transport, member, now);
-    }
-
-    /// The labels of the addresses in the overlay.
-    #[must_use]
-    pub fn identities(&self) -> Arc<Identities> {
-        Arc::clone(self.tables.labels.get())
-    }
-
-    /// Publishes the names of this host's containers. Names that do not fit are left out.
-    pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
-        let published = self.own_shards(RecordKind::NAMES, MAX_NAME_SHARDS, NamesBody::decode);
-        let pieces = overlay_wire::gossip::names::place(&published, names);
-        // Encoding cannot fail: the names are valid and the piece is within its size limit.
-        let bodies = pieces
-            .iter()
-            .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
-        self.update_shards(RecordKind::NAMES, bodies.collect(), now);
-        self.settle_routes();
-    }
-
-    /// The container names that members have published, limited to addresses that the publisher owns. Several members
-    /// may use the same name, so each contributes only a few addresses per name and network.
-    #[must_use]
-    pub fn names(&self) -> BTreeMap<HostId, ContainerNames> {
-        names::collect(&self.transport.peers, &self.store, self.tables.rib(), self.tables.networks.get())
     }
 
     /// Publishes this host's instances. Returns how many did not fit.
@@ -167,7 +102,7 @@ impl Gossip {
     }
 
     /// The decoded shards of one kind that this host has published; a withdrawn shard is empty.
-    fn own_shards<B: Default, E>(
+    pub(super) fn own_shards<B: Default, E>(
         &self,
         kind: RecordKind,
         max_shards: usize,

@@ -106,6 +106,7 @@ impl Gossip {
             Message::Regrant(request) => {
                 self.issuer.handle_regrant(&transport.peers, &mut transport.outbox, host, request, now)
             }
+            Message::Labels(message) => self.handle_label_message(host, message, now),
             Message::PathProbe { nonce } => paths::handle_path_probe(transport, host, from, nonce),
             Message::PathAck { nonce, observed } => {
                 if paths::handle_path_ack(transport, host, from, nonce, observed, now) {

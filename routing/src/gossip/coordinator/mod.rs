@@ -6,6 +6,7 @@ mod certificates;
 mod containers;
 mod in_memory;
 mod inbound;
+mod labels;
 mod members;
 mod policy;
 mod reachability;

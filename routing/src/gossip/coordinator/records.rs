@@ -6,7 +6,7 @@ use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
 
 use crate::gossip::config::{GossipError, OwnHost};
 use crate::gossip::publish::Returned;
-use crate::gossip::store::{Freshness, Merge};
+use crate::gossip::store::{Freshness, Merge, Store};
 use crate::gossip::validation::is_valid_body;
 use crate::gossip::verdicts::is_judged;
 use crate::gossip::view::GossipEvent;
@@ -139,12 +139,17 @@ impl Gossip {
         if is_host {
             paths::seek_moved(&mut self.transport.peers, &record, now);
         }
+        let run = |store: &Store| is_host.then(|| store.host_body(key.owner)).flatten().map(|body| body.box_key);
+        let run_before = run(&self.store);
         if !self.merge(record) {
             return;
         }
         if is_host {
             self.transport.renew_pair(key.owner, self.store.host_body(key.owner), now);
             membership::seek_newcomer(&mut self.transport.peers, key.owner, now);
+        }
+        if run_before.is_some() && run_before != run(&self.store) {
+            self.renew_subscriptions(key.owner, now);
         }
         self.note_membership_record(key, now);
         self.tables.record_changed(key.kind);
@@ -209,6 +214,7 @@ impl Gossip {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if self.tables.rebuild(sources, outbox) {
             self.refresh_published();
+            self.sharer.is_stale = true;
         }
     }
 

@@ -37,6 +37,9 @@ impl Gossip {
         if due(self.spreader.poll_timeout()) {
             self.spreader.push_tick(&mut self.transport, &self.store, now);
         }
+        if due(self.subscriptions.poll_timeout()) {
+            self.subscriptions.retry(&mut self.transport, self.tables.labels.own(), now);
+        }
         if self.next_tick <= now {
             self.tick(now);
         }
@@ -54,6 +57,7 @@ impl Gossip {
             self.transport.peers.next_timer(),
             self.spreader.poll_timeout(),
             self.verdicts.poll_timeout(),
+            self.subscriptions.poll_timeout(),
             self.tables.poll_timeout(),
             Some(self.next_tick),
         ];
@@ -68,6 +72,7 @@ impl Gossip {
         spread::digest_tick(&mut self.transport, &self.store);
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
         self.settle_standing(now);
+        self.settle_sharing(now);
         self.renewal_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);
         self.settle_reflexive(now);

@@ -75,14 +75,14 @@ fn record_that_was_lost_comes_when_it_is_asked_for() {
     sim.run_for(Duration::from_millis(10));
     assert_eq!(known(&sim, 1, "10.42.1.9"), None);
     sim.cut.clear();
-    let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[1].gossip.ask_labels(host, now);
+    let now = sim.now;
+    sim.nodes[1].gossip.ask_labels(&[ip("10.42.1.9")], now);
     let took = sim.run_until(SECOND, |sim| known(sim, 1, "10.42.1.9").as_deref() == Some("web"));
     assert!(took < Duration::from_millis(50), "{took:?}");
     // An immediate second call sends no second request.
-    let (sent, now, host) = (sim.nodes[1].gossip.counters().sent, sim.now, sim.id(0));
+    let (sent, now) = (sim.nodes[1].gossip.counters().sent, sim.now);
     for _ in 0..100 {
-        sim.nodes[1].gossip.ask_labels(host, now);
+        sim.nodes[1].gossip.ask_labels(&[ip("10.42.1.9")], now);
     }
     sim.run_for(Duration::from_millis(1));
     assert!(sim.nodes[1].gossip.counters().sent - sent < 10);
@@ -101,13 +101,13 @@ fn member_that_a_flow_begins_towards_gets_the_labels_at_once() {
     assert!(others.iter().all(|other| known(&sim, *other, "10.42.1.9").is_some()));
     sim.run_for(Duration::from_millis(5));
     assert_eq!(known(&sim, at, "10.42.1.9"), None, "by itself it takes longer");
-    let host = sim.id(at);
-    sim.nodes[0].gossip.introduce_labels(host, ip("10.42.1.9"));
+    let (host, now) = (sim.id(at), sim.now);
+    sim.nodes[0].gossip.introduce_labels(host, ip("10.42.1.9"), now);
     let took = sim.run_until(SECOND, |sim| known(sim, at, "10.42.1.9").is_some());
     assert!(took < Duration::from_millis(5), "{took:?}");
     // It has that now.
     let sent = sim.nodes[0].gossip.counters().sent;
-    sim.nodes[0].gossip.introduce_labels(host, ip("10.42.1.9"));
+    sim.nodes[0].gossip.introduce_labels(host, ip("10.42.1.9"), now);
     sim.run_for(Duration::from_micros(1));
     assert_eq!(sim.nodes[0].gossip.counters().sent, sent);
 }

@@ -1,0 +1,206 @@
+//! The driver's interface to the labels and names of containers, which travel in records or by subscription.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::identities::{Identities as Published, MAX_IDENTITY_SHARDS};
+use overlay_wire::gossip::label_message::MAX_ADDRESSES;
+use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_SHARDS};
+use overlay_wire::gossip::{IdentitiesBody, LabelMessage, Labels, Message, NamesBody, RecordKind};
+
+use crate::gossip::sharing::{self, Sharing};
+use crate::gossip::sources::{self, Sources};
+use crate::gossip::view::GossipEvent;
+use crate::gossip::{Gossip, labels, names};
+use crate::identities::Identities;
+use crate::ownership::Owner;
+
+impl Gossip {
+    /// Sets the addresses of local containers whose labels are still pending. This takes effect when labels are next
+    /// published. The addresses are in no record, so every host treats them as unknown.
+    pub fn await_labels(&mut self, awaited: &BTreeSet<IpAddr>) {
+        if self.tables.labels.set_awaited(awaited) {
+            self.tables.invalidate();
+        }
+    }
+
+    /// Publishes the labels of this host's containers, including those that have none. Returns how many addresses did
+    /// not fit.
+    pub fn publish_labels(&mut self, identities: &Published, now: Instant) -> usize {
+        self.settle_sharing(now);
+        let changed = self.tables.labels.set_own(identities);
+        self.subscriptions.notify(&mut self.transport, identities, &changed, now);
+        let left_out = if self.sharer.current == Sharing::OnRequest {
+            self.tables.labels.refresh_own(self.publisher.own(), &self.trust, &mut self.transport.outbox);
+            0
+        } else {
+            self.publish_label_records(identities, now)
+        };
+        self.settle_routes();
+        left_out
+    }
+
+    /// Publishes the names of this host's containers. Names that do not fit are left out.
+    pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
+        self.settle_sharing(now);
+        self.sharer.names.clone_from(names);
+        if self.sharer.current != Sharing::OnRequest {
+            self.publish_name_records(names, now);
+        }
+        self.settle_routes();
+    }
+
+    /// Sends a member the labels of a local container, unless they were sent before. Call it when a flow from that
+    /// container to the member begins.
+    pub fn introduce_labels(&mut self, member: HostId, address: IpAddr, now: Instant) {
+        let own = self.tables.labels.own();
+        if self.sharer.current != Sharing::OnRequest {
+            labels::send_for_address(&mut self.transport, &self.store, member, address);
+        } else if own.contains_key(&address) && !self.subscriptions.is_subscribed(member, address) {
+            self.subscriptions.subscribe(&mut self.transport, own, member, &[address], now);
+        }
+    }
+
+    /// Asks the owners of these addresses for their labels. One that publishes records is asked at most once a second.
+    pub fn ask_labels(&mut self, addresses: &[IpAddr], now: Instant) {
+        for (owner, addresses) in self.by_owner(addresses) {
+            if self.tells_on_request(owner) {
+                self.subscriptions.request(&mut self.transport, owner, &addresses, now);
+            } else {
+                labels::request(&mut self.transport, owner, now);
+            }
+        }
+    }
+
+    /// Those of the addresses whose labels are unknown and will not arrive unless they are asked for.
+    #[must_use]
+    pub fn labels_to_ask_for(&self, addresses: &[IpAddr]) -> Vec<IpAddr> {
+        let known = self.tables.labels.get();
+        let on_request = self.by_owner(addresses).into_iter().filter(|(owner, _)| self.tells_on_request(*owner));
+        let pairs = on_request.flat_map(|(owner, addresses)| addresses.into_iter().map(move |it| (owner, it)));
+        pairs.filter(|(owner, address)| known.of_member(*owner, *address).is_none()).map(|(_, it)| it).collect()
+    }
+
+    /// Asks all members that tell labels on request for their addresses that carry these labels. Nothing is repeated.
+    /// Returns how many members were asked.
+    pub fn search_labels(&mut self, labels: &Labels) -> usize {
+        let reachable = self.transport.peers.values().filter(|peer| peer.state.is_reachable());
+        let asked: Vec<HostId> = reachable.map(|peer| peer.host).filter(|host| self.tells_on_request(*host)).collect();
+        let message = Message::Labels(LabelMessage::Search(labels.clone()));
+        asked.iter().for_each(|host| self.transport.send(*host, &message));
+        asked.len()
+    }
+
+    /// The labels of the addresses in the overlay.
+    #[must_use]
+    pub fn identities(&self) -> Arc<Identities> {
+        Arc::clone(self.tables.labels.get())
+    }
+
+    /// The container names that members have published, limited to addresses that the publisher owns. Several members
+    /// may use the same name, so each contributes only a few addresses per name and network.
+    #[must_use]
+    pub fn names(&self) -> BTreeMap<HostId, ContainerNames> {
+        names::collect(&self.transport.peers, &self.store, self.tables.rib(), self.tables.networks.get())
+    }
+
+    /// How other members learn about this host's containers.
+    #[must_use]
+    pub fn sharing(&self) -> Sharing {
+        self.sharer.current
+    }
+
+    pub(super) fn handle_label_message(&mut self, host: HostId, message: LabelMessage, now: Instant) {
+        let (transport, own) = (&mut self.transport, self.tables.labels.own());
+        match message {
+            LabelMessage::Request(addresses) => {
+                self.subscriptions.subscribe(transport, own, host, &Vec::from_iter(addresses), now);
+            }
+            LabelMessage::Search(wanted) => {
+                let carries = |labels: &Labels| wanted.iter().all(|(key, value)| labels.get(key) == Some(value));
+                let found = own.iter().filter(|(_, labels)| carries(labels)).map(|(address, _)| *address);
+                self.subscriptions.subscribe(transport, own, host, &found.take(MAX_ADDRESSES).collect::<Vec<_>>(), now);
+            }
+            LabelMessage::Update { version, entries } => {
+                if self.subscriptions.handle_update(transport, host, version, entries.keys().copied().collect()) {
+                    self.receive_labels(host, entries);
+                }
+            }
+            LabelMessage::Ack { version, addresses } => self.subscriptions.handle_ack(host, version, &addresses),
+        }
+    }
+
+    /// Starts over with a member that has restarted. Its labels stay in force until it has answered, so no flow has to wait.
+    pub(super) fn renew_subscriptions(&mut self, host: HostId, now: Instant) {
+        self.subscriptions.forget(host);
+        let addresses: Vec<IpAddr> = self.tables.labels.received_from(host).map(|(address, _)| address).collect();
+        if sharing::has_feature(&self.store, host) == Some(true) {
+            self.subscriptions.request(&mut self.transport, host, &addresses, now);
+        } else {
+            self.receive_labels(host, addresses.into_iter().map(|address| (address, None)).collect());
+        }
+    }
+
+    /// Withdraws the records about this host's containers when the cluster has become large, and publishes them when that ends.
+    pub(super) fn settle_sharing(&mut self, now: Instant) {
+        let sources = Sources::new(self.local.host, &self.transport.peers, &self.store, &self.publisher, &self.trust);
+        let Some(before) = self.sharer.decide(sources) else { return };
+        self.transport.outbox.emit(GossipEvent::SharingChanged(self.sharer.current));
+        if self.sharer.current == Sharing::OnRequest {
+            self.publish_label_records(&Published::new(), now);
+            self.publish_name_records(&ContainerNames::new(), now);
+        } else if before == Sharing::OnRequest {
+            self.publish_label_records(&self.tables.labels.own().clone(), now);
+            self.publish_name_records(&self.sharer.names.clone(), now);
+        }
+    }
+
+    fn receive_labels(&mut self, host: HostId, entries: BTreeMap<IpAddr, Option<Labels>>) {
+        let rib = Arc::clone(self.tables.rib());
+        let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
+        if let Some(peer) = sources.peers.get(&host) {
+            self.tables.labels.receive(peer, entries, (sources.store, &rib), outbox);
+        }
+    }
+
+    /// Returns how many addresses did not fit.
+    fn publish_label_records(&mut self, identities: &Published, now: Instant) -> usize {
+        let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
+        let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
+        // Encoding cannot fail: the labels are valid and the piece is within its size limit.
+        let bodies =
+            pieces.iter().map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        let changed = self.update_shards(RecordKind::IDENTITIES, bodies.collect(), now);
+        labels::send_at_once(&mut self.transport, &changed);
+        self.tables.invalidate();
+        left_out
+    }
+
+    fn publish_name_records(&mut self, names: &ContainerNames, now: Instant) {
+        let published = self.own_shards(RecordKind::NAMES, MAX_NAME_SHARDS, NamesBody::decode);
+        let pieces = overlay_wire::gossip::names::place(&published, names);
+        // Encoding cannot fail: the names are valid and the piece is within its size limit.
+        let bodies = pieces
+            .iter()
+            .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        self.update_shards(RecordKind::NAMES, bodies.collect(), now);
+    }
+
+    fn tells_on_request(&self, host: HostId) -> bool {
+        self.transport.peers.get(&host).is_some_and(|peer| sharing::tells_on_request(&self.store, peer))
+    }
+
+    /// Groups the addresses that belong to other members.
+    fn by_owner(&self, addresses: &[IpAddr]) -> BTreeMap<HostId, Vec<IpAddr>> {
+        let mut groups: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
+        for address in addresses {
+            if let Some(Owner::Member(owner)) = self.tables.rib().owner(*address) {
+                groups.entry(owner).or_default().push(*address);
+            }
+        }
+        groups
+    }
+}

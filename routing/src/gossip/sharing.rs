@@ -1,0 +1,75 @@
+//! Decides whether this host publishes the labels and names of its containers in records, or tells labels only on request.
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::RecordKind;
+use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
+use overlay_wire::gossip::names::ContainerNames;
+use overlay_wire::kubernetes::NODE_LABEL;
+use overlay_wire::membership::SignedCertificate;
+
+use super::peer::Peer;
+use super::sources::Sources;
+use super::store::Store;
+
+/// From this many members on, nodes tell labels on request. With a pod starting and one ending every ten seconds on each node,
+/// records would cost every member about 100 kB/s at this size.
+const LARGE_CLUSTER: usize = 32;
+/// Below this many they publish records again. The gap keeps an autoscaler from switching them back and forth.
+const SMALL_CLUSTER: usize = 24;
+
+/// How other members learn about this host's containers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Sharing {
+    /// Every member gets their labels and names in records.
+    #[default]
+    Records,
+    /// The same, although the cluster is large, because this member runs a release that cannot ask for labels.
+    RecordsFor(HostId),
+    /// Members ask for the labels that they need, and get no names.
+    OnRequest,
+}
+
+/// The current way of sharing, and what is needed to change it.
+#[derive(Debug, Default)]
+pub(super) struct Sharer {
+    pub(super) current: Sharing,
+    /// Whether members or certificates may have changed since the last decision.
+    pub(super) is_stale: bool,
+    /// The names of this host's containers, as the driver gave them.
+    pub(super) names: ContainerNames,
+}
+
+impl Sharer {
+    /// Decides again if that is due, and returns the way of sharing before if it has changed.
+    pub(super) fn decide(&mut self, sources: Sources<'_>) -> Option<Sharing> {
+        if !std::mem::take(&mut self.is_stale) {
+            return None;
+        }
+        let Sources { own_host, peers, store, trust, .. } = sources;
+        let least = if self.current == Sharing::Records { LARGE_CLUSTER } else { SMALL_CLUSTER };
+        let is_able = is_node(trust.certificate()) && own_host.features & FEATURE_LABEL_REQUESTS != 0;
+        let next = if is_able && peers.len() + 1 >= least {
+            let older = peers.keys().find(|host| has_feature(store, **host) == Some(false));
+            older.map_or(Sharing::OnRequest, |host| Sharing::RecordsFor(*host))
+        } else {
+            Sharing::Records
+        };
+        Some(std::mem::replace(&mut self.current, next)).filter(|before| *before != next)
+    }
+}
+
+/// Whether a member has to be asked for the labels of single addresses. A node that merely has no pods answers too.
+pub(super) fn tells_on_request(store: &Store, peer: &Peer) -> bool {
+    is_node(peer.authority.certificate())
+        && store.of_kind(peer.host, RecordKind::IDENTITIES).all(|record| record.is_withdrawal())
+        && has_feature(store, peer.host) == Some(true)
+}
+
+/// Whether a member knows label messages; `None` until its HOST record has arrived.
+pub(super) fn has_feature(store: &Store, host: HostId) -> Option<bool> {
+    store.host_body(host).map(|body| body.features & FEATURE_LABEL_REQUESTS != 0)
+}
+
+fn is_node(certificate: Option<&SignedCertificate>) -> bool {
+    certificate.is_some_and(|signed| signed.certificate.labels.contains_key(NODE_LABEL))
+}

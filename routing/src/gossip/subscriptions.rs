@@ -1,0 +1,203 @@
+//! Subscriptions to the labels of single addresses.
+//!
+//! A large Kubernetes cluster starts and ends too many pods to tell every member about each. Its nodes therefore keep their pods
+//! out of their records. A member subscribes to the addresses that it needs, and their owner tells it of every change until the
+//! address is gone. Requests are repeated until they are answered and updates until they are acknowledged, so a subscription
+//! costs no traffic while nothing changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::identities::Identities as Published;
+use overlay_wire::gossip::label_message::MAX_ADDRESSES;
+use overlay_wire::gossip::{LabelMessage, Message};
+
+use super::labels::MAX_RECEIVED;
+use super::peer::ANSWER_RATE;
+use super::transport::Transport;
+
+/// The first and the longest pause before a request or an update is repeated.
+const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+/// How many repetitions follow each other at the first pause. Packets wait three seconds for labels.
+const QUICK_RETRIES: u32 = 8;
+
+/// Who has subscribed to this host's addresses, and which messages have not been answered.
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    /// Goes up with every change to this host's labels.
+    version: u64,
+    /// Only addresses that exist have subscribers.
+    subscribers: BTreeSet<(IpAddr, HostId)>,
+    unanswered: BTreeMap<HostId, Unanswered>,
+    /// No repetition is due before this.
+    next_retry: Option<Instant>,
+}
+
+/// What one member has yet to answer.
+#[derive(Debug)]
+struct Unanswered {
+    /// Its addresses that this host has asked for.
+    requests: BTreeSet<IpAddr>,
+    /// This host's addresses, each with the version that it has to acknowledge.
+    updates: BTreeMap<IpAddr, u64>,
+    due: Instant,
+    /// The repetitions since it last answered.
+    retries: u32,
+}
+
+impl Subscriptions {
+    /// When [`Self::retry`] is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.next_retry
+    }
+
+    /// Asks a member for the labels of its addresses, except those that it is being asked for already.
+    pub(super) fn request(&mut self, transport: &mut Transport, owner: HostId, addresses: &[IpAddr], now: Instant) {
+        let requests = &mut self.unanswered_of(owner, now).requests;
+        let is_new = |address: &IpAddr| requests.len() < MAX_RECEIVED && requests.insert(*address);
+        send_requests(transport, owner, &addresses.iter().copied().filter(is_new).collect::<Vec<_>>());
+    }
+
+    /// Whether a member is told about an address.
+    pub(super) fn is_subscribed(&self, member: HostId, address: IpAddr) -> bool {
+        self.subscribers.contains(&(address, member))
+    }
+
+    /// Tells a member the labels of these addresses, now and whenever they change.
+    pub(super) fn subscribe(
+        &mut self,
+        transport: &mut Transport,
+        own: &Published,
+        member: HostId,
+        addresses: &[IpAddr],
+        now: Instant,
+    ) {
+        // Changes always find room, so this bounds what a member that never acknowledges can leave here.
+        if addresses.is_empty() || self.unanswered.get(&member).is_some_and(|it| it.updates.len() >= MAX_RECEIVED) {
+            return;
+        }
+        let existing = addresses.iter().filter(|address| own.contains_key(address));
+        self.subscribers.extend(existing.map(|address| (*address, member)));
+        self.update(transport, own, member, addresses, now);
+    }
+
+    /// Tells the subscribers of addresses whose labels have changed or are gone.
+    pub(super) fn notify(&mut self, transport: &mut Transport, own: &Published, changed: &[IpAddr], now: Instant) {
+        self.version += 1;
+        let mut by_member: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
+        for address in changed {
+            let all = self.subscribers.range((*address, HostId([0; 16]))..=(*address, HostId([0xff; 16])));
+            for (_, member) in all.copied().collect::<Vec<_>>() {
+                by_member.entry(member).or_default().push(*address);
+                if !own.contains_key(address) {
+                    self.subscribers.remove(&(*address, member));
+                }
+            }
+        }
+        by_member.into_iter().for_each(|(member, addresses)| self.update(transport, own, member, &addresses, now));
+    }
+
+    /// Acknowledges a member's update, and returns whether it counts. One that a newer one has overtaken does not: it could bring
+    /// back an address that is gone. The member repeats whatever is still true of it.
+    pub(super) fn handle_update(
+        &mut self,
+        transport: &mut Transport,
+        owner: HostId,
+        version: u64,
+        addresses: BTreeSet<IpAddr>,
+    ) -> bool {
+        if !transport.peers.get_mut(&owner).is_some_and(|peer| peer.labels.advance_to(version)) {
+            return false;
+        }
+        self.note_answer(owner, |it| it.requests.retain(|address| !addresses.contains(address)));
+        transport.send(owner, &Message::Labels(LabelMessage::Ack { version, addresses }));
+        true
+    }
+
+    /// Stops repeating the updates that a member has acknowledged.
+    pub(super) fn handle_ack(&mut self, member: HostId, version: u64, addresses: &BTreeSet<IpAddr>) {
+        let is_open = |address: &IpAddr, needed: &mut u64| *needed > version || !addresses.contains(address);
+        self.note_answer(member, |it| it.updates.retain(is_open));
+    }
+
+    /// Forgets a member that has restarted, since it has lost what it was told.
+    pub(super) fn forget(&mut self, member: HostId) {
+        self.subscribers.retain(|(_, subscriber)| *subscriber != member);
+        self.unanswered.remove(&member);
+    }
+
+    /// Repeats the requests and updates that are due.
+    pub(super) fn retry(&mut self, transport: &mut Transport, own: &Published, now: Instant) {
+        self.unanswered.retain(|member, it| !it.is_empty() && transport.peers.contains_key(member));
+        for (member, it) in self.unanswered.iter_mut().filter(|(_, it)| it.due <= now) {
+            it.retries = it.retries.saturating_add(1);
+            it.due = now + (RETRY.0 * (1 << it.retries.saturating_sub(QUICK_RETRIES).min(8))).min(RETRY.1);
+            if transport.peers.get(member).is_some_and(|peer| peer.state.is_reachable()) {
+                send_requests(transport, *member, &it.requests.iter().copied().collect::<Vec<_>>());
+                send_updates(transport, *member, updates(own, self.version, it.updates.keys()), now);
+            }
+        }
+        self.next_retry = self.unanswered.values().map(|it| it.due).min();
+    }
+
+    fn update(&mut self, transport: &mut Transport, own: &Published, member: HostId, list: &[IpAddr], now: Instant) {
+        let version = self.version;
+        self.unanswered_of(member, now).updates.extend(list.iter().map(|address| (*address, version)));
+        send_updates(transport, member, updates(own, version, list.iter()), now);
+    }
+
+    /// A member's entry, due for a repetition soon.
+    fn unanswered_of(&mut self, member: HostId, now: Instant) -> &mut Unanswered {
+        let due = now + RETRY.0;
+        self.next_retry = Some(self.next_retry.map_or(due, |next| next.min(due)));
+        let empty = || Unanswered { requests: BTreeSet::new(), updates: BTreeMap::new(), due, retries: 0 };
+        let entry = self.unanswered.entry(member).or_insert_with(empty);
+        entry.due = entry.due.min(due);
+        entry
+    }
+
+    fn note_answer(&mut self, member: HostId, remove: impl FnOnce(&mut Unanswered)) {
+        let Some(entry) = self.unanswered.get_mut(&member) else { return };
+        remove(entry);
+        entry.retries = 0;
+        if entry.is_empty() {
+            self.unanswered.remove(&member);
+        }
+    }
+}
+
+impl Unanswered {
+    fn is_empty(&self) -> bool {
+        self.requests.is_empty() && self.updates.is_empty()
+    }
+}
+
+fn updates<'a>(own: &Published, version: u64, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<LabelMessage> {
+    LabelMessage::updates(version, addresses.map(|address| (*address, own.get(address).cloned())))
+}
+
+fn send_requests(transport: &mut Transport, owner: HostId, addresses: &[IpAddr]) {
+    for part in addresses.chunks(MAX_ADDRESSES) {
+        transport.send(owner, &Message::Labels(LabelMessage::Request(part.iter().copied().collect())));
+    }
+}
+
+/// Sends as many updates as the member's budget allows; the rest goes with a repetition. As with records, a member first has to
+/// answer a probe at its current address, or a forged source address could direct the updates at a third party.
+fn send_updates(transport: &mut Transport, member: HostId, updates: Vec<LabelMessage>, now: Instant) {
+    for message in updates.into_iter().map(Message::Labels) {
+        let Some(peer) = transport.peers.get_mut(&member) else { return };
+        if !peer.is_proven() {
+            return transport.prompt_probe(member, now);
+        }
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        if !peer.answers.take(ANSWER_RATE, bytes.len() as u64, now) {
+            transport.outbox.counters.rate_limited += 1;
+            return;
+        }
+        transport.send(member, &message);
+    }
+}
