@@ -45,7 +45,7 @@ pub(crate) struct Part {
 }
 
 /// Every full form. Each part takes minutes of one processor; `sim-false-deaths` is the longest.
-pub(crate) const PARTS: [Part; 9] = [
+pub(crate) const PARTS: [Part; 10] = [
     Part {
         name: "sim-spread",
         is_demanded: true,
@@ -92,6 +92,11 @@ pub(crate) const PARTS: [Part; 9] = [
         name: "sim-services",
         is_demanded: true,
         cases: &[Case { scenario: "services", nodes: 100, loss: 0.0, size: Size::Runs(100) }],
+    },
+    Part {
+        name: "sim-pods",
+        is_demanded: true,
+        cases: &[Case { scenario: "pods", nodes: 1000, loss: 1.0, size: Size::Minutes(1.0) }],
     },
     Part {
         name: "sim-starts",

@@ -118,3 +118,19 @@ fn all_hosts_end_with_the_same_catalogue() {
         assert!(value(&outcome, "copies of definitions") > 0.0, "{outcome}");
     }
 }
+
+#[test]
+fn nodes_have_the_labels_that_they_need_while_pods_come_and_go() {
+    let outcome = hold("pods", Request { runs: Some(20), minutes: Some(0.5), ..request(40, 5.0, 1) });
+    // In records, these pods would cost each node ten times as much.
+    assert!(value(&outcome, "sent and received per node, mean") < 10.0);
+    assert!(value(&outcome, "flows opened") > 500.0);
+}
+
+#[test]
+fn subscription_to_labels_outlasts_cuts_restarts_and_older_members() {
+    hold("pod-labels", request(32, 10.0, 1));
+    // The control: a smaller cluster tells every member of every pod.
+    let small = outcome("pod-labels", request(8, 10.0, 1));
+    assert!(value(&small, "others have heard nothing") > 20.0);
+}

@@ -6,6 +6,8 @@ use overlay_routing::gossip::{OwnHost, StaticMember, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
+use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
+use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Mtu, Prefix};
@@ -83,6 +85,11 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
     }
 }
 
+/// What a Kubernetes node says about itself.
+pub(crate) fn own_node(index: usize) -> OwnHost {
+    OwnHost { features: FEATURE_LABEL_REQUESTS, ..own_host(index) }
+}
+
 /// A host as the others' configuration names it.
 pub(crate) fn member(index: usize) -> StaticMember {
     StaticMember {
@@ -114,6 +121,15 @@ pub(crate) fn issuer() -> Issuer {
 
 /// A host's certificate; it permits the same as the configuration.
 pub(crate) fn certificate(index: usize) -> SignedCertificate {
+    certify(index, Labels::new())
+}
+
+/// The certificate of a host that is a Kubernetes node.
+pub(crate) fn node_certificate(index: usize) -> SignedCertificate {
+    certify(index, [(NODE_LABEL.to_owned(), format!("{index:016x}"))].into())
+}
+
+fn certify(index: usize, labels: Labels) -> SignedCertificate {
     let member = member(index);
     let mut grants = member.allow;
     grants.sort_unstable();
@@ -126,7 +142,7 @@ pub(crate) fn certificate(index: usize) -> SignedCertificate {
         admitted: Serial(index as u64 + 1),
         grants,
         max_prefixes: 64,
-        labels: Labels::new(),
+        labels,
         rights: if index == 0 { Rights::ISSUER } else { Rights::NONE },
         not_before: start - 300,
         not_after: start + DEFAULT_VALIDITY_SECS,

@@ -17,6 +17,7 @@ mod liar;
 mod link;
 mod node;
 mod outcome;
+mod pods;
 mod referee;
 mod scenario;
 mod sealing;

@@ -47,6 +47,7 @@ pub(crate) struct Node {
     /// The wake-up in the event queue.
     pub(crate) wake: Option<Duration>,
     pub(crate) sent: Traffic,
+    pub(crate) received: Traffic,
     /// The last time anything was wrong with it: a crash, a stall, a jump of its clock.
     pub(crate) disturbed: Option<Duration>,
 }
@@ -64,6 +65,7 @@ impl Node {
             inbox_bytes: 0,
             wake: None,
             sent: Traffic::default(),
+            received: Traffic::default(),
             disturbed: None,
         }
     }

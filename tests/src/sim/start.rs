@@ -68,7 +68,9 @@ impl World {
 
     /// A state machine with empty tables.
     pub(super) fn engine(&self, index: usize, seed: [u8; 32], epoch: u64, clock: Instant) -> Gossip {
-        let mut own = cast::own_host(index);
+        let is_node = self.settings.members == Members::Nodes;
+        let certificate = if is_node { cast::node_certificate } else { cast::certificate };
+        let mut own = if is_node { cast::own_node(index) } else { cast::own_host(index) };
         if let Some(config) = self.nodes.get(index).and_then(|node| node.config.as_ref()) {
             (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
         }
@@ -80,12 +82,12 @@ impl World {
             foreign: Vec::new(),
         };
         let mut engine = Gossip::new(config, seed, clock, epoch).expect("the simulated configuration is valid");
-        if self.settings.members == Members::Certified {
-            let issuer = Introduction { certificate: cast::certificate(0), endpoints: vec![cast::address(0)] };
+        if self.settings.members != Members::Configured {
+            let issuer = Introduction { certificate: certificate(0), endpoints: vec![cast::address(0)] };
             let membership = Membership {
                 unix_now: WALL_CLOCK_START / 1000,
                 trusted: vec![cast::authority().public()],
-                certificate: Some(cast::certificate(index)),
+                certificate: Some(certificate(index)),
                 introductions: vec![issuer],
                 is_issuer: index == 0,
                 ..Membership::default()

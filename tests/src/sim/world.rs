@@ -49,6 +49,8 @@ pub enum Members {
     Configured,
     /// Nobody's does: each shows a certificate. Host 0 holds the authority's key.
     Certified,
+    /// The same, and the certificates are those of Kubernetes nodes.
+    Nodes,
 }
 
 /// What a run is made of.
@@ -141,7 +143,7 @@ impl World {
             trace: Trace::default(),
             members: match settings.members {
                 Members::Configured => (0..nodes).map(cast::member).collect(),
-                Members::Certified => Vec::new(),
+                Members::Certified | Members::Nodes => Vec::new(),
             },
             issuer: cast::issuer(),
             hash: 0xcbf2_9ce4_8422_2325,
@@ -300,6 +302,8 @@ impl World {
             node.enqueue(from, bytes);
             return Ok(());
         }
+        node.received.datagrams += 1;
+        node.received.bytes += bytes.len() as u64 + HEADER_BYTES;
         let clock = node.clock(base, now);
         match &mut node.role {
             Role::Dead => Ok(()),

@@ -7,6 +7,7 @@ use super::referee::Violation;
 use super::world::{Members, Settings, Start, World};
 
 mod chaos;
+mod churning;
 mod death;
 mod deciding;
 mod figures;
@@ -16,6 +17,7 @@ mod revoking;
 mod serving;
 mod spreading;
 mod starting;
+mod subscribing;
 
 /// What a scenario is asked for.
 #[derive(Debug, Clone, Copy)]
@@ -70,7 +72,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 14] = [
+pub const SCENARIOS: [Scenario; 16] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -111,6 +113,16 @@ pub const SCENARIOS: [Scenario; 14] = [
         name: "catalogue",
         about: "both sides of a partition change instances and definitions: all hosts must end with the same catalogue",
         run: deciding::run_catalogue,
+    },
+    Scenario {
+        name: "pods",
+        about: "Kubernetes nodes with a hundred pods each (--runs) that start and end: what gossip costs, and whether labels arrive",
+        run: churning::run,
+    },
+    Scenario {
+        name: "pod-labels",
+        about: "one of at least 32 nodes follows another's pods through a cut, restarts and an older member",
+        run: subscribing::run,
     },
     Scenario { name: "idle", about: "nothing happens: what each host sends", run: quiet::run },
     Scenario { name: "cold-start", about: "all hosts start for the first time within 10 s", run: starting::run_cold },
