@@ -1,5 +1,6 @@
 //! One reading of every metric, from counters that exist anyway.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -8,13 +9,14 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use blake2::{Blake2s256, Digest};
 use overlay_control::api::{ControlState, DataState};
-use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState};
+use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState, ServiceTable};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::shared::WorkerReport;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::policy::PolicySet;
 
+use super::pod_names::is_kubernetes;
 use super::status::{control_state, data_state, foreign_state};
 use crate::cluster_policy::ClusterPolicy;
 use crate::discovery::names::NameState;
@@ -28,6 +30,10 @@ use crate::peer_table::PeerTable;
 use crate::requests::status::StatusReport;
 use crate::settings::Settings;
 use crate::storage::flows::SaveFigures;
+
+/// The most Services of Kubernetes that have series, and the most endpoints of each.
+const MAX_KUBERNETES_SERVICES: usize = 250;
+const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 
 /// Makes the page of metrics.
 #[derive(Debug)]
@@ -131,11 +137,7 @@ impl MetricsPage {
     fn put_services(&self, page: &mut Page) {
         let now = Instant::now();
         let (table, now_ms) = (self.packet_path.shared.services.load(), self.packet_path.shared.translator.now_ms(now));
-        let mut by_service: BTreeMap<&str, Vec<&Frontend>> = BTreeMap::new();
-        for frontend in table.frontends() {
-            by_service.entry(&frontend.service).or_default().push(frontend);
-        }
-        for (service, frontends) in by_service {
+        for (service, frontends) in measured_services(&table) {
             // Its ports share what only grows.
             let Some(counts) = frontends.first().map(|it| &it.state.counts) else { continue };
             for (result, count) in [
@@ -163,7 +165,12 @@ impl MetricsPage {
             }
             page.count(Metric::ServiceEjected, &[service], picks.values().filter(|(_, out)| *out).count() as u64);
             // Every host knows all instances of the cluster, and uses few.
-            for (instance, (count, _)) in picks.into_iter().filter(|(_, (count, _))| *count > 0) {
+            let mut picked: Vec<_> = picks.into_iter().filter(|(_, (count, _))| *count > 0).collect();
+            if is_kubernetes(service) {
+                picked.sort_by_key(|(_, (count, _))| Reverse(*count));
+                picked.truncate(MAX_KUBERNETES_ENDPOINTS);
+            }
+            for (instance, (count, _)) in picked {
                 page.count(Metric::ServicePicks, &[service, instance], count);
             }
         }
@@ -296,6 +303,28 @@ impl MetricsPage {
     }
 }
 
+/// The services that get series, with their frontends: all of the overlay's own, and those of Kubernetes that this node has called
+/// most. Every node knows all Services of its cluster, and each would add twenty series.
+fn measured_services(table: &ServiceTable) -> BTreeMap<&str, Vec<&Frontend>> {
+    let mut by_service: BTreeMap<&str, Vec<&Frontend>> = BTreeMap::new();
+    for frontend in table.frontends() {
+        by_service.entry(&frontend.service).or_default().push(frontend);
+    }
+    let calls = |frontends: &[&Frontend]| -> u64 {
+        let counts = frontends.first().map(|it| &it.state.counts);
+        counts.iter().flat_map(|it| [&it.opened, &it.empty, &it.limited]).map(|count| count.load(Relaxed)).sum()
+    };
+    let of_kubernetes = by_service.iter().filter(|(service, _)| is_kubernetes(service));
+    let mut ranked: Vec<_> = of_kubernetes.map(|(service, frontends)| (Reverse(calls(frontends)), *service)).collect();
+    ranked.sort_unstable();
+    for (rank, (Reverse(calls), service)) in ranked.into_iter().enumerate() {
+        if calls == 0 || rank >= MAX_KUBERNETES_SERVICES {
+            by_service.remove(service);
+        }
+    }
+    by_service
+}
+
 fn put_data(page: &mut Page, name: &str, state: DataState) {
     let state = match state {
         DataState::Down => 0.0,
@@ -319,4 +348,28 @@ fn policy_hash(policy: &PolicySet) -> String {
         let _ = write!(text, "{byte:02x}");
         text
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::requests::pod_names::tests::frontend;
+
+    #[test]
+    fn only_the_most_called_services_of_kubernetes_have_series() {
+        let measured = |called: u16| {
+            let service = |number: u16| {
+                let frontend = frontend(&format!("shop/{number}"), &format!("10.96.0.1:{number}"), &[]);
+                frontend.state.counts.opened.store(called.saturating_sub(number).into(), Relaxed);
+                frontend
+            };
+            let frontends = (0..5000).map(service).chain([frontend("own", "10.97.0.1:80", &[])]).collect();
+            let table = ServiceTable::new(Vec::new(), Vec::new(), frontends, 1);
+            measured_services(&table).into_keys().map(str::to_owned).collect::<Vec<_>>()
+        };
+        assert_eq!(measured(2), ["own", "shop/0", "shop/1"]);
+        let many = measured(5000);
+        assert_eq!(many.len(), 1 + MAX_KUBERNETES_SERVICES);
+        assert!(many.contains(&"shop/249".to_owned()));
+    }
 }
