@@ -74,6 +74,9 @@ const PENDING_SLEEP: Duration = Duration::from_millis(100);
 const THROTTLED_SLEEP: Duration = Duration::from_millis(10);
 /// How often connections through virtual addresses are checked when the services have not changed; some end by a timeout.
 const SETTLE_EVERY: Duration = Duration::from_secs(1);
+/// After a check, changed services wait this many times as long as it took. A large cluster changes them all the time, and each
+/// check is a pass over all connections.
+const SETTLE_PAUSE_FACTOR: u32 = 9;
 /// How often a lost device is tried again.
 const REOPEN_EVERY: Duration = Duration::from_millis(100);
 
@@ -139,7 +142,11 @@ pub struct Worker {
     services: Arc<ServiceTable>,
     /// The shard of the translator to check next, while a check is under way.
     settling: Option<usize>,
+    /// When the last check began.
     settled_at: Instant,
+    /// Whether the services have changed since then, and the earliest time at which that starts the next check.
+    is_unsettled: bool,
+    may_settle_at: Instant,
     /// SYNs that an instance refused, to be sent to another one.
     connects: Vec<Box<[u8]>>,
 }
@@ -205,6 +212,8 @@ impl Worker {
             services: Arc::default(),
             settling: None,
             settled_at: now,
+            is_unsettled: false,
+            may_settle_at: now,
             connects: Vec::new(),
         })
     }
@@ -293,7 +302,7 @@ impl Worker {
         let longest = match (&self.queue, self.pending.is_empty()) {
             (None, _) => REOPEN_EVERY,
             (Some(_), false) => PENDING_SLEEP,
-            (Some(_), true) if self.backlog.has_heavy_sources() => THROTTLED_SLEEP,
+            (Some(_), true) if self.backlog.has_heavy_sources() || self.is_unsettled => THROTTLED_SLEEP,
             (Some(_), true) if self.is_first() && !self.shared.translator.is_empty() => SETTLE_EVERY,
             (Some(_), true) => SLEEP,
         };

@@ -26,12 +26,12 @@ impl Worker {
         let latest = self.shared.services.load();
         if !std::sync::Arc::ptr_eq(&latest, &self.services) {
             self.services = std::sync::Arc::clone(&latest);
-            self.settling = Some(0).filter(|_| self.is_first());
+            self.is_unsettled = self.is_first();
         }
-        if self.is_first()
-            && self.settling.is_none()
-            && now.saturating_duration_since(self.settled_at) >= super::SETTLE_EVERY
-        {
+        let is_due = self.is_unsettled && now >= self.may_settle_at
+            || now.saturating_duration_since(self.settled_at) >= super::SETTLE_EVERY;
+        if self.is_first() && self.settling.is_none() && is_due {
+            self.is_unsettled = false;
             self.settling = Some(0).filter(|_| !self.shared.translator.is_empty());
             self.settled_at = now;
         }
@@ -43,6 +43,7 @@ impl Worker {
         let shared = self.shared.clone();
         let Some(endings) = shared.translator.settle(&self.services, part, now) else {
             self.settling = None;
+            self.may_settle_at = now + now.saturating_duration_since(self.settled_at) * super::SETTLE_PAUSE_FACTOR;
             return;
         };
         self.settling = Some(part + 1);
