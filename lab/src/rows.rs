@@ -52,7 +52,19 @@ pub(crate) const SERVICES: Set = Set {
 /// What a Kubernetes cluster is promised.
 pub(crate) const KUBERNETES: Set = Set {
     name: "kubernetes",
-    rows: &["install", "memory", "rollout", "endpoints", "speed", "churn", "outage", "checks", "restarts", "upgrade"],
+    rows: &[
+        "install",
+        "memory",
+        "rollout",
+        "endpoints",
+        "speed",
+        "scale",
+        "churn",
+        "outage",
+        "checks",
+        "restarts",
+        "upgrade",
+    ],
     open: &[],
     program: "overlay-kubernetes-soak",
 };
