@@ -15,6 +15,7 @@ pub mod kernel;
 #[cfg(test)]
 #[path = "../../tests/support/manual.rs"]
 mod manual;
+pub mod mapped;
 pub mod netlink;
 pub mod peers;
 pub mod ping;

@@ -160,7 +160,8 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let (keeper, membership) = watch::channel(membership);
     // Time begins here: the plumbing may have taken long, and others could not be heard meanwhile.
     let start = Instant::now();
-    let service_flows = ServiceFlowFile::new(process.store.directory());
+    let service_flows =
+        ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
     let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
         shared_state(&config, &queues[0], &service_flows, start);
     let (packet_path, worker_inboxes) = packet_path(&config, shared, queues.len())?;

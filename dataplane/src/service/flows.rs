@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use siphasher::sip::SipHasher13;
 
 use super::log::{EndedFlow, Outcome};
+use super::recent::Entry;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
 use super::translator::SavedFlow;
 use overlay_wire::packet::protocol;
@@ -108,6 +109,8 @@ pub(crate) struct Flow {
     pub(crate) bytes: [u64; 2],
     /// The next byte that each end waits for: the client, the backend. TCP only.
     pub(crate) expects: [u32; 2],
+    /// Its place among the recent connections.
+    pub(crate) recent: Option<Entry>,
     began_ms: u64,
     used_ms: u64,
 }
@@ -140,6 +143,7 @@ impl Flow {
             volume: frontend.limits.bytes_per_sec,
             bytes: [0; 2],
             expects: [0; 2],
+            recent: None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -185,6 +189,7 @@ impl Flow {
             volume: 0,
             bytes: [0; 2],
             expects: saved.expects,
+            recent: None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -214,6 +219,7 @@ impl Flow {
     /// Goes on to another phase.
     pub(crate) fn enter(&mut self, phase: Phase) {
         if phase == Phase::Closing && self.phase != Phase::Closing {
+            self.leave_recent();
             let outcome = match self.phase {
                 Phase::Opening => Outcome::Unanswered,
                 _ if self.fins == 0 && self.protocol == protocol::TCP => Outcome::Reset,
@@ -249,6 +255,18 @@ impl Flow {
             _ => {}
         }
         self.phase = phase;
+    }
+
+    fn leave_recent(&mut self) {
+        if let Some(entry) = self.recent.take() {
+            entry.remove();
+        }
+    }
+
+    /// What a later run needs of it.
+    pub(crate) fn to_saved(&self, now_ms: u64) -> SavedFlow {
+        let Self { protocol, client, vip, backend, mask, expects, .. } = *self;
+        SavedFlow { protocol, client, vip, backend, mask, idle_ms: self.idle_ms(now_ms), expects }
     }
 
     fn forward(&self) -> Name {
@@ -428,7 +446,8 @@ impl Shard {
 
     /// Removes a flow and returns it.
     pub(crate) fn remove(&mut self, at: u32) -> Option<Flow> {
-        let flow = self.flows.get_mut(at as usize)?.take()?;
+        let mut flow = self.flows.get_mut(at as usize)?.take()?;
+        flow.leave_recent();
         self.all.fetch_sub(1, Ordering::Relaxed);
         self.free.push(at);
         self.names.remove(&flow.forward());

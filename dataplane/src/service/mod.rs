@@ -11,6 +11,7 @@ mod fragmented;
 mod log;
 mod maglev;
 mod opening;
+mod recent;
 mod table;
 mod translator;
 
@@ -21,6 +22,7 @@ use crate::conntrack::Conntrack;
 use crate::tables::Tables;
 pub use log::{EndedFlow, FlowLog, Outcome};
 pub use overlay_wire::service::Algorithm;
+pub use recent::{LastingMemory, RECENT_WORDS, RecentFlows};
 pub use table::{
     Backend, BackendState, CONNECT_BOUNDS_US, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS,
     NodeAddresses, Outlier, ServiceCounts, ServiceTable, Unlisted,

@@ -1,6 +1,7 @@
 //! Packets through virtual addresses and the whole packet path.
 
 mod kubernetes;
+mod unsaved;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

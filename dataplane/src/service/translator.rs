@@ -14,6 +14,7 @@ use super::Scene;
 use super::flows::{Flow, Flows, Name, Phase};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
+use super::recent::RecentFlows;
 use super::table::{Clients, Frontend, ServiceTable, Unlisted};
 use crate::reason::DropReason;
 use crate::tables::Route;
@@ -58,6 +59,7 @@ pub struct Translator {
     fragmented: Mutex<Fragmented>,
     /// How many flows that go to no virtual address were given another port, since the start.
     detours: AtomicU64,
+    recent: Option<RecentFlows>,
     start: Instant,
 }
 
@@ -65,7 +67,20 @@ impl Translator {
     /// A table of so many flows at most. `seed` keys its hashes.
     #[must_use]
     pub fn new(capacity: usize, seed: [u8; 16], start: Instant) -> Self {
-        Self { flows: Flows::new(capacity, seed), fragmented: Mutex::default(), detours: AtomicU64::new(0), start }
+        let flows = Flows::new(capacity, seed);
+        Self { flows, fragmented: Mutex::default(), detours: AtomicU64::new(0), recent: None, start }
+    }
+
+    /// Makes it write each open TCP connection to this table, where the next run finds those that were not saved.
+    #[must_use]
+    pub fn with_recent(self, recent: Option<RecentFlows>) -> Self {
+        Self { recent, ..self }
+    }
+
+    fn note_recent(&self, flow: &mut Flow, now_ms: u64) {
+        if flow.protocol == protocol::TCP && flow.phase == Phase::Open {
+            flow.recent = self.recent.as_ref().and_then(|recent| recent.insert(&flow.to_saved(now_ms)));
+        }
     }
 
     /// Flows now.
@@ -384,7 +399,11 @@ impl Translator {
         if !passes(flow, headers, Side::Backend, now_ms) {
             return Back::Dropped(DropReason::RateLimit);
         }
+        let was_opening = flow.phase == Phase::Opening;
         note_backend(flow, headers, now);
+        if was_opening {
+            self.note_recent(flow, now_ms);
+        }
         flow.touch(now_ms);
         let ends = Ends { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
         drop(shard);
@@ -610,15 +629,7 @@ impl Translator {
         for part in 0..super::flows::SHARDS {
             let Some(shard) = self.flows.nth(part) else { break };
             let is_open = |flow: &&Flow| matches!(flow.phase, Phase::Open | Phase::Resting);
-            all.extend(shard.iter().filter(is_open).map(|flow| SavedFlow {
-                protocol: flow.protocol,
-                client: flow.client,
-                vip: flow.vip,
-                backend: flow.backend,
-                mask: flow.mask,
-                idle_ms: flow.idle_ms(now_ms),
-                expects: flow.expects,
-            }));
+            all.extend(shard.iter().filter(is_open).map(|flow| flow.to_saved(now_ms)));
         }
         all
     }
@@ -648,7 +659,12 @@ impl Translator {
         let add = |saved: &SavedFlow| {
             let flow = Flow::restored(saved, now.at);
             let is_detour = flow.is_detour();
-            let is_added = self.flows.shard(saved.client).add(flow, now_ms.saturating_sub(saved.idle_ms)).is_ok();
+            let mut shard = self.flows.shard(saved.client);
+            let is_added = shard.add(flow, now_ms.saturating_sub(saved.idle_ms)).is_ok();
+            let name = Name { protocol: saved.protocol, src: saved.client, dst: saved.vip };
+            if is_added && let Some((_, flow)) = shard.find(&name, now_ms) {
+                self.note_recent(flow, now_ms);
+            }
             // Without a count their packets are not looked for.
             self.detours.fetch_add(u64::from(is_added && is_detour), Ordering::Relaxed);
             is_added

@@ -1,19 +1,24 @@
 //! Saves flows through virtual addresses in the state directory, so that they survive a restart of the daemon.
 //!
 //! The flow table alone would let their packets pass again, but it does not record which instance each flow was
-//! assigned to.
+//! assigned to. Connections that have opened since the last save are in a mapped file in the runtime directory.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::service::{SavedFlow, Translator};
+use overlay_dataplane::service::{RECENT_WORDS, RecentFlows, SavedFlow, Translator};
+use overlay_forwarder::mapped::MappedFile;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::StateDir;
 use crate::storage::flows::BootTime;
 
 const FILE: &str = "service-flows.json";
+/// The end of the mapped file's name. Another layout needs another name.
+const RECENT_SUFFIX: &str = ".recent-flows";
 const VERSION: u16 = 1;
 /// The most bytes of one flow in the file.
 const FLOW_BYTES: u64 = 256;
@@ -61,11 +66,15 @@ impl Saving {
 
 /// The file.
 #[derive(Debug, Clone)]
-pub(crate) struct ServiceFlowFile(Arc<StateDir>);
+pub(crate) struct ServiceFlowFile {
+    directory: Arc<StateDir>,
+    recent: PathBuf,
+}
 
 impl ServiceFlowFile {
-    pub(crate) fn new(directory: &Arc<StateDir>) -> Self {
-        Self(Arc::clone(directory))
+    /// Daemons with different interfaces may share a runtime directory.
+    pub(crate) fn new(directory: &Arc<StateDir>, runtime_dir: &Path, interface: &str) -> Self {
+        Self { directory: Arc::clone(directory), recent: runtime_dir.join(format!("{interface}{RECENT_SUFFIX}")) }
     }
 
     /// Makes the table, with the flows of the last run in it.
@@ -75,11 +84,12 @@ impl ServiceFlowFile {
             tracing::warn!(cause, "connections through virtual addresses begin anew: their file is not used");
             None
         });
+        let (recent, unsaved) = self.take_over_recent();
         let Some(file) = file.filter(|file| file.version == VERSION && Some(file.boot) == boot) else {
-            return Translator::new(capacity, seed, now);
+            return Translator::new(capacity, seed, now).with_recent(recent);
         };
         // The same keys put each flow where it was.
-        let translator = Translator::new(capacity, file.seed, now);
+        let translator = Translator::new(capacity, file.seed, now).with_recent(recent);
         let flow = |(protocol, client, vip, backend, mask, idle_ms, expects)| SavedFlow {
             protocol,
             client,
@@ -90,16 +100,30 @@ impl ServiceFlowFile {
             expects,
         };
         let flows: Vec<SavedFlow> = file.flows.into_iter().map(flow).collect();
-        let count = translator.restore(&flows, now);
+        let count = translator.restore(&merge(unsaved, flows), now);
         if count > 0 {
             tracing::info!(count, "flows through virtual addresses are taken up again");
         }
         translator
     }
 
+    fn take_over_recent(&self) -> (Option<RecentFlows>, Vec<SavedFlow>) {
+        match MappedFile::open(&self.recent, RECENT_WORDS) {
+            Ok(memory) => {
+                let (recent, unsaved) = RecentFlows::take_over(Arc::new(memory));
+                (Some(recent), unsaved)
+            }
+            Err(error) => {
+                let file = self.recent.display();
+                tracing::warn!(%file, %error, "a restart will reset connections to services that are only seconds old");
+                (None, Vec::new())
+            }
+        }
+    }
+
     fn load(&self, capacity: usize) -> Result<Option<Contents>, String> {
         let most = (HEAD_BYTES + FLOW_BYTES * capacity as u64).max(USUAL_BYTES);
-        let read = self.0.read(FILE, most).map_err(|error| error.to_string())?;
+        let read = self.directory.read(FILE, most).map_err(|error| error.to_string())?;
         read.map(|bytes| serde_json::from_slice(&bytes)).transpose().map_err(|error| error.to_string())
     }
 
@@ -120,11 +144,23 @@ impl ServiceFlowFile {
         let file = Contents { version: VERSION, boot: clock.boot, seed: translator.seed(), flows };
         let written = serde_json::to_vec(&file).map_err(|error| error.to_string());
         let worked = start.elapsed();
-        if let Err(error) = written.and_then(|bytes| self.0.replace(FILE, &bytes).map_err(|error| error.to_string())) {
+        if let Err(error) =
+            written.and_then(|bytes| self.directory.replace(FILE, &bytes).map_err(|error| error.to_string()))
+        {
             tracing::debug!(cause = error, "flows through virtual addresses are not kept for now");
         }
         saving.rests_until = Some(Instant::now() + pause_after(worked, start.elapsed()));
     }
+}
+
+/// The flows to restore. A recent one comes first, since its client's port may have been another connection's at the last save.
+/// If it was saved, the saved form knows better how far it has come.
+fn merge(mut recent: Vec<SavedFlow>, saved: Vec<SavedFlow>) -> Vec<SavedFlow> {
+    let key = |flow: &SavedFlow| (flow.protocol, flow.client, flow.vip, flow.backend, flow.mask);
+    let known: HashSet<_> = saved.iter().map(key).collect();
+    recent.retain(|flow| !known.contains(&key(flow)));
+    recent.extend(saved);
+    recent
 }
 
 fn pause_after(worked: Duration, took: Duration) -> Duration {
@@ -153,7 +189,8 @@ mod tests {
             expects: [1, 2],
         };
         assert_eq!(translator.restore(&[flow], now), 1);
-        (place, ServiceFlowFile::new(&directory), translator)
+        let file = ServiceFlowFile::new(&directory, place.path(), "overlay0");
+        (place, file, translator)
     }
 
     #[test]
@@ -169,6 +206,17 @@ mod tests {
         assert_eq!(file.restore(100_000, [8; 16], now).len(), 1);
         assert!(file.load(1024).is_err());
         assert!(file.restore(1024, [8; 16], now).is_empty());
+    }
+
+    #[test]
+    fn connection_that_came_after_the_last_save_is_restored() {
+        let now = Instant::now();
+        let (_place, file, translator) = world(now);
+        file.save(&translator, &mut Saving::default());
+        let mut later = translator.save(now);
+        later[0].client.set_port(1001);
+        assert_eq!(file.restore(1024, [8; 16], now).restore(&later, now), 1);
+        assert_eq!(file.restore(1024, [8; 16], now).len(), 2);
     }
 
     #[test]

@@ -1,0 +1,27 @@
+//! Connections that open after the last save.
+
+use super::*;
+use crate::service::recent::memory;
+
+#[test]
+fn open_connection_outlives_two_kills_and_one_that_has_ended_does_not() {
+    let memory = memory(16);
+    let start = || {
+        let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
+        let (recent, left) = RecentFlows::take_over(Arc::clone(&memory));
+        host.translator = Translator::new(16_000, [3; 16], host.world.now).with_recent(Some(recent));
+        let count = host.translator.restore(&left, host.world.now);
+        (host, count)
+    };
+    let (mut host, _) = start();
+    let [reset, open, _unanswered] = [1000, 1001, 1002].map(|port| host.connect(port));
+    host.answer(reset, 1000, SYN | ACK);
+    host.answer(open, 1001, SYN | ACK);
+    host.forward(&mut segment(CLIENT, 1000, VIP, 80, RST, 1001, 0, 0));
+    for _ in 0..2 {
+        let (mut later, count) = start();
+        let mut data = segment(CLIENT, 1001, VIP, 80, ACK, 1001, 5001, 10);
+        assert_eq!((count, later.forward(&mut data)), (1, Way::Translated));
+        assert_eq!(ends(&data).1, open);
+    }
+}
