@@ -114,7 +114,7 @@ fn addresses_times_ports_are_bounded() {
 
 #[test]
 fn health_check_counts_each_ready_pod_of_this_node_once() {
-    let endpoint = |address, node, ready| json!({"addresses": [address], "nodeName": node, "conditions": {"ready": ready, "terminating": !ready}});
+    let endpoint = |address, node, ready: bool| json!({"addresses": [address], "nodeName": node, "conditions": {"ready": ready, "terminating": !ready}});
     let named = |name: &str, kind: &str, endpoints: Value| {
         let slice = with(slice("web", &[]), &["metadata", "name"], json!(name));
         with(with(slice, &["addressType"], json!(kind)), &["endpoints"], endpoints)
