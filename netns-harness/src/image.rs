@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::binaries::{Binaries, Profile, target_directory, workspace};
 use crate::process::run;
@@ -96,7 +96,22 @@ pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result
 /// # Errors
 /// When `name` is not a full image name, or a file cannot be read or written.
 pub fn write_archive(tree: &Path, name: &str, command: &[&str], archive: &Path) -> Result<()> {
+    pack(tree, name, json!({ "Cmd": command }), archive)
+}
+
+/// Like [`write_archive`], but the first word of `command` is the entrypoint: a container's `args` replace only the others.
+///
+/// # Errors
+/// As for [`write_archive`], and when `command` is empty.
+pub fn write_archive_with_entrypoint(tree: &Path, name: &str, command: &[&str], archive: &Path) -> Result<()> {
+    let (program, arguments) = command.split_first().context("an entrypoint needs a program")?;
+    pack(tree, name, json!({ "Entrypoint": [program], "Cmd": arguments }), archive)
+}
+
+/// Writes an archive. `start` has the keys of the image's configuration that say what it runs.
+fn pack(tree: &Path, name: &str, mut start: Value, archive: &Path) -> Result<()> {
     check_name(name)?;
+    start["Env"] = json!(["PATH=/usr/sbin:/usr/bin:/sbin:/bin"]);
     let stage = tempfile::tempdir_in(parent(archive)?)?;
     let parts = stage.path().join("parts");
     fs::create_dir(&parts)?;
@@ -111,7 +126,7 @@ pub fn write_archive(tree: &Path, name: &str, command: &[&str], archive: &Path) 
         "architecture": architecture,
         "os": "linux",
         "created": CREATED,
-        "config": { "Cmd": command, "Env": ["PATH=/usr/sbin:/usr/bin:/sbin:/bin"] },
+        "config": start,
         "history": [{ "created": CREATED, "created_by": "overlay-lab" }],
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer}")] },
     });

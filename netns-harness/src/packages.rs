@@ -96,7 +96,7 @@ fn lock_file() -> Result<(File, PathBuf)> {
 }
 
 /// Waits until no other thread or process is installing a tool, and keeps them waiting while the file is open.
-pub(crate) fn lock_tool(name: &str) -> Result<File> {
+pub fn lock_tool(name: &str) -> Result<File> {
     let tools = target_directory()?.join("tools");
     std::fs::create_dir_all(&tools).with_context(|| format!("making {}", tools.display()))?;
     let path = tools.join(format!("{name}.lock"));
@@ -129,19 +129,25 @@ const OLDEST_GO: u32 = 24;
 /// The release of Go for machines without a recent one.
 const GO: &str = "1.24.13";
 
-/// A program built from a Go package at a fixed version, installed into the build directory once. It is built by the machine's Go
-/// if that is new enough, or else by conda-forge's.
+/// The command `go`, set to build static programs. It is the machine's Go if that is new enough, or else conda-forge's.
+pub fn go() -> Result<Command> {
+    let present = run(Command::new("go").args(["env", "GOVERSION"])).unwrap_or_default();
+    let minor = present.trim().split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
+    let go = if minor.is_some_and(|minor| minor >= OLDEST_GO) { "go".into() } else { conda_program("go", GO)? };
+    let mut command = Command::new(go);
+    command.env("CGO_ENABLED", "0").env_remove("GOROOT");
+    Ok(command)
+}
+
+/// A program built from a Go package at a fixed version, installed into the build directory once.
 pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
     let name = package.rsplit('/').next().unwrap_or(package);
     let root = target_directory()?.join("tools").join(format!("{name}-{version}"));
     let _lock = lock_tool(&format!("{name}-{version}"))?;
     if !root.join(name).is_file() {
-        let present = run(Command::new("go").args(["env", "GOVERSION"])).unwrap_or_default();
-        let minor = present.trim().split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
-        let go = if minor.is_some_and(|minor| minor >= OLDEST_GO) { "go".into() } else { conda_program("go", GO)? };
+        let mut command = go()?;
         println!("building {package} {version} (once)");
-        let mut command = Command::new(go);
-        command.env("GOBIN", &root).env("CGO_ENABLED", "0").env_remove("GOROOT");
+        command.env("GOBIN", &root);
         run(command.args(["install", &format!("{package}@{version}")]))?;
     }
     Ok(root.join(name))
