@@ -64,6 +64,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "checks",
         "restarts",
         "upgrade",
+        "upstream",
     ],
     open: &[],
     program: "overlay-kubernetes-soak",

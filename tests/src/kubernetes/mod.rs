@@ -17,6 +17,7 @@ mod scale;
 pub mod site;
 mod speed;
 mod upgrade;
+mod upstream;
 
 use crate::figures::Row;
 
@@ -33,4 +34,5 @@ pub const ROWS: &[Row] = &[
     Row { name: "checks", about: "what users expect works without kube-proxy and beside it", run: checks::run },
     Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
     Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
+    Row { name: "upstream", about: "Kubernetes' own tests of Services and DNS pass", run: upstream::run },
 ];

@@ -1,0 +1,120 @@
+//! Builds Kubernetes' network tests and their images from the Go module in `tests/upstream`, once, into the build directory.
+//!
+//! The first build takes several minutes. The tests only wait for a cluster, so they are compiled without optimisation.
+
+use anyhow::{Context as _, Result};
+use overlay_netns_harness::image::write_archive_with_entrypoint;
+use overlay_netns_harness::kubernetes::Kubernetes;
+use overlay_netns_harness::packages::{go, install, installed, lock_tool};
+use overlay_netns_harness::{run, target_directory, workspace};
+use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The program with the specs.
+pub(super) const SUITE: &str = "network.test";
+/// The program that runs specs in parallel.
+pub(super) const GINKGO: &str = "ginkgo";
+/// The file for `KUBE_TEST_REPO_LIST`, which makes the tests ask for local images.
+pub(super) const REGISTRIES: &str = "registries.yaml";
+
+/// The files that decide what is built.
+const MODULE: [&str; 3] = [
+    include_str!("../../../upstream/go.mod"),
+    include_str!("../../../upstream/go.sum"),
+    include_str!("../../../upstream/suite_test.go"),
+];
+const GO_FLAGS: [&str; 2] = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"];
+/// The Debian packages whose programs the specs call in pods.
+const PACKAGES: [&str; 5] = ["bind9-dnsutils", "busybox-static", "curl", "iproute2", "netcat-openbsd"];
+
+/// Each image's directory, name and command.
+const IMAGES: [(&str, &str, &[&str]); 2] = [
+    ("tools", "localhost/agnhost:2.56", &["/agnhost", "pause"]),
+    ("regression", "localhost/regression-issue-74839:1.2", &["/regression-issue-74839"]),
+];
+/// Further names of the first image. The specs use these images only for a shell, `dig`, or a container that keeps running.
+const ALIASES: [&str; 4] =
+    ["localhost/busybox:1.37.0-1", "localhost/jessie-dnsutils:1.7", "localhost/nginx:1.14-4", "localhost/pause:3.10.1"];
+
+/// Fills a directory for each image. Arguments: the directory of the module `k8s.io/kubernetes`.
+const TREES: &str = r#"
+mkdir -p tools/bin tools/etc tools/tmp tools/uploads regression
+mv agnhost tools
+mv regression-issue-74839 regression
+cp "$1"/test/images/agnhost/porter/localhost.* tools
+cp -L /bin/nc.openbsd tools/bin/nc
+cp -L /bin/busybox /bin/ss /usr/bin/curl /usr/bin/dig /usr/bin/getent /usr/bin/nslookup tools/bin
+cp -L --parents $(ldd tools/bin/* 2>/dev/null | grep -o '[[:space:]]/[^ ]*' | sort -u) tools
+for applet in $(/bin/busybox --list); do [ -e "tools/bin/$applet" ] || ln -s busybox "tools/bin/$applet"; done
+# The shell of busybox would run its own nc and nslookup, whatever the search path says.
+rm tools/bin/sh
+cp -L /bin/dash tools/bin/sh
+echo 'root:x:0:0:root:/:/bin/sh' >tools/etc/passwd
+echo 'hosts: files dns' >tools/etc/nsswitch.conf
+"#;
+
+/// The directory with the programs and the image archives.
+#[derive(Debug)]
+pub(super) struct Built(PathBuf);
+
+impl Built {
+    /// Builds everything, unless this source has built it before.
+    pub(super) fn provide() -> Result<Built> {
+        let mut recipe = DefaultHasher::new();
+        (MODULE, GO_FLAGS, IMAGES, TREES).hash(&mut recipe);
+        let tools = std::path::absolute(target_directory()?)?.join("tools");
+        let directory = tools.join(format!("kubernetes-tests-{:016x}", recipe.finish()));
+        let _lock = lock_tool("kubernetes-tests")?;
+        if !directory.exists() {
+            println!("building Kubernetes' network tests and their images (once, for several minutes)");
+            let stage = tempfile::tempdir_in(&tools)?;
+            compile(stage.path())?;
+            make_images(stage.path())?;
+            fs::rename(stage.keep(), &directory)?;
+        }
+        Ok(Built(directory))
+    }
+
+    /// The path of [`SUITE`], [`GINKGO`] or [`REGISTRIES`].
+    pub(super) fn path(&self, name: &str) -> String {
+        self.0.join(name).to_string_lossy().into_owned()
+    }
+
+    /// Imports the images on a node.
+    pub(super) fn load_images(&self, cluster: &Kubernetes, node: &str) -> Result<()> {
+        for (tree, ..) in IMAGES {
+            cluster.node(node)?.import(&self.0.join(format!("{tree}.tar")))?;
+        }
+        let tag = ["ctr", "--namespace", "k8s.io", "images", "tag", IMAGES[0].1];
+        cluster.host(node).run(&[&tag[..], &ALIASES].concat()).map(drop)
+    }
+}
+
+fn go_in_module(words: &[&str]) -> Result<Command> {
+    let mut command = go()?;
+    command.current_dir(workspace().join("tests/upstream")).args(words);
+    Ok(command)
+}
+
+fn compile(directory: &Path) -> Result<()> {
+    run(go_in_module(&["test", "-c", "-vet=off"])?.args(GO_FLAGS).arg("-o").arg(directory.join(SUITE)))?;
+    // `tool` stands for the programs that go.mod lists.
+    run(go_in_module(&["build"])?.args(GO_FLAGS).arg("-o").arg(directory).arg("tool")).map(drop)
+}
+
+fn make_images(directory: &Path) -> Result<()> {
+    let missing: Vec<&str> = PACKAGES.into_iter().filter(|package| !installed(package)).collect();
+    if !missing.is_empty() {
+        install(&missing)?;
+    }
+    let source = run(&mut go_in_module(&["list", "-m", "-f", "{{.Dir}}", "k8s.io/kubernetes"])?)?;
+    run(Command::new("sh").args(["-ec", TREES, "sh", source.trim()]).current_dir(directory))
+        .context("gathering the files of the test images")?;
+    for (tree, name, command) in IMAGES {
+        write_archive_with_entrypoint(&directory.join(tree), name, command, &directory.join(format!("{tree}.tar")))?;
+        fs::remove_dir_all(directory.join(tree))?;
+    }
+    Ok(fs::write(directory.join(REGISTRIES), "promoterE2eRegistry: localhost\ngcRegistry: localhost\n")?)
+}
