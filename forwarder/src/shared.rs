@@ -141,6 +141,8 @@ pub struct Shared {
     pub offload_faults: OffloadFaults,
     /// The daemon's start, the zero of millisecond stamps.
     pub start: Instant,
+    /// Until then a daemon that has restarted may not have heard its members' prefixes again.
+    pub relearns_until: Instant,
     /// The identifier of our data-path probes.
     pub probe_id: u16,
     /// One bit for each worker that has packets waiting for labels.
@@ -184,6 +186,7 @@ impl Shared {
             counters: PathCounters::default(),
             offload_faults: OffloadFaults::default(),
             start: now,
+            relearns_until: now,
             probe_id: 0,
             waits_for_labels: AtomicU32::new(0),
             lock_waits: LockWaits::default(),

@@ -63,6 +63,8 @@ const HANDSHAKE_QUEUE: usize = 512;
 const GOSSIP_QUEUE: usize = 2048;
 /// Joiners and callers that wait for the issuer, at most.
 const WORK_QUEUE: usize = 256;
+/// How long after a restart an address without an owner is not called unreachable. Members are heard within a second.
+const RELEARNS_FOR: Duration = Duration::from_secs(5);
 /// Largest underlay MTU used without being asked to: jumbo frames.
 const MAX_UNDERLAY_MTU: u16 = 9000;
 
@@ -163,7 +165,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let service_flows =
         ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
     let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
-        shared_state(&config, &queues[0], &service_flows, start);
+        shared_state(&config, &queues[0], &service_flows, (start, found));
     let (packet_path, worker_inboxes) = packet_path(&config, shared, queues.len())?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
     let events = EventLog::default();
@@ -384,7 +386,7 @@ fn shared_state(
     config: &Config,
     queue: &Queue,
     service_flows: &ServiceFlowFile,
-    start: Instant,
+    (start, found): (Instant, Found),
 ) -> (Arc<Shared>, Inboxes) {
     let (handshakes, handshake_messages) = crossbeam_channel::bounded::<HandshakeMessage>(HANDSHAKE_QUEUE);
     let (gossip_datagrams, datagrams) = mpsc::channel(GOSSIP_QUEUE);
@@ -398,6 +400,7 @@ fn shared_state(
         counters: PathCounters::default(),
         offload_faults: OffloadFaults::probe(queue.joining()),
         start,
+        relearns_until: if found == Found::Plumbed { start + RELEARNS_FOR } else { start },
         probe_id: (OsRng.next_u32() >> 16) as u16,
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),

@@ -73,6 +73,11 @@ impl Worker {
                 packet.finish();
                 self.translate_reply(turn, packet).then_some(NextHop::Device)
             }
+            // "Unreachable" would end a connect that succeeds when it is repeated.
+            Verdict::DropWithReply(reason @ DropReason::NoOwner) if turn.now < self.shared.relearns_until => {
+                self.report_drop_to_services(turn, packet, reason);
+                None
+            }
             Verdict::DropWithReply(_) => {
                 self.send_reply(turn, packet.origin);
                 None

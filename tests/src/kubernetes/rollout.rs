@@ -75,7 +75,7 @@ fn drain(cluster: &Kubernetes, node: &str) -> Result<()> {
 
 /// The figures of a time under load. The first failures are printed.
 pub(super) fn figures(what: &str, outcome: &Outcome) -> Vec<Figure> {
-    outcome.failures.iter().take(10).for_each(|failure| eprintln!("{what}: {failure}"));
+    outcome.failures.iter().take(40).for_each(|failure| eprintln!("{what}: {failure}"));
     vec![
         Figure::new(format!("{what}: answered"), outcome.answered as f64, "requests", Bound::AtLeast(100.0)),
         Figure::new(format!("{what}: failed"), outcome.failures.len() as f64, "requests", Bound::AtMost(0.0)),

@@ -67,6 +67,22 @@ fn joined_packet_is_delivered_whole_at_once_or_after_waiting_for_labels() {
 }
 
 #[test]
+fn address_without_an_owner_is_called_unreachable_only_after_the_members_were_heard_again() {
+    let (now, mut snapshot) = (Instant::now(), with_peer(1, "default open"));
+    snapshot.tables.local.pool = vec![crate::worker::testing::prefix("10.42.0.0/16")];
+    let later = now + std::time::Duration::from_secs(1);
+    let (mut worker, device, _handle) = worker(later);
+    assert_eq!(worker.shared.relearns_until, later);
+    for (number, at) in [(1, now), (2, later)] {
+        worker.inject(&snapshot, &mut datagram(LOCAL, [10, 42, 3, 5], &[number]), at);
+    }
+    // An ICMP error ends with the datagram that it quotes.
+    let mut error = [0; 128];
+    let length = device.recv(&mut error).expect("an error");
+    assert_eq!(error[length - 1], 2);
+}
+
+#[test]
 fn padding_is_not_forwarded() {
     let (now, snapshot) = (Instant::now(), with_peer(1, "default open"));
     let (mut worker, _device, _handle) = worker(now);
