@@ -1,7 +1,10 @@
 //! Answers the health checks of load balancers in kube-proxy's place: each Service's `healthCheckNodePort`, and port 10256.
 //!
-//! The ports are held only while no kube-proxy runs on the node. One that starts opens its metrics port first and the Services'
-//! ports a moment later, and may not try those again for an hour. So they are released as soon as that first port is taken.
+//! The ports are kube-proxy's while one runs on the node, and are handed over so that checks are hardly interrupted:
+//!
+//! - One that starts opens its metrics port first and the Services' ports after its first rules. So those are released as soon
+//!   as the metrics port is taken. If that was too late, they are taken back, because it may not try again for an hour.
+//! - It tries port 10256 at once, which fails, and then every five seconds. That port is released just before the second attempt.
 
 mod answers;
 mod kube_proxy;
@@ -9,7 +12,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -31,6 +34,9 @@ const ALERT_INTERVAL: Duration = Duration::from_millis(25);
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How often a port that is taken is tried again, and its holder is asked who it is.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long after its start kube-proxy gets the node's port. Until then a program at the metrics port counts as kube-proxy even
+/// if it does not say so, since it may be too busy.
+const HANDOVER: Duration = Duration::from_secs(4);
 /// How long a port must be taken before that is a problem. A kube-proxy that is ending still has it for a moment.
 const GRACE: Duration = Duration::from_secs(3);
 /// How many ports that are taken `status` shows.
@@ -65,23 +71,26 @@ struct Keeper<'a> {
     server: Server,
     failures: BTreeMap<u16, Failure>,
     kube_proxy: Option<KubeProxyMode>,
+    /// Since when the metrics port is taken.
+    started: Option<Instant>,
+    /// The Services' ports that were released for kube-proxy, and that it has not opened yet.
+    released: BTreeSet<u16>,
 }
 
 /// Keeps the right ports open, and tells the other tasks whether kube-proxy runs.
 pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
     let facts = Arc::new(Mutex::new(Facts::default()));
     let server = Server::new(Arc::clone(&facts), ports.node_health);
+    let (failures, released) = (BTreeMap::new(), BTreeSet::new());
     let mut keeper =
-        Keeper { ports, state, facts, revision: None, server, failures: BTreeMap::new(), kube_proxy: None };
-    let (mut was_taken, mut next_refresh, mut next_retry) = (false, Instant::now(), Instant::now());
+        Keeper { ports, state, facts, revision: None, server, failures, kube_proxy: None, started: None, released };
+    let (mut next_refresh, mut next_retry) = (Instant::now(), Instant::now());
     loop {
-        let (is_taken, now) = (kube_proxy::is_taken(ports.metrics), Instant::now());
-        if is_taken && !was_taken {
-            keeper.server.retain(|_| false);
-        }
-        let is_retry_due = is_taken != std::mem::replace(&mut was_taken, is_taken) || now >= next_retry;
+        let now = Instant::now();
+        let is_retry_due = keeper.follow_metrics_port(now) || now >= next_retry;
         if is_retry_due {
             keeper.identify().await;
+            keeper.take_back_missed_ports().await;
             next_retry = now + RETRY_INTERVAL;
         }
         if is_retry_due || now >= next_refresh {
@@ -89,12 +98,46 @@ pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
             keeper.open_ports(|failure| is_retry_due || failure.is_none());
             next_refresh = now + INTERVAL;
         }
-        let is_in_the_way = keeper.server.ports().any(|port| port != ports.node_health);
+        let is_in_the_way = keeper.started.is_none() && keeper.server.ports().any(|port| port != ports.node_health);
         sleep(if is_in_the_way { ALERT_INTERVAL } else { INTERVAL }).await;
     }
 }
 
 impl Keeper<'_> {
+    /// Releases the Services' ports if the metrics port has just been taken. Returns whether it has been taken or given up.
+    fn follow_metrics_port(&mut self, now: Instant) -> bool {
+        let Ports { metrics, node_health } = self.ports;
+        let is_taken = kube_proxy::is_taken(metrics);
+        if is_taken == self.started.is_some() {
+            return false;
+        }
+        self.started = is_taken.then_some(now);
+        self.released = self.server.ports().filter(|port| is_taken && *port != node_health).collect();
+        self.server.retain(|port| !self.released.contains(&port));
+        true
+    }
+
+    /// Opens the released ports that kube-proxy has tried in vain.
+    async fn take_back_missed_ports(&mut self) {
+        let addresses = self.facts.lock().node_addresses();
+        if self.released.is_empty()
+            || self.kube_proxy.is_none()
+            || !kube_proxy::has_synced(&addresses, self.ports.metrics).await
+        {
+            return;
+        }
+        // Each family has a sync of its own.
+        sleep(INTERVAL).await;
+        for port in std::mem::take(&mut self.released) {
+            if self.server.open(port).is_ok() {
+                tracing::info!(
+                    port,
+                    "kube-proxy has missed this health check port, so the agent goes on answering there"
+                );
+            }
+        }
+    }
+
     /// Finds out whether kube-proxy runs. One whose metrics are turned off is known by its answer at the node's health port.
     async fn identify(&mut self) {
         let Ports { metrics, node_health } = self.ports;
@@ -132,9 +175,12 @@ impl Keeper<'_> {
     fn open_ports(&mut self, is_due: impl Fn(Option<&Failure>) -> bool) {
         let facts = self.facts.lock();
         // Before the first lists it is not known at which addresses to answer.
-        let is_our_turn = self.kube_proxy.is_none() && self.revision.is_some();
-        let is_wanted = |port| is_our_turn && (port == self.ports.node_health || facts.checks.contains_key(&port));
-        self.server.retain(is_wanted);
+        let is_needed =
+            |port| self.revision.is_some() && (port == self.ports.node_health || facts.checks.contains_key(&port));
+        let is_starting = self.started.is_some_and(|started| started.elapsed() < HANDOVER);
+        let is_our_turn = self.kube_proxy.is_none() && !is_starting;
+        let is_wanted = |port| is_our_turn && is_needed(port);
+        self.server.retain(|port| is_needed(port) && (is_our_turn || is_starting || port != self.ports.node_health));
         self.failures.retain(|port, _| is_wanted(*port));
         for port in facts.checks.keys().copied().chain([self.ports.node_health]).filter(|port| is_wanted(*port)) {
             if self.server.has(port) || !is_due(self.failures.get(&port)) {

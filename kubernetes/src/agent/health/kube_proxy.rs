@@ -14,8 +14,10 @@ use super::server::bind;
 
 /// How long a question may take at all addresses together.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of an answer is read, in bytes.
-const ANSWER_BYTES: u64 = 4096;
+/// How much of an answer is read, in bytes. Its metrics have about a tenth of that.
+const ANSWER_BYTES: u64 = 1 << 20;
+/// The metric that counts how often it has written its rules and opened its ports.
+const SYNC_COUNT: &str = "kubeproxy_sync_proxy_rules_duration_seconds_count";
 
 /// Whether a program listens at a port, at any address. Finding out sends no packet, so it can be done often.
 pub(super) fn is_taken(port: u16) -> bool {
@@ -25,12 +27,18 @@ pub(super) fn is_taken(port: u16) -> bool {
 /// The mode that kube-proxy's metrics server tells; `None` if another program has the port.
 pub(super) async fn ask_mode(node_addresses: &[IpAddr], port: u16) -> Option<KubeProxyMode> {
     let answer = get(node_addresses, port, "/proxyMode").await?;
-    match answer.split_once("\r\n\r\n")?.1.trim() {
+    match answer.split_once("\r\n\r\n")?.1.lines().next()? {
         "iptables" => Some(KubeProxyMode::Iptables),
         "nftables" => Some(KubeProxyMode::Nftables),
         "ipvs" => Some(KubeProxyMode::Ipvs),
         _ => None,
     }
+}
+
+/// Whether kube-proxy has finished its first sync, which ends with opening the Services' ports.
+pub(super) async fn has_synced(node_addresses: &[IpAddr], port: u16) -> bool {
+    let metrics = get(node_addresses, port, "/metrics").await.unwrap_or_default();
+    metrics.lines().any(|line| line.starts_with(SYNC_COUNT) && !line.ends_with(" 0"))
 }
 
 /// Whether the program at a port answers a health check as kube-proxy does.

@@ -146,12 +146,27 @@ async fn ports_go_to_a_kube_proxy_that_starts_and_come_back_when_it_stops() {
     let bed = Bed::new();
     bed.run(async {
         until_status(bed.port, "/", 503).await;
-        let proxy = occupy(bed.ports.metrics, "nftables").await;
+        let proxy = occupy(bed.ports.metrics, "nftables\nkubeproxy_sync_proxy_rules_duration_seconds_count 0").await;
         until("its mode", async || *bed.state.kube_proxy.lock() == Some(KubeProxyMode::Nftables)).await;
-        assert!(!kube_proxy::is_taken(bed.port) && !kube_proxy::is_taken(bed.ports.node_health));
+        assert!(kube_proxy::is_taken(bed.ports.node_health), "it is kept until kube-proxy tries it again");
+        until("the node's port", async || !kube_proxy::is_taken(bed.ports.node_health)).await;
+        assert!(!kube_proxy::is_taken(bed.port));
         proxy.abort();
         until_status(bed.port, "/", 503).await;
         assert_eq!(*bed.state.kube_proxy.lock(), None);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn port_that_kube_proxy_has_missed_is_taken_back() {
+    let bed = Bed::new();
+    bed.run(async {
+        until_status(bed.port, "/", 503).await;
+        let _proxy = occupy(bed.ports.metrics, "iptables\nkubeproxy_sync_proxy_rules_duration_seconds_count{} 1").await;
+        until("the node's port", async || !kube_proxy::is_taken(bed.ports.node_health)).await;
+        until_status(bed.port, "/", 503).await;
+        assert_eq!(*bed.state.kube_proxy.lock(), Some(KubeProxyMode::Iptables));
     })
     .await;
 }
