@@ -128,6 +128,9 @@ problem_codes! {
     KubernetesJoin "KUBERNETES_JOIN" Host
         "No: the node is not admitted to the overlay, or only as an earlier Node."
         "The problem says why. `kubectl -n overlay-system logs deployment/overlay-issuer` has the issuer's side.";
+    KubernetesMigration "KUBERNETES_MIGRATION" Host
+        "Yes, but unencrypted to and from the nodes that are still on flannel."
+        "Finish the move as [kubernetes-from-flannel.md](kubernetes-from-flannel.md) shows.";
     KubernetesObject "KUBERNETES_OBJECT" Host
         "Yes, except to the Service or endpoint that is named."
         "Correct or delete the object that is named.";

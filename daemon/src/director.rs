@@ -2,6 +2,7 @@
 //! applies configuration changes whole, rebuilds the packet path's snapshot, and sends data-path probes.
 
 mod endpoints;
+mod flannel;
 mod journal;
 mod kubernetes;
 mod labels;
@@ -451,6 +452,7 @@ impl Director {
         let known =
             Known { rib: &rib, networks: &networks, identities: &identities, services, kind, gateways: &gateways };
         let rebuilt = rebuild(&parts, &config, &inputs, known);
+        self.kubernetes.unmoved = rebuilt.listed_unmoved;
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
         }

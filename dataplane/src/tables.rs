@@ -43,6 +43,8 @@ pub struct LocalAddresses {
     pub pool: Vec<Prefix>,
     /// The prefixes behind the host that it announces.
     pub announced: Vec<Prefix>,
+    /// The podCIDRs of Kubernetes nodes that are still on flannel. They are [`Route::Local`], because this host's kernel leads there.
+    pub unmoved: Vec<Prefix>,
 }
 
 /// Everything a packet is decided with, built whole by the daemon and swapped whole.
@@ -108,6 +110,13 @@ impl Tables {
         self.owners.lookup(address) == Some(&Route::Local)
             && !local.host.contains(&address)
             && !local.announced.iter().any(|prefix| prefix.contains(address))
+            && !self.is_on_flannel(address)
+    }
+
+    /// Whether an address belongs to a Kubernetes node that has not moved over from flannel yet.
+    #[must_use]
+    pub fn is_on_flannel(&self, address: IpAddr) -> bool {
+        self.local.unmoved.iter().any(|prefix| prefix.contains(address))
     }
 
     /// The host's own address of the family of `like`: the source of what the host itself answers.

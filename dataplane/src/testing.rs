@@ -125,6 +125,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
             prefixes: vec![prefix("10.42.1.0/24"), prefix("fd42:0:0:1::/64")],
             pool: vec![prefix("10.42.0.0/16"), prefix("fd42::/48")],
             announced: vec![prefix("192.168.7.0/24")],
+            unmoved: Vec::new(),
         },
         rates: RateTable::default(),
         protected: Fib::default(),

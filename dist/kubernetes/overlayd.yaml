@@ -155,6 +155,12 @@ spec:
       dnsPolicy: Default
       priorityClassName: system-node-critical
       nodeSelector: { kubernetes.io/os: linux }
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              # Such a node waits for its turn in a move from flannel.
+              - matchExpressions: [{ key: overlay/flannel, operator: NotIn, values: [pending] }]
       tolerations: [{ operator: Exists }]
       terminationGracePeriodSeconds: 20
       securityContext:
@@ -302,7 +308,9 @@ spec:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }]
+              - matchExpressions:
+                  - { key: node-role.kubernetes.io/control-plane, operator: Exists }
+                  - { key: overlay/flannel, operator: NotIn, values: [pending] }
       tolerations:
         - { key: node-role.kubernetes.io/control-plane, operator: Exists }
         - { key: node-role.kubernetes.io/master, operator: Exists }
@@ -312,6 +320,8 @@ spec:
         - { key: node.kubernetes.io/not-ready, operator: Exists }
         - { key: node.kubernetes.io/network-unavailable, operator: Exists }
         - { key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists }
+        # The first node of a move from flannel.
+        - { key: overlay/moving, operator: Exists }
         # Move soon after the node is declared lost, instead of five minutes later.
         - { key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 5 }
       terminationGracePeriodSeconds: 10

@@ -25,6 +25,7 @@ use crate::api;
 use crate::daemon::Daemon;
 use crate::events::Events;
 use crate::join;
+use crate::migration;
 use crate::settings::Settings;
 
 /// The origin that the agent's events show.
@@ -41,8 +42,11 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
     let is_ready = || readiness::has_tables(&state.daemon.borrow(), &state.problems.all()).and(list.lock().clone());
     let joining = join::run(settings.clone(), client.clone(), Daemon::new(&settings.socket), state.problems.clone());
+    state.store.lock().await_unmoved();
+    let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));
     tokio::select! {
         never = joining => match never {},
+        never = migration::follow(&client, &state.problems, set_unmoved) => match never {},
         never = network_list::run(&state, &list) => match never {},
         never = supply(&settings, &client, &state) => match never {},
         never = health::run(health::Ports::STANDARD, &state) => match never {},

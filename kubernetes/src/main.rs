@@ -13,6 +13,7 @@ mod events;
 mod issuer;
 mod join;
 mod logging;
+mod migration;
 mod node_files;
 mod problems;
 mod remove;

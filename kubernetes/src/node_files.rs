@@ -23,7 +23,7 @@ const HOST: &str = "/host";
 /// Where Debian's containerd looks for plugins. The pods mount its parent, because it cannot be created where /usr is read-only.
 const DEBIAN_BIN_DIR: &str = "/usr/lib/cni";
 /// The name of the network list.
-const NETWORK_LIST: &str = "10-overlay.conflist";
+pub(crate) const NETWORK_LIST: &str = "10-overlay.conflist";
 /// The reference plugin that containerd runs for every pod besides the network's own. Ours can stand in for it.
 const LOOPBACK: &str = "loopback";
 /// The directory with the kubelet's kubeconfig.
@@ -206,7 +206,7 @@ fn first_before_ours(directory: &Path) -> Option<String> {
 }
 
 /// Gives a file this content, and returns whether that changed it.
-fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<bool> {
+pub(crate) fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<bool> {
     if has_content(path, content) {
         return Ok(false);
     }
@@ -219,7 +219,8 @@ fn has_content(path: &Path, content: &[u8]) -> bool {
         && fs::read(path).is_ok_and(|found| found == content)
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+/// Removes a file. One that is missing is no error.
+pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -17,6 +17,7 @@ use overlay_control::ApiError;
 use overlay_plugins::host_links;
 use serde_json::Value;
 
+use crate::migration;
 use crate::node_files::{self, on_node};
 
 /// overlayd's state, which the pod has at the same path as the node.
@@ -65,6 +66,7 @@ pub(crate) fn run() -> Result<()> {
             Err(error) => failures.push(format!("cannot remove the links of pods: {error}")),
         }
     }
+    failures.extend(migration::network_list::remove().err().map(|error| format!("{error:#}")));
     failures.extend(node_files::remove().err().map(|error| format!("{error:#}")));
     if failures.is_empty() {
         for directory in DIRECTORIES {

@@ -194,6 +194,10 @@ pub fn routes(
         let source = source_for(config, Family::of(destination.addr()));
         put(config.tables.overlay, destination, Target::Interface(interface), source);
     }
+    // flannel's routes in the main table lead there.
+    for destination in learned.unmoved.iter().flatten() {
+        put(config.tables.overlay, *destination, Target::Elsewhere, None);
+    }
     for family in Family::ALL.into_iter().filter(|family| uses(config, *family)) {
         put(config.tables.egress, default_route(family), Target::Interface(interface), None);
     }

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 
 use super::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
+use super::flannel::GuardRules;
 use super::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use super::ports::table::NAMES_PORT;
 use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking};
@@ -36,10 +37,11 @@ pub fn script(
     sets(&mut text, config, learned, attachments);
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
-    raw_chains(&mut text, config, &yielded);
-    forward_chain(&mut text, config, attachments, &learned.translated);
+    let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
+    raw_chains(&mut text, config, &yielded, &flannel.raw);
+    forward_chain(&mut text, config, attachments, &[returning(config, &learned.translated), flannel.forward].concat());
     gateway_chains(&mut text, config, &learned.translated);
-    nat_chain(&mut text, config);
+    nat_chain(&mut text, config, &flannel.nat);
     line(&mut text, 0, format_args!("}}"));
     arp_table(&mut text, config, attachments);
     text
@@ -49,6 +51,9 @@ fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, att
     prefix_set(text, "overlay", config.pool.iter().chain(&config.own_prefixes).chain(&learned.virtuals).copied());
     prefix_set(text, "own", config.own_prefixes.iter().copied());
     prefix_set(text, "behind", learned.announced.iter().copied());
+    if let Some(unmoved) = learned.unmoved.as_ref().filter(|unmoved| !unmoved.is_empty()) {
+        prefix_set(text, "unmoved", unmoved.iter().copied());
+    }
     let v4 = list_of(&bindings(attachments, IpAddr::is_ipv4));
     let v6 = list_of(&bindings(attachments, IpAddr::is_ipv6));
     line(text, 1, format_args!("set bound4 {{ typeof iifname . ip saddr;{v4} }}"));
@@ -98,7 +103,7 @@ fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix]) {
+fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], of_flannel: &[String]) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -128,7 +133,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix]) {
         "  ip daddr @overlay4 counter drop comment \"overlay address from outside\"".to_owned(),
         "  ip6 daddr @overlay6 counter drop comment \"overlay address from outside\"".to_owned(),
     ];
-    for content in lines.into_iter().chain(foreign_dns_queries(config)).chain(last) {
+    for content in lines.into_iter().chain(of_flannel.iter().cloned()).chain(foreign_dns_queries(config)).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     let Mark { value, mask } = Mark::of_containers(config);
@@ -168,7 +173,16 @@ fn untracked(config: &PlumbingConfig, end: &str) -> impl Iterator<Item = String>
     udp.into_iter().chain(["meta l4proto { 4, 41, 47 }".to_owned()])
 }
 
-fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment], translated: &[Prefix]) {
+/// Lets a gateway send what it translates back into the TUN.
+fn returning(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
+    let tun = &config.interface;
+    let rule =
+        |range| format!("  iifname \"{tun}\" oifname \"{tun}\" ct original {} daddr {range} accept", family_of(range));
+    translated.iter().map(rule).collect()
+}
+
+/// `exceptions` are rules that come before the general ones.
+fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment], exceptions: &[String]) {
     let (tun, group) = (&config.interface, config.group);
     let bridges: BTreeSet<&String> = attachments.iter().filter_map(|attachment| attachment.bridge.as_ref()).collect();
     line(text, 1, format_args!("chain forward {{"));
@@ -177,9 +191,8 @@ fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Atta
         // Neighbours on it, where the kernel shows bridged packets to this table (br_netfilter).
         line(text, 2, format_args!("iifname \"{bridge}\" oifname \"{bridge}\" accept"));
     }
-    for range in translated {
-        let family = family_of(range);
-        line(text, 2, format_args!("iifname \"{tun}\" oifname \"{tun}\" ct original {family} daddr {range} accept"));
+    for content in exceptions {
+        line(text, 1, format_args!("{content}"));
     }
     let lines = [
         format!("  iifname \"{tun}\" oifname \"{tun}\" counter drop comment \"overlay packet with no way out\""),
@@ -226,7 +239,7 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
     line(text, 1, format_args!("}}"));
 }
 
-fn nat_chain(text: &mut String, config: &PlumbingConfig) {
+fn nat_chain(text: &mut String, config: &PlumbingConfig, of_flannel: &[String]) {
     let sources = match config.masquerade {
         // Machines in a network that this host announces know no way back to other hosts' containers either.
         Masquerade::On => "overlay",
@@ -238,11 +251,10 @@ fn nat_chain(text: &mut String, config: &PlumbingConfig) {
         "  type nat hook postrouting priority srcnat; policy accept;".to_owned(),
         format!("  oifname {{ \"{}\", \"lo\" }} accept", config.interface),
         format!("  oifgroup {} accept", config.group),
-        format!("  ip saddr @{sources}4 masquerade"),
-        format!("  ip6 saddr @{sources}6 masquerade"),
-        "}".to_owned(),
     ];
-    for content in lines {
+    let last =
+        [format!("  ip saddr @{sources}4 masquerade"), format!("  ip6 saddr @{sources}6 masquerade"), "}".to_owned()];
+    for content in lines.iter().chain(of_flannel).chain(&last) {
         line(text, 1, format_args!("{content}"));
     }
 }

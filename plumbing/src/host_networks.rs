@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::PlumbingError;
 use super::netlink::{Kernel, KernelAddress, Link, Reached};
+use super::{PlumbingError, flannel};
 
 /// A network, or one address, of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,6 +64,13 @@ impl HostNetworks {
             networks: links.iter().filter(|link| link.up).flat_map(of_link).collect(),
             addresses: own.into_iter().collect(),
         }
+    }
+
+    /// Leaves out flannel's tunnels. They have addresses and routes in the pool for as long as a cluster is moving over from it.
+    #[must_use]
+    pub fn without_flannel(mut self) -> Self {
+        self.networks.retain(|one| !one.interface.starts_with(flannel::LINK_STEM));
+        self
     }
 
     /// The host's addresses, without loopback and link-local ones.
@@ -125,6 +132,15 @@ mod tests {
 
     fn address(link: u32, ip: &str) -> KernelAddress {
         KernelAddress { link, ip: ip.parse().expect("an address"), is_lasting: true }
+    }
+
+    #[test]
+    fn move_from_flannel_excuses_its_tunnel_and_not_its_bridge() {
+        let links = [link(1, "flannel.1"), link(2, "cni0")];
+        let networks = HostNetworks::of(&links, &[address(1, "10.244.1.0"), address(2, "10.244.1.1")], &[]);
+        let pool = prefix("10.244.0.0/16");
+        assert_eq!(networks.overlap(&pool).as_deref(), Some("10.244.1.1 on cni0, 10.244.1.0 on flannel.1"));
+        assert_eq!(networks.without_flannel().overlap(&pool).as_deref(), Some("10.244.1.1 on cni0"));
     }
 
     #[test]

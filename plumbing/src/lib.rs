@@ -13,6 +13,7 @@ pub mod endpoint;
 mod error;
 pub mod external_ports;
 pub mod firewall;
+mod flannel;
 pub mod foreign_rules;
 pub mod guard;
 mod holder;
@@ -146,4 +147,6 @@ pub struct LearnedRoutes {
     pub translated: Vec<Prefix>,
     /// The ways from outside into Kubernetes Services; `None` on a host that is not a node.
     pub external_ports: Option<Arc<external_ports::ExternalPorts>>,
+    /// While a Kubernetes cluster moves over from flannel, the parts of the pool that are still flannel's.
+    pub unmoved: Option<Vec<Prefix>>,
 }

@@ -162,7 +162,6 @@ impl Plumber {
             let (changes, problems) = self.settings.apply();
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
-            self.full_scope_problems.extend(self.routing.overlaps());
         }
         self.reconcile_forwarding(scope, &links, &attachments, &mut outcome).await;
         if is_full && self.guards.are_in_force() && !self.links.has_unguarded() {
@@ -174,6 +173,7 @@ impl Plumber {
         outcome.problems.extend(self.firewalls.problems(in_use));
         let conflicts = foreign_rules::find(&self.kernel, &self.config).await;
         outcome.problems.extend(conflicts.unwrap_or_else(|error| vec![Problem::from(&error)]));
+        outcome.problems.extend(self.routing.overlaps());
         outcome.problems.extend(self.routing.shadowed());
         outcome
     }

@@ -28,6 +28,9 @@ pub struct Cluster {
     /// NodePorts are served at those addresses of this node that lie in these ranges.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_port_ranges: Vec<Prefix>,
+    /// While the cluster moves over from flannel, the podCIDRs of the nodes that have not moved yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmoved: Option<Vec<Prefix>>,
 }
 
 /// A port of a Service, or the port of an EndpointSlice that it leads to. The two are matched by name and protocol.

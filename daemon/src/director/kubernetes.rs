@@ -28,6 +28,8 @@ pub(crate) struct KubernetesDriver {
     pub(super) gateways: Gateways,
     /// Until when the chosen gateway is kept although it has stopped. Gossip has it back before its data path is up again.
     awaited_until: Option<Instant>,
+    /// What the tables said about a move from flannel when the snapshot was last built.
+    pub(super) unmoved: Option<Vec<Prefix>>,
 }
 
 impl KubernetesDriver {
@@ -59,6 +61,9 @@ impl KubernetesDriver {
 impl Director {
     /// Gives the packet path what has changed in the tables.
     pub(super) fn apply_kubernetes(&mut self) {
+        if self.parts.kubernetes.receiver.lock().tables().unmoved() != self.kubernetes.unmoved.as_deref() {
+            self.rebuild();
+        }
         let had = Arc::clone(self.kubernetes.frontends.external_ports());
         if !self.update_frontends() {
             return;

@@ -31,7 +31,7 @@ use overlay_wire::gossip::{NetworkEntry, PlainStatus};
 use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
-use crate::director::DirectorParts;
+use crate::director::{DirectorParts, flannel};
 use crate::gossip_view::{Gateways, HostKind, announced_in_use};
 use crate::host_facts::host_address;
 use crate::peer_table::PeerTable;
@@ -63,6 +63,8 @@ pub struct Rebuilt {
     pub learned: LearnedRoutes,
     /// What the kernel is to let pass between this host and its containers.
     pub host_policy: HostPolicy,
+    /// What the tables of Kubernetes said about a move from flannel.
+    pub listed_unmoved: Option<Vec<Prefix>>,
 }
 
 /// Builds everything anew. Tunnels are kept unless the peer's key changed.
@@ -337,6 +339,15 @@ impl Builder<'_> {
             }
         }
         routes.extend(gateways.translated.iter().map(|range| (*range, Route::Local)));
+        let listed_unmoved = self.parts.kubernetes.receiver.lock().tables().unmoved().map(<[Prefix]>::to_vec);
+        let views = members.iter().map(|member| member.view);
+        let unmoved =
+            listed_unmoved.as_ref().map(|listed| flannel::unmoved(listed, &self.config.overlay.pool, rib, views));
+        if let Some(unmoved) = &unmoved {
+            let of_flannel: ProtectedNetworks = unmoved.iter().copied().collect();
+            routes.retain(|(prefix, _)| !of_flannel.covers(prefix));
+            routes.extend(of_flannel.all().iter().map(|prefix| (*prefix, Route::Local)));
+        }
         let owners = Fib::build(routes);
         // What a member says counts where the address is its own.
         self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
@@ -346,6 +357,7 @@ impl Builder<'_> {
             remote,
             underlay: self.claimed_underlay(&owners, members),
             translated: gateways.translated.clone(),
+            unmoved: unmoved.clone(),
             ..LearnedRoutes::default()
         };
         let Openings { published, protected, addresses } = self.parts.plumbing.openings().borrow().clone();
@@ -373,6 +385,7 @@ impl Builder<'_> {
                     prefixes: self.config.node.prefixes.clone(),
                     pool: self.config.overlay.pool.clone(),
                     announced: [announced_in_use(rib), gateways.translated.clone()].concat(),
+                    unmoved: unmoved.unwrap_or_default(),
                 },
                 ..Tables::default()
             },
@@ -392,7 +405,7 @@ impl Builder<'_> {
             snapshot.tables.peers.push(info);
         }
         snapshot.tables.rates = self.parts.limits.table(|name| snapshot.named(name));
-        Rebuilt { snapshot, plain: self.plain, learned, host_policy }
+        Rebuilt { snapshot, plain: self.plain, learned, host_policy, listed_unmoved }
     }
 }
 

@@ -334,6 +334,7 @@ impl Tracer {
         let losers: Vec<String> = lost.chain(refused).take(4).collect();
         let losers = if losers.is_empty() { "no other claims it".to_owned() } else { losers.join("; ") };
         let text = match &why.best {
+            _ if tables.is_on_flannel(dst) => "its node is still on flannel, whose routes decide".to_owned(),
             Some(claim) if claim.owner != Owner::Local && tables.is_protected(dst) => {
                 format!("{} of {} gives way to this host's own route", claim.prefix, shown(&claim.name))
             }
@@ -404,6 +405,9 @@ impl Tracer {
             refused.permit =
                 Some("attach the container (`overlayctl endpoint add`), or use the address it has".to_owned());
             return refused;
+        }
+        if tables.is_on_flannel(dst) {
+            return step(name, TraceOutcome::Pass, "to flannel, which carries it unencrypted".to_owned());
         }
         if tables.local.announced.iter().any(|prefix| prefix.contains(dst)) {
             // Another host may have asked, and it takes 112 characters.

@@ -5,6 +5,7 @@ mod node;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use overlay_config::{Applies, Config, PublicKey, Role};
@@ -13,7 +14,7 @@ use overlay_control::api::{
     MembershipResponse, Problem, Request, Response, SecretText, VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
-use overlay_control::{ApiError, Code, Timestamp};
+use overlay_control::{ApiError, Code, ProblemCode, Timestamp};
 use overlay_plumbing::Plumber;
 use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::identity::IdentityKey;
@@ -44,6 +45,8 @@ struct Standby {
     failure: parking_lot::Mutex<Option<ApiError>>,
     /// What `overlay-kubernetes` last reported, on a Kubernetes node.
     reported: parking_lot::Mutex<Vec<Problem>>,
+    /// Whether that report says that the cluster is moving over from flannel.
+    is_beside_flannel: AtomicBool,
     /// Tells that there is something to become.
     ready: mpsc::Sender<()>,
     events: EventLog,
@@ -73,6 +76,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
         store: process.store.clone(),
         failure: parking_lot::Mutex::new(failure),
         reported: parking_lot::Mutex::default(),
+        is_beside_flannel: AtomicBool::new(false),
         ready,
         events: EventLog::default(),
         started: SystemTime::now(),
@@ -347,6 +351,10 @@ fn leaves_services(config: &Config, pool: &[Prefix], next: &str) -> Result<(), A
 /// Refuses a pool in which this host has a network of its own: as a member it would be cut off there, and with it perhaps who asks.
 async fn leaves_host_networks(config: &Config, next: &str) -> Result<(), ApiError> {
     let networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await.map_err(ApiError::from)?;
+    refuse_overlap(config, &networks, next)
+}
+
+fn refuse_overlap(config: &Config, networks: &HostNetworks, next: &str) -> Result<(), ApiError> {
     let overlap = |range: &Prefix| Some(format!("{range} overlaps {}", networks.overlap(range)?));
     let overlaps: Vec<String> = config.overlay.pool.iter().filter_map(overlap).collect();
     if overlaps.is_empty() {
@@ -411,6 +419,9 @@ impl Backend for Standby {
             }
             Request::Membership(MembershipRequest::Custody(request)) => self.custody(request).await,
             Request::Kubernetes(KubernetesRequest::Report { mut problems, .. }) => {
+                // A move is no reason for being in standby, so it is not shown as one.
+                let moves = problems.extract_if(.., |problem| problem.code == ProblemCode::KubernetesMigration.name());
+                self.is_beside_flannel.store(moves.count() > 0, Ordering::Relaxed);
                 problems.truncate(MAX_REPORTED);
                 *self.reported.lock() = problems;
                 Ok(Response::Kubernetes(KubernetesStatus::default()))
@@ -467,6 +478,7 @@ mod tests {
             store: Store::open(&Arc::new(directory)).expect("no files yet"),
             failure: parking_lot::Mutex::default(),
             reported: parking_lot::Mutex::default(),
+            is_beside_flannel: AtomicBool::new(false),
             ready,
             events: EventLog::default(),
             started: SystemTime::now(),

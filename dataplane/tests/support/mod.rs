@@ -61,7 +61,7 @@ impl Node {
             host: vec!["10.42.1.1".parse().expect("an address"), "fd42:0:0:1::1".parse().expect("an address")],
             prefixes: vec![prefix("10.42.1.0/24"), prefix("fd42:0:0:1::/64")],
             pool: vec![prefix("10.42.0.0/16"), prefix("fd42::/48")],
-            announced: Vec::new(),
+            ..LocalAddresses::default()
         };
         let policy = CompiledPolicy::compile(&set, &|_: &str| None);
         let tables = Tables {

@@ -214,7 +214,7 @@ fn tables(revision: u64, policy: &str) -> Tables {
             host: vec![IpAddr::from([10, 42, 1, 1]), IpAddr::from([0xfd42, 0, 0, 1, 0, 0, 0, 1])],
             prefixes: own.to_vec(),
             pool: ["10.42.0.0/16", "fd42::/48"].map(prefix).to_vec(),
-            announced: Vec::new(),
+            ..LocalAddresses::default()
         },
         rates: RateTable::default(),
         protected: Fib::default(),

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::readiness;
 use super::state::State;
+use crate::migration::network_list::{self as beside_flannel, Move};
 use crate::node_files;
 
 /// How often the list is checked.
@@ -24,12 +25,12 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
         // It fails only when the state is gone, and that outlives this task.
         let _ = answers.wait_for(|answer| readiness::has_tables(answer, &[]).is_ok()).await;
         // A slow disk must not hold up the tables.
-        let work = tokio::task::spawn_blocking(|| (node_files::write_network_list(), node_files::other_network_list()));
-        let (written, other) = work.await.unwrap_or_else(|error| (Err(error.into()), None));
-        if matches!(written, Ok(true)) {
-            tracing::info!("wrote the network list; the node is ready for pods");
-        }
-        let failure = written.err().map(|error| not_written(&error));
+        let progress = if state.store.lock().is_moving() { Move::UnderWay } else { Move::NotSeen };
+        let work = tokio::task::spawn_blocking(move || write(progress)).await;
+        let (failure, other) = match work.unwrap_or_else(|error| Err(error.into())) {
+            Ok(other) => (None, other),
+            Err(error) => (Some(not_written(&error)), None),
+        };
         *outcome.lock() = match &failure {
             Some(Problem { what, why, next, .. }) => Err(ApiError::new(Code::Io, what, why, next)),
             None => Ok(()),
@@ -37,6 +38,15 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
         state.problems.set("network list", failure.into_iter().chain(other.as_deref().map(overridden)).collect());
         tokio::time::sleep(INTERVAL).await;
     }
+}
+
+/// Writes the list. Returns the path of another one that the container engine takes instead, if there is one.
+fn write(progress: Move) -> anyhow::Result<Option<String>> {
+    if node_files::write_network_list()? {
+        tracing::info!("wrote the network list; the node is ready for pods");
+    }
+    let is_ahead = beside_flannel::reconcile(progress)?;
+    Ok(node_files::other_network_list().filter(|path| !(is_ahead && path.ends_with(beside_flannel::COPY))))
 }
 
 fn not_written(error: &anyhow::Error) -> Problem {

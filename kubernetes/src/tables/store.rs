@@ -86,6 +86,10 @@ pub(crate) struct Store {
     node_port_setting: Vec<Prefix>,
     /// The ranges that pods and other containers get their addresses from, sorted and disjoint.
     pool: Vec<Prefix>,
+    /// During a move from flannel, the podCIDRs of the nodes that have not moved yet.
+    unmoved: Option<Vec<Prefix>>,
+    /// Whether the tables wait for that. Without it, they would cut those nodes off.
+    awaits_unmoved: bool,
     entrances: Entrances,
     /// The Services that have each ClusterIP, as creation time and key. The first one keeps it.
     claims: BTreeMap<IpAddr, BTreeSet<(i64, String)>>,
@@ -96,7 +100,7 @@ pub(crate) struct Store {
     changed_services: BTreeSet<String>,
     changed_slices: BTreeSet<String>,
     may_ranges_differ: bool,
-    have_node_port_ranges_changed: bool,
+    has_cluster_changed: bool,
     /// Goes up whenever a record changes.
     revision: u64,
 }
@@ -173,7 +177,7 @@ impl Store {
             let hinted = self.slices.values().filter(|(_, slice)| !slice.zones.is_empty());
             self.changed_slices.extend(hinted.map(|(key, _)| key.clone()));
         }
-        self.have_node_port_ranges_changed |= self.node_port_setting.is_empty() && node.addresses != before.addresses;
+        self.has_cluster_changed |= self.node_port_setting.is_empty() && node.addresses != before.addresses;
         self.revision += u64::from(node != before);
         self.node = Some(node);
     }
@@ -181,7 +185,7 @@ impl Store {
     /// Sets the ranges in which NodePorts are served. Without any, they are served at the Node's addresses.
     pub(crate) fn declare_node_port_ranges(&mut self, ranges: &[Prefix]) {
         self.node_port_setting = outermost(ranges.iter().copied());
-        self.have_node_port_ranges_changed = true;
+        self.has_cluster_changed = true;
     }
 
     /// Sets the ranges that pods and other containers get their addresses from.
@@ -192,6 +196,22 @@ impl Store {
             self.mark_external(|address| contains(&before, address) != contains(&pool, address));
             self.revision += 1;
         }
+    }
+
+    /// Holds the tables back until [`Self::set_unmoved`] is called.
+    pub(crate) fn await_unmoved(&mut self) {
+        self.awaits_unmoved = true;
+    }
+
+    /// Sets the podCIDRs that are still on flannel; `None` if the cluster is not moving over from it.
+    pub(crate) fn set_unmoved(&mut self, unmoved: Option<Vec<Prefix>>) {
+        self.has_cluster_changed |= unmoved != self.unmoved;
+        (self.unmoved, self.awaits_unmoved) = (unmoved, false);
+    }
+
+    /// Whether the cluster is moving over from flannel.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.unmoved.is_some()
     }
 
     /// NodePorts are served at this node's addresses in these ranges.
@@ -236,7 +256,8 @@ impl Store {
 
     /// Whether everything that the tables are made from has been listed.
     pub(crate) fn is_complete(&self) -> bool {
-        self.services.is_complete && self.slices.is_complete && self.cidrs.is_complete && self.node.is_some()
+        let are_listed = self.services.is_complete && self.slices.is_complete && self.cidrs.is_complete;
+        are_listed && self.node.is_some() && !self.awaits_unmoved
     }
 
     /// The whole tables, from which differences then count; `None` until all lists are complete.
@@ -254,7 +275,7 @@ impl Store {
     /// What has changed since the tables or a difference were last taken; `None` if nothing has.
     pub(crate) fn take_difference(&mut self) -> Option<TableChanges> {
         let have_ranges_changed = self.may_ranges_differ && self.refresh_ranges();
-        let cluster = (have_ranges_changed || self.have_node_port_ranges_changed).then(|| self.cluster());
+        let cluster = (have_ranges_changed || self.has_cluster_changed).then(|| self.cluster());
         let services = self.changed_services.iter().map(|key| (key.clone(), self.service(key))).collect();
         let slices = self.changed_slices.iter().map(|key| (key.clone(), self.slice(key))).collect();
         self.forget_changes();
@@ -266,7 +287,7 @@ impl Store {
         self.changed_services.clear();
         self.changed_slices.clear();
         self.may_ranges_differ = false;
-        self.have_node_port_ranges_changed = false;
+        self.has_cluster_changed = false;
     }
 
     /// What there is to say about the objects.
@@ -371,7 +392,11 @@ impl Store {
     }
 
     fn cluster(&self) -> Cluster {
-        Cluster { service_ranges: self.ranges.clone(), node_port_ranges: self.node_port_ranges().to_vec() }
+        Cluster {
+            service_ranges: self.ranges.clone(),
+            node_port_ranges: self.node_port_ranges().to_vec(),
+            unmoved: self.unmoved.clone(),
+        }
     }
 
     fn service(&self, key: &str) -> Option<Service> {

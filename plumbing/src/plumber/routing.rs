@@ -213,7 +213,9 @@ impl Routing {
 
     /// Reports where the pool or a range of virtual addresses overlaps a network of the host.
     pub(super) fn overlaps(&self) -> Vec<Problem> {
-        let overlap = |range: &Prefix| Some((*range, self.host_networks.overlap(range)?));
+        let beside_flannel = self.learned.unmoved.as_ref().map(|_| self.host_networks.clone().without_flannel());
+        let networks = beside_flannel.as_ref().unwrap_or(&self.host_networks);
+        let overlap = |range: &Prefix| Some((*range, networks.overlap(range)?));
         let pool = self.config.pool.iter().filter_map(overlap).map(|(range, networks)| {
             problem(
                 CODE,

@@ -33,6 +33,12 @@ impl Tables {
         &self.cluster.node_port_ranges
     }
 
+    /// While the cluster moves over from flannel, the podCIDRs of the nodes that have not moved yet.
+    #[must_use]
+    pub fn unmoved(&self) -> Option<&[Prefix]> {
+        self.cluster.unmoved.as_deref()
+    }
+
     /// The Service with this key.
     #[must_use]
     pub fn service(&self, key: &str) -> Option<&Service> {

@@ -1,10 +1,13 @@
 //! Standby on a Kubernetes node: joining as a node, and certifying this host with the state that the issuer's pod lends.
 
+use std::sync::atomic::Ordering;
+
 use overlay_config::{Config, PublicKey};
 use overlay_control::api::{
     CustodyRequest, CustodyResponse, Lending, NodeMembership, NodeStanding, Response, SecretText,
 };
 use overlay_control::{ApiError, Code};
+use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{Issuer, ca_id};
 use overlay_wire::gossip::Record;
@@ -12,7 +15,7 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
-use super::{Standby, authority_in_the_way, clear_host, leaves_host_networks, leaves_services};
+use super::{Standby, authority_in_the_way, clear_host, leaves_services, refuse_overlap};
 use crate::clock::unix_now;
 use crate::membership::{Bytes, SavedMembership, SavedPeer, custody, identity_or_new, is_refusal, join, leave};
 
@@ -129,8 +132,14 @@ impl Standby {
         let next = "set `cidr` under [services] in the ConfigMap overlayd to an unused range, or to []";
         leaves_services(&self.check_alone(text)?, &saved.pool, next)?;
         let next = "remove what an earlier network plugin has left on this node, such as the link cni0 and its routes, or \
-                    restart the node; if the network is the node's own, the cluster needs other ranges";
-        leaves_host_networks(&self.check(text, &saved)?, next).await?;
+                    restart the node; if flannel is in use, follow docs/kubernetes-from-flannel.md; if the network is the \
+                    node's own, the cluster needs other ranges";
+        let config = self.check(text, &saved)?;
+        let mut networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await?;
+        if self.is_beside_flannel.load(Ordering::Relaxed) {
+            networks = networks.without_flannel();
+        }
+        refuse_overlap(&config, &networks, next)?;
         self.become_member(saved, identity).await.map(drop)
     }
 

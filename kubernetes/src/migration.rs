@@ -1,0 +1,170 @@
+//! Follows a cluster's move from flannel, as `docs/kubernetes-from-flannel.md` describes it.
+//!
+//! A move is under way while any Node has the label `overlay/flannel`. The manifest keeps our pods off the nodes where it is `pending`,
+//! and overlayd leaves their podCIDRs to flannel. Only labelled Nodes are watched, so other clusters get no events.
+
+pub(crate) mod network_list;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::watcher::Event;
+use kube::{Api, Client, ResourceExt as _};
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_wire::Prefix;
+
+use crate::admission::node::NodeInfo;
+use crate::admission::watch;
+use crate::api;
+use crate::problems::Problems;
+
+/// The label of every Node during a move.
+const LABEL: &str = "overlay/flannel";
+/// Its value while a node's pods are flannel's. As in the manifest, any other value means that the node has moved.
+const PENDING: &str = "pending";
+/// How many of the remaining nodes the problem names.
+const MAX_NAMED: usize = 10;
+
+/// Reports the move as a problem, and passes the podCIDRs that are still on flannel to `handle`, or `None` if no move is under way.
+/// `handle` is first called when the Nodes have been listed.
+pub(crate) async fn follow(
+    client: &Client,
+    problems: &Problems,
+    mut handle: impl FnMut(Option<Vec<Prefix>>),
+) -> Infallible {
+    let mut nodes = Nodes::default();
+    let each = |event| {
+        if nodes.handle_event(event) {
+            problems.set("flannel", Vec::from_iter(nodes.problem()));
+            handle(nodes.unmoved());
+        }
+    };
+    let watched = (Api::<Node>::all(client.clone()), api::watch_config().labels(LABEL));
+    watch::follow(watched, "watch the Nodes that move from flannel", problems, each).await;
+    std::future::pending().await
+}
+
+/// Which network a node's pods are on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Side {
+    /// With its podCIDRs.
+    Flannel(Vec<Prefix>),
+    Overlay,
+}
+
+impl Side {
+    fn of(node: &Node) -> Self {
+        match node.labels().get(LABEL) {
+            Some(value) if value == PENDING => Self::Flannel(NodeInfo::of(node).facts.subnets),
+            _ => Self::Overlay,
+        }
+    }
+}
+
+/// The labelled Nodes, by name.
+#[derive(Debug, Default)]
+struct Nodes {
+    sides: BTreeMap<String, Side>,
+    /// A list that is still being read. The former one holds until it is complete.
+    listed: BTreeMap<String, Side>,
+}
+
+impl Nodes {
+    /// Applies an event, and returns whether there is news.
+    fn handle_event(&mut self, event: Event<Node>) -> bool {
+        match event {
+            Event::Init => self.listed.clear(),
+            Event::InitApply(node) => drop(self.listed.insert(node.name_any(), Side::of(&node))),
+            Event::InitDone => {
+                self.sides = std::mem::take(&mut self.listed);
+                return true;
+            }
+            Event::Apply(node) => {
+                let side = Side::of(&node);
+                return self.sides.insert(node.name_any(), side.clone()) != Some(side);
+            }
+            Event::Delete(node) => return self.sides.remove(&node.name_any()).is_some(),
+        }
+        false
+    }
+
+    fn remaining(&self) -> impl Iterator<Item = (&str, &[Prefix])> {
+        self.sides.iter().filter_map(|(name, side)| match side {
+            Side::Flannel(subnets) => Some((name.as_str(), subnets.as_slice())),
+            Side::Overlay => None,
+        })
+    }
+
+    fn unmoved(&self) -> Option<Vec<Prefix>> {
+        (!self.sides.is_empty()).then(|| self.remaining().flat_map(|(_, subnets)| subnets).copied().collect())
+    }
+
+    fn problem(&self) -> Option<Problem> {
+        let names: Vec<&str> = self.remaining().map(|(name, _)| name).collect();
+        let (what, why, next) = match names.len() {
+            _ if self.sides.is_empty() => return None,
+            0 => (
+                "the move from flannel is not finished".to_owned(),
+                format!("all nodes have moved, but they still have the label {LABEL}"),
+                "remove flannel and the label, as docs/kubernetes-from-flannel.md shows",
+            ),
+            count => {
+                let named = names[..count.min(MAX_NAMED)].join(", ");
+                let more = if count > MAX_NAMED { format!(" and {} more", count - MAX_NAMED) } else { String::new() };
+                (
+                    "a move from flannel is under way, and traffic with the remaining nodes is not encrypted"
+                        .to_owned(),
+                    format!("still on flannel: {named}{more}"),
+                    "move them as docs/kubernetes-from-flannel.md shows; `kubectl get nodes -L overlay/flannel` lists all nodes",
+                )
+            }
+        };
+        Some(Problem { code: ProblemCode::KubernetesMigration.into(), what, why, next: next.to_owned() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(number: u8, side: &str) -> Node {
+        let metadata = json!({ "name": format!("n{number:02}"), "labels": { LABEL: side } });
+        let spec = json!({ "podCIDRs": [format!("10.244.{number}.0/24"), "nonsense"] });
+        serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap()
+    }
+
+    fn unmoved(nodes: &Nodes) -> Option<Vec<String>> {
+        nodes.unmoved().map(|prefixes| prefixes.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn move_lasts_from_the_first_label_until_the_last_is_gone() {
+        let mut nodes = Nodes::default();
+        assert!(nodes.handle_event(Event::InitDone));
+        assert_eq!((unmoved(&nodes), nodes.problem()), (None, None));
+        assert!(nodes.handle_event(Event::Apply(node(1, PENDING))));
+        assert!(!nodes.handle_event(Event::Apply(node(1, PENDING))), "a heartbeat is no news");
+        assert_eq!(unmoved(&nodes).unwrap(), ["10.244.1.0/24"]);
+        assert_eq!(nodes.problem().unwrap().why, "still on flannel: n01");
+        assert!(nodes.handle_event(Event::Apply(node(1, "moved"))));
+        assert_eq!(unmoved(&nodes), Some(Vec::new()));
+        assert!(nodes.problem().unwrap().what.contains("not finished"));
+        assert!(nodes.handle_event(Event::Delete(node(1, "moved"))));
+        assert_eq!((unmoved(&nodes), nodes.problem()), (None, None));
+    }
+
+    #[test]
+    fn new_list_counts_only_when_it_is_complete() {
+        let mut nodes = Nodes::default();
+        nodes.handle_event(Event::Apply(node(99, PENDING)));
+        assert!(!nodes.handle_event(Event::Init));
+        assert!((1..=12).all(|number| !nodes.handle_event(Event::InitApply(node(number, PENDING)))));
+        assert_eq!(unmoved(&nodes).unwrap(), ["10.244.99.0/24"]);
+        assert!(nodes.handle_event(Event::InitDone));
+        assert!(nodes.problem().unwrap().why.ends_with("n09, n10 and 2 more"));
+    }
+}
