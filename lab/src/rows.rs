@@ -65,6 +65,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "restarts",
         "upgrade",
         "upstream",
+        "flannel",
     ],
     open: &[],
     program: "overlay-kubernetes-soak",

@@ -6,6 +6,7 @@
 
 mod api;
 mod control_plane;
+mod flannel;
 mod host;
 mod images;
 mod node;

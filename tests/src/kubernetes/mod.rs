@@ -6,6 +6,7 @@ pub mod checks;
 mod churn;
 pub mod client;
 pub mod fixture;
+mod flannel;
 mod footprint;
 pub mod load;
 pub mod objects;
@@ -35,4 +36,5 @@ pub const ROWS: &[Row] = &[
     Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
     Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
     Row { name: "upstream", about: "Kubernetes' own tests of Services and DNS pass", run: upstream::run },
+    Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
 ];
