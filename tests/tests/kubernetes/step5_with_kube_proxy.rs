@@ -2,13 +2,17 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, KubeProxy};
+use overlay_netns_harness::netns;
 use overlay_tests::kubernetes::checks::{self, ensure_passed, sees};
-use overlay_tests::kubernetes::client::{Connection, ensure_answers};
+use overlay_tests::kubernetes::client::{Connection, ask_on, ensure_answers, unbound_socket};
 use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture, wait_for_ways, ways};
 use overlay_tests::kubernetes::load::{Connections, Way, under_load_of};
 use overlay_tests::kubernetes::objects::SERVICE_PORT;
 use overlay_tests::kubernetes::site::{eventually, join_outside, wait_healthy};
 use serde_json::json;
+use std::fs;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::shared::in_turn;
 use crate::step3_ways_in::{masks, wait_for_health_ports};
@@ -52,10 +56,11 @@ fn open_and_use(ways: &[Way], mode: KubeProxy, kept: &mut Vec<(String, Connectio
 }
 
 fn check_state(shared: &Fixture, mode: KubeProxy) -> Result<()> {
-    // Only we hide a client behind `.3`, so this shows who has translated.
-    let masks = masks(shared, "n1")?;
-    let is_right = |answer: &_| sees(&masks)(answer) == (mode == KubeProxy::None);
-    ensure_answers(shared.network(API_HOST)?, &shared.underlay("n1")?, CLUSTER_PORT, is_right)?;
+    let [one] = shared.pods("app=one")?;
+    let expected = if mode == KubeProxy::None { shared.service("one")?[0] } else { one.addresses[0] };
+    let flow = tracked_flow_to_node_port(shared)?;
+    ensure!(flow.contains(&format!("src={expected} ")), "the kernel has not led it to {expected}: {flow}");
+    ensure_answers(shared.network(API_HOST)?, &shared.underlay("n1")?, CLUSTER_PORT, sees(&masks(shared, "n1")?))?;
     if mode != KubeProxy::None {
         ensure_passed(
             shared,
@@ -65,6 +70,18 @@ fn check_state(shared: &Fixture, mode: KubeProxy) -> Result<()> {
     wait_for_status(shared, mode)?;
     wait_for_health_ports(shared)?;
     wait_healthy(&shared.cluster)
+}
+
+/// Asks a NodePort of n1 from outside, and returns what its kernel knows of that flow. We lead it to the ClusterIP, and kube-proxy to a pod.
+fn tracked_flow_to_node_port(shared: &Fixture) -> Result<String> {
+    let to = SocketAddr::new(shared.underlay("n1")?[0], CLUSTER_PORT);
+    let socket = netns::within(shared.network(API_HOST)?, || unbound_socket(to))?;
+    socket.connect(to)?;
+    eventually("an answer", || ask_on(&socket, Duration::from_secs(1)))?;
+    let ports = format!("sport={} dport={CLUSTER_PORT} ", socket.local_addr()?.port());
+    let all = netns::within(shared.network("n1")?, || Ok(fs::read_to_string("/proc/thread-self/net/nf_conntrack")?))?;
+    let flow = all.lines().find(|line| line.starts_with("ipv4") && line.contains(" udp ") && line.contains(&ports));
+    flow.map(str::to_owned).context("the kernel does not track the flow")
 }
 
 /// Waits until `status` says who does what.
