@@ -30,6 +30,7 @@ pub const ROWS: &[Row] = &[
     Row { name: "endpoints", about: "a changed endpoint is used sooner than with kube-proxy", run: propagation::run },
     Row { name: "speed", about: "a ClusterIP costs next to nothing", run: speed::run },
     Row { name: "scale", about: "5,000 Services are in force sooner than with kube-proxy", run: scale::run },
+    Row { name: "labels", about: "rules and tools work where labels are told on request", run: scale::labels::run },
     Row { name: "churn", about: "a thousand pods leave nothing behind", run: churn::run },
     Row { name: "outage", about: "Services go on while the API server hangs or is away", run: outage::run },
     Row { name: "checks", about: "what users expect works without kube-proxy and beside it", run: checks::run },

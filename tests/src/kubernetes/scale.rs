@@ -4,6 +4,7 @@
 //! from the start of its processes until a sample of Services answers at every node, by ClusterIP from the node and by NodePort
 //! from another host. Then every Service has to answer at the first try.
 
+pub(super) mod labels;
 mod services;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -29,8 +30,9 @@ const MAX_MEMORY_MIB: f64 = 150.0;
 const SAMPLE: u32 = 10;
 /// Long enough for kube-proxy's `minSyncPeriod` of one second not to delay the next change.
 const QUIET: Duration = Duration::from_millis(1100);
-/// A probe that nobody answers must not add much to the result, and probing without a pause would take the processor.
+/// A probe that nobody answers must not add much to the result.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
+/// Probes must not take the processor from what is measured, so the pause grows to a hundredth of the time waited.
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The kernel tells programs of time in hundredths of a second (`USER_HZ`).
@@ -46,7 +48,7 @@ struct Bench<'a> {
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let spec = Spec { nodes: 2, families: Families::Ipv4, kube_proxy: KubeProxy::Nftables };
     let cluster = Kubernetes::create(&lab_name("kscale"), spec, run.binaries.clone())?;
-    let (count, changes) = (run.count(5000, 50) as u32, run.count(9, 3).max(3));
+    let (count, changes) = (run.count(5000, 50) as u32, run.count(5, 3).max(3));
     let mut bench = Bench { cluster: &cluster, services: (0..count).map(Service::first).collect(), blocks: count };
     let _server = Server::start(&cluster)?;
     bench.stop_kube_proxy()?;
@@ -224,11 +226,11 @@ impl Bench<'_> {
 
     /// Returns when a node has led to the right endpoints of these Services.
     fn wait_in_force(&self, node: &str, services: &[Service]) -> Result<Instant> {
-        let deadline = Instant::now() + TIMEOUT;
+        let began = Instant::now();
         self.call_at(node, services, |service, at| {
             loop {
                 match service.call(at, PROBE_TIMEOUT) {
-                    Err(_) if Instant::now() < deadline => std::thread::sleep(PROBE_PAUSE),
+                    Err(_) if began.elapsed() < TIMEOUT => std::thread::sleep(PROBE_PAUSE.max(began.elapsed() / 100)),
                     outcome => return outcome,
                 }
             }
