@@ -155,7 +155,7 @@ impl Bench<'_> {
         self.cluster.wait_ready()?;
         let pods = self.our_pods()?;
         eventually("the tables to be saved", || {
-            let saved = |pod: &Pod| fs::metadata(self.cluster.host(&pod.node).on_disk(SAVED_TABLES));
+            let saved = |pod: &Pod| anyhow::Ok(fs::metadata(self.cluster.host(&pod.node).path(SAVED_TABLES)?)?);
             pods.iter().try_for_each(|pod| saved(pod).map(drop).context("they are not"))
         })?;
         self.kill(&pods, &CONTAINERS)?;
