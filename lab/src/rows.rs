@@ -59,6 +59,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "endpoints",
         "speed",
         "scale",
+        "labels",
         "churn",
         "outage",
         "checks",
