@@ -11,7 +11,8 @@ pub(crate) const LINK_STEM: &str = "flannel";
 /// The rules that go into the guard's chains. They use its sets `own` and `unmoved`.
 #[derive(Debug, Default)]
 pub(crate) struct GuardRules {
-    /// Admits packets from flannel's pods, for this node only.
+    /// Admits packets from flannel's pods, for this node only. The link's name stands for a reverse-path check, because the IPv6 lookup
+    /// of nft's `fib` can end at our `throw` route.
     pub(crate) raw: Vec<String>,
     /// Without flannel's route, packets for its pods would leave by the default route.
     pub(crate) forward: Vec<String>,
@@ -28,9 +29,7 @@ impl GuardRules {
                 continue;
             }
             let (links, set) = (format!("\"{LINK_STEM}*\""), format!("@unmoved{version}"));
-            rules.raw.push(format!(
-                "  iifname {links} {ip} saddr {set} {ip} daddr @own{version} fib saddr . iif oif != 0 accept"
-            ));
+            rules.raw.push(format!("  iifname {links} {ip} saddr {set} {ip} daddr @own{version} accept"));
             rules
                 .forward
                 .push(format!("  {ip} daddr {set} oifname != {links} counter drop comment \"no route of flannel\""));
