@@ -498,6 +498,9 @@ impl Director {
             self.desired = Some(desired);
             self.host_policy_taken = true;
             self.host_policies_given += u64::from(is_new_policy);
+        } else {
+            // The plumbing is behind, so the next rebuild tries again.
+            self.stale.outdated.snapshot = true;
         }
     }
 

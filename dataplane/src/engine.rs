@@ -47,6 +47,8 @@ pub struct Engine {
     log: RuleLog,
     fragments: Fragments,
     limiter: ReplyLimiter,
+    /// For refusals of services, which anybody outside can cause. They must not use up the answers about the path MTU.
+    refusal_limiter: ReplyLimiter,
     counters: Counters,
     start: Instant,
     expired: Instant,
@@ -103,6 +105,7 @@ impl Engine {
             log: RuleLog::new(),
             fragments: Fragments::default(),
             limiter: ReplyLimiter::new(),
+            refusal_limiter: ReplyLimiter::new(),
             counters: Counters::default(),
             start,
             expired: start,
@@ -364,7 +367,9 @@ impl Engine {
         reply: &mut Reply,
     ) -> Verdict {
         self.counters.count_drop(reason, input.segments);
-        let allowed = self.limiter.take(self.now_ms(input.now));
+        let now_ms = self.now_ms(input.now);
+        let limiter = if matches!(answer, Answer::NoPort) { &mut self.refusal_limiter } else { &mut self.limiter };
+        let allowed = limiter.take(now_ms);
         if allowed && reply::write(input.tables, packet, input.headers, answer, reply) {
             self.counters.replies += 1;
             Verdict::DropWithReply(reason)

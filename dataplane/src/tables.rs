@@ -87,6 +87,12 @@ impl Tables {
         self.local.pool.iter().chain(&self.local.prefixes).any(|prefix| prefix.contains(address))
     }
 
+    /// Whether an address is the one behind which a Kubernetes node masks outside clients: the third of a prefix in the pool.
+    pub(crate) fn is_gateway_address(&self, address: IpAddr) -> bool {
+        self.in_pool(address)
+            && self.owners.lookup_entry(address).is_some_and(|(prefix, _)| prefix.nth(3) == Some(address))
+    }
+
     /// The peer at `index`.
     #[inline]
     #[must_use]

@@ -161,7 +161,10 @@ impl MetricsPage {
             // The same instances stand behind each port and family.
             let mut picks: BTreeMap<&str, (u64, bool)> = BTreeMap::new();
             for backend in frontends.iter().flat_map(|frontend| frontend.backends()) {
-                picks.insert(&backend.id, (backend.state.picked.load(Relaxed), backend.state.is_ejected(now_ms)));
+                let (count, is_ejected) = (backend.state.picked.load(Relaxed), backend.state.is_ejected(now_ms));
+                let sum = picks.entry(&backend.id).or_default();
+                // Kubernetes has a state for each frontend, and the overlay's own services share one.
+                *sum = (if is_kubernetes(service) { sum.0 + count } else { count }, sum.1 || is_ejected);
             }
             page.count(Metric::ServiceEjected, &[service], picks.values().filter(|(_, out)| *out).count() as u64);
             // Every host knows all instances of the cluster, and uses few.
@@ -307,7 +310,7 @@ impl MetricsPage {
 /// most. Every node knows all Services of its cluster, and each would add twenty series.
 fn measured_services(table: &ServiceTable) -> BTreeMap<&str, Vec<&Frontend>> {
     let mut by_service: BTreeMap<&str, Vec<&Frontend>> = BTreeMap::new();
-    for frontend in table.frontends() {
+    for frontend in table.all_frontends() {
         by_service.entry(&frontend.service).or_default().push(frontend);
     }
     let calls = |frontends: &[&Frontend]| -> u64 {

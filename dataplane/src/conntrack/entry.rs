@@ -141,6 +141,13 @@ impl Entry {
             && self.expires.saturating_sub(now) + QUIET <= self.timeout_ticks()
     }
 
+    /// Whether this is a TCP flow from `source` that has not been completed, or has ended.
+    pub(super) fn is_unconnected_of(&self, source: [u64; 2]) -> bool {
+        self.live
+            && matches!(&self.track, Track::Tcp(track) if !self.assured || track.is_over())
+            && self.original.source() == source
+    }
+
     /// Counts an ICMP error that quotes this flow.
     pub(crate) fn icmp_error(&mut self, now: Tick) -> Result<(), DropReason> {
         if now.wrapping_sub(self.icmp_second) >= TICKS_PER_SECOND {

@@ -418,7 +418,9 @@ impl Conntrack {
         recorder.note(|notes| notes.reached = Stage::Table);
         let source = original.source();
         if !self.shares.allows(source) {
-            let has_room = shard.make_room_of(source, now, &self.shares);
+            // A gateway address stands for many clients, and one that floods must not lock the others out.
+            let has_room = shard.make_room_of(source, now, &self.shares)
+                || tables.is_gateway_address(packet.headers.src) && shard.remove_unconnected_of(source, &self.shares);
             if !has_room || !self.shares.allows(source) {
                 return Admission::Drop(DropReason::SourceShare);
             }

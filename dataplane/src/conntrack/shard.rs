@@ -153,6 +153,19 @@ impl Shard {
         false
     }
 
+    /// Removes one of a source's TCP flows that are not connected, with a bounded amount of work. Returns whether it found one.
+    pub(super) fn remove_unconnected_of(&mut self, source: [u64; 2], shares: &Shares) -> bool {
+        for _ in 0..SEARCH_OWN.min(self.entries.len()) {
+            let slot = self.sweep % self.entries.len();
+            self.sweep = slot + 1;
+            if self.entries[slot].is_unconnected_of(source) {
+                self.remove(slot as u32, shares);
+                return true;
+            }
+        }
+        false
+    }
+
     /// Whether [`Self::make_room_of`] would find one.
     pub(super) fn has_resting(&self, source: [u64; 2], now: Tick) -> bool {
         let slots = self.entries.len();

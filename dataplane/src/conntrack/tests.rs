@@ -18,6 +18,17 @@ fn default_capacity_fits_64_mib() {
 }
 
 #[test]
+fn flood_behind_a_gateway_address_locks_no_other_client_out() {
+    let mut world = World::fresh("", Limits { conntrack_entries: 8192 });
+    world.connect("10.42.1.3", 1, B, 80);
+    for port in 2..5000 {
+        assert_eq!(world.out(&mut segment("10.42.1.3", port, B, 80, SYN, 1, 0, 0)), Verdict::Forward(H2), "{port}");
+    }
+    assert_eq!(world.flows().len(), 8192 / 8, "it keeps to its share");
+    assert_eq!(world.out(&mut segment("10.42.1.3", 1, B, 80, ACK, 1001, 5001, 9)), Verdict::Forward(H2));
+}
+
+#[test]
 fn flood_from_one_source_breaks_nobody_else() {
     let mut world = World::fresh("", Limits { conntrack_entries: 8192 });
     for port in 0..200 {

@@ -22,6 +22,10 @@ use overlay_wire::packet::protocol;
 pub(crate) const SHARDS: usize = 16;
 /// Part of a shard that one client may fill.
 const SHARE: usize = 8;
+/// Part of a shard that all clients outside the overlay may fill together. Anybody can be one, and the host's own need room.
+const OUTSIDE_SHARE: usize = 2;
+/// How long a connection waits for an outside client to complete the handshake, in milliseconds.
+const HANDSHAKE_MS: u64 = 60_000;
 /// Slots looked at by one call of [`Flows::expire`].
 const SWEEP: usize = 512;
 /// Most clients whose backend is remembered, per shard.
@@ -109,6 +113,10 @@ pub(crate) struct Flow {
     pub(crate) bytes: [u64; 2],
     /// The next byte that each end waits for: the client, the backend. TCP only.
     pub(crate) expects: [u32; 2],
+    /// Whether the client is outside the overlay, where addresses can be forged.
+    pub(crate) is_outside: bool,
+    /// The sequence number of the backend's SYN, until a client outside has acknowledged it.
+    pub(crate) unacknowledged: Option<u32>,
     /// Its place among the recent connections.
     pub(crate) recent: Option<Entry>,
     began_ms: u64,
@@ -143,6 +151,8 @@ impl Flow {
             volume: frontend.limits.bytes_per_sec,
             bytes: [0; 2],
             expects: [0; 2],
+            is_outside: frontend.clients.are_outside(),
+            unacknowledged: None,
             recent: None,
             began_ms: 0,
             used_ms: 0,
@@ -189,6 +199,8 @@ impl Flow {
             volume: 0,
             bytes: [0; 2],
             expects: saved.expects,
+            is_outside: false,
+            unacknowledged: None,
             recent: None,
             began_ms: 0,
             used_ms: 0,
@@ -300,8 +312,14 @@ impl Flow {
         self.is_quiet(now_ms) || self.idle_ms(now_ms) > FORSAKEN_MS
     }
 
+    /// Whether its client may not exist.
+    fn is_unconfirmed(&self) -> bool {
+        self.is_outside && (self.phase == Phase::Opening || self.unacknowledged.is_some())
+    }
+
     fn is_over(&self, now_ms: u64) -> bool {
-        self.idle_ms(now_ms) > self.phase.patience_ms(self.protocol, self.fins != 0)
+        self.unacknowledged.is_some() && self.idle_ms(now_ms) > HANDSHAKE_MS
+            || self.idle_ms(now_ms) > self.phase.patience_ms(self.protocol, self.fins != 0)
     }
 }
 
@@ -334,6 +352,10 @@ pub(crate) struct Shard {
     names: HashMap<Name, u32, Keyed>,
     clients: HashMap<IpAddr, u32, Keyed>,
     affinities: HashMap<(IpAddr, SocketAddr), (SocketAddr, u64), Keyed>,
+    /// When the affinities may next be searched for room.
+    affinity_search_ms: u64,
+    /// How many flows are of clients outside the overlay.
+    outside: usize,
     capacity: usize,
     swept: usize,
     /// Where the search for the port of the next mask begins.
@@ -351,6 +373,8 @@ impl Shard {
             names: HashMap::with_hasher(key.clone()),
             clients: HashMap::with_hasher(key.clone()),
             affinities: HashMap::with_hasher(key.clone()),
+            affinity_search_ms: 0,
+            outside: 0,
             capacity,
             swept: 0,
             next_port: 0,
@@ -383,9 +407,9 @@ impl Shard {
     /// Adds a flow.
     pub(crate) fn add(&mut self, mut flow: Flow, used_ms: u64) -> Result<(), Full> {
         let client = flow.client.ip();
-        if !self.has_room(client) {
-            self.make_room(client, used_ms);
-            if !self.has_room(client) {
+        if !self.has_room(&flow) {
+            self.make_room(&flow, used_ms);
+            if !self.has_room(&flow) {
                 return Err(Full::Table);
             }
         }
@@ -410,6 +434,7 @@ impl Shard {
             self.flows.push(None);
             self.flows.len() as u32 - 1
         });
+        self.outside += usize::from(flow.is_outside);
         self.flows[at as usize] = Some(flow);
         self.names.insert(forward, at);
         self.names.insert(backward, at);
@@ -418,26 +443,31 @@ impl Shard {
         Ok(())
     }
 
-    fn has_room(&self, client: IpAddr) -> bool {
-        let held = self.clients.get(&client).copied().unwrap_or(0) as usize;
-        self.len() < self.capacity && held < (self.capacity / SHARE).max(1)
+    fn has_room(&self, new: &Flow) -> bool {
+        let held = self.clients.get(&new.client.ip()).copied().unwrap_or(0) as usize;
+        self.len() < self.capacity && held < (self.capacity / SHARE).max(1) && !self.is_outside_full(new)
+    }
+
+    fn is_outside_full(&self, new: &Flow) -> bool {
+        new.is_outside && self.outside >= self.capacity.div_ceil(OUTSIDE_SHARE)
     }
 
     /// Evicts flows that matter less than a new one, with a bounded amount of work: closed flows that only wait for
     /// late packets, datagram flows idle for seconds, and connections idle for hours. A client over its share evicts
-    /// its own flows.
-    fn make_room(&mut self, client: IpAddr, now_ms: u64) {
-        let is_full = self.len() >= self.capacity;
+    /// its own flows. Those of outside clients that have not completed the handshake go too.
+    fn make_room(&mut self, new: &Flow, now_ms: u64) {
+        let (is_full, is_outside_full) = (self.len() >= self.capacity, self.is_outside_full(new));
         for _ in 0..SWEEP.min(self.flows.len()) {
             let at = self.swept % self.flows.len();
             self.swept = at + 1;
             let gives_way = |flow: &Flow| {
-                flow.phase == Phase::Closing || flow.is_forsaken(now_ms) && (is_full || flow.client.ip() == client)
+                let is_rival = is_full || is_outside_full && flow.is_outside || flow.client.ip() == new.client.ip();
+                flow.phase == Phase::Closing || is_rival && (flow.is_forsaken(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| gives_way(flow)) {
                 flow.enter(Phase::Closing);
                 self.remove(at as u32);
-                if self.has_room(client) {
+                if self.has_room(new) {
                     return;
                 }
             }
@@ -449,6 +479,7 @@ impl Shard {
         let mut flow = self.flows.get_mut(at as usize)?.take()?;
         flow.leave_recent();
         self.all.fetch_sub(1, Ordering::Relaxed);
+        self.outside -= usize::from(flow.is_outside);
         self.free.push(at);
         self.names.remove(&flow.forward());
         self.names.remove(&flow.backward());
@@ -484,8 +515,12 @@ impl Shard {
         until_ms: u64,
         now_ms: u64,
     ) {
-        if self.affinities.len() >= MAX_AFFINITIES {
-            self.affinities.retain(|_, (_, until)| *until > now_ms);
+        if self.affinities.len() >= MAX_AFFINITIES && !self.affinities.contains_key(&(client, vip)) {
+            // This looks at every entry, so it is not repeated for each packet of a flood.
+            if now_ms >= self.affinity_search_ms {
+                self.affinity_search_ms = now_ms + 1000;
+                self.affinities.retain(|_, (_, until)| *until > now_ms);
+            }
             if self.affinities.len() >= MAX_AFFINITIES {
                 return;
             }

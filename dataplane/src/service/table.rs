@@ -240,6 +240,14 @@ pub enum Clients {
     OutsideMasked,
 }
 
+impl Clients {
+    /// Whether they are machines outside the overlay.
+    #[must_use]
+    pub fn are_outside(self) -> bool {
+        matches!(self, Self::Outside | Self::OutsideMasked)
+    }
+}
+
 /// What tells the kinds of clients apart on a Kubernetes node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeAddresses {
@@ -510,6 +518,11 @@ impl ServiceTable {
     /// All ports of all services for clients inside, in no order.
     pub fn frontends(&self) -> impl Iterator<Item = &Arc<Frontend>> {
         self.frontends.values()
+    }
+
+    /// The frontends for every kind of client, in no order.
+    pub fn all_frontends(&self) -> impl Iterator<Item = &Arc<Frontend>> {
+        self.frontends().chain(self.for_gateway.values()).chain(self.for_outside.values())
     }
 }
 

@@ -291,9 +291,7 @@ impl Translator {
         let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
         let frontend = scene.services.find_for(name.src.ip(), name.dst, name.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
-        if !matches!(frontend.clients, Clients::Outside | Clients::OutsideMasked)
-            && scene.is_outside_client(name.src.ip())
-        {
+        if !frontend.clients.are_outside() && scene.is_outside_client(name.src.ip()) {
             return Err(Way::Dropped(DropReason::SpoofedSource));
         }
         let opened = opening::open(&self.flows, scene, frontend, name, now);
@@ -561,6 +559,8 @@ fn note_client(flow: &mut Flow, headers: &Headers) {
     let Some(tcp) = headers.tcp() else { return };
     if tcp.flags.ack() {
         flow.expects[Side::Client as usize] = tcp.ack;
+        // Only who has got the backend's SYN knows its number. Data may have followed it.
+        flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
     }
     if tcp.flags.rst() {
         flow.enter(Phase::Closing);
@@ -581,6 +581,12 @@ fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) {
     }
     if tcp.is_some_and(|tcp| tcp.flags.rst()) {
         return flow.enter(Phase::Closing);
+    }
+    if flow.is_outside
+        && (was_opening || flow.unacknowledged.is_some())
+        && let Some(tcp) = tcp.filter(|tcp| was_opening || tcp.flags.syn())
+    {
+        flow.unacknowledged = Some(tcp.seq);
     }
     if was_opening {
         flow.enter(Phase::Open);
@@ -628,7 +634,8 @@ impl Translator {
         let mut all = Vec::new();
         for part in 0..super::flows::SHARDS {
             let Some(shard) = self.flows.nth(part) else { break };
-            let is_open = |flow: &&Flow| matches!(flow.phase, Phase::Open | Phase::Resting);
+            let is_open =
+                |flow: &&Flow| matches!(flow.phase, Phase::Open | Phase::Resting) && flow.unacknowledged.is_none();
             all.extend(shard.iter().filter(is_open).map(|flow| flow.to_saved(now_ms)));
         }
         all

@@ -106,3 +106,39 @@ fn external_address_is_translated_at_the_ports_of_its_service_alone() {
     assert_eq!(sent_to(1000, 22, SYN), (Way::Direct, at("203.0.113.1:22")));
     assert_eq!(sent_to(1001, 80, ACK), (Way::Direct, at("203.0.113.1:80")), "it began before the Service");
 }
+
+/// An outside client connects to a pod of this node and is answered. It then sends an ACK with this number; the right one is 5001.
+fn handshake(host: &mut Host, client: &str, ack: u32) -> Way {
+    let way = host.forward(&mut segment(client, 1000, VIP, 80, SYN, 1000, 0, 0));
+    host.backward(&mut segment("10.42.1.9", 8080, client, 1000, SYN | ACK, 5000, 1001, 0));
+    host.forward(&mut segment(client, 1000, VIP, 80, ACK, 1001, ack, 0));
+    way
+}
+
+#[test]
+fn flood_from_forged_addresses_locks_nobody_out() {
+    let mut host = node_with(Clients::Outside, VIP, &[OWN_POD]);
+    host.translator = Translator::new(1600, [3; 16], host.world.now);
+    handshake(&mut host, OUTSIDE, 5001);
+    for number in 0..5000 {
+        let forged = format!("198.18.{}.{}", number / 256, number % 256);
+        assert_eq!(handshake(&mut host, &forged, 999_999), Way::Translated);
+    }
+    assert_eq!(host.translator.len(), 800);
+    assert_eq!(host.translator.save(host.world.now).len(), 1, "only the real connection is saved");
+    host.advance(Duration::from_secs(61));
+    host.translator.expire(host.world.now);
+    assert_eq!(host.translator.len(), 1);
+    assert_eq!(host.forward(&mut segment(OUTSIDE, 1000, VIP, 80, ACK, 1001, 5001, 9)), Way::Translated);
+}
+
+#[test]
+fn outside_clients_leave_half_of_the_table_to_pods() {
+    let mut host = node_with(Clients::Outside, VIP, &[OWN_POD]);
+    host.translator = Translator::new(1600, [3; 16], host.world.now);
+    for number in 0..5000 {
+        handshake(&mut host, &format!("198.18.{}.{}", number / 256, number % 256), 5001);
+    }
+    assert_eq!(handshake(&mut host, OUTSIDE, 5001), Way::Dropped(DropReason::ServiceFlowsFull));
+    assert_eq!(translated(&mut host, CLIENT), Ok((ip(CLIENT), at(TWO[0]))));
+}
