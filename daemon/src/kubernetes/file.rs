@@ -2,11 +2,13 @@
 //!
 //! The file is a cache. If it cannot be used, the daemon starts without it and waits for the tables.
 
+use std::collections::BTreeMap;
+use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
 
 use overlay_services::kubernetes::Tables;
 use overlay_wire::HostId;
-use overlay_wire::kubernetes::TableChanges;
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{StateDir, StateError};
@@ -15,13 +17,23 @@ const NAME: &str = "kubernetes.json";
 const VERSION: u32 = 1;
 /// The largest file that is read: tables at their limit, with the longest names of pods.
 const MAX_BYTES: u64 = 512 << 20;
+/// How much is written at a time.
+const WRITE_BYTES: usize = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
-struct Content {
+struct Content<T> {
     version: u32,
     /// Tables belong to one member: which endpoints are local differs from node to node.
     host: HostId,
-    tables: TableChanges,
+    tables: T,
+}
+
+/// Tables in the format of [`TableChanges`]. A copy of them and its text would take more memory than the tables themselves.
+#[derive(Serialize)]
+struct Borrowed<'a> {
+    cluster: &'a Cluster,
+    services: BTreeMap<&'a str, &'a Service>,
+    slices: BTreeMap<&'a str, &'a EndpointSlice>,
 }
 
 /// Why the file is not used.
@@ -52,7 +64,8 @@ impl TableFile {
     pub(crate) fn load(&self) -> Result<Tables, LoadError> {
         let mut tables = Tables::default();
         let Some(bytes) = self.directory.read(NAME, MAX_BYTES)? else { return Ok(tables) };
-        let content: Content = serde_json::from_slice(&bytes)?;
+        let content: Content<TableChanges> = serde_json::from_slice(&bytes)?;
+        drop(bytes);
         if content.version != VERSION {
             return Err(LoadError::Version(content.version));
         }
@@ -64,8 +77,13 @@ impl TableFile {
 
     /// Replaces the file.
     pub(crate) fn save(&self, tables: &Tables) -> Result<(), StateError> {
-        let content = Content { version: VERSION, host: self.host, tables: tables.to_changes() };
-        self.directory.replace(NAME, &serde_json::to_vec(&content).expect("all keys of the tables are strings"))
+        let (services, slices) = (tables.all_services().collect(), tables.all_slices().collect());
+        let tables = Borrowed { cluster: tables.cluster(), services, slices };
+        self.directory.replace_with(NAME, |file| {
+            let mut writer = BufWriter::with_capacity(WRITE_BYTES, file);
+            serde_json::to_writer(&mut writer, &Content { version: VERSION, host: self.host, tables })?;
+            writer.flush()
+        })
     }
 
     /// Removes the file, when the host leaves the cluster.
@@ -76,8 +94,6 @@ impl TableFile {
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::kubernetes::Service;
-
     use super::*;
 
     #[test]
@@ -89,6 +105,7 @@ mod tests {
         let mut tables = Tables::default();
         tables.apply(TableChanges {
             services: [("a/b".to_owned(), Some(Service::default()))].into(),
+            slices: [("a/b-1".to_owned(), Some(EndpointSlice::default()))].into(),
             ..Default::default()
         });
         file.save(&tables).unwrap();

@@ -202,10 +202,22 @@ impl StateDir {
     /// # Errors
     /// When it cannot be written; the old file is still in place then, unless only the last fsync failed.
     pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StateError> {
+        self.replace_with(name, |file| file.write_all(bytes))
+    }
+
+    /// Does the same with what `fill` writes.
+    ///
+    /// # Errors
+    /// As [`Self::replace`], and when `fill` fails.
+    pub(crate) fn replace_with(
+        &self,
+        name: &str,
+        fill: impl FnOnce(&mut File) -> io::Result<()>,
+    ) -> Result<(), StateError> {
         let temporary = format!("{name}.new");
         let file =
             Replacement { directory: self.fd.as_fd(), name: name.as_ref(), temporary: temporary.as_ref(), mode: 0o600 };
-        file.write(|file| file.write_all(bytes)).map_err(self.io(name))
+        file.write(fill).map_err(self.io(name))
     }
 
     /// Removes a file; one that is not there is no error.

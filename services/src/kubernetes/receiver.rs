@@ -98,7 +98,7 @@ impl Receiver {
         if !tables.has_room_for(&changes) {
             return Err(ReceiveError::TooLarge);
         }
-        tables.apply(changes);
+        tables.apply_beside(changes, &self.tables);
         Ok(tables)
     }
 }

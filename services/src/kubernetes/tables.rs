@@ -61,6 +61,22 @@ impl Tables {
         self.keys().flat_map(|key| self.slices(key)).map(|slice| slice.endpoints.len()).sum()
     }
 
+    /// The facts about the cluster.
+    #[must_use]
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// All Services with their keys.
+    pub fn all_services(&self) -> impl Iterator<Item = (&str, &Service)> {
+        self.services.iter().map(|(key, service)| (key.as_str(), service.as_ref()))
+    }
+
+    /// All slices with their keys.
+    pub fn all_slices(&self) -> impl Iterator<Item = (&str, &EndpointSlice)> {
+        self.slices.iter().map(|(key, slice)| (key.as_str(), slice.as_ref()))
+    }
+
     /// The changes that turn empty tables into these.
     #[must_use]
     pub fn to_changes(&self) -> TableChanges {
@@ -83,6 +99,11 @@ impl Tables {
 
     /// Applies changes, and returns the keys of the Services that they concern.
     pub fn apply(&mut self, changes: TableChanges) -> BTreeSet<String> {
+        self.apply_beside(changes, &Self::default())
+    }
+
+    /// Does the same, and shares the entries that `other` has too. Tables that arrive whole are mostly those in force.
+    pub(super) fn apply_beside(&mut self, changes: TableChanges, other: &Self) -> BTreeSet<String> {
         let mut concerned = BTreeSet::new();
         if let Some(cluster) = changes.cluster {
             self.cluster = cluster;
@@ -91,7 +112,7 @@ impl Tables {
             self.entries -= self.services.remove(&key).map_or(0, |old| service_entries(&old));
             if let Some(service) = service {
                 self.entries += service_entries(&service);
-                self.services.insert(key.clone(), Arc::new(service));
+                self.services.insert(key.clone(), shared(&service, other.services.get(&key)));
             }
             concerned.insert(key);
         }
@@ -101,7 +122,8 @@ impl Tables {
                 self.entries += slice_entries(&slice);
                 self.slices_of.entry(slice.service.clone()).or_default().insert(key.clone());
                 concerned.insert(slice.service.clone());
-                self.slices.insert(key, Arc::new(slice));
+                let slice = shared(&slice, other.slices.get(&key));
+                self.slices.insert(key, slice);
             }
         }
         concerned
@@ -118,6 +140,11 @@ impl Tables {
         }
         Some(old.service.clone())
     }
+}
+
+/// The known entry if it is equal, and otherwise a copy. A copy has none of the spare capacity that parsing leaves in lists.
+fn shared<T: Clone + PartialEq>(entry: &T, known: Option<&Arc<T>>) -> Arc<T> {
+    known.filter(|known| ***known == *entry).map_or_else(|| Arc::new(entry.clone()), Arc::clone)
 }
 
 /// The packet path has an entry for each pair of address and port, and the kernel one more for each source range.

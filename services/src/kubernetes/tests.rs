@@ -152,6 +152,20 @@ fn tables_in_force_stay_until_the_last_piece() {
 }
 
 #[test]
+fn tables_that_arrive_again_take_no_memory_for_what_is_in_force() {
+    let mut receiver = Receiver::default();
+    let mut receive = |session, state| {
+        let whole = changes(TrafficPolicy::Cluster, vec![slice(WEB, &[(1, state)])]);
+        receiver.handle_last_piece(at(session, 0), whole).unwrap();
+        receiver.tables().clone()
+    };
+    let [first, same, other] = [receive(1, Ready), receive(2, Ready), receive(3, NotReady)];
+    let is_shared =
+        |tables: &Tables| std::ptr::eq(first.slices(WEB).next().unwrap(), tables.slices(WEB).next().unwrap());
+    assert!(is_shared(&same) && !is_shared(&other));
+}
+
+#[test]
 fn message_out_of_sequence_is_refused() {
     let (mut receiver, none) = (Receiver::default(), TableChanges::default);
     assert!(receiver.handle_difference(at(1, 0), none()).is_err(), "nothing came whole yet");
