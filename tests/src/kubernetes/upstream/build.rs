@@ -27,7 +27,7 @@ const MODULE: [&str; 3] = [
 ];
 const GO_FLAGS: [&str; 2] = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"];
 /// The Debian packages whose programs the specs call in pods.
-const PACKAGES: [&str; 5] = ["bind9-dnsutils", "busybox-static", "curl", "iproute2", "netcat-openbsd"];
+const PACKAGES: [&str; 6] = ["bind9-dnsutils", "busybox-static", "curl", "iproute2", "netcat-openbsd", "wget"];
 
 /// Each image's directory, name and command.
 const IMAGES: [(&str, &str, &[&str]); 2] = [
@@ -46,9 +46,12 @@ mv regression-issue-74839 regression
 cp "$1"/test/images/agnhost/porter/localhost.* tools
 cp -L /bin/nc.openbsd tools/bin/nc
 cp -L /bin/busybox /bin/ss /usr/bin/curl /usr/bin/dig /usr/bin/getent /usr/bin/nslookup tools/bin
+# The wget of Debian's busybox crashes when it is given a timeout. Like that one, this one must try only once.
+cp -L /usr/bin/wget tools/bin
+echo 'tries = 1' >tools/etc/wgetrc
 cp -L --parents $(ldd tools/bin/* 2>/dev/null | grep -o '[[:space:]]/[^ ]*' | sort -u) tools
 for applet in $(/bin/busybox --list); do [ -e "tools/bin/$applet" ] || ln -s busybox "tools/bin/$applet"; done
-# The shell of busybox would run its own nc and nslookup, whatever the search path says.
+# The shell of busybox would run its own nc, nslookup and wget, whatever the search path says.
 rm tools/bin/sh
 cp -L /bin/dash tools/bin/sh
 echo 'root:x:0:0:root:/:/bin/sh' >tools/etc/passwd

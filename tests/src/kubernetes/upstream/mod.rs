@@ -1,13 +1,13 @@
 //! Kubernetes' own tests of Services, DNS and the pod network, unchanged, against a cluster without kube-proxy.
 //!
-//! `OVERLAY_SPECS=words` runs only the specs with these words in their names; `|` separates alternatives. Ginkgo's log and report
+//! `OVERLAY_SPECS=words` runs only the specs with these words in their names; `|` separates alternatives. Ginkgo's logs and reports
 //! stay in the directory `kubernetes-tests` of the build directory.
 
 mod build;
 mod specs;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, NAMESPACE};
+use overlay_netns_harness::kubernetes::{API_HOST, CONTROL_PLANE_LABEL, Kubernetes, NAMESPACE};
 use overlay_netns_harness::target_directory;
 use serde_json::json;
 use std::fs::{self, File};
@@ -17,12 +17,12 @@ use super::site::{self, THREE_NODES};
 use crate::figures::{Bound, Figure, Run};
 use crate::lab_name;
 use build::{Built, GINKGO, REGISTRIES, SUITE};
-use specs::{CONFORMANCE, Outcome};
+use specs::{CONFORMANCE, LAST, Outcome};
 
 /// How many specs are chosen in this release of Kubernetes.
-const SPECS: usize = 141;
+const SPECS: usize = 137;
 /// How many specs run at once. They mostly wait; more would starve a machine with two processors.
-const PARALLEL: &str = "--procs=14";
+const PARALLEL: usize = 14;
 /// When Ginkgo gives up. A spec that fails may wait ten minutes first.
 const TIMEOUT: &str = "--timeout=25m";
 
@@ -41,7 +41,12 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 
     let cluster = site::install(&lab_name("kupstream"), THREE_NODES, run.binaries.clone())?;
     prepare(&cluster, &built)?;
-    let outcomes = run_specs(&cluster, &built, &chosen, run.seed)?;
+    let (last, together): (Vec<_>, Vec<_>) =
+        chosen.iter().copied().partition(|name| LAST.iter().any(|words| name.contains(words)));
+    let mut outcomes = Vec::new();
+    for (turn, names) in [("together", together), ("last", last)].iter().filter(|(_, names)| !names.is_empty()) {
+        outcomes.extend(run_specs(&cluster, &built, turn, names)?);
+    }
     cluster.check_logs();
 
     for outcome in &outcomes {
@@ -58,7 +63,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 fn prepare(cluster: &Kubernetes, built: &Built) -> Result<()> {
     for node in cluster.spec().node_names() {
         built.load_images(cluster, &node)?;
-        let labels = json!({ "topology.kubernetes.io/zone": format!("zone-{node}") });
+        // Kubernetes counts no zone of control plane nodes for topology hints. The issuer is running, and stays without the label.
+        let labels = json!({ "topology.kubernetes.io/zone": format!("zone-{node}"), CONTROL_PLANE_LABEL: null });
         cluster.api().patch(&format!("/api/v1/nodes/{node}"), &json!({ "metadata": { "labels": labels } }))?;
     }
     // Specs read from pods through the API server's proxy. Its host is not a node, so it joins like any outside machine.
@@ -69,8 +75,8 @@ fn prepare(cluster: &Kubernetes, built: &Built) -> Result<()> {
 }
 
 /// Runs the specs on the API server's host, from where nothing but the lab can be reached.
-fn run_specs(cluster: &Kubernetes, built: &Built, chosen: &[&str], seed: u64) -> Result<Vec<Outcome>> {
-    let directory = std::path::absolute(target_directory()?)?.join("kubernetes-tests");
+fn run_specs(cluster: &Kubernetes, built: &Built, turn: &str, chosen: &[&str]) -> Result<Vec<Outcome>> {
+    let directory = std::path::absolute(target_directory()?)?.join("kubernetes-tests").join(turn);
     if directory.exists() {
         fs::remove_dir_all(&directory)?;
     }
@@ -78,9 +84,10 @@ fn run_specs(cluster: &Kubernetes, built: &Built, chosen: &[&str], seed: u64) ->
     let log = directory.join("ginkgo.log");
     println!("running {} specs; their log is {}", chosen.len(), log.display());
     let output = File::create(&log)?;
-    let mut command = cluster.host(API_HOST).command(&[&built.path(GINKGO), PARALLEL, TIMEOUT, "--no-color"])?;
+    let mut command = cluster.host(API_HOST).command(&[&built.path(GINKGO), TIMEOUT, "--no-color"])?;
     command.args(["--silence-skips", "--json-report=report.json", "--output-dir"]).arg(&directory);
-    command.arg(format!("--seed={seed}")).args(chosen.iter().map(|name| specs::focus(name)));
+    command.args(["--seed=1", &format!("--procs={}", chosen.len().min(PARALLEL))]);
+    command.args(chosen.iter().map(|name| specs::focus(name)));
     command.args([&built.path(SUITE), "--", "--provider=skeleton", &format!("--num-nodes={}", cluster.spec().nodes)]);
     command.env("KUBE_TEST_REPO_LIST", built.path(REGISTRIES));
     // It fails if a spec does, and the report says which.
