@@ -150,6 +150,10 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
                 annotations.retain(|key, _| key == external::SOURCE_RANGES_ANNOTATION);
             }
         }
+        // The API server accepts a condition without a time, which the client library refuses. The tables use no conditions.
+        if let Some(status) = value.get_mut("status").and_then(Value::as_object_mut) {
+            status.remove("conditions");
+        }
         let text = |field| Some(value.get("metadata")?.get(field)?.as_str()?.to_owned());
         let metadata = ObjectMeta {
             name: text("name"),

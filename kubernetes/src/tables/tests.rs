@@ -130,6 +130,13 @@ fn service_keeps_both_families_affinity_and_policy() {
 }
 
 #[test]
+fn service_with_a_condition_without_a_time_is_served() {
+    let condition = json!([{"type": "Up", "status": "True", "reason": "", "message": "", "lastTransitionTime": null}]);
+    let (tables, reported) = outcome(&[with(service("web", "10.96.0.5"), &["status", "conditions"], condition)], &[]);
+    assert_eq!((&tables["services"]["shop/web"]["addresses"], reported), (&json!(["10.96.0.5"]), vec![]));
+}
+
+#[test]
 fn headless_external_and_foreign_services_are_left_out_without_a_word() {
     let services = [
         service("headless", "None"),
