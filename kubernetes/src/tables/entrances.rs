@@ -1,7 +1,7 @@
 //! Which Service has each NodePort, and each port of an external address.
 //!
 //! The API server keeps NodePorts apart, but anybody may write any address into `externalIPs`. Services may share an address
-//! if their ports differ. Of two that want the same, the older keeps it.
+//! if their ports differ. Of two that want the same, the one that got it from its load balancer keeps it, or else the older.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -52,9 +52,12 @@ impl fmt::Display for Entrance {
     }
 }
 
-/// The entrances that Services want, each with the Service's creation time and key.
+/// The lowest rank wins: whether the Service has the entrance from `externalIPs`, then its creation time.
+type Rank = (bool, i64);
+
+/// The entrances that Services want, each with the Service's rank and key.
 #[derive(Debug, Default)]
-pub(super) struct Entrances(BTreeSet<(Entrance, i64, Arc<str>)>);
+pub(super) struct Entrances(BTreeSet<(Entrance, Rank, Arc<str>)>);
 
 impl Entrances {
     /// Replaces what one Service wants. Returns the keys of the Services that may have won or lost something by that.
@@ -69,28 +72,30 @@ impl Entrances {
             before.iter().chain(&after).filter_map(|(entrance, _)| all.owner(*entrance)).map(str::to_owned).collect()
         };
         let mut concerned = owners(self);
-        for (entrance, created_s) in &before {
-            self.0.remove(&(*entrance, *created_s, Arc::clone(&key)));
+        for (entrance, rank) in &before {
+            self.0.remove(&(*entrance, *rank, Arc::clone(&key)));
         }
-        self.0.extend(after.iter().map(|(entrance, created_s)| (*entrance, *created_s, Arc::clone(&key))));
+        self.0.extend(after.iter().map(|(entrance, rank)| (*entrance, *rank, Arc::clone(&key))));
         concerned.extend(owners(self));
         concerned
     }
 
-    /// The key of the oldest Service that wants an entrance.
+    /// The key of the Service that has an entrance.
     pub(super) fn owner(&self, entrance: Entrance) -> Option<&str> {
-        let (found, _, key) = self.0.range((entrance, i64::MIN, Arc::default())..).next()?;
+        let (found, _, key) = self.0.range((entrance, (false, i64::MIN), Arc::default())..).next()?;
         (*found == entrance).then_some(&**key)
     }
 }
 
-fn wanted(record: Option<&Record<ReducedService>>) -> Vec<(Entrance, i64)> {
+fn wanted(record: Option<&Record<ReducedService>>) -> Vec<(Entrance, Rank)> {
     let Some(Record { created_s, value: Some(service), .. }) = record else { return Vec::new() };
-    let mut all = Vec::from_iter(service.health_port.map(Entrance::health_port));
+    let (mut assigned, mut chosen) = (Vec::from_iter(service.health_port.map(Entrance::health_port)), Vec::new());
     if let Some(external) = &service.entry.external {
-        all.extend(external.node_ports.iter().map(Entrance::node_port));
-        let addresses = external.addresses.iter().chain(&external.balancer_addresses);
-        all.extend(addresses.flat_map(|address| Entrance::all_at(*address, &service.entry)));
+        let all_at = |address: &IpAddr| Entrance::all_at(*address, &service.entry);
+        assigned.extend(external.node_ports.iter().map(Entrance::node_port));
+        assigned.extend(external.balancer_addresses.iter().flat_map(all_at));
+        chosen.extend(external.addresses.iter().flat_map(all_at));
     }
-    all.into_iter().map(|entrance| (entrance, *created_s)).collect()
+    let assigned = assigned.into_iter().map(|entrance| (entrance, (false, *created_s)));
+    assigned.chain(chosen.into_iter().map(|entrance| (entrance, (true, *created_s)))).collect()
 }

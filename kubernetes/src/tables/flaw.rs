@@ -34,7 +34,7 @@ pub(crate) enum Flaw {
     OtherFamily(IpAddr),
     /// It has an external address in a range of Services or pods.
     InsideCluster(IpAddr),
-    /// An older Service has one of its NodePorts, or a port of one of its external addresses.
+    /// Another Service has one of its NodePorts, or a port of one of its external addresses.
     EntranceTaken { lost: String, shared: String, owner: String },
     /// It has more external addresses than this.
     TooManyAddresses(usize),
@@ -106,12 +106,12 @@ impl Flaw {
             ),
             Self::EntranceTaken { lost, shared, owner } => (
                 format!("{object} is not reachable at {lost}"),
-                format!("the older Service {owner} has {shared} and keeps it"),
+                format!("the Service {owner} has {shared} and keeps it"),
                 "give one of the two another port or address",
             ),
             Self::TooManyAddresses(room) => (
                 format!("some external addresses of {object} are left out"),
-                format!("with its number of ports there is room for {room}"),
+                format!("with its number of ports and source ranges there is room for {room}"),
                 "split it into several objects",
             ),
             Self::SourceRange(text) => (

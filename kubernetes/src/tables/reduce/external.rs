@@ -14,8 +14,9 @@ use crate::tables::flaw::Flaw;
 
 /// The older form of `loadBalancerSourceRanges`. It counts only while that field is empty.
 pub(super) const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// The most pairs of an external address and a port that one Service has. Each takes memory on every node.
-const MAX_PAIRS: usize = 65_536;
+/// The most pairs of an external address and a port that one Service has, counted once more for each source range. Each takes memory on
+/// every node.
+const MAX_PAIRS: usize = 16_384;
 
 /// A Service as the API server sent it.
 pub(super) struct Object<'a> {
@@ -46,13 +47,13 @@ impl Object<'_> {
         let mut addresses = addresses(self.spec.external_ips.iter().flatten(), cluster_ips, flaws);
         // Otherwise an address that is in both lists would get around the source ranges.
         addresses.retain(|address| balancer_addresses.binary_search(address).is_err());
-        let room = MAX_PAIRS / port_count.max(1);
+        let balancer_sources = self.sources(flaws);
+        let room = MAX_PAIRS / port_count.max(1) / (1 + balancer_sources.as_ref().map_or(0, Vec::len));
         if balancer_addresses.len() + addresses.len() > room {
             flaws.push(Flaw::TooManyAddresses(room));
             balancer_addresses.truncate(room);
             addresses.truncate(room - balancer_addresses.len());
         }
-        let balancer_sources = self.sources(flaws);
         let external =
             External { node_ports, addresses, balancer_addresses, balancer_sources, traffic: self.traffic() };
         Some(external)

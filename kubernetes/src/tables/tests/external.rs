@@ -85,7 +85,7 @@ fn services_share_an_address_unless_a_port_is_the_same_and_then_the_older_keeps_
     assert_eq!(left(store.take_whole())["addresses"], json!(["203.0.113.1"]));
     store.update_services(one::<ServiceObject>(&rival));
     assert_eq!(left(store.take_difference()), json!({"traffic": "cluster"}));
-    assert_eq!(store.findings().summary()[0].why, "the older Service shop/z has 203.0.113.1:80/tcp and keeps it");
+    assert_eq!(store.findings().summary()[0].why, "the Service shop/z has 203.0.113.1:80/tcp and keeps it");
     store.update_services(Update::One("shop/z".to_owned(), None));
     assert_eq!(left(store.take_difference())["addresses"], json!(["203.0.113.1"]));
 }
@@ -127,4 +127,25 @@ fn health_check_counts_each_ready_pod_of_this_node_once() {
     let everywhere = with(balanced("z", "10.96.0.6", 32_001), &["spec", "externalTrafficPolicy"], json!("Cluster"));
     let checks = store(&[balanced("web", "10.96.0.5", 32_000), everywhere], &slices).health_checks();
     assert_eq!(checks, [(32_000, HealthCheck { service: "shop/web".to_owned(), local_endpoints: 1 })].into());
+}
+
+fn behind_balancer(address: &str) -> Value {
+    with(balanced("web", "10.96.0.5", 32_000), &["status", "loadBalancer", "ingress"], json!([{"ip": address}]))
+}
+
+#[test]
+fn external_ips_cannot_take_the_address_of_a_load_balancer() {
+    let thief = older(with_external_ips("thief", "10.96.0.6", &["203.0.113.1"]));
+    let (ways, reported) = ways_in(&[thief, behind_balancer("203.0.113.1")]);
+    assert_eq!(ways["balancer_addresses"], json!(["203.0.113.1"]));
+    assert!(matches!(&reported[..], [what] if what.contains("shop/thief")), "{reported:?}");
+}
+
+#[test]
+fn load_balancer_with_too_many_ports_and_source_ranges_loses_its_address() {
+    let ports: Value = (1..=200).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+    let ranges: Value = (0..200).map(|number| json!(format!("198.18.{number}.1/32"))).collect();
+    let web = with(behind_balancer("203.0.113.1"), &["spec", "ports"], ports);
+    let (ways, reported) = ways_in(&[with(web, &["spec", "loadBalancerSourceRanges"], ranges)]);
+    assert_eq!((ways, reported.len()), (Value::Null, 1));
 }
