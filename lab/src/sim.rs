@@ -214,8 +214,11 @@ fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, al
     }
 }
 
-/// Builds the simulator and says where it is.
+/// Builds the simulator and says where it is. `OVERLAY_BIN_DIR` names a ready one instead.
 fn build() -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
+        return Ok(PathBuf::from(directory).join("overlay-sim"));
+    }
     let target = overlay_netns_harness::target_directory()?;
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(workspace()).args([
