@@ -26,7 +26,7 @@ use crate::settings::parse_ranges;
 
 /// The label of a Service, and of its slices, that another proxy is responsible for.
 pub(crate) const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
-/// The label of the slices of a headless Service.
+/// The label of the slices of a headless Service. On a Service it means, as for kube-proxy, that it is not served.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 /// The label of a slice that names its Service.
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -201,7 +201,8 @@ impl Reduce for core_v1::Service {
 
     fn reduce(self, _: &str, flaws: &mut Vec<Flaw>) -> Option<ReducedService> {
         let spec = self.spec?;
-        if label(&self.metadata, PROXY_NAME_LABEL).is_some() || spec.type_.as_deref() == Some("ExternalName") {
+        let is_excluded = [PROXY_NAME_LABEL, HEADLESS_LABEL].iter().any(|key| label(&self.metadata, key).is_some());
+        if is_excluded || spec.type_.as_deref() == Some("ExternalName") {
             return None;
         }
         let texts = spec.cluster_ips.as_deref().filter(|all| !all.is_empty()).unwrap_or(spec.cluster_ip.as_slice());

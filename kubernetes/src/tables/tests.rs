@@ -142,6 +142,7 @@ fn headless_external_and_foreign_services_are_left_out_without_a_word() {
         service("headless", "None"),
         with(service("external", "10.96.0.6"), &["spec", "type"], json!("ExternalName")),
         with(service("foreign", "10.96.0.7"), &["metadata", "labels", PROXY_NAME_LABEL], json!("")),
+        with(service("labelled", "10.96.0.8"), &["metadata", "labels", HEADLESS_LABEL], json!("")),
     ];
     let slices = [
         with(slice("headless", &["10.42.0.5"]), &["metadata", "labels", HEADLESS_LABEL], json!("")),
