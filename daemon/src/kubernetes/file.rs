@@ -97,6 +97,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn file_from_before_node_ports_is_read() {
+        let place = tempfile::tempdir().unwrap();
+        let directory = Arc::new(StateDir::open(place.path()).unwrap());
+        directory.replace(NAME, include_bytes!("../../../tests/fixtures/c55004a/kubernetes.json")).unwrap();
+        let tables = TableFile::new(&directory, "96eeafcb2460e22e56d013d620073768".parse().unwrap()).load().unwrap();
+        assert_eq!((tables.service_ranges().len(), tables.keys().len(), tables.endpoint_count()), (2, 7, 13));
+        assert_eq!(tables.service("default/sticky").unwrap().affinity_s, Some(10_800));
+        assert!(tables.service("default/one").unwrap().external.is_none() && tables.node_port_ranges().is_empty());
+        let mut endpoints = tables.slices("default/one").flat_map(|slice| &slice.endpoints);
+        assert!(endpoints.next().unwrap().is_local);
+    }
+
+    #[test]
     fn tables_come_back_for_the_same_host_and_from_a_whole_file_only() {
         let place = tempfile::tempdir().unwrap();
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
