@@ -142,6 +142,8 @@ spec:
   selector: { matchLabels: { app: overlayd } }
   # A node runs one overlayd, so the old pod ends before the new one starts.
   updateStrategy: { type: RollingUpdate, rollingUpdate: { maxUnavailable: 1, maxSurge: 0 } }
+  # Connections that stalled while one node was updated recover before the next one is.
+  minReadySeconds: 5
   template:
     metadata:
       labels: { app: overlayd }
