@@ -10,7 +10,7 @@ use overlay_netns_harness::older;
 use std::time::{Duration, Instant};
 
 use super::fixture::{Fixture, wait_for_ways, ways};
-use super::load::{Connections, under_load_of};
+use super::load::{Connections, Outcome, under_load_of};
 use super::objects::{POD_PORT, SERVICE_PORT};
 use super::restarts::{restarted_pods, wait_rolled_out, ways_to_all_nodes};
 use super::rollout::figures;
@@ -23,7 +23,7 @@ const OLDER_CLUSTER: &str = "c55004a";
 /// The release that the machine outside begins with. It reaches pods only.
 const OLDER_MACHINE: &str = "772f268";
 const OLDER_IMAGE: &str = "localhost/overlayd:older";
-/// How long the clients ask before the machine is upgraded.
+/// How long the clients ask before an upgrade begins.
 const LEAD_IN: Duration = Duration::from_secs(3);
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
@@ -52,15 +52,27 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     };
     let before = members()?;
     ensure_image(cluster, OLDER_IMAGE)?;
-    let rolled = under_load_of(&all, Connections::BOTH, || {
-        cluster.apply_manifest()?;
-        wait_rolled_out(cluster)
+    let mut new = Outcome::default();
+    let kept = under_load_of(&all, &[Connections::Kept], || {
+        new = under_load_of(&all, &[Connections::OnePerRequest], || {
+            std::thread::sleep(LEAD_IN);
+            cluster.apply_manifest()?;
+            wait_rolled_out(cluster)
+        })?;
+        Ok(())
     })?;
+    let mut of_new = figures("cluster upgraded, new connections", &new);
+    // The older daemon saves its connections a moment before it stops, and each client may lose the one that it opens then.
+    of_new
+        .iter_mut()
+        .filter(|it| it.bound == Bound::AtMost(0.0))
+        .for_each(|it| it.bound = Bound::AtMost(all.len() as f64));
     ensure_image(cluster, OVERLAYD_IMAGE)?;
     wait_for_ways(&fixture.node_port_ways("n1")?)?;
 
     let mut seconds = 0.0;
-    let in_place = under_load_of(&to_pod, Connections::BOTH, || {
+    // The older release removes its device when it stops, so the machine can open no connection until the new one runs.
+    let in_place = under_load_of(&to_pod, &[Connections::Kept], || {
         std::thread::sleep(LEAD_IN);
         lab.stop_daemon(OUTSIDE_HOST)?;
         lab.install(OUTSIDE_HOST, run.binaries.clone())?;
@@ -73,7 +85,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     ensure!(members()? == before, "a host has become another member");
     let served = Figure::new("machine upgraded: until it reaches Services", seconds, "s", Bound::AtMost(30.0));
     let rest = vec![served, restarted_pods(cluster)?];
-    Ok([figures("cluster upgraded", &rolled), figures("machine upgraded", &in_place), rest].concat())
+    Ok([figures("cluster upgraded, kept connections", &kept), of_new, figures("machine upgraded", &in_place), rest]
+        .concat())
 }
 
 /// Ensures that all pods of our DaemonSet run an image.
