@@ -230,7 +230,7 @@ fn mask(
         }
         client
     };
-    free_port(flows, name, backend.address, shown).map(Some)
+    free_port(flows, scene, name, (backend.address, shown), now).map(Some)
 }
 
 impl Scene<'_> {
@@ -294,11 +294,14 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
 /// Picks a port at an address that no flow to the backend uses. Ports are used in rotation, because the backend may
 /// still be waiting for late packets of a recent connection and refuse a new one at first (RFC 9293 section 3.10.7.4,
 /// TIME-WAIT).
+///
+/// After a restart the filter may track a connection that is not known here. It would drop the SYN of a new one with the same ends.
 pub(super) fn free_port(
     flows: &Flows,
+    scene: Scene<'_>,
     name: &Name,
-    backend: SocketAddr,
-    shown: IpAddr,
+    (backend, shown): (SocketAddr, IpAddr),
+    now: Now,
 ) -> Result<SocketAddr, DropReason> {
     // Choose the port so that both keys of the flow are in one shard.
     let shard = flows.shard_of(name.src);
@@ -308,7 +311,10 @@ pub(super) fn free_port(
         .map(|step| (first + step) % PORTS)
         .map(|turn| (turn, SocketAddr::new(shown, FIRST_PORT + turn)))
         .filter(|(_, mask)| flows.shard_of(*mask) == shard)
-        .find(|(_, mask)| !held.is_in_use(&Name { protocol: name.protocol, src: backend, dst: *mask }))
+        .filter(|(_, mask)| !held.is_in_use(&Name { protocol: name.protocol, src: backend, dst: *mask }))
+        .find(|(_, mask)| {
+            name.protocol != protocol::TCP || !scene.conntrack.is_live(protocol::TCP, *mask, backend, now.at)
+        })
         .ok_or(DropReason::ServiceFlowsFull)?;
     held.next_port = turn + 1;
     Ok(mask)

@@ -207,7 +207,7 @@ impl Translator {
         let ends = match ends {
             Some(ends) => ends,
             None => {
-                let opened = opening::free_port(&self.flows, &name, dst, src.ip()).and_then(|mask| {
+                let opened = opening::free_port(&self.flows, scene, &name, (dst, src.ip()), now).and_then(|mask| {
                     let mut flow = Flow::detour(&name, mask, now.at);
                     flow.revision = scene.services.revision;
                     let ends = forward_ends(&flow);

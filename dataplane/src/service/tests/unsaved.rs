@@ -25,3 +25,18 @@ fn open_connection_outlives_two_kills_and_one_that_has_ended_does_not() {
         assert_eq!(ends(&data).1, open);
     }
 }
+
+#[test]
+fn mask_avoids_a_connection_that_only_the_filter_tracks() {
+    let start = || Host::new(&["10.42.1.5:8080"], &FrontendOptions::default());
+    let mask = |host: &mut Host| {
+        let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
+        assert_eq!(host.forward(&mut syn), Way::Translated);
+        ends(&syn).0
+    };
+    let first = mask(&mut start());
+    assert_eq!(mask(&mut start()), first);
+    let mut later = start();
+    assert_eq!(later.world.out(&mut segment(CLIENT, 8080, MASK, first.port(), SYN, 1, 0, 0)), Verdict::Deliver);
+    assert_ne!(mask(&mut later), first);
+}
