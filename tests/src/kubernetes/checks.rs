@@ -44,7 +44,13 @@ pub const ADDRESSES: &[Check] = &[
     ("pod to pod, UDP", |it| between(&it.first, &it.second, ask_udp).and(between(&it.second, &it.one, ask_udp))),
     ("pod to itself", |it| between(&it.first, &it.first, ask)),
     ("pod to outside", |it| ensure_answers(&it.first.network, &it.api, POD_PORT, sees(&it.n1))),
-    ("pod to its own node", |it| ensure_answers(&it.first.network, &it.n1, HOST_NETWORK_PORT, is_on("n1"))),
+    // TCP only: `who` listens on all addresses, so it answers a datagram from the node's address that is nearest to the pod.
+    ("pod to its own node", |it| {
+        it.n1.iter().try_for_each(|address| {
+            ensure!(ask(&it.first.network, (*address, HOST_NETWORK_PORT))?.node == "n1");
+            Ok(())
+        })
+    }),
     ("pod to another node", |it| ensure_answers(&it.first.network, &it.n2, HOST_NETWORK_PORT, is_on("n2"))),
     ("node to its own pod", |it| ensure_answers(it.node, &it.first.addresses, POD_PORT, is(&it.first))),
     ("node to a pod of another node", |it| ensure_answers(it.node, &it.second.addresses, POD_PORT, is(&it.second))),
