@@ -162,7 +162,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               # Such a node waits for its turn in a move from flannel.
-              - matchExpressions: [{ key: overlay/flannel, operator: NotIn, values: [pending] }]
+              - matchExpressions: [{ key: node-restriction.kubernetes.io/overlay-flannel, operator: NotIn, values: [pending] }]
       tolerations: [{ operator: Exists }]
       terminationGracePeriodSeconds: 20
       securityContext:
@@ -312,7 +312,7 @@ spec:
             nodeSelectorTerms:
               - matchExpressions:
                   - { key: node-role.kubernetes.io/control-plane, operator: Exists }
-                  - { key: overlay/flannel, operator: NotIn, values: [pending] }
+                  - { key: node-restriction.kubernetes.io/overlay-flannel, operator: NotIn, values: [pending] }
       tolerations:
         - { key: node-role.kubernetes.io/control-plane, operator: Exists }
         - { key: node-role.kubernetes.io/master, operator: Exists }

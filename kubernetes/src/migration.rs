@@ -1,6 +1,6 @@
 //! Follows a cluster's move from flannel, as `docs/kubernetes-from-flannel.md` describes it.
 //!
-//! A move is under way while any Node has the label `overlay/flannel`. The manifest keeps our pods off the nodes where it is `pending`,
+//! A move is under way while any Node has the label `LABEL`. The manifest keeps our pods off the nodes where it is `pending`,
 //! and overlayd leaves their podCIDRs to flannel. Only labelled Nodes are watched, so other clusters get no events.
 
 pub(crate) mod network_list;
@@ -21,7 +21,8 @@ use crate::api;
 use crate::problems::Problems;
 
 /// The label of every Node during a move.
-const LABEL: &str = "overlay/flannel";
+/// A kubelet may not set labels with this prefix, so no node can start a move by itself.
+const LABEL: &str = "node-restriction.kubernetes.io/overlay-flannel";
 /// Its value while a node's pods are flannel's. As in the manifest, any other value means that the node has moved.
 const PENDING: &str = "pending";
 /// How many of the remaining nodes the problem names.
@@ -117,7 +118,7 @@ impl Nodes {
                     "a move from flannel is under way, and traffic with the remaining nodes is not encrypted"
                         .to_owned(),
                     format!("still on flannel: {named}{more}"),
-                    "move them as docs/kubernetes-from-flannel.md shows; `kubectl get nodes -L overlay/flannel` lists all nodes",
+                    "move them as docs/kubernetes-from-flannel.md shows",
                 )
             }
         };

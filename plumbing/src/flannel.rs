@@ -8,12 +8,17 @@ use overlay_wire::Prefix;
 /// How the names of flannel's tunnels begin, as in `flannel.1` and `flannel-v6.1`. Its bridge `cni0` is not among them.
 pub(crate) const LINK_STEM: &str = "flannel";
 
+/// The port of flannel's VXLAN, unless it is configured otherwise.
+const VXLAN_PORT: u16 = 8472;
+
 /// The rules that go into the guard's chains. They use its sets `own` and `unmoved`.
 #[derive(Debug, Default)]
 pub(crate) struct GuardRules {
     /// Admits packets from flannel's pods, for this node only. The link's name stands for a reverse-path check, because the IPv6 lookup
     /// of nft's `fib` can end at our `throw` route.
     pub(crate) raw: Vec<String>,
+    /// A pod that could send VXLAN to its node could pose as one of flannel's pods.
+    pub(crate) from_container: Option<String>,
     /// Without flannel's route, packets for its pods would leave by the default route.
     pub(crate) forward: Vec<String>,
     /// Our pods keep their addresses.
@@ -23,7 +28,8 @@ pub(crate) struct GuardRules {
 impl GuardRules {
     /// The rules for the podCIDRs of the nodes that are still on flannel. There are none without such nodes.
     pub(crate) fn new(unmoved: &[Prefix]) -> Self {
-        let mut rules = Self::default();
+        let no_vxlan = || format!("  udp dport {VXLAN_PORT} counter drop comment \"encapsulation by a container\"");
+        let mut rules = Self { from_container: (!unmoved.is_empty()).then(no_vxlan), ..Self::default() };
         for (is_ipv4, ip, version) in [(true, "ip", 4), (false, "ip6", 6)] {
             if !unmoved.iter().any(|prefix| prefix.is_ipv4() == is_ipv4) {
                 continue;
@@ -75,6 +81,7 @@ mod tests {
         let place = |words| open.find(words).unwrap_or_else(|| panic!("no {words:?} in {open}"));
         assert!(place("iifname \"flannel*\" ip saddr @unmoved4") < place("overlay address from outside"));
         assert!(place("ip daddr @unmoved4 accept") < place("masquerade"));
+        assert!(place("udp dport 8472") < place("  fib daddr type local accept"));
         assert!(!open.contains("@unmoved6"));
     }
 }

@@ -38,7 +38,7 @@ pub fn script(
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
     let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
-    raw_chains(&mut text, config, &yielded, &flannel.raw);
+    raw_chains(&mut text, config, &yielded, &flannel);
     forward_chain(&mut text, config, attachments, &[returning(config, &learned.translated), flannel.forward].concat());
     gateway_chains(&mut text, config, &learned.translated);
     nat_chain(&mut text, config, &flannel.nat);
@@ -103,7 +103,7 @@ fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], of_flannel: &[String]) {
+fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], flannel: &GuardRules) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -133,7 +133,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], of
         "  ip daddr @overlay4 counter drop comment \"overlay address from outside\"".to_owned(),
         "  ip6 daddr @overlay6 counter drop comment \"overlay address from outside\"".to_owned(),
     ];
-    for content in lines.into_iter().chain(of_flannel.iter().cloned()).chain(foreign_dns_queries(config)).chain(last) {
+    for content in lines.into_iter().chain(flannel.raw.iter().cloned()).chain(foreign_dns_queries(config)).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     let Mark { value, mask } = Mark::of_containers(config);
@@ -155,7 +155,7 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], of
         format!("  meta mark set meta mark & 0x{:x} | 0x{value:x} notrack accept", !mask),
         "}".to_owned(),
     ];
-    for content in first.into_iter().chain(internal_only(yielded)).chain(last) {
+    for content in first.into_iter().chain(internal_only(yielded)).chain(flannel.from_container.clone()).chain(last) {
         line(text, 1, format_args!("{content}"));
     }
     line(text, 1, format_args!("chain rawout {{"));

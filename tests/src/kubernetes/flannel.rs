@@ -28,7 +28,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     cluster.load_image()?;
     let mut traffic = Traffic::start(&cluster)?;
     traffic.check(&["n1", "n2", "n3"])?;
-    let ([prepare], [forward], [back, _]) = (blocks("Prepare")?, blocks("Move each node")?, blocks("Going back")?);
+    let ([prepare], [back, _]) = (blocks("Prepare")?, blocks("Going back")?);
+    let forward = blocks::<2>("Move each node")?.concat();
     let start = Instant::now();
 
     traffic.during(None, || follow(&cluster, &prepare, ""))?;
@@ -89,9 +90,7 @@ fn leftovers(cluster: &Kubernetes) -> Result<Vec<String>> {
     // Our own DaemonSet names the label.
     let is_flannels = |line: &&str| {
         line.to_lowercase().contains("flannel")
-            && !["localhost/flannel", "key: overlay/flannel", "\"key\":\"overlay/flannel\""]
-                .iter()
-                .any(|words| line.contains(words))
+            && !["localhost/flannel", "/overlay-flannel"].iter().any(|words| line.contains(words))
     };
     let mut left: Vec<String> = objects.lines().filter(is_flannels).map(str::to_owned).collect();
     for node in cluster.spec().node_names() {

@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn guide_has_the_blocks_that_the_row_runs() {
-        assert!(blocks::<1>("Prepare").is_ok() && blocks::<1>("Move each node").is_ok());
+        assert!(blocks::<1>("Prepare").is_ok() && blocks::<2>("Move each node").is_ok());
         assert!(blocks::<3>("Remove flannel").is_ok() && blocks::<2>("Going back").is_ok());
         assert!(blocks::<2>("Prepare").is_err());
     }

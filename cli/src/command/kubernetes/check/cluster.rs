@@ -24,7 +24,7 @@ const OTHER_PLUGINS: [&str; 12] = [
     "weave-net",
 ];
 /// The label that every Node gets before a move from flannel.
-const FLANNEL_LABEL: &str = "overlay/flannel";
+const FLANNEL_LABEL: &str = "node-restriction.kubernetes.io/overlay-flannel";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The taints that the issuer's Deployment tolerates.
 pub(super) const TOLERATED: [&str; 7] = [

@@ -108,7 +108,7 @@ fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
         move |facts: &mut Facts| {
             facts.daemon_sets = one("kube-flannel", "kube-flannel-ds", Value::Null);
             for node in facts.nodes.iter_mut().take(count) {
-                node["metadata"]["labels"]["overlay/flannel"] = json!("pending");
+                node["metadata"]["labels"]["node-restriction.kubernetes.io/overlay-flannel"] = json!("pending");
             }
         }
     };
