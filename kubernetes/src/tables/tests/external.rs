@@ -108,7 +108,7 @@ fn addresses_times_ports_are_bounded() {
     let ports: Vec<_> = (1..=4096).map(|port| json!({"port": port})).collect();
     let web = with(service("web", "10.96.0.5"), &["spec", "externalIPs"], json!(addresses));
     let (external, reported) = ways_in(&[with(web, &["spec", "ports"], json!(ports))]);
-    assert_eq!(external["addresses"].as_array().unwrap().len(), 16);
+    assert_eq!(external["addresses"].as_array().unwrap().len(), 4);
     assert_eq!(reported, ["some external addresses of Service shop/web are left out"]);
 }
 
