@@ -355,7 +355,7 @@ section! {
             format: AbsolutePath,
             default: "/run/overlay".into(), // Filesystem Hierarchy Standard, 3.15
             applies: Restart,
-            manual: "What does not outlive a boot: lock, socket.",
+            manual: "What does not outlive a boot: lock, socket, the newest connections to services.",
         }
         /// The control socket.
         socket: PathBuf {
