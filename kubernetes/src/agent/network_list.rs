@@ -24,6 +24,8 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
     loop {
         // It fails only when the state is gone, and that outlives this task.
         let _ = answers.wait_for(|answer| readiness::has_tables(answer, &[]).is_ok()).await;
+        // Tables from overlayd's disk can be there before the agent has learnt of a move. The agent's own wait for that.
+        let is_informed = matches!(&*answers.borrow(), Some(Ok(status)) if status.position.is_some());
         // A slow disk must not hold up the tables.
         let progress = if state.store.lock().is_moving() { Move::UnderWay } else { Move::NotSeen };
         let work = tokio::task::spawn_blocking(move || write(progress)).await;
@@ -33,6 +35,9 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
         };
         *outcome.lock() = match &failure {
             Some(Problem { what, why, next, .. }) => Err(ApiError::new(Code::Io, what, why, next)),
+            None if other.is_some() && !is_informed => {
+                Err(readiness::not_yet("another network list still comes first"))
+            }
             None => Ok(()),
         };
         state.problems.set("network list", failure.into_iter().chain(other.as_deref().map(overridden)).collect());
