@@ -47,6 +47,8 @@ enum Name {
     SimRevocation,
     /// A hundred hosts with ten thousand instances of services, simulated: how soon all know of a change.
     SimServices,
+    /// A thousand Kubernetes nodes whose pods come and go, simulated: what gossip costs each.
+    SimPods,
     /// Hundreds of hosts, simulated: all start at once.
     SimStarts,
     /// Simulated: a random part of all faults.
