@@ -8,7 +8,7 @@ use crate::early;
 use crate::end::End;
 use crate::note::Stage;
 use crate::path::{self, Exit};
-use crate::policy::{DecidedBy, LabelUse, Tuple};
+use crate::policy::{LabelUse, Tuple};
 use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
@@ -52,14 +52,10 @@ pub fn explain(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) 
     let Some((from, to, labels)) = ways else { return steps };
     let decision = tables.policy.decide_with(tuple, from, to, labels);
     let detail = trace::policy_words(tables, tuple, decision.by);
-    let by_rule = matches!(decision.by, DecidedBy::Rule(_));
-    let outcome = match (decision.action, by_rule) {
-        _ if decision.missing().is_some() => Outcome::Drop(DropReason::IdentityUnknown),
-        (Action::Allow, _) => Outcome::Pass,
-        (Action::Deny, true) => Outcome::Drop(DropReason::PolicyDeny),
-        (Action::Reject, true) => Outcome::Reject(DropReason::PolicyReject),
-        (Action::Deny, false) => Outcome::Drop(DropReason::PolicyDefault),
-        (Action::Reject, false) => Outcome::Reject(DropReason::PolicyDefault),
+    let outcome = match decision.action {
+        Action::Allow => Outcome::Pass,
+        Action::Deny => Outcome::Drop(decision.drop_reason()),
+        Action::Reject => Outcome::Reject(decision.drop_reason()),
     };
     step(Stage::Policy, outcome, detail, Some(decision.by));
     steps
@@ -112,7 +108,7 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::Grounds;
+    use crate::policy::{DecidedBy, Grounds};
     use crate::testing::{ip, tables};
 
     const CONTAINER: &str = "10.42.1.5";

@@ -65,6 +65,7 @@ drop_reasons! {
         PolicyDeny => "policy_deny", "A rule denies the packet.";
         PolicyReject => "policy_reject", "A rule rejects the packet.";
         PolicyDefault => "policy_default", "No rule matches and the default refuses the packet.";
+        NetworkPolicy => "network_policy", "A NetworkPolicy or ClusterNetworkPolicy of Kubernetes forbids the packet.";
         PolicyRevoked => "policy_revoked", "The flow was allowed once and no longer is.";
         IdentityUnknown => "identity_unknown", "A rule needs the labels of an address, and its host did not send them in time.";
         TcpFlags => "tcp_flags", "A combination of TCP flags that no stack sends.";

@@ -8,7 +8,8 @@ use overlay_wire::{Mtu, checksum};
 use crate::end::End;
 use crate::note::{Notes, Stage};
 use crate::pending;
-use crate::policy::{DecidedBy, Tuple};
+use crate::policy::gates::FlowAge;
+use crate::policy::{DecidedBy, Grounds, Tuple};
 use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
@@ -142,7 +143,9 @@ pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
             Some(rule) => format!("rule {}: {rule}", place + 1),
             None => format!("rule {}", place + 1),
         },
-        DecidedBy::Default(grounds) => grounds.to_string(),
+        DecidedBy::Default(grounds @ (Grounds::Hosts | Grounds::Node | Grounds::Internal)) => grounds.to_string(),
+        DecidedBy::Default(grounds) => [gate_words(tables, tuple), vec![grounds.to_string()]].concat().join("; "),
+        DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => gate_words(tables, tuple).join("; "),
         DecidedBy::Labels { rule, of } => {
             let address = of.of(tuple);
             let host = owner_words(tables, tables.owner(address));
@@ -154,6 +157,11 @@ pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
             )
         }
     }
+}
+
+/// What Kubernetes' network policies say on this node.
+fn gate_words(tables: &Tables, tuple: &Tuple) -> Vec<String> {
+    tables.policy.gates().map_or_else(Vec::new, |gates| gates.passage_words(tuple, &gates.judge(tuple, FlowAge::New)))
 }
 
 fn flow_words(notes: &Notes, outcome: Outcome) -> Option<String> {

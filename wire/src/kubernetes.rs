@@ -4,6 +4,8 @@
 //! Objects are keyed `NAMESPACE/NAME`. The types are JSON on the control socket and in the state directory, so fields are
 //! only ever added, with a default.
 
+pub mod policy;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -176,6 +178,9 @@ pub struct TableChanges {
     /// EndpointSlices.
     #[serde(default)]
     pub slices: BTreeMap<String, Option<EndpointSlice>>,
+    /// Network policies and what they select. A node enforces policies only if its whole tables had this part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<policy::PolicyChanges>,
 }
 
 /// The place of a message in the sequence that `overlay-kubernetes` sends.

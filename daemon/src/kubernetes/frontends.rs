@@ -225,6 +225,7 @@ mod tests {
                 cluster: None,
                 services: [("shop/web".to_owned(), Some(service))].into(),
                 slices: [("shop/web-a".to_owned(), Some(slice))].into(),
+                policy: None,
             });
             self.frontends.update(
                 &self.tables,
@@ -285,6 +286,7 @@ mod tests {
             cluster: Some(Cluster { service_ranges: vec![prefix("10.96.0.0/12")], ..Cluster::default() }),
             services: [("shop/web".to_owned(), Some(service))].into(),
             slices: [("shop/web-a".to_owned(), Some(slice))].into(),
+            policy: None,
         });
         let node = ThisNode { pods: &[prefix("10.42.1.0/24")], pool: &[prefix("10.42.0.0/16")], underlay_port: 51821 };
         frontends.update(&tables, changed, node);

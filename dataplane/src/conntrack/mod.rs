@@ -36,7 +36,8 @@ use crate::early;
 use crate::end::End;
 use crate::note::{FlowNote, Recorder, Stage};
 use crate::path::{Exit, Path};
-use crate::policy::{DecidedBy, Decision, RuleLog, Tuple};
+use crate::policy::gates::FlowAge;
+use crate::policy::{Decision, RuleLog, Tuple};
 use crate::reason::DropReason;
 use crate::tables::Tables;
 pub(crate) use entry::Entry;
@@ -279,7 +280,7 @@ impl Conntrack {
         recorder.note(|notes| {
             // The filter has already allowed this flow under these tables, and would give the same verdict again.
             if notes.decision.is_none() {
-                notes.decision = Some(ask(packet, &entry.original.tuple(), direction));
+                notes.decision = Some(ask(packet, &entry.original.tuple(), direction, FlowAge::Established));
             }
         });
         let was_assured = entry.assured;
@@ -352,6 +353,8 @@ impl Conntrack {
         let tables = packet.tables;
         recorder.note(|notes| (notes.flow, notes.decision) = (None, None));
         let (mut original, mut direction) = (*key, Direction::Original);
+        let is_mid_stream = matches!(message, Message::Tcp(tcp) if !tcp.flags.syn());
+        let age = if is_mid_stream { FlowAge::Established } else { FlowAge::New };
         let track = match message {
             Message::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => Track::Tcp(TcpTrack::open(tcp, payload_len)),
             Message::Tcp(tcp) => {
@@ -359,8 +362,8 @@ impl Conntrack {
                 if tcp.flags.rst() || tcp.flags.syn() || now >= pickup_until {
                     return Admission::Drop(DropReason::TcpNoFlow);
                 }
-                let forward = ask(packet, &key.tuple(), Direction::Original);
-                let backward = ask(packet, &key.reversed().tuple(), Direction::Reply);
+                let forward = ask(packet, &key.tuple(), Direction::Original, age);
+                let backward = ask(packet, &key.reversed().tuple(), Direction::Reply, age);
                 // If the rules allow both directions, guess from the ports who opened the connection: the server has
                 // the lower one. Later rules are checked against that direction.
                 let is_answer = backward.allows() && (tcp.src_port < tcp.dst_port || !forward.allows());
@@ -386,7 +389,7 @@ impl Conntrack {
         };
         if direction == Direction::Original {
             let tuple = key.tuple();
-            let decision = ask(packet, &tuple, Direction::Original);
+            let decision = ask(packet, &tuple, Direction::Original, age);
             recorder.note(|notes| (notes.reached, notes.decision) = (Stage::Policy, Some(decision)));
             if R::IS_REAL {
                 tables.policy.record(&tuple, decision, log);
@@ -394,11 +397,10 @@ impl Conntrack {
             if let Some(of) = decision.missing() {
                 return Admission::PendingLabels(of.of(&tuple));
             }
-            let by_rule = matches!(decision.by, DecidedBy::Rule(_));
             match decision.action {
                 Action::Allow => {
                     if R::IS_REAL
-                        && tables.policy.speaks_of_labels()
+                        && tables.policy.introduces()
                         && let Exit::Peer(peer) = packet.path.exit
                     {
                         log.introductions.note(tuple.src, peer, tables.revision);
@@ -406,13 +408,10 @@ impl Conntrack {
                 }
                 // A sender that gets no reply retries, and by then we will have heard from the other members.
                 Action::Reject if may_change(tables, &tuple, decision, now) => {
-                    let reason = if by_rule { DropReason::PolicyReject } else { DropReason::PolicyDefault };
-                    return Admission::Drop(reason);
+                    return Admission::Drop(decision.drop_reason());
                 }
-                Action::Deny if by_rule => return Admission::Drop(DropReason::PolicyDeny),
-                Action::Reject if by_rule => return Admission::Reject(DropReason::PolicyReject),
-                Action::Deny => return Admission::Drop(DropReason::PolicyDefault),
-                Action::Reject => return Admission::Reject(DropReason::PolicyDefault),
+                Action::Deny => return Admission::Drop(decision.drop_reason()),
+                Action::Reject => return Admission::Reject(decision.drop_reason()),
             }
         }
         recorder.note(|notes| notes.reached = Stage::Table);
@@ -533,7 +532,7 @@ fn recheck<R: Recorder>(
     now: Tick,
 ) -> Result<(), Admission> {
     let tuple = entry.original.tuple();
-    let decision = ask(packet, &tuple, direction);
+    let decision = ask(packet, &tuple, direction, FlowAge::Established);
     recorder.note(|notes| (notes.reached, notes.decision) = (Stage::Policy, Some(decision)));
     if let Some(of) = decision.missing() {
         return Err(Admission::PendingLabels(of.of(&tuple)));
@@ -558,9 +557,8 @@ fn may_change(tables: &Tables, tuple: &Tuple, refusal: Decision, now: Tick) -> b
 
 /// Asks the filter about a flow by the tuple of its first packet; `direction` is that of the packet at hand.
 #[inline]
-fn ask(packet: &Packet<'_>, tuple: &Tuple, direction: Direction) -> Decision {
-    let (from, to) = ends(direction, packet.path);
-    packet.tables.policy.decide_with(tuple, from, to, packet.path.labels)
+fn ask(packet: &Packet<'_>, tuple: &Tuple, direction: Direction, age: FlowAge) -> Decision {
+    packet.tables.policy.decide_aged(tuple, ends(direction, packet.path), packet.path.labels, age)
 }
 
 /// The two ends of a flow's first packet, from the path of a packet in this direction.

@@ -1,5 +1,7 @@
 //! Sparse sets of rule numbers: a two-level bitmap that stores only words with a bit set.
 
+use std::ops::Range;
+
 /// A set of rule numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct RuleBits {
@@ -39,6 +41,19 @@ impl RuleBits {
             }
         }
         bits
+    }
+
+    /// Builds a set from rule numbers in any order.
+    pub(super) fn from_unsorted(mut rules: Vec<u32>) -> Self {
+        rules.sort_unstable();
+        Self::from_sorted(&rules)
+    }
+
+    /// The rule numbers, ascending.
+    pub(super) fn iter(&self) -> impl Iterator<Item = u32> {
+        let numbers =
+            (0u32..).zip(&self.summary).flat_map(|(group, it)| ones(it.present).map(move |at| group * 64 + at));
+        numbers.zip(&self.words).flat_map(|(number, word)| ones(*word).map(move |at| number * 64 + at))
     }
 
     #[inline]
@@ -111,6 +126,45 @@ pub(super) fn lowest_common(sets: &[Union<'_>; 3], from: u32) -> Option<u32> {
         }
     }
     None
+}
+
+/// The lowest rule `within` a range that is in both `required` sets, is in one of the `options`, and that `accept` takes.
+#[inline]
+pub(super) fn lowest_accepted(
+    required: [&RuleBits; 2],
+    options: [&RuleBits; 4],
+    within: Range<u32>,
+    accept: impl Fn(u32) -> bool,
+) -> Option<u32> {
+    let [one, other] = required;
+    for group in (within.start / 4096) as usize..one.groups().min(other.groups()) {
+        let mut slots = one.present(group) & other.present(group);
+        if slots != 0 {
+            slots &= options.iter().fold(0, |any, set| any | set.present(group));
+        }
+        for slot in ones(slots) {
+            let first = group as u32 * 4096 + slot * 64;
+            if first >= within.end {
+                return None;
+            }
+            let optional = options.iter().fold(0, |any, set| any | set.word(group, slot));
+            let mut rules = ones(one.word(group, slot) & other.word(group, slot) & optional).map(|bit| first + bit);
+            if let Some(rule) = rules.find(|rule| within.contains(rule) && accept(*rule)) {
+                return Some(rule);
+            }
+        }
+    }
+    None
+}
+
+/// The places of the bits that are set, ascending.
+#[inline]
+fn ones(mut word: u64) -> impl Iterator<Item = u32> {
+    std::iter::from_fn(move || {
+        let place = (word != 0).then(|| word.trailing_zeros());
+        word &= word.wrapping_sub(1);
+        place
+    })
 }
 
 #[cfg(test)]

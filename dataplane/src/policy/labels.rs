@@ -53,16 +53,11 @@ impl Named<'_> {
     /// The rules that name any of these labels.
     fn met(&self, labels: &Labels) -> RuleBits {
         let named = labels.iter().filter_map(|(key, value)| self.0.get(&(key.as_str(), value.as_str())));
-        Self::bits(named.flatten().copied().collect())
+        RuleBits::from_unsorted(named.flatten().copied().collect())
     }
 
     fn every(&self) -> RuleBits {
-        Self::bits(self.0.values().flatten().copied().collect())
-    }
-
-    fn bits(mut rules: Vec<u32>) -> RuleBits {
-        rules.sort_unstable();
-        RuleBits::from_sorted(&rules)
+        RuleBits::from_unsorted(self.0.values().flatten().copied().collect())
     }
 }
 

@@ -7,6 +7,7 @@
 mod bits;
 mod compile;
 mod default;
+pub mod gates;
 mod host;
 mod labels;
 mod matcher;
@@ -22,10 +23,12 @@ mod tests;
 use std::collections::HashSet;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_routing::identities::Identities;
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
+use overlay_wire::kubernetes::policy::Gate;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector};
 
@@ -38,6 +41,8 @@ pub use selector::Addresses;
 pub use served::Served;
 
 use crate::end::End;
+use crate::reason::DropReason;
+use gates::{FlowAge, Gates, Ruling};
 use matcher::Matcher;
 use networks::NetworkIndex;
 pub use record::RuleEvent;
@@ -55,9 +60,9 @@ pub struct Tuple {
     pub dst: IpAddr,
     /// Upper-layer protocol.
     pub protocol: u8,
-    /// Source port of TCP and UDP, else 0.
+    /// Source port of TCP, UDP and SCTP, else 0.
     pub src_port: u16,
-    /// Destination port of TCP and UDP, else 0.
+    /// Destination port of TCP, UDP and SCTP, else 0.
     pub dst_port: u16,
 }
 
@@ -95,6 +100,10 @@ pub enum DecidedBy {
         /// Whose labels are missing.
         of: FlowEnd,
     },
+    /// This gate of Kubernetes' network policies is closed to the flow.
+    Gate(Gate),
+    /// Nothing yet: Kubernetes' network policies need the labels of the pod at this end.
+    PodLabels(FlowEnd),
 }
 
 /// One end of a flow.
@@ -137,8 +146,20 @@ impl Decision {
     #[must_use]
     pub fn missing(self) -> Option<FlowEnd> {
         match self.by {
-            DecidedBy::Labels { of, .. } => Some(of),
-            DecidedBy::Rule(_) | DecidedBy::Default(_) => None,
+            DecidedBy::Labels { of, .. } | DecidedBy::PodLabels(of) => Some(of),
+            DecidedBy::Rule(_) | DecidedBy::Default(_) | DecidedBy::Gate(_) => None,
+        }
+    }
+
+    /// Why a new flow is dropped if it is not allowed.
+    #[must_use]
+    pub fn drop_reason(self) -> DropReason {
+        match self.by {
+            DecidedBy::Rule(_) if self.action == Action::Reject => DropReason::PolicyReject,
+            DecidedBy::Rule(_) => DropReason::PolicyDeny,
+            DecidedBy::Default(_) => DropReason::PolicyDefault,
+            DecidedBy::Gate(_) => DropReason::NetworkPolicy,
+            DecidedBy::Labels { .. } | DecidedBy::PodLabels(_) => DropReason::IdentityUnknown,
         }
     }
 }
@@ -227,6 +248,7 @@ pub struct CompiledPolicy {
     served: Served,
     hosts: HashSet<IpAddr>,
     node: Option<Node>,
+    gates: Option<Arc<Gates>>,
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
 }
@@ -249,6 +271,7 @@ impl CompiledPolicy {
             served: Served::default(),
             hosts: HashSet::new(),
             node: None,
+            gates: None,
             named_allows: named_allows.map(|(number, _)| number).collect(),
         }
     }
@@ -325,6 +348,24 @@ impl CompiledPolicy {
         Self { node, ..self }
     }
 
+    /// The policy with Kubernetes' network policies. They are asked when no rule matches, and what they allow goes on to the default.
+    #[must_use]
+    pub fn with_gates(self, gates: Option<Arc<Gates>>) -> Self {
+        Self { gates, ..self }
+    }
+
+    /// Kubernetes' network policies, on a node that enforces them.
+    #[must_use]
+    pub fn gates(&self) -> Option<&Arc<Gates>> {
+        self.gates.as_ref()
+    }
+
+    /// Whether the other end of a flow may need the labels of the container that opens it.
+    #[inline]
+    pub(crate) fn introduces(&self) -> bool {
+        self.speaks_of_labels() || self.gates.as_ref().is_some_and(|it| it.policies().needs_counterparts(Gate::Ingress))
+    }
+
     /// Whether a backend is a program of this host: a registered instance, or on a node anything at its addresses. The address may be
     /// that of a network card.
     pub(crate) fn is_served_here(&self, at: std::net::SocketAddr) -> bool {
@@ -345,7 +386,7 @@ impl CompiledPolicy {
             DecidedBy::Default(Grounds::Apart) => return true,
             // Nothing may pass there, not for a moment.
             DecidedBy::Default(Grounds::Internal) => return false,
-            DecidedBy::Default(_) => None,
+            DecidedBy::Default(_) | DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => None,
             DecidedBy::Rule(rule) | DecidedBy::Labels { rule, .. } => Some(rule),
         };
         let rule = |number: u32| self.set.rules.get(number as usize);
@@ -375,6 +416,16 @@ impl CompiledPolicy {
     /// Decides a flow by its tuple, the kind of place its two ends are, and labels where they count.
     #[must_use]
     pub fn decide_with(&self, tuple: &Tuple, from: End, to: End, labels: LabelUse) -> Decision {
+        self.decide_aged(tuple, (from, to), labels, FlowAge::New)
+    }
+
+    /// The same for a flow that may have been allowed before.
+    #[must_use]
+    pub fn decide_aged(&self, tuple: &Tuple, (from, to): (End, End), labels: LabelUse, age: FlowAge) -> Decision {
+        let settled = |rule: Option<u32>| match rule {
+            Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
+            None => self.stopped_at_gate(tuple, age).unwrap_or_else(|| self.by_default(tuple, from, to)),
+        };
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
             return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Hosts) };
@@ -391,7 +442,7 @@ impl CompiledPolicy {
         for _ in 0..MAX_OPEN_RULES {
             let found = matches.first(next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
-                let decision = self.settled(found, tuple, from, to);
+                let decision = settled(found);
                 // The unknown labels do not matter if the possible matches have the same action as what follows them.
                 return match open {
                     Some((unknown, action)) if action != decision.action => unknown,
@@ -406,51 +457,55 @@ impl CompiledPolicy {
             }
             next = rule + 1;
         }
-        open.map_or_else(|| self.settled(None, tuple, from, to), |(unknown, _)| unknown)
+        open.map_or_else(|| settled(None), |(unknown, _)| unknown)
     }
 
     fn action(&self, rule: u32) -> Action {
         self.set.rules.get(rule as usize).map_or(Action::Deny, |rule| rule.action)
     }
 
-    /// The decision of a rule that definitely matches, or of the default if none does.
-    fn settled(&self, rule: Option<u32>, tuple: &Tuple, from: End, to: End) -> Decision {
-        match rule {
-            Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
-            None if self.published.opens(tuple, from, to) => {
-                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Published) }
+    /// The decision of Kubernetes' network policies, unless they let the flow pass.
+    fn stopped_at_gate(&self, tuple: &Tuple, age: FlowAge) -> Option<Decision> {
+        let by = match self.gates.as_ref()?.judge(tuple, age).obstacle()? {
+            (Gate::Egress, Ruling::AwaitsSubject) | (Gate::Ingress, Ruling::AwaitsCounterpart(_)) => {
+                DecidedBy::PodLabels(FlowEnd::Source)
             }
-            None if to == End::Host
-                && self.served.has(tuple)
-                && default::admits(self.set.default, from)
-                && !self.networks.is_from_internal(tuple, from) =>
-            {
-                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Served) }
-            }
-            None if to == End::Host
-                && self.node.as_ref().is_some_and(|node| node.is_pod(tuple.src))
-                && default::admits(self.set.default, from)
-                && !self.networks.is_from_internal(tuple, from) =>
-            {
-                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::OwnNode) }
-            }
-            // The kernel drops what the outside sends to a pod's own address, so such a packet has been translated.
-            None if (from, to) == (End::Outside, End::Member)
-                && self.node.as_ref().is_some_and(|node| node.is_pod(tuple.dst))
-                && default::admits(self.set.default, End::Member) =>
-            {
-                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Exposed) }
-            }
-            None => {
-                let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);
-                // Traffic that comes through this host belongs to no network, like the host itself.
-                let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.stands_in(tuple.src);
-                if action == Action::Allow && are_apart() {
-                    return Decision { action: Action::Reject, by: DecidedBy::Default(Grounds::Apart) };
-                }
-                Decision { action, by: DecidedBy::Default(grounds) }
-            }
+            (_, Ruling::AwaitsSubject | Ruling::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Destination),
+            (gate, _) => DecidedBy::Gate(gate),
+        };
+        Some(Decision { action: Action::Deny, by })
+    }
+
+    /// The decision where no rule matches.
+    fn by_default(&self, tuple: &Tuple, from: End, to: End) -> Decision {
+        let allow = |grounds| Decision { action: Action::Allow, by: DecidedBy::Default(grounds) };
+        let is_pod = |address| self.node.as_ref().is_some_and(|node| node.is_pod(address));
+        let may_reach_host = || {
+            to == End::Host && default::admits(self.set.default, from) && !self.networks.is_from_internal(tuple, from)
+        };
+        if self.published.opens(tuple, from, to) {
+            return allow(Grounds::Published);
         }
+        if may_reach_host() && self.served.has(tuple) {
+            return allow(Grounds::Served);
+        }
+        if may_reach_host() && is_pod(tuple.src) {
+            return allow(Grounds::OwnNode);
+        }
+        // The kernel drops what the outside sends to a pod's own address, so such a packet has been translated.
+        if (from, to) == (End::Outside, End::Member)
+            && is_pod(tuple.dst)
+            && default::admits(self.set.default, End::Member)
+        {
+            return allow(Grounds::Exposed);
+        }
+        let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);
+        // Traffic that comes through this host belongs to no network, like the host itself.
+        let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.stands_in(tuple.src);
+        if action == Action::Allow && are_apart() {
+            return Decision { action: Action::Reject, by: DecidedBy::Default(Grounds::Apart) };
+        }
+        Decision { action, by: DecidedBy::Default(grounds) }
     }
 }
 

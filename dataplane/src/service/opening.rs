@@ -13,6 +13,7 @@ use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, Name, Shard};
 use super::table::{Backend, Clients, Frontend};
 use crate::end::End;
+use crate::policy::gates::TRANSLATOR_PORTS;
 use crate::policy::{Decision, Tuple};
 use crate::reason::DropReason;
 use crate::tables::Route;
@@ -22,9 +23,9 @@ const MAX_CLASHES: usize = 8;
 /// Ports looked at for the mask of a client.
 const MAX_PORTS: u16 = 2048;
 /// The first port that a mask has.
-const FIRST_PORT: u16 = 1024;
+const FIRST_PORT: u16 = TRANSLATOR_PORTS.start;
 /// How many there are: below those that the kernel gives to connections of its own, which published ports keep.
-const PORTS: u16 = 31_744;
+const PORTS: u16 = TRANSLATOR_PORTS.end - FIRST_PORT;
 
 /// One moment, by both clocks.
 #[derive(Clone, Copy, Debug)]

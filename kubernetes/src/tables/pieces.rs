@@ -15,7 +15,7 @@ pub(super) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
 ///
 /// The pieces of a difference take effect one by one, so their order matters: a Service gets its range and its endpoints
 /// before it appears, and gives up its address before another one takes it.
-pub(crate) fn split(TableChanges { cluster, services, slices }: TableChanges) -> Vec<TableChanges> {
+pub(crate) fn split(TableChanges { cluster, services, slices, .. }: TableChanges) -> Vec<TableChanges> {
     let mut pieces = Pieces::default();
     pieces.with_room(json_bytes(&cluster)).cluster = cluster.clone();
     let (removed, present): (Vec<_>, Vec<_>) = services.into_iter().partition(|(_, service)| service.is_none());

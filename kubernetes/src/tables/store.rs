@@ -269,7 +269,12 @@ impl Store {
         self.ranges = self.current_ranges();
         let services = self.services.records.keys().filter_map(|key| Some((key.clone(), Some(self.service(key)?))));
         let slices = self.slices.records.keys().filter_map(|key| Some((key.clone(), Some(self.slice(key)?))));
-        Some(TableChanges { cluster: Some(self.cluster()), services: services.collect(), slices: slices.collect() })
+        Some(TableChanges {
+            cluster: Some(self.cluster()),
+            services: services.collect(),
+            slices: slices.collect(),
+            policy: None,
+        })
     }
 
     /// What has changed since the tables or a difference were last taken; `None` if nothing has.
@@ -279,7 +284,8 @@ impl Store {
         let services = self.changed_services.iter().map(|key| (key.clone(), self.service(key))).collect();
         let slices = self.changed_slices.iter().map(|key| (key.clone(), self.slice(key))).collect();
         self.forget_changes();
-        Some(TableChanges { cluster, services, slices }).filter(|changes| *changes != TableChanges::default())
+        Some(TableChanges { cluster, services, slices, policy: None })
+            .filter(|changes| *changes != TableChanges::default())
     }
 
     /// Forgets what has changed. The next thing to take is then the whole tables.

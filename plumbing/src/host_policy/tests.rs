@@ -343,7 +343,9 @@ fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tu
             None => format!("rule {}", place + 1),
         },
         DecidedBy::Default(_) => "default".to_owned(),
-        DecidedBy::Labels { .. } => panic!("a host knows the labels of its containers: {decision:?}"),
+        DecidedBy::Labels { .. } | DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => {
+            panic!("a host knows the labels of its containers: {decision:?}")
+        }
     };
     for (state, direction) in [("new", "original"), ("established", "original"), ("established", "reply")] {
         let packet = Packet::of(flow, way, state, direction);

@@ -84,6 +84,7 @@ impl Tables {
             cluster: Some(self.cluster.clone()),
             services: self.services.iter().map(|(key, it)| (key.clone(), Some(Service::clone(it)))).collect(),
             slices: self.slices.iter().map(|(key, it)| (key.clone(), Some(EndpointSlice::clone(it)))).collect(),
+            policy: None,
         }
     }
 

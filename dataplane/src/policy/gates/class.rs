@@ -1,0 +1,81 @@
+//! A pod in the terms of compiled policies: the rules that apply to it, that name it, and that name its ports.
+
+use std::collections::BTreeMap;
+
+use overlay_wire::kubernetes::policy::{Gate, ObjectLabels, Pod, PolicyProtocol, Tier};
+
+use super::Policies;
+use crate::policy::bits::RuleBits;
+
+/// What the selectors of some [`Policies`] say about a pod. It means nothing to other policies.
+#[derive(Debug, Default)]
+pub struct PodClass(pub(super) [GateClass; 2]);
+
+/// The part for one gate.
+#[derive(Debug, Default)]
+pub(super) struct GateClass {
+    /// The rules of the policies that apply to the pod.
+    pub(super) as_subject: RuleBits,
+    /// A NetworkPolicy that isolates it; one on audit only if no other does.
+    pub(super) isolation: Option<Isolation>,
+    /// The rules that have it as a party.
+    pub(super) as_party: RuleBits,
+    /// The rules that name a port of it, ascending by port.
+    pub(super) named_ports: Vec<((PolicyProtocol, u16), RuleBits)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Isolation {
+    pub(super) is_audited: bool,
+    pub(super) policy: u32,
+}
+
+impl PodClass {
+    /// Whether a gate has anything to say about the pod's own flows.
+    #[must_use]
+    pub fn is_subject(&self, gate: Gate) -> bool {
+        let class = &self.0[gate as usize];
+        class.isolation.is_some() || class.as_subject.groups() > 0
+    }
+}
+
+impl Policies {
+    /// Evaluates all selectors for a pod. Returns `None` if there are policies and the pod's namespace is not known.
+    #[must_use]
+    pub fn classify(&self, pod: &Pod) -> Option<PodClass> {
+        if self.is_empty() {
+            return Some(PodClass::default());
+        }
+        let namespace = self.namespaces.get(&pod.namespace)?;
+        Some(self.classify_in(pod, namespace))
+    }
+
+    /// The same for a pod whose namespace has these labels, whether or not that namespace still exists.
+    #[must_use]
+    pub fn classify_in(&self, pod: &Pod, namespace: &ObjectLabels) -> PodClass {
+        let sets: Vec<_> = self.sets_of(pod, namespace).collect();
+        PodClass(Gate::ALL.map(|gate| {
+            let list = self.list(gate);
+            let applying = || sets.iter().flat_map(|set| &set.subject_of).copied();
+            let isolation = applying().filter_map(|number| {
+                let (_, policy) = self.policy(number)?;
+                let isolates = policy.tier == Tier::Namespace && policy.rules(gate).is_some();
+                isolates.then_some(Isolation { is_audited: policy.audit, policy: number })
+            });
+            let mut named: BTreeMap<_, Vec<u32>> = BTreeMap::new();
+            for port in &pod.ports {
+                let rules = list.port_names.get(&port.name).into_iter().flatten();
+                let rules = rules.filter(|(protocol, _)| protocol.is_none_or(|protocol| protocol == port.protocol));
+                named.entry((port.protocol, port.port)).or_default().extend(rules.map(|(_, rule)| rule));
+            }
+            named.retain(|_, rules| !rules.is_empty());
+            let naming = sets.iter().flat_map(|set| &set.party_of[gate as usize]).copied();
+            GateClass {
+                as_subject: RuleBits::from_unsorted(applying().flat_map(|number| list.rules_of(number)).collect()),
+                isolation: isolation.min(),
+                as_party: RuleBits::from_unsorted(naming.collect()),
+                named_ports: named.into_iter().map(|(port, rules)| (port, RuleBits::from_unsorted(rules))).collect(),
+            }
+        }))
+    }
+}

@@ -1,0 +1,240 @@
+//! The decision of one gate: the admin tier, then the NetworkPolicies if one isolates the pod, otherwise the baseline tier.
+
+use std::net::IpAddr;
+use std::ops::Range;
+
+use overlay_wire::kubernetes::policy::{Gate, Party, PolicyProtocol, Ports, RuleAction};
+
+use super::class::GateClass;
+use super::rule_list::{PortMatches, RuleList};
+use super::{FlowAge, LearnedNames, PodClass, Policies, RuleRef};
+use crate::policy::Tuple;
+use crate::policy::bits::{RuleBits, lowest_accepted};
+
+static NONE: RuleBits = RuleBits::EMPTY;
+
+/// The end of a flow that is not the gate's own pod.
+#[derive(Clone, Copy, Debug)]
+pub enum Counterpart<'a> {
+    /// A pod.
+    Pod(&'a PodClass),
+    /// No pod of this cluster.
+    Address,
+    /// Probably a pod, whose node has not told its labels.
+    Unknown,
+}
+
+/// A flow that a gate is asked about.
+#[derive(Clone, Copy, Debug)]
+pub struct Flow<'a> {
+    /// Its first packet.
+    pub tuple: &'a Tuple,
+    /// Whether it is new.
+    pub age: FlowAge,
+    /// What its source has learned from DNS.
+    pub names: Option<&'a dyn LearnedNames>,
+}
+
+/// Where a denial comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Source {
+    /// A rule of a ClusterNetworkPolicy.
+    Rule(RuleRef),
+    /// The NetworkPolicy with this number isolates the pod, and no rule of any NetworkPolicy allows the flow.
+    Isolation(u32),
+}
+
+/// What one gate says to a flow.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Ruling {
+    /// No policy decides, so it passes.
+    Open,
+    /// This rule lets it pass.
+    Accepted(RuleRef),
+    /// It passes only because the policy that denies it is on audit.
+    Audited(Source),
+    /// It is dropped.
+    Denied(Source),
+    /// It is dropped, because nothing has the address on this node.
+    Vacant,
+    /// It waits for the labels of the gate's own pod.
+    AwaitsSubject,
+    /// It waits for the labels of the other end, which decide whether this rule matches.
+    AwaitsCounterpart(RuleRef),
+}
+
+impl Ruling {
+    /// Whether the flow passes.
+    #[must_use]
+    pub fn allows(self) -> bool {
+        matches!(self, Self::Open | Self::Accepted(_) | Self::Audited(_))
+    }
+}
+
+impl Policies {
+    /// Asks the gate of the pod `subject` about a flow to or from `other`.
+    #[must_use]
+    pub fn judge(&self, gate: Gate, subject: &PodClass, other: Counterpart<'_>, flow: &Flow<'_>) -> Ruling {
+        if !subject.is_subject(gate) {
+            return Ruling::Open;
+        }
+        let search = Search::new(self, gate, &subject.0[gate as usize], other, flow);
+        let (tier, isolation) = (&search.list.namespace_tier, search.subject.isolation);
+        let end = if isolation.is_some_and(|it| !it.is_audited) { tier.end } else { u32::MAX };
+        let (mut from, mut audited) = (0, None);
+        loop {
+            let found = search.first(from..end);
+            // Among NetworkPolicies it does not matter which one allows.
+            let before = found.map_or(end, |rule| if tier.contains(&rule) { tier.start } else { rule });
+            if let Some(rule) = search.first_possible(from..before).and_then(|it| search.list.rules.get(it as usize)) {
+                return Ruling::AwaitsCounterpart(rule.origin);
+            }
+            if let Some(isolation) = isolation.filter(|_| found.is_none_or(|rule| rule >= tier.end)) {
+                if !isolation.is_audited {
+                    return Ruling::Denied(Source::Isolation(isolation.policy));
+                }
+                audited.get_or_insert(Source::Isolation(isolation.policy));
+            }
+            let Some((number, rule)) = found.and_then(|it| Some((it, search.list.rules.get(it as usize)?))) else {
+                return audited.map_or(Ruling::Open, Ruling::Audited);
+            };
+            from = match rule.action {
+                RuleAction::Accept => return audited.map_or(Ruling::Accepted(rule.origin), Ruling::Audited),
+                RuleAction::Deny if !rule.is_audited => return Ruling::Denied(Source::Rule(rule.origin)),
+                RuleAction::Deny => {
+                    audited.get_or_insert(Source::Rule(rule.origin));
+                    number + 1
+                }
+                RuleAction::Pass if number < tier.start => tier.start,
+                RuleAction::Pass => return audited.map_or(Ruling::Open, Ruling::Audited),
+            };
+        }
+    }
+
+    /// The first ports of the ranges within which the egress gate of a pod treats all ports of an address alike, ascending. Named
+    /// ports are left out, because only pods have them.
+    #[must_use]
+    pub fn egress_port_edges(&self, subject: &PodClass, protocol: PolicyProtocol) -> Vec<u16> {
+        let list = self.list(Gate::Egress);
+        let rules = subject.0[Gate::Egress as usize].as_subject.iter();
+        let rules = rules.filter_map(|number| self.rule(Gate::Egress, list.rules.get(number as usize)?.origin));
+        let mut edges = vec![0];
+        for ports in rules.flat_map(|rule| &rule.ports) {
+            match *ports {
+                Ports::Numbered { protocol: own, first, last } if own == protocol => {
+                    edges.extend(std::iter::once(first).chain(last.checked_add(1)));
+                }
+                Ports::All | Ports::Numbered { .. } | Ports::Named { .. } => {}
+            }
+        }
+        edges.sort_unstable();
+        edges.dedup();
+        edges
+    }
+}
+
+/// Finds the rules of one gate that match one flow.
+struct Search<'a> {
+    policies: &'a Policies,
+    gate: Gate,
+    list: &'a RuleList,
+    subject: &'a GateClass,
+    other: Counterpart<'a>,
+    flow: &'a Flow<'a>,
+    /// The address of the other end.
+    address: IpAddr,
+    protocol: Option<PolicyProtocol>,
+    ports: PortMatches<'a>,
+}
+
+impl<'a> Search<'a> {
+    fn new(
+        policies: &'a Policies,
+        gate: Gate,
+        subject: &'a GateClass,
+        other: Counterpart<'a>,
+        flow: &'a Flow<'a>,
+    ) -> Self {
+        let (list, tuple) = (policies.list(gate), flow.tuple);
+        let address = if gate == Gate::Egress { tuple.dst } else { tuple.src };
+        let protocol = PolicyProtocol::from_number(tuple.protocol);
+        let ports = list.ports_of(protocol, tuple.dst_port);
+        Self { policies, gate, list, subject, other, flow, address, protocol, ports }
+    }
+
+    /// The first rule that matches whatever labels an unknown pod has.
+    fn first(&self, within: Range<u32>) -> Option<u32> {
+        let other = if let Counterpart::Pod(class) = self.other { Some(&class.0[self.gate as usize]) } else { None };
+        let destination = if self.gate == Gate::Egress { other } else { Some(self.subject) };
+        self.first_with(other.map_or(&NONE, |class| &class.as_party), self.named_by(destination), within)
+    }
+
+    /// The first rule that an unknown pod may turn out to match.
+    fn first_possible(&self, within: Range<u32>) -> Option<u32> {
+        if !matches!(self.other, Counterpart::Unknown) {
+            return None;
+        }
+        let named = match self.gate {
+            Gate::Egress if self.protocol.is_some() => &self.list.with_port_names,
+            Gate::Egress => &NONE,
+            Gate::Ingress => self.named_by(Some(self.subject)),
+        };
+        self.first_with(&self.list.for_pods, named, within)
+    }
+
+    /// The rules that name the flow's port by a name of its destination.
+    fn named_by(&self, destination: Option<&'a GateClass>) -> &'a RuleBits {
+        let found = destination.zip(self.protocol).and_then(|(class, protocol)| {
+            let port = (protocol, self.flow.tuple.dst_port);
+            class.named_ports.get(class.named_ports.binary_search_by_key(&port, |(port, _)| *port).ok()?)
+        });
+        found.map_or(&NONE, |(_, rules)| rules)
+    }
+
+    fn first_with(&self, by_labels: &RuleBits, by_port_name: &RuleBits, within: Range<u32>) -> Option<u32> {
+        let PortMatches { whole, single, near } = self.ports;
+        let sure = [whole, single, by_port_name];
+        let has_port = |rule| !near.contains(rule) || sure.iter().any(|it| it.contains(rule)) || self.has_range(rule);
+        let mut end = within.end;
+        let mut look_in = |parties: &RuleBits, is_party: &dyn Fn(u32) -> bool| {
+            let (required, ports) = ([parties, &self.subject.as_subject], [whole, single, by_port_name, near]);
+            end = lowest_accepted(required, ports, within.start..end, |it| has_port(it) && is_party(it)).unwrap_or(end);
+        };
+        look_in(by_labels, &|_| true);
+        look_in(&self.list.for_anyone, &|_| true);
+        for block in self.list.blocks_of(self.address) {
+            look_in(block, &|rule| !self.is_excepted(rule));
+        }
+        if let Some(names) = self.flow.names.filter(|_| !self.list.domains.is_empty()) {
+            names.visit(self.flow.tuple.src, self.address, self.flow.age, &mut |name| {
+                let wildcards = name.match_indices('.').filter_map(|(at, _)| name.get(at..));
+                let patterns = wildcards.chain([name]).filter_map(|pattern| self.list.domains.get(pattern));
+                patterns.for_each(|rules| look_in(rules, &|_| true));
+            });
+        }
+        (end < within.end).then_some(end)
+    }
+
+    fn has_range(&self, number: u32) -> bool {
+        let rule = self.list.rules.get(number as usize).and_then(|it| self.policies.rule(self.gate, it.origin));
+        rule.into_iter().flat_map(|rule| &rule.ports).any(|ports| match *ports {
+            Ports::Numbered { protocol, first, last } => {
+                Some(protocol) == self.protocol && (first..=last).contains(&self.flow.tuple.dst_port)
+            }
+            Ports::All | Ports::Named { .. } => false,
+        })
+    }
+
+    /// Whether every `ipBlock` of a rule that holds the address also excepts it.
+    fn is_excepted(&self, number: u32) -> bool {
+        let listed = self.list.rules.get(number as usize).filter(|rule| rule.has_exceptions);
+        listed.and_then(|it| self.policies.rule(self.gate, it.origin)).is_some_and(|rule| {
+            !rule.parties.iter().any(|party| match party {
+                Party::Block { range, except } => {
+                    range.contains(self.address) && !except.iter().any(|part| part.contains(self.address))
+                }
+                Party::Anyone | Party::Pods(_) | Party::Nodes(_) | Party::Domain(_) => false,
+            })
+        })
+    }
+}

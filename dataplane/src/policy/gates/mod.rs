@@ -1,0 +1,197 @@
+//! Kubernetes' network policies: every flow passes an egress gate on its source's node and an ingress gate on its destination's.
+//!
+//! [`Policies`] are compiled when a policy, a namespace or a node changes. [`Gates`] add who has which address, and are built
+//! whenever a pod comes or goes. Selectors are evaluated then, once per pod, so a new flow costs a few lookups however many
+//! policies there are.
+
+mod class;
+mod judge;
+mod policies;
+mod population;
+mod rule_list;
+#[cfg(test)]
+mod tests;
+mod words;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_routing::fib::Fib;
+use overlay_wire::kubernetes::policy::{Gate, Pod};
+
+pub use class::PodClass;
+pub use judge::{Counterpart, Flow, Ruling, Source};
+pub use policies::{Policies, RuleRef};
+pub use population::{GateBuilder, Population};
+
+use super::Tuple;
+
+/// The ports of the service address (`.2`) that the translator uses. The kernel masks with higher ones.
+pub const TRANSLATOR_PORTS: std::ops::Range<u16> = 1024..32_768;
+/// How many addresses at the start of a node's prefix are the node's own.
+const RESERVED_ADDRESSES: u128 = 4;
+
+/// Whether a flow is being opened or was allowed before.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FlowAge {
+    /// It is being opened.
+    New,
+    /// It exists, so an answer of DNS that has expired since still counts for it.
+    Established,
+}
+
+/// Says under which domain names a pod has learned an address.
+pub trait LearnedNames: fmt::Debug + Send + Sync {
+    /// Calls `visit` with each name, in lower case and without a final dot. `pod` is any of the pod's addresses.
+    fn visit(&self, pod: IpAddr, address: IpAddr, age: FlowAge, visit: &mut dyn FnMut(&str));
+}
+
+/// What the gates of one node say to a flow. A gate that is elsewhere, or does not apply, is `None`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Passage {
+    /// The gate out of the source.
+    pub egress: Option<Ruling>,
+    /// The gate into the destination.
+    pub ingress: Option<Ruling>,
+}
+
+impl Passage {
+    /// The gates that apply, in order.
+    pub fn rulings(&self) -> impl Iterator<Item = (Gate, Ruling)> {
+        Gate::ALL.into_iter().zip([self.egress, self.ingress]).filter_map(|(gate, ruling)| Some((gate, ruling?)))
+    }
+
+    /// The ruling that stops the flow. A denial goes before a wait, which could not change the outcome.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<(Gate, Ruling)> {
+        let denial = self.rulings().find(|(_, ruling)| matches!(ruling, Ruling::Denied(_) | Ruling::Vacant));
+        denial.or_else(|| self.rulings().find(|(_, ruling)| !ruling.allows()))
+    }
+}
+
+/// The policies of a node, with what it knows about the addresses of the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Gates {
+    policies: Arc<Policies>,
+    occupants: HashMap<IpAddr, Entry>,
+    /// The prefixes of all nodes.
+    sites: Fib<Site>,
+    names: Option<Arc<dyn LearnedNames>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Site {
+    ThisNode,
+    OtherNode,
+}
+
+#[derive(Clone, Debug)]
+enum Entry {
+    Pod(Arc<Pod>, Arc<PodClass>),
+    Other,
+    /// A pod whose labels, or whose namespace's labels, have not come yet.
+    Awaited,
+}
+
+/// One end of a flow.
+#[derive(Clone, Copy)]
+enum Place<'a> {
+    Here(&'a PodClass),
+    AwaitedHere,
+    /// An address of this node that nothing has.
+    Vacant,
+    /// The service address, with a port that the translator has given to the node itself or to a pod that calls itself.
+    Masked,
+    Elsewhere(Counterpart<'a>),
+}
+
+impl Gates {
+    /// The compiled policies.
+    #[must_use]
+    pub fn policies(&self) -> &Arc<Policies> {
+        &self.policies
+    }
+
+    /// The pod that has an address, if this node knows it.
+    #[must_use]
+    pub fn pod(&self, address: IpAddr) -> Option<&Arc<Pod>> {
+        match self.occupants.get(&address)? {
+            Entry::Pod(pod, _) => Some(pod),
+            Entry::Other | Entry::Awaited => None,
+        }
+    }
+
+    /// What the selectors say about the pod that has an address, if this node knows it.
+    #[must_use]
+    pub fn class(&self, address: IpAddr) -> Option<&Arc<PodClass>> {
+        match self.occupants.get(&address)? {
+            Entry::Pod(_, class) => Some(class),
+            Entry::Other | Entry::Awaited => None,
+        }
+    }
+
+    /// The addresses of this node's pods that some egress rule or isolation applies to, or whose labels are awaited. In no order.
+    pub fn restricted_for_egress(&self) -> impl Iterator<Item = IpAddr> {
+        let is_restricted = |entry: &Entry| match entry {
+            Entry::Pod(_, class) => class.is_subject(Gate::Egress),
+            Entry::Awaited => true,
+            Entry::Other => false,
+        };
+        let own = self.occupants.iter().filter(|(address, _)| self.sites.lookup(**address) == Some(&Site::ThisNode));
+        own.filter(move |(_, entry)| is_restricted(entry)).map(|(address, _)| *address)
+    }
+
+    /// Asks this node's gates about a flow. The caller knows when the node itself is the source, and then does not ask.
+    #[must_use]
+    pub fn judge(&self, tuple: &Tuple, age: FlowAge) -> Passage {
+        let (from, to) = (self.place(tuple.src, tuple.src_port), self.place(tuple.dst, 0));
+        let flow = Flow { tuple, age, names: self.names.as_deref() };
+        let ask = |gate, subject: Place<'_>, other: Place<'_>| match subject {
+            Place::Here(class) => Some(self.policies.judge(gate, class, other.as_counterpart(), &flow)),
+            Place::AwaitedHere => Some(Ruling::AwaitsSubject),
+            Place::Vacant => (!self.policies.is_empty()).then_some(Ruling::Vacant),
+            Place::Masked | Place::Elsewhere(_) => None,
+        };
+        if matches!(from, Place::Masked) {
+            return Passage::default();
+        }
+        Passage { egress: ask(Gate::Egress, from, to), ingress: ask(Gate::Ingress, to, from) }
+    }
+
+    fn place(&self, address: IpAddr, src_port: u16) -> Place<'_> {
+        let Some((prefix, site)) = self.sites.lookup_entry(address) else {
+            return Place::Elsewhere(Counterpart::Address);
+        };
+        let index = address_bits(address) - address_bits(prefix.addr());
+        match (site, self.occupants.get(&address)) {
+            (Site::ThisNode, _) if index == 2 && TRANSLATOR_PORTS.contains(&src_port) => Place::Masked,
+            _ if index < RESERVED_ADDRESSES => Place::Elsewhere(Counterpart::Address),
+            (_, Some(Entry::Other)) => Place::Elsewhere(Counterpart::Address),
+            (Site::ThisNode, Some(Entry::Pod(_, class))) => Place::Here(class),
+            (Site::ThisNode, Some(Entry::Awaited)) => Place::AwaitedHere,
+            (Site::ThisNode, None) => Place::Vacant,
+            (Site::OtherNode, Some(Entry::Pod(_, class))) => Place::Elsewhere(Counterpart::Pod(class)),
+            (Site::OtherNode, Some(Entry::Awaited) | None) => Place::Elsewhere(Counterpart::Unknown),
+        }
+    }
+}
+
+impl<'a> Place<'a> {
+    fn as_counterpart(self) -> Counterpart<'a> {
+        match self {
+            Self::Here(class) => Counterpart::Pod(class),
+            Self::AwaitedHere => Counterpart::Unknown,
+            Self::Vacant | Self::Masked => Counterpart::Address,
+            Self::Elsewhere(counterpart) => counterpart,
+        }
+    }
+}
+
+fn address_bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(v4) => u32::from(v4).into(),
+        IpAddr::V6(v6) => v6.into(),
+    }
+}

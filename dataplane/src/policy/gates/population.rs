@@ -1,0 +1,76 @@
+//! Builds [`Gates`] from compiled policies and the occupants of addresses.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_routing::fib::Fib;
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::policy::{Occupant, Pod};
+
+use super::{Entry, Gates, LearnedNames, PodClass, Policies, Site};
+
+/// Who has which address, as far as one node knows.
+#[derive(Clone, Debug, Default)]
+pub struct Population {
+    /// The prefixes of this node's pods. While there are policies, an address in them that is not listed below is closed.
+    pub own_prefixes: Vec<Prefix>,
+    /// The prefixes of the other nodes' pods. An address in them that is not listed below is unknown.
+    pub node_prefixes: Vec<Prefix>,
+    /// The addresses whose occupants are known, here and on other nodes.
+    pub occupants: Vec<(IpAddr, Occupant)>,
+    /// The addresses of this node's pods whose labels are not known. Their packets wait, even if there is no policy.
+    pub awaited: Vec<IpAddr>,
+}
+
+/// Builds gates again and again, and evaluates selectors only for pods that it has not seen under the same policies.
+#[derive(Debug, Default)]
+pub struct GateBuilder {
+    names: Option<Arc<dyn LearnedNames>>,
+    policies: Arc<Policies>,
+    /// By the address of the pod's allocation, which the entry keeps alive.
+    entries: HashMap<usize, (Arc<Pod>, Arc<PodClass>)>,
+}
+
+impl GateBuilder {
+    /// A builder whose gates look up domain names in `names`.
+    #[must_use]
+    pub fn new(names: Arc<dyn LearnedNames>) -> Self {
+        Self { names: Some(names), ..Self::default() }
+    }
+
+    /// Builds the gates. It is quick for pods and policies that are the same allocations as at the last call.
+    pub fn build(&mut self, policies: &Arc<Policies>, population: &Population) -> Gates {
+        let mut before = std::mem::take(&mut self.entries);
+        if !Arc::ptr_eq(&self.policies, policies) {
+            before.clear();
+            self.policies = Arc::clone(policies);
+        }
+        // The pods of one Deployment differ only in their names.
+        let mut alike = HashMap::new();
+        let mut occupants = HashMap::with_capacity(population.occupants.len());
+        for (address, occupant) in &population.occupants {
+            let Occupant::Pod(pod) = occupant else {
+                occupants.insert(*address, Entry::Other);
+                continue;
+            };
+            let key = Arc::as_ptr(pod).addr();
+            let class = before.get(&key).map(|(_, class)| Arc::clone(class)).or_else(|| {
+                let class = alike.entry((&pod.namespace, &pod.labels, &pod.ports));
+                class.or_insert_with(|| policies.classify(pod).map(Arc::new)).clone()
+            });
+            self.entries.extend(class.iter().map(|class| (key, (Arc::clone(pod), Arc::clone(class)))));
+            occupants.insert(*address, class.map_or(Entry::Awaited, |class| Entry::Pod(Arc::clone(pod), class)));
+        }
+        occupants.extend(population.awaited.iter().map(|address| (*address, Entry::Awaited)));
+        let others = population.node_prefixes.iter().filter(|prefix| !population.own_prefixes.contains(prefix));
+        let sites = others.map(|prefix| (*prefix, Site::OtherNode));
+        let sites = sites.chain(population.own_prefixes.iter().map(|prefix| (*prefix, Site::ThisNode)));
+        Gates {
+            policies: Arc::clone(policies),
+            occupants,
+            sites: Fib::build(sites.collect()),
+            names: self.names.clone(),
+        }
+    }
+}

@@ -1,0 +1,1 @@
+//! Tests of the gates on the packet path.

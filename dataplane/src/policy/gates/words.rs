@@ -1,0 +1,77 @@
+//! Rulings in words, for `trace`, the log and `policy try`.
+
+use overlay_wire::kubernetes::policy::{Gate, Tier};
+
+use super::{Gates, Passage, Policies, RuleRef, Ruling, Source};
+use crate::pending;
+use crate::policy::Tuple;
+
+impl Policies {
+    /// Names a rule, as in `NetworkPolicy shop/web, ingress rule 2`.
+    #[must_use]
+    pub fn rule_words(&self, gate: Gate, rule: RuleRef) -> String {
+        let name = self.rule(gate, rule).map(|rule| &rule.name).filter(|name| !name.is_empty());
+        let name = name.map_or_else(String::new, |name| format!(" {name:?}"));
+        format!("{}, {gate} rule {}{name}", self.policy_words(rule.policy), rule.place + 1)
+    }
+
+    /// Says why a gate denies a flow, or would without audit.
+    #[must_use]
+    pub fn denial_words(&self, gate: Gate, source: Source) -> String {
+        match source {
+            Source::Rule(rule) => format!("{} denies it", self.rule_words(gate, rule)),
+            Source::Isolation(policy) => {
+                format!("{} isolates the pod, and no {gate} rule allows it", self.policy_words(policy))
+            }
+        }
+    }
+
+    /// Says what a gate has decided.
+    #[must_use]
+    pub fn ruling_words(&self, gate: Gate, ruling: Ruling) -> String {
+        let wait = format!("packets wait up to {} s for them, then they are denied", pending::WAIT.as_secs());
+        match ruling {
+            Ruling::Open => "no policy decides, so it passes".to_owned(),
+            Ruling::Accepted(rule) => format!("{} allows it", self.rule_words(gate, rule)),
+            Ruling::Audited(source) => {
+                format!("{}, but the policy is on audit, so it passes and is logged", self.denial_words(gate, source))
+            }
+            Ruling::Denied(source) => self.denial_words(gate, source),
+            Ruling::Vacant => "this node knows no pod with that address".to_owned(),
+            Ruling::AwaitsSubject => format!("the pod's labels are not known here; {wait}"),
+            Ruling::AwaitsCounterpart(rule) => {
+                format!(
+                    "{} needs the labels of the other pod, which are not known here; {wait}",
+                    self.rule_words(gate, rule)
+                )
+            }
+        }
+    }
+
+    fn policy_words(&self, number: u32) -> String {
+        let Some((key, policy)) = self.policy(number) else { return format!("policy {number}") };
+        match policy.tier {
+            Tier::Admin(priority) => format!("{} {key} (Admin, priority {priority})", policy.kind()),
+            Tier::Namespace => format!("{} {key}", policy.kind()),
+            Tier::Baseline(priority) => format!("{} {key} (Baseline, priority {priority})", policy.kind()),
+        }
+    }
+}
+
+impl Gates {
+    /// Describes what this node's gates say to a flow: the one that stops it, or else all. Empty if there is nothing to say.
+    #[must_use]
+    pub fn passage_words(&self, tuple: &Tuple, passage: &Passage) -> Vec<String> {
+        let describe = |(gate, ruling)| {
+            let (way, address) = if gate == Gate::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
+            let pod =
+                self.pod(address).map_or_else(|| address.to_string(), |it| format!("{}/{}", it.namespace, it.name));
+            format!("{gate} {way} {pod}: {}", self.policies.ruling_words(gate, ruling))
+        };
+        match passage.obstacle() {
+            Some(obstacle) => vec![describe(obstacle)],
+            None if self.policies.is_empty() => Vec::new(),
+            None => passage.rulings().map(describe).collect(),
+        }
+    }
+}
