@@ -212,6 +212,13 @@ fn decisions(stages: &mut Stages) {
         let mut packet = udp("10.42.1.5", 1, "10.42.2.5", 9);
         stages.run(name, 1, || assert_eq!(node.out(&mut packet), Verdict::Drop(DropReason::PolicyDeny)));
     }
+    for (name, policies) in [("admit a new flow, 10 policies", 10), ("admit a new flow, 10,000 policies", 10_000)] {
+        let mut node = Node::with_policies(policies);
+        let syn = |port: usize| segment("10.42.1.5", 1000 + port as u16, "10.42.2.5", 80, SYN, 1, 0, 0);
+        let mut packets: Vec<_> = (0..=ROUNDS).map(syn).collect();
+        let mut next = packets.iter_mut();
+        stages.run(name, 1, || assert_eq!(next.next().map(|syn| node.out(syn)), Some(Verdict::Forward(H2))));
+    }
 }
 
 fn routes(stages: &mut Stages) {

@@ -3,12 +3,18 @@
 #![allow(dead_code, missing_docs, unreachable_pub, reason = "shared by a test and a bench that each use a part")]
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_dataplane::policy::gates::{GateBuilder, Policies, Population};
 use overlay_dataplane::{
     CompiledPolicy, Engine, Limits, LocalAddresses, PeerInfo, RateTable, Reply, Route, Tables, Verdict,
 };
 use overlay_routing::fib::Fib;
+use overlay_wire::kubernetes::policy::{
+    LabelSelector, Namespaces, Occupant, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
+    PolicyTables, Ports, Requirement, RuleAction, Tier,
+};
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{Mtu, PeerIndex, Prefix, checksum};
@@ -76,6 +82,48 @@ impl Node {
         let start = Instant::now();
         let engine = Engine::new(Limits::default(), [3; 16], start);
         Self { tables, engine, reply: Reply::new(), now: start + Duration::from_secs(61) }
+    }
+
+    /// A Kubernetes node with so many NetworkPolicies. All select its pod `10.42.1.5`, each with a peer and a port of its own. Only the
+    /// last lets it connect to the pod `10.42.2.5`, at port 80.
+    pub fn with_policies(count: u16) -> Self {
+        let app = |name: String| {
+            let demand = Requirement { key: "app".to_owned(), operator: Operator::In, values: [name].into() };
+            PodSet { namespaces: Namespaces::Named("shop".to_owned()), pods: LabelSelector(vec![demand]) }
+        };
+        let policy = |n: u16| {
+            let port = if n == count { 80 } else { 80 + n };
+            let rule = PolicyRule {
+                name: String::new(),
+                action: RuleAction::Accept,
+                parties: vec![Party::Pods(app(format!("app{n}")))],
+                ports: vec![Ports::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }],
+            };
+            let subject = app("app0".to_owned());
+            let policy =
+                Policy { tier: Tier::Namespace, subject, egress: Some(vec![rule]), ingress: None, audit: false };
+            (format!("shop/{n:05}"), Arc::new(policy))
+        };
+        let pod = |address: &str, n: u16| {
+            let labels = [("app".to_owned(), format!("app{n}"))].into();
+            let pod = Pod { namespace: "shop".to_owned(), labels, ..Pod::default() };
+            (address.parse().expect("an address"), Occupant::Pod(Arc::new(pod)))
+        };
+        let tables = PolicyTables {
+            policies: (1..=count).map(policy).collect(),
+            namespaces: [("shop".to_owned(), Arc::default())].into(),
+            ..PolicyTables::default()
+        };
+        let population = Population {
+            own_prefixes: vec![prefix("10.42.1.0/24")],
+            node_prefixes: vec![prefix("10.42.2.0/24")],
+            occupants: vec![pod("10.42.1.5", 0), pod("10.42.2.5", count)],
+            awaited: Vec::new(),
+        };
+        let gates = GateBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population);
+        let mut node = Self::new(0, 100);
+        node.tables.policy = CompiledPolicy::default().with_gates(Some(Arc::new(gates)));
+        node
     }
 
     pub fn out(&mut self, packet: &mut [u8]) -> Verdict {

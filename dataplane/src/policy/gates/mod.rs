@@ -10,7 +10,7 @@ mod policies;
 mod population;
 mod rule_list;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod words;
 
 use std::collections::HashMap;

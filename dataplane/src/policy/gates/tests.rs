@@ -1,1 +1,178 @@
-//! Tests of the gates on the packet path.
+//! Tests of the gates on the packet path. The comparison with a reference model is in the crate `tests`.
+
+use overlay_wire::kubernetes::policy::{
+    LabelSelector, Namespaces, Occupant, Operator, Party, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables,
+    Ports, Requirement, RuleAction, Tier,
+};
+
+use super::*;
+use crate::policy::Node;
+use crate::testing::{ACK, H2, SYN, World, ip, policy, prefix, segment};
+use crate::{DropReason, Verdict, explain};
+
+/// Two pods of this node.
+const DB: &str = "10.42.1.5";
+const WEB: &str = "10.42.1.6";
+/// On another node: a pod like [`WEB`], a pod with other labels, and an address that it has said nothing about.
+const WEB_THERE: &str = "10.42.2.5";
+const JOB_THERE: &str = "10.42.2.6";
+const UNKNOWN: &str = "10.42.2.9";
+
+const FORBIDDEN: Verdict = Verdict::Drop(DropReason::NetworkPolicy);
+
+fn app(name: &str) -> PodSet {
+    let demand = Requirement { key: "app".to_owned(), operator: Operator::In, values: [name.to_owned()].into() };
+    PodSet { namespaces: Namespaces::Named("shop".to_owned()), pods: LabelSelector(vec![demand]) }
+}
+
+fn rule(action: RuleAction, party: Party, port: u16) -> PolicyRule {
+    let ports = vec![Ports::Numbered { protocol: PolicyProtocol::Tcp, first: port, last: port }];
+    PolicyRule { name: String::new(), action, parties: vec![party], ports }
+}
+
+fn into_db(tier: Tier, rules: Vec<PolicyRule>) -> Policy {
+    Policy { tier, subject: app("db"), egress: None, ingress: Some(rules), audit: false }
+}
+
+/// Only `web` reaches `db`, at port 5432.
+fn web_to_db() -> Policy {
+    into_db(Tier::Namespace, vec![rule(RuleAction::Accept, Party::Pods(app("web")), 5432)])
+}
+
+fn population() -> Population {
+    let pod = |(address, name): (&str, &str)| {
+        let labels = [("app".to_owned(), name.to_owned())].into();
+        let pod = Pod { namespace: "shop".to_owned(), name: name.to_owned(), labels, ports: Vec::new() };
+        (ip(address), Occupant::Pod(Arc::new(pod)))
+    };
+    Population {
+        own_prefixes: vec![prefix("10.42.1.0/24")],
+        node_prefixes: vec![prefix("10.42.2.0/24")],
+        occupants: [(DB, "db"), (WEB, "web"), (WEB_THERE, "web"), (JOB_THERE, "job")].map(pod).to_vec(),
+        awaited: Vec::new(),
+    }
+}
+
+fn gates(policies: Vec<Policy>, population: &Population) -> Arc<Gates> {
+    let tables = PolicyTables {
+        policies: policies.into_iter().enumerate().map(|(at, it)| (format!("shop/p{at}"), Arc::new(it))).collect(),
+        namespaces: [("shop".to_owned(), Arc::default())].into(),
+        ..PolicyTables::default()
+    };
+    Arc::new(GateBuilder::default().build(&Arc::new(Policies::compile(&tables)), population))
+}
+
+fn enforce(world: &mut World, rules: &str, policies: Vec<Policy>, population: &Population) {
+    let node = Node { pods: population.own_prefixes.clone(), addresses: Vec::new() };
+    world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(gates(policies, population)));
+    world.tables.revision += 1;
+}
+
+fn node_with(rules: &str, policies: Vec<Policy>) -> World {
+    let mut world = World::new(rules);
+    enforce(&mut world, rules, policies, &population());
+    world
+}
+
+fn syn(src: &str, dst: &str, port: u16) -> Vec<u8> {
+    segment(src, 1000, dst, port, SYN, 1000, 0, 0)
+}
+
+fn tuple(src: &str, dst: &str, dst_port: u16) -> Tuple {
+    Tuple { src: ip(src), dst: ip(dst), protocol: 6, src_port: 1000, dst_port }
+}
+
+/// A scenario for the test that reaches every drop reason.
+pub(crate) fn forbidden_packet(world: &mut World) -> Verdict {
+    enforce(world, "", vec![web_to_db()], &population());
+    world.from(H2, &mut syn(JOB_THERE, DB, 5432))
+}
+
+#[test]
+fn isolated_pod_takes_only_what_a_rule_allows() {
+    let mut world = node_with("", vec![web_to_db()]);
+    assert_eq!(world.from(H2, &mut syn(WEB_THERE, DB, 5432)), Verdict::Deliver);
+    assert_eq!(world.out(&mut syn(WEB, DB, 5432)), Verdict::Deliver);
+    assert_eq!(world.out(&mut syn(WEB, DB, 22)), FORBIDDEN);
+    assert_eq!(world.from(H2, &mut syn(JOB_THERE, DB, 5432)), FORBIDDEN);
+    assert_eq!(world.from(H2, &mut syn(JOB_THERE, WEB, 22)), Verdict::Deliver, "it is not isolated");
+    assert_eq!(world.out(&mut syn(DB, JOB_THERE, 22)), Verdict::Forward(H2), "nor is its egress");
+}
+
+#[test]
+fn unknown_pod_waits_only_where_its_labels_matter() {
+    let mut world = node_with("", vec![web_to_db()]);
+    assert_eq!(world.from(H2, &mut syn(UNKNOWN, DB, 5432)), Verdict::PendingLabels(ip(UNKNOWN)));
+    assert_eq!(world.from(H2, &mut syn(UNKNOWN, DB, 22)), FORBIDDEN);
+    assert_eq!(world.from(H2, &mut syn("10.42.2.1", DB, 5432)), FORBIDDEN, "another node is no pod");
+    let block = Party::Block { range: prefix("10.42.2.0/24"), except: Vec::new() };
+    let mut world =
+        node_with("", vec![web_to_db(), into_db(Tier::Namespace, vec![rule(RuleAction::Accept, block, 5432)])]);
+    assert_eq!(world.from(H2, &mut syn(UNKNOWN, DB, 5432)), Verdict::Deliver);
+}
+
+#[test]
+fn address_without_a_known_pod_is_closed_while_there_are_policies() {
+    assert_eq!(node_with("", vec![web_to_db()]).from(H2, &mut syn(WEB_THERE, "10.42.1.77", 80)), FORBIDDEN);
+    let mut world = node_with("", Vec::new());
+    assert_eq!(world.from(H2, &mut syn(WEB_THERE, "10.42.1.77", 80)), Verdict::Deliver);
+    enforce(&mut world, "", Vec::new(), &Population { awaited: vec![ip(WEB)], ..population() });
+    assert_eq!(world.from(H2, &mut syn(WEB_THERE, WEB, 80)), Verdict::PendingLabels(ip(WEB)));
+    assert_eq!(world.out(&mut syn(WEB, WEB_THERE, 80)), Verdict::PendingLabels(ip(WEB)));
+}
+
+#[test]
+fn changed_policy_cuts_the_flows_that_it_forbids() {
+    let mut world = node_with("", Vec::new());
+    world.connect(DB, 1000, WEB_THERE, 80);
+    world.connect(DB, 1000, JOB_THERE, 80);
+    let egress = Some(vec![rule(RuleAction::Accept, Party::Pods(app("web")), 80)]);
+    enforce(&mut world, "", vec![Policy { egress, ..web_to_db() }], &population());
+    let answer = |from| segment(from, 80, DB, 1000, ACK, 5001, 1001, 0);
+    assert_eq!(world.from(H2, &mut answer(WEB_THERE)), Verdict::Deliver);
+    assert_eq!(world.from(H2, &mut answer(JOB_THERE)), Verdict::Drop(DropReason::PolicyRevoked));
+}
+
+#[test]
+fn rules_written_by_hand_come_first_and_the_default_last() {
+    let mut world = node_with("allow tcp/22 from any to any\ndeny tcp from 10.42.2.5 to any", vec![web_to_db()]);
+    assert_eq!(world.from(H2, &mut syn(JOB_THERE, DB, 22)), Verdict::Deliver);
+    assert_eq!(world.from(H2, &mut syn(WEB_THERE, DB, 5432)), Verdict::Drop(DropReason::PolicyDeny));
+    let mut world = node_with("default deny", vec![web_to_db()]);
+    assert_eq!(world.from(H2, &mut syn(WEB_THERE, DB, 5432)), Verdict::Drop(DropReason::PolicyDefault));
+}
+
+#[test]
+fn only_the_node_and_the_translator_pass_a_closed_gate() {
+    let mut world = node_with("", vec![web_to_db()]);
+    let mut from = |src, port| world.out(&mut segment(src, port, DB, 22, SYN, 1000, 0, 0));
+    assert_eq!(from("10.42.1.1", 40_000), Verdict::Deliver);
+    assert_eq!(from("10.42.1.2", 2000), Verdict::Deliver);
+    assert_eq!(from("10.42.1.2", 40_000), FORBIDDEN, "the kernel has masked somebody else");
+    assert_eq!(from("10.42.1.3", 2000), FORBIDDEN, "an outside client");
+}
+
+#[test]
+fn audit_replaces_only_the_drops_of_its_own_policy() {
+    let ingress = |policies, port| gates(policies, &population()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
+    let audited = |policy| Policy { audit: true, ..policy };
+    let first = RuleRef { policy: 0, place: 0 };
+    assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(Ruling::Audited(Source::Isolation(0))));
+    let closed = || into_db(Tier::Namespace, Vec::new());
+    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 22), Some(Ruling::Denied(Source::Isolation(1))));
+    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 5432), Some(Ruling::Accepted(first)));
+    let deny = || into_db(Tier::Admin(1), vec![rule(RuleAction::Deny, Party::Anyone, 5432)]);
+    assert_eq!(ingress(vec![deny(), web_to_db()], 5432), Some(Ruling::Denied(Source::Rule(first))));
+    assert_eq!(ingress(vec![audited(deny()), web_to_db()], 5432), Some(Ruling::Audited(Source::Rule(first))));
+    assert_eq!(ingress(vec![audited(deny()), closed()], 5432), Some(Ruling::Denied(Source::Isolation(1))));
+}
+
+#[test]
+fn explanation_names_the_policy_and_the_rule() {
+    let ssh = PolicyRule { name: "no-ssh".to_owned(), ..rule(RuleAction::Deny, Party::Anyone, 22) };
+    let world = node_with("", vec![web_to_db(), into_db(Tier::Admin(7), vec![ssh])]);
+    let words = |port| explain(&world.tables, &tuple(WEB_THERE, DB, port), |_| false).pop().unwrap().detail;
+    assert!(words(5432).starts_with("ingress to shop/db: NetworkPolicy shop/p0, ingress rule 1 allows it; "));
+    assert_eq!(words(80), "ingress to shop/db: NetworkPolicy shop/p0 isolates the pod, and no ingress rule allows it");
+    assert!(words(22).ends_with("shop/p1 (Admin, priority 7), ingress rule 1 \"no-ssh\" denies it"), "{}", words(22));
+}
