@@ -1,0 +1,261 @@
+//! The ClusterNetworkPolicy of `policy.networking.k8s.io`, whose versions `v1beta1` and `v1alpha2` have the same shape.
+//!
+//! A rule that cannot be understood fails closed as the API defines it: an `Accept` matches nothing, and any other denies everything.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::values::{Lenient, Selector, all_ports, items, port_range, range};
+use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
+use crate::kubernetes::policy::{
+    Gate, LabelSelector, Namespaces, Party, PodSet, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier,
+};
+
+/// The longest domain name, without its final dot (RFC 1035, section 2.3.4).
+const MAX_DOMAIN_BYTES: usize = 253;
+
+/// A ClusterNetworkPolicy.
+#[derive(Debug, Clone, Deserialize)]
+pub struct ClusterPolicyObject {
+    /// Its name.
+    #[serde(default)]
+    pub metadata: Metadata,
+    spec: Option<Lenient<Spec>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Spec {
+    #[serde(default)]
+    tier: String,
+    #[serde(default)]
+    priority: i32,
+    subject: Option<Box<Lenient<Peer>>>,
+    ingress: Option<Vec<Rule>>,
+    egress: Option<Vec<Rule>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Rule {
+    name: Option<String>,
+    action: Option<String>,
+    from: Option<Lenient<Vec<Peer>>>,
+    to: Option<Lenient<Vec<Peer>>>,
+    protocols: Option<Lenient<Vec<Protocol>>>,
+    /// Drafts of the API had this in place of `protocols`. To ignore it would open every port.
+    ports: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Peer {
+    namespaces: Option<Selector>,
+    pods: Option<Pods>,
+    nodes: Option<Selector>,
+    networks: Option<Vec<String>>,
+    domain_names: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+struct Pods {
+    namespace_selector: Selector,
+    pod_selector: Selector,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Protocol {
+    Tcp(Transport),
+    Udp(Transport),
+    Sctp(Transport),
+    DestinationNamedPort(String),
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Transport {
+    destination_port: Option<Port>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Port {
+    Number(i64),
+    Range { start: i64, end: i64 },
+}
+
+impl ClusterPolicyObject {
+    /// The policy that is enforced for this object.
+    #[must_use]
+    pub fn reduce(&self) -> Reduced {
+        let mut flaws = Vec::new();
+        let audit = self.metadata.is_audited(&mut flaws);
+        let policy = match self.spec.as_ref().map_or(Err(Fault::Has("no content")), Lenient::get) {
+            Ok(spec) => spec.reduce(&mut flaws),
+            Err(fault) => {
+                flaws.push(Flaw { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies });
+                let rules = Some(vec![PolicyRule::denying_all(String::new())]);
+                Policy { tier: Tier::Admin(0), subject: all_pods(), egress: rules.clone(), ingress: rules, audit }
+            }
+        };
+        Reduced { key: self.metadata.name.clone(), policy: Policy { audit, ..policy }, flaws }
+    }
+}
+
+impl PolicyRule {
+    /// The rule that stands in for a `Deny` or a `Pass` that cannot be enforced as it was written.
+    #[must_use]
+    pub fn denying_all(name: String) -> Self {
+        Self { name, action: RuleAction::Deny, parties: vec![Party::Anyone], ports: vec![Ports::All] }
+    }
+}
+
+fn all_pods() -> PodSet {
+    PodSet { namespaces: Namespaces::Selected(LabelSelector::default()), pods: LabelSelector::default() }
+}
+
+impl Spec {
+    fn reduce(&self, flaws: &mut Vec<Flaw>) -> Policy {
+        let (tier, tier_fault) = match self.tier.as_str() {
+            "Admin" => (Tier::Admin(self.priority), None),
+            "Baseline" => (Tier::Baseline(self.priority), None),
+            other => (Tier::Admin(self.priority), Some(Fault::invalid("value", other, "Admin or Baseline"))),
+        };
+        let mut subject_fault = None;
+        let subject = self.subject.as_ref().and_then(|peer| peer.get().ok()).filter(|peer| peer.fields() == 1);
+        let subject = subject.and_then(|peer| peer.pod_set(&mut subject_fault)).unwrap_or_else(|| {
+            subject_fault = Some(Fault::Has("something other than either namespaces or pods"));
+            all_pods()
+        });
+        let only_denies = tier_fault.is_some() || subject_fault.is_some();
+        for (path, fault) in [("spec.tier", tier_fault), ("spec.subject", subject_fault)] {
+            flaws.extend(fault.map(|fault| Flaw { part: Part::Field(path), fault, fallback: Fallback::OnlyDenies }));
+        }
+
+        let mut reduce = |gate, rules: &[Rule]| {
+            let reduced = rules.iter().enumerate().map(|(index, rule)| rule.reduce(gate, index, flaws));
+            let reduced = reduced.map(|rule| match rule.action {
+                RuleAction::Accept if only_denies => PolicyRule { parties: Vec::new(), ports: Vec::new(), ..rule },
+                RuleAction::Pass if only_denies => PolicyRule { action: RuleAction::Deny, ..rule },
+                _ => rule,
+            });
+            (!rules.is_empty()).then(|| reduced.collect())
+        };
+        let ingress = reduce(Gate::Ingress, items(&self.ingress));
+        Policy { tier, subject, egress: reduce(Gate::Egress, items(&self.egress)), ingress, audit: false }
+    }
+}
+
+impl Rule {
+    fn reduce(&self, gate: Gate, index: usize, flaws: &mut Vec<Flaw>) -> PolicyRule {
+        let name = self.name.clone().unwrap_or_default();
+        let action = match self.action.as_deref().unwrap_or_default() {
+            "Accept" => Ok(RuleAction::Accept),
+            "Deny" => Ok(RuleAction::Deny),
+            "Pass" => Ok(RuleAction::Pass),
+            other => Err(Fault::invalid("action", other, "Accept, Deny or Pass")),
+        };
+        let part = Part::Rule(gate, index);
+        match action.clone().and_then(|action| Ok((action, self.parties(gate, action)?, self.ports()?))) {
+            Ok((action, parties, ports)) => PolicyRule { name, action, parties, ports },
+            Err(fault) if action == Ok(RuleAction::Accept) => {
+                flaws.push(Flaw { part, fault, fallback: Fallback::MatchesNothing });
+                PolicyRule { name, action: RuleAction::Accept, parties: Vec::new(), ports: Vec::new() }
+            }
+            Err(fault) => {
+                flaws.push(Flaw { part, fault, fallback: Fallback::DeniesAll });
+                PolicyRule::denying_all(name)
+            }
+        }
+    }
+
+    fn parties(&self, gate: Gate, action: RuleAction) -> Result<Vec<Party>, Fault> {
+        let peers = if gate == Gate::Ingress { &self.from } else { &self.to };
+        let mut parties = Vec::new();
+        for peer in peers.as_ref().map(Lenient::get).transpose()?.into_iter().flatten() {
+            peer.reduce(&mut parties)?;
+        }
+        if parties.is_empty() {
+            return Err(Fault::Has("no peers"));
+        }
+        if gate == Gate::Ingress && !parties.iter().all(|party| matches!(party, Party::Pods(_))) {
+            return Err(Fault::Has("a peer that only egress rules can have"));
+        }
+        if action != RuleAction::Accept && parties.iter().any(|party| matches!(party, Party::Domain(_))) {
+            return Err(Fault::Has("domainNames, which only the action Accept supports"));
+        }
+        Ok(parties)
+    }
+
+    fn ports(&self) -> Result<Vec<Ports>, Fault> {
+        if self.ports.is_some() {
+            return Err(Fault::Has("the field ports instead of protocols"));
+        }
+        match self.protocols.as_ref().map(Lenient::get).transpose()? {
+            Some(protocols) if !protocols.is_empty() => protocols.iter().map(Protocol::reduce).collect(),
+            _ => Ok(vec![Ports::All]),
+        }
+    }
+}
+
+impl Peer {
+    /// How many of its fields are set. The API asks for exactly one.
+    fn fields(&self) -> usize {
+        let selectors = [self.namespaces.is_some(), self.pods.is_some(), self.nodes.is_some()];
+        let lists = [&self.networks, &self.domain_names].map(|list| !items(list).is_empty());
+        selectors.into_iter().chain(lists).filter(|is_set| *is_set).count()
+    }
+
+    fn pod_set(&self, fault: &mut Option<Fault>) -> Option<PodSet> {
+        let (namespaces, pods) = match (&self.namespaces, &self.pods) {
+            (Some(namespaces), _) => (namespaces.widen(fault), LabelSelector::default()),
+            (None, Some(both)) => (both.namespace_selector.widen(fault), both.pod_selector.widen(fault)),
+            (None, None) => return None,
+        };
+        Some(PodSet { namespaces: Namespaces::Selected(namespaces), pods })
+    }
+
+    fn reduce(&self, parties: &mut Vec<Party>) -> Result<(), Fault> {
+        if self.fields() != 1 {
+            return Err(Fault::Has("a peer that does not set exactly one field"));
+        }
+        let mut fault = None;
+        parties.extend(self.pod_set(&mut fault).map(Party::Pods));
+        parties.extend(self.nodes.as_ref().map(|nodes| Party::Nodes(nodes.widen(&mut fault))));
+        for text in items(&self.networks) {
+            parties.push(Party::Block { range: range(text)?, except: Vec::new() });
+        }
+        for text in items(&self.domain_names) {
+            parties.push(Party::Domain(domain(text)?));
+        }
+        fault.map_or(Ok(()), Err)
+    }
+}
+
+fn domain(text: &str) -> Result<String, Fault> {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let is_label = |label: &str| {
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+    };
+    if name.len() > MAX_DOMAIN_BYTES || !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
+        return Err(Fault::invalid("domain name", text, "one like example.com or *.example.com"));
+    }
+    Ok(name.to_ascii_lowercase())
+}
+
+impl Protocol {
+    fn reduce(&self) -> Result<Ports, Fault> {
+        let (protocol, transport) = match self {
+            Self::Tcp(transport) => (PolicyProtocol::Tcp, transport),
+            Self::Udp(transport) => (PolicyProtocol::Udp, transport),
+            Self::Sctp(transport) => (PolicyProtocol::Sctp, transport),
+            Self::DestinationNamedPort(name) if name.is_empty() => return Err(Fault::Has("an empty port name")),
+            Self::DestinationNamedPort(name) => return Ok(Ports::Named { protocol: None, name: name.clone() }),
+        };
+        match transport.destination_port {
+            None => Ok(all_ports(protocol)),
+            Some(Port::Number(port)) => port_range(protocol, port, port),
+            Some(Port::Range { start, end }) => port_range(protocol, start, end),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! What can be wrong with a policy, and the words for it.
+
+use std::fmt;
+
+use crate::kubernetes::policy::{AUDIT_ANNOTATION, Gate};
+
+/// How much of a wrong value is quoted. The longest valid one is a domain name, and its start is enough to find it.
+const QUOTED_CHARACTERS: usize = 64;
+
+/// A part of a policy that is not enforced as it was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flaw {
+    /// Where it is.
+    pub part: Part,
+    /// What is wrong there.
+    pub fault: Fault,
+    /// What is enforced instead.
+    pub fallback: Fallback,
+}
+
+impl fmt::Display for Flaw {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} {}, so {}", self.part, self.fault, self.fallback)
+    }
+}
+
+/// A part of a policy's object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Part {
+    /// The annotation that puts it on audit.
+    AuditAnnotation,
+    /// The field at this path.
+    Field(&'static str),
+    /// The rule with this index.
+    Rule(Gate, usize),
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AuditAnnotation => write!(out, "the annotation {AUDIT_ANNOTATION}"),
+            Self::Field(path) => out.write_str(path),
+            Self::Rule(gate, index) => write!(out, "spec.{gate}[{index}]"),
+        }
+    }
+}
+
+/// What is wrong with a [`Part`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    /// It does not have the shape that the API defines.
+    #[error("has an unknown field, or a value of the wrong type")]
+    Unreadable,
+    /// It has a value that the API does not define.
+    #[error("has the {what} {value:?} instead of {expected}")]
+    Invalid {
+        /// What the value stands for.
+        what: &'static str,
+        /// The value, or its start.
+        value: String,
+        /// What would be right.
+        expected: &'static str,
+    },
+    /// It breaks another rule of the API. Holds what it has.
+    #[error("has {0}")]
+    Has(&'static str),
+}
+
+impl Fault {
+    pub(super) fn invalid(what: &'static str, value: &str, expected: &'static str) -> Self {
+        Self::Invalid { what, value: value.chars().take(QUOTED_CHARACTERS).collect(), expected }
+    }
+}
+
+/// What is enforced in place of a [`Part`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fallback {
+    /// The policy is not on audit.
+    Enforced,
+    /// One peer or port of a NetworkPolicy's rule is left out.
+    EntryLeftOut,
+    /// The rule matches no traffic.
+    MatchesNothing,
+    /// The rule denies all traffic.
+    DeniesAll,
+    /// The policy applies to every pod that it may have meant, and neither accepts nor passes anything.
+    OnlyDenies,
+}
+
+impl fmt::Display for Fallback {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Enforced => "the policy is enforced",
+            Self::EntryLeftOut => "that entry allows nothing",
+            Self::MatchesNothing => "the rule allows nothing",
+            Self::DeniesAll => "the rule denies all traffic",
+            Self::OnlyDenies => "the policy allows nothing, and applies to every pod that it may mean",
+        })
+    }
+}

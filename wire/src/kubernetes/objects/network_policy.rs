@@ -1,0 +1,186 @@
+//! The NetworkPolicy of `networking.k8s.io/v1`. Its rules only allow, so a peer or a port that is wrong is left out.
+
+use serde::Deserialize;
+
+use super::values::{Lenient, Selector, all_ports, items, port_range, range};
+use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
+use crate::kubernetes::policy::{
+    Gate, LabelSelector, Namespaces, Party, PodSet, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier,
+};
+
+/// A NetworkPolicy. The items of the API's lists have no `kind`, and this type does not ask for one.
+#[derive(Debug, Clone, Deserialize)]
+pub struct NetworkPolicyObject {
+    /// Its name and namespace.
+    #[serde(default)]
+    pub metadata: Metadata,
+    spec: Option<Lenient<Spec>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec {
+    pod_selector: Option<Selector>,
+    policy_types: Option<Vec<String>>,
+    ingress: Option<Vec<Lenient<Rule>>>,
+    egress: Option<Vec<Lenient<Rule>>>,
+}
+
+/// An unknown field may narrow the rule, so it must not be ignored.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Rule {
+    from: Option<Vec<Lenient<Peer>>>,
+    to: Option<Vec<Lenient<Peer>>>,
+    ports: Option<Vec<Lenient<Port>>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Peer {
+    pod_selector: Option<Selector>,
+    namespace_selector: Option<Selector>,
+    ip_block: Option<Block>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Block {
+    cidr: String,
+    except: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Port {
+    protocol: Option<String>,
+    port: Option<NumberOrName>,
+    end_port: Option<i64>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(untagged)]
+enum NumberOrName {
+    Number(i64),
+    Name(String),
+}
+
+impl NetworkPolicyObject {
+    /// The policy that is enforced for this object.
+    #[must_use]
+    pub fn reduce(&self) -> Reduced {
+        let namespace = self.metadata.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
+        let mut flaws = Vec::new();
+        let mut policy = Policy {
+            tier: Tier::Namespace,
+            subject: PodSet { namespaces: Namespaces::Named(namespace.to_owned()), pods: LabelSelector::default() },
+            egress: Some(Vec::new()),
+            ingress: Some(Vec::new()),
+            audit: self.metadata.is_audited(&mut flaws),
+        };
+        match self.spec.as_ref().map_or(Ok(&Spec::default()), Lenient::get) {
+            Ok(spec) => spec.fill(&mut policy, namespace, &mut flaws),
+            Err(fault) => flaws.push(Flaw { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies }),
+        }
+        Reduced { key: format!("{namespace}/{}", self.metadata.name), policy, flaws }
+    }
+}
+
+impl Spec {
+    fn fill(&self, policy: &mut Policy, namespace: &str, flaws: &mut Vec<Flaw>) {
+        let mut subject_fault = None;
+        policy.subject.pods = self.pod_selector.as_ref().map(|it| it.widen(&mut subject_fault)).unwrap_or_default();
+        let types = items(&self.policy_types);
+        let unknown_type = types.iter().find(|name| *name != "Ingress" && *name != "Egress");
+        let type_fault = unknown_type.map(|name| Fault::invalid("type", name, "Ingress or Egress"));
+        let only_denies = subject_fault.is_some() || type_fault.is_some();
+        for (path, fault) in [("spec.podSelector", subject_fault), ("spec.policyTypes", type_fault)] {
+            flaws.extend(fault.map(|fault| Flaw { part: Part::Field(path), fault, fallback: Fallback::OnlyDenies }));
+        }
+
+        let mut reduce = |gate, name: &str, is_default: bool, rules: &[Lenient<Rule>]| {
+            let is_listed = types.iter().any(|listed| listed == name) || unknown_type.is_some();
+            (is_listed || (types.is_empty() && is_default)).then(|| {
+                let rules = rules.iter().enumerate().filter(|_| !only_denies);
+                rules.map(|(index, rule)| reduce_rule(rule, gate, index, namespace, flaws)).collect()
+            })
+        };
+        policy.ingress = reduce(Gate::Ingress, "Ingress", true, items(&self.ingress));
+        policy.egress = reduce(Gate::Egress, "Egress", !items(&self.egress).is_empty(), items(&self.egress));
+    }
+}
+
+fn reduce_rule(rule: &Lenient<Rule>, gate: Gate, index: usize, namespace: &str, flaws: &mut Vec<Flaw>) -> PolicyRule {
+    let part = Part::Rule(gate, index);
+    let lists = rule.get().and_then(|rule| match (gate, &rule.from, &rule.to) {
+        (Gate::Ingress, peers, None) | (Gate::Egress, None, peers) => Ok((items(peers), items(&rule.ports))),
+        _ => Err(Fault::Has("the peers of the other direction")),
+    });
+    let (parties, ports) = match lists {
+        Ok((peers, ports)) => {
+            let mut report = |fault| flaws.push(Flaw { part, fault, fallback: Fallback::EntryLeftOut });
+            let parties = reduce_list(peers, Party::Anyone, |peer| peer.reduce(namespace), &mut report);
+            (parties, reduce_list(ports, Ports::All, Port::reduce, &mut report))
+        }
+        Err(fault) => {
+            flaws.push(Flaw { part, fault, fallback: Fallback::MatchesNothing });
+            (Vec::new(), Vec::new())
+        }
+    };
+    PolicyRule { name: String::new(), action: RuleAction::Accept, parties, ports }
+}
+
+/// A list that is empty in the object matches everything. One that becomes empty here matches nothing.
+fn reduce_list<T, R>(
+    entries: &[Lenient<T>],
+    everything: R,
+    reduce: impl Fn(&T) -> Result<R, Fault>,
+    report: &mut impl FnMut(Fault),
+) -> Vec<R> {
+    if entries.is_empty() {
+        return vec![everything];
+    }
+    let mut reduced = Vec::with_capacity(entries.len());
+    reduced.extend(entries.iter().filter_map(|entry| entry.get().and_then(&reduce).map_err(&mut *report).ok()));
+    reduced
+}
+
+impl Peer {
+    fn reduce(&self, namespace: &str) -> Result<Party, Fault> {
+        match (&self.ip_block, &self.namespace_selector, &self.pod_selector) {
+            (None, None, None) => Err(Fault::Has("an empty peer")),
+            (Some(Block { cidr, except }), None, None) => {
+                let except = items(except).iter().map(|text| range(text)).collect::<Result<_, _>>()?;
+                Ok(Party::Block { range: range(cidr)?, except })
+            }
+            (Some(_), ..) => Err(Fault::Has("a peer with both an ipBlock and a selector")),
+            (None, namespaces, pods) => Ok(Party::Pods(PodSet {
+                namespaces: match namespaces {
+                    Some(selector) => Namespaces::Selected(selector.reduce()?),
+                    None => Namespaces::Named(namespace.to_owned()),
+                },
+                pods: pods.as_ref().map(Selector::reduce).transpose()?.unwrap_or_default(),
+            })),
+        }
+    }
+}
+
+impl Port {
+    fn reduce(&self) -> Result<Ports, Fault> {
+        let protocol = match self.protocol.as_deref() {
+            None | Some("TCP") => PolicyProtocol::Tcp,
+            Some("UDP") => PolicyProtocol::Udp,
+            Some("SCTP") => PolicyProtocol::Sctp,
+            Some(other) => return Err(Fault::invalid("protocol", other, "TCP, UDP or SCTP")),
+        };
+        match (&self.port, self.end_port) {
+            (Some(NumberOrName::Number(first)), last) => port_range(protocol, *first, last.unwrap_or(*first)),
+            (_, Some(_)) => Err(Fault::Has("an endPort without a numbered port")),
+            (Some(NumberOrName::Name(name)), None) if !name.bytes().any(|byte| byte.is_ascii_lowercase()) => {
+                Err(Fault::invalid("port name", name, "a number without quotes or a name with a letter"))
+            }
+            (Some(NumberOrName::Name(name)), None) => Ok(Ports::Named { protocol: Some(protocol), name: name.clone() }),
+            (None, None) => Ok(all_ports(protocol)),
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The Node, as far as rules select it.
+
+use std::net::IpAddr;
+
+use serde::Deserialize;
+
+use super::values::{items, range};
+use crate::kubernetes::policy::{ObjectLabels, SelectableNode};
+
+/// A Node.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct NodeObject {
+    metadata: Metadata,
+    spec: Option<Spec>,
+    status: Option<Status>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    name: String,
+    labels: Option<ObjectLabels>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Spec {
+    #[serde(rename = "podCIDR")]
+    first_pod_range: Option<String>,
+    #[serde(rename = "podCIDRs")]
+    pod_ranges: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Status {
+    addresses: Option<Vec<Address>>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct Address {
+    address: Option<String>,
+}
+
+impl NodeObject {
+    /// Its name, labels and addresses: those in its status that are not host names, and the first of each podCIDR.
+    #[must_use]
+    pub fn reduce(&self) -> (String, SelectableNode) {
+        let listed = self.status.iter().flat_map(|status| items(&status.addresses));
+        let listed = listed.filter_map(|entry| entry.address.as_ref()?.parse::<IpAddr>().ok());
+        let ranges = self.spec.iter().flat_map(|spec| items(&spec.pod_ranges).iter().chain(&spec.first_pod_range));
+        let mut addresses: Vec<IpAddr> = listed.chain(ranges.filter_map(|text| range(text).ok()?.nth(1))).collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        let labels = self.metadata.labels.clone().unwrap_or_default();
+        (self.metadata.name.clone(), SelectableNode { labels, addresses })
+    }
+}

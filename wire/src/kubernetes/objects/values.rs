@@ -1,0 +1,118 @@
+//! The values that both kinds of policy have: selectors, ranges of addresses and ranges of ports.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::Fault;
+use crate::Prefix;
+use crate::kubernetes::policy::{LabelSelector, ObjectLabels, Operator, PolicyProtocol, Ports, Requirement};
+
+/// A value that may have another shape than expected, without failing what contains it.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Lenient<T> {
+    Read(T),
+    Unreadable(IgnoredAny),
+}
+
+impl<T> Lenient<T> {
+    pub(super) fn get(&self) -> Result<&T, Fault> {
+        match self {
+            Self::Read(value) => Ok(value),
+            Self::Unreadable(_) => Err(Fault::Unreadable),
+        }
+    }
+}
+
+/// The items of a list. The API makes no difference between a list that is missing, null or empty.
+pub(super) fn items<T>(list: &Option<Vec<T>>) -> &[T] {
+    list.as_deref().unwrap_or_default()
+}
+
+/// A label selector.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Selector {
+    match_labels: Option<ObjectLabels>,
+    match_expressions: Option<Vec<Expression>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Expression {
+    key: String,
+    operator: String,
+    values: Option<BTreeSet<String>>,
+}
+
+impl Selector {
+    pub(super) fn reduce(&self) -> Result<LabelSelector, Fault> {
+        let mut fault = None;
+        let selector = self.widen(&mut fault);
+        fault.map_or(Ok(selector), Err)
+    }
+
+    /// Leaves out the expressions that are wrong, and so selects at least what was meant. Equal selectors come out equal.
+    pub(super) fn widen(&self, fault: &mut Option<Fault>) -> LabelSelector {
+        let labels = self.match_labels.iter().flatten().map(|(key, value)| Requirement {
+            key: key.clone(),
+            operator: Operator::In,
+            values: BTreeSet::from([value.clone()]),
+        });
+        let expressions = items(&self.match_expressions).iter();
+        let expressions = expressions.filter_map(|it| it.reduce().map_err(|found| *fault = Some(found)).ok());
+        let mut all: Vec<Requirement> = labels.chain(expressions).collect();
+        all.sort_unstable();
+        all.dedup();
+        all.shrink_to_fit();
+        LabelSelector(all)
+    }
+}
+
+impl Expression {
+    fn reduce(&self) -> Result<Requirement, Fault> {
+        let values = self.values.clone().unwrap_or_default();
+        let operator = match (self.operator.as_str(), values.is_empty()) {
+            ("In", false) => Operator::In,
+            ("NotIn", false) => Operator::NotIn,
+            ("Exists", true) => Operator::Exists,
+            ("DoesNotExist", true) => Operator::DoesNotExist,
+            ("In" | "NotIn", true) => return Err(Fault::Has("the operator In or NotIn without values")),
+            ("Exists" | "DoesNotExist", false) => {
+                return Err(Fault::Has("the operator Exists or DoesNotExist with values"));
+            }
+            (other, _) => return Err(Fault::invalid("operator", other, "In, NotIn, Exists or DoesNotExist")),
+        };
+        Ok(Requirement { key: self.key.clone(), operator, values })
+    }
+}
+
+/// Parses a CIDR. Host bits are cleared, as Kubernetes does. Programs disagree about leading zeros and about IPv4 addresses that
+/// are written as IPv6, so those are refused.
+pub(super) fn range(text: &str) -> Result<Prefix, Fault> {
+    let parse = || {
+        let (address, length) = text.split_once('/')?;
+        let address = address.parse().ok().filter(|address: &IpAddr| address.to_canonical() == *address)?;
+        Prefix::truncating(address, length.parse().ok()?).ok()
+    };
+    parse().ok_or_else(|| Fault::invalid("range", text, "one like 192.0.2.0/24"))
+}
+
+pub(super) fn all_ports(protocol: PolicyProtocol) -> Ports {
+    Ports::Numbered { protocol, first: 0, last: u16::MAX }
+}
+
+pub(super) fn port_range(protocol: PolicyProtocol, first: i64, last: i64) -> Result<Ports, Fault> {
+    let port = |number: i64| {
+        let port = u16::try_from(number).ok().filter(|port| *port != 0);
+        port.ok_or_else(|| Fault::invalid("port", &number.to_string(), "one from 1 to 65535"))
+    };
+    let (first, last) = (port(first)?, port(last)?);
+    if first > last {
+        return Err(Fault::Has("a range of ports that ends before it starts"));
+    }
+    Ok(Ports::Numbered { protocol, first, last })
+}
