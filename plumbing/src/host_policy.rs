@@ -12,10 +12,13 @@
 //! Lists of prefixes or ports are named sets, one for all rules with the same list: thousands of anonymous sets take the
 //! kernel many seconds.
 
+mod gates;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
+use overlay_dataplane::policy::gates::Crossing;
 use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
@@ -45,6 +48,20 @@ const NEVER: [(&str, &str); 2] = [
     ("ip6", "{ ::/80, 100::/64, fd00:ec2::254, fe80::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }"),
 ];
 
+/// The tuple and field in which the kernel keeps who opened a flow.
+const SOURCE: (&str, &str) = ("original", "saddr");
+/// The destination that a flow's first packet had.
+const ASKED_FOR: Destination = Destination { address: ("original", "daddr"), port: "ct original proto-dst" };
+/// Its destination after a translation.
+const DELIVERED_TO: Destination = Destination { address: ("reply", "saddr"), port: "ct reply proto-src" };
+
+/// Where the kernel keeps a destination of a flow.
+#[derive(Debug, Clone, Copy)]
+struct Destination {
+    address: (&'static str, &'static str),
+    port: &'static str,
+}
+
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]
 pub fn table(config: &PlumbingConfig) -> String {
@@ -57,6 +74,7 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     let name = table(config);
     let mut sets = Sets::default();
     let mut chains = String::new();
+    gates::write(&mut chains, &mut sets, config, policy);
     for way in HostWay::ALL {
         policy_chain(&mut chains, &mut sets, policy, way);
     }
@@ -73,7 +91,7 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
         memory(&mut text, way);
     }
     text.push_str(&chains);
-    entrances(&mut text, config);
+    entrances(&mut text, config, gates::question_verdict(policy));
     line(&mut text, 0, format_args!("}}"));
     text
 }
@@ -123,13 +141,13 @@ fn asked_ports() -> String {
 }
 
 /// Questions of containers about names and services, led to the servers on this host, and their answers.
-fn questions(config: &PlumbingConfig) -> Vec<String> {
+fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
     let question = |own: &IpAddr| {
         let (family, own) = (if own.is_ipv4() { "ip" } else { "ip6" }, *own);
         [6, 17].map(|protocol| {
             format!(
                 "  ct status & dnat == dnat meta l4proto {protocol} ct original {family} daddr {own} ct original proto-dst \
-                 @asked accept"
+                 @asked {verdict}"
             )
         })
     };
@@ -137,7 +155,7 @@ fn questions(config: &PlumbingConfig) -> Vec<String> {
 }
 
 /// The chains at the hooks. Where a packet's flow began decides which rules are asked.
-fn entrances(text: &mut String, config: &PlumbingConfig) {
+fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str) {
     let neighbours = "  icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let ways = [
         "  ct state { invalid, untracked } counter drop comment \"no connection\"".to_owned(),
@@ -154,14 +172,14 @@ fn entrances(text: &mut String, config: &PlumbingConfig) {
     contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
     // To a published port; where this host opened it, it was not seen on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
-    contents.extend(questions(config));
+    contents.extend(questions(config, question_verdict));
     contents.extend(ways.clone());
     contents.extend(directions(HostWay::ToHost, HostWay::ToContainer));
     contents.extend(["chain to_container {".to_owned(), neighbours.to_owned()]);
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
     contents.extend(ERRORS.iter().map(|errors| format!("  {errors} accept")));
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
-    contents.extend(questions(config));
+    contents.extend(questions(config, question_verdict));
     contents.extend(ways);
     contents.extend(directions(HostWay::ToContainer, HostWay::ToHost));
     for (hook, side, target) in [("input", "iifgroup", "from_container"), ("output", "oifgroup", "to_container")] {
@@ -213,7 +231,15 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
     let chain = chain_of(way);
     line(text, 1, format_args!("chain {chain} {{"));
     line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
-    for rule in policy.rules(way) {
+    let rules = policy.rules(way);
+    let (written, openings) = rules.split_at(policy.written_rules(way).len().min(rules.len()));
+    for rule in written {
+        rule_lines(text, sets, rule, chain);
+    }
+    if way == HostWay::ToHost {
+        lines(text, &gates::lookups(policy, Crossing::ToNode));
+    }
+    for rule in openings {
         rule_lines(text, sets, rule, chain);
     }
     for (family, number) in [("ipv4", 1), ("ipv6", 58)] {
@@ -238,7 +264,7 @@ fn verdict(action: Action, chain: &str) -> String {
 /// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it. What
 /// most rules differ in comes first.
 fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, chain: &str) {
-    let traffic = traffic(sets, rule);
+    let traffic = traffic(sets, rule, DELIVERED_TO);
     let verdict = verdict(rule.action, chain);
     let number = rule.number + 1;
     let label = match &rule.options.name {
@@ -252,7 +278,7 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, chain: &str) 
         (true, false) => Some(""),
         (false, false) => None,
     };
-    for ends in ends(sets, rule) {
+    for ends in ends(sets, rule, DELIVERED_TO) {
         if let Some(kind) = kind {
             let action = rule.action.name();
             let log = format!("log prefix \"overlayd {kind}{label} {action}: \" level info");
@@ -263,32 +289,32 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, chain: &str) 
 }
 
 /// What a rule asks of protocol and ports; ends with a space unless empty.
-fn traffic(sets: &mut Sets, rule: &HostRule) -> String {
+fn traffic(sets: &mut Sets, rule: &HostRule, Destination { port, .. }: Destination) -> String {
     let Protocol::Number(number) = rule.protocol else { return String::new() };
     match rule.ports.as_slice() {
         [] => format!("meta l4proto {number} "),
-        [range] => format!("meta l4proto {number} ct reply proto-src {range} "),
-        ranges => format!("meta l4proto {number} ct reply proto-src @{} ", sets.ports(ranges)),
+        [range] => format!("meta l4proto {number} {port} {range} "),
+        ranges => format!("meta l4proto {number} {port} @{} ", sets.ports(ranges)),
     }
 }
 
 /// What a rule asks of the two addresses, once per family unless it asks nothing; each ends with a space unless empty.
-fn ends(sets: &mut Sets, rule: &HostRule) -> Vec<String> {
+fn ends(sets: &mut Sets, rule: &HostRule, destination: Destination) -> Vec<String> {
     if rule.from == Addresses::Any && rule.to == Addresses::Any {
         return vec![String::new()];
     }
     let mut found = Vec::with_capacity(2);
     for ipv4 in [true, false] {
         if rule.from.has_family(ipv4) && rule.to.has_family(ipv4) {
-            let from = end(sets, &rule.from, "original", ipv4);
-            let to = end(sets, &rule.to, "reply", ipv4);
+            let from = address_match(sets, &rule.from, SOURCE, ipv4);
+            let to = address_match(sets, &rule.to, destination.address, ipv4);
             found.push(format!("{from}{to}"));
         }
     }
     found
 }
 
-fn end(sets: &mut Sets, addresses: &Addresses, direction: &str, ipv4: bool) -> String {
+fn address_match(sets: &mut Sets, addresses: &Addresses, (tuple, field): (&str, &str), ipv4: bool) -> String {
     let Addresses::Prefixes(prefixes) = addresses else { return String::new() };
     let of_family: Vec<Prefix> = prefixes.iter().copied().filter(|prefix| prefix.is_ipv4() == ipv4).collect();
     let family = if ipv4 { "ip" } else { "ip6" };
@@ -296,8 +322,8 @@ fn end(sets: &mut Sets, addresses: &Addresses, direction: &str, ipv4: bool) -> S
         [] => String::new(),
         // nft makes no comparison of a prefix of length 0, so the family has to be asked for itself.
         [all] if all.len() == 0 => format!("meta nfproto {} ", if ipv4 { "ipv4" } else { "ipv6" }),
-        [one] => format!("ct {direction} {family} saddr {one} "),
-        list => format!("ct {direction} {family} saddr @{} ", sets.prefixes(list, ipv4)),
+        [one] => format!("ct {tuple} {family} {field} {one} "),
+        list => format!("ct {tuple} {family} {field} @{} ", sets.prefixes(list, ipv4)),
     }
 }
 

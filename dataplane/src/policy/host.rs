@@ -2,14 +2,17 @@
 //!
 //! Such packets cross the veth directly and never the TUN, so the kernel filters them by rules written from this value.
 //! It says the same as [`CompiledPolicy::decide`](super::CompiledPolicy::decide) with this host at one end and one of
-//! its containers at the other: same rules, same order, same default.
+//! its containers at the other: same rules, same order, same gates, same default.
+
+use std::net::IpAddr;
 
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, RuleOptions, Selector};
 
+use super::gates::{Crossing, Gates, PodGroup, Residents};
 use super::selector::{Addresses, resolve};
-use super::{HostResolver, Served, default};
+use super::{HostResolver, Published, Served, default};
 use crate::end::End;
 
 /// Which end opened a flow between this host and one of its containers.
@@ -55,6 +58,8 @@ pub struct HostPolicy {
     next_number: u32,
     /// Whether the host is a Kubernetes node.
     is_node: bool,
+    /// For each [`Crossing`].
+    groups: [Vec<PodGroup>; 3],
 }
 
 impl HostPolicy {
@@ -157,7 +162,41 @@ impl HostPolicy {
                 options: RuleOptions { name: Some("internal-networks".to_owned()), ..RuleOptions::default() },
             });
         }
-        Self { to_container: Vec::new(), is_node: true, ..self }
+        Self { is_node: true, ..self }
+    }
+
+    /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress gate reaches
+    /// no other.
+    #[must_use]
+    pub fn with_gates(self, gates: &Gates, own_addresses: &[IpAddr]) -> Self {
+        let residents = Residents::of(gates);
+        let groups = Crossing::ALL.map(|crossing| match crossing {
+            Crossing::ToNode => residents.towards_node(own_addresses),
+            Crossing::FromOverlay => residents.entered_from_overlay(),
+            Crossing::FromNeighbour => residents.entered_by_neighbours(&[]),
+        });
+        Self { groups, ..self }
+    }
+
+    /// Opens hostPorts to the containers of this node that the ingress gates admit. It must follow [`Self::with_gates`], which leaves
+    /// them closed.
+    #[must_use]
+    pub fn with_host_ports(mut self, gates: &Gates, published: &Published) -> Self {
+        self.groups[Crossing::FromNeighbour as usize] = Residents::of(gates).entered_by_neighbours(published.targets());
+        self
+    }
+
+    /// The pods whose gate the kernel holds on one way. Other pods are not restricted there.
+    #[must_use]
+    pub fn groups(&self, crossing: Crossing) -> &[PodGroup] {
+        &self.groups[crossing as usize]
+    }
+
+    /// The rules that somebody wrote, which stand before the gates. On a node too, they include those for flows to its pods.
+    #[must_use]
+    pub fn written_rules(&self, way: HostWay) -> &[HostRule] {
+        let rules = if way == HostWay::ToHost { &self.to_host } else { &self.to_container };
+        &rules[..rules.partition_point(|rule| rule.number < self.next_number)]
     }
 
     /// A policy that lets nothing pass.
@@ -171,6 +210,7 @@ impl HostPolicy {
     pub fn rules(&self, way: HostWay) -> &[HostRule] {
         match way {
             HostWay::ToHost => &self.to_host,
+            HostWay::ToContainer if self.is_node => &[],
             HostWay::ToContainer => &self.to_container,
         }
     }

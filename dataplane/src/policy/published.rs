@@ -35,6 +35,11 @@ impl Published {
         Self { targets: targets.into_iter().map(|(target, _)| target).collect(), behind, host, stand_ins }
     }
 
+    /// The destinations of the ports, ascending.
+    pub(super) fn targets(&self) -> &[Opening] {
+        &self.targets
+    }
+
     /// Whether an address stands in for clients that reach a local container through the host.
     pub(super) fn stands_in(&self, address: IpAddr) -> bool {
         self.stand_ins.contains(&address)

@@ -6,6 +6,7 @@
 
 mod class;
 mod judge;
+mod kernel;
 mod policies;
 mod population;
 mod rule_list;
@@ -23,6 +24,8 @@ use overlay_wire::kubernetes::policy::{Gate, Pod};
 
 pub use class::PodClass;
 pub use judge::{Counterpart, Flow, Ruling, Source};
+pub(super) use kernel::Residents;
+pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
 pub use policies::{Policies, RuleRef};
 pub use population::{GateBuilder, Population};
 

@@ -1,0 +1,258 @@
+//! The gates as plain lists, for the ways on which the packet path does not see a flow, or does not see its real ends.
+//!
+//! The lists are made by asking [`Policies::judge`], once for each range of ports that the rules treat alike. They are sorted, so the
+//! same policies and pods give equal lists.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_wire::kubernetes::policy::{Gate, PolicyProtocol, Ports};
+use overlay_wire::packet::protocol;
+
+use super::{Counterpart, Entry, Flow, FlowAge, Gates, PodClass, Policies, Ruling, Site};
+use crate::policy::bits::RuleBits;
+use crate::policy::{Opening, Tuple};
+
+/// The place of the gateway address in a node's prefix.
+const GATEWAY: u128 = 3;
+
+/// The first and the last port of a range. Unlike the ranges of hand-written rules, it may hold port 0.
+pub type PortSpan = (u16, u16);
+
+/// A way on which the kernel holds a gate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Crossing {
+    /// Out of a pod, to an address and port of its node, wherever the kernel then leads the flow.
+    ToNode,
+    /// Into a pod, for what came out of the overlay for another destination and was translated by the kernel. The client counts as
+    /// the gateway address (`.3`), as at a NodePort.
+    FromOverlay,
+    /// Into a pod, for a container of the same node that calls its hostPort.
+    FromNeighbour,
+}
+
+impl Crossing {
+    /// All three.
+    pub const ALL: [Self; 3] = [Self::ToNode, Self::FromOverlay, Self::FromNeighbour];
+}
+
+/// Pods whose gate lets the same flows pass. It drops all others.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PodGroup {
+    /// Their addresses, ascending.
+    pub pods: Vec<IpAddr>,
+    /// What passes. No flow matches more than one.
+    pub permits: Vec<Permit>,
+}
+
+/// Flows that pass a gate.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Permit {
+    /// Their protocol and ports.
+    pub traffic: Arc<Traffic>,
+    /// The addresses at their other end, ascending; `None` for any.
+    pub others: Option<Vec<IpAddr>>,
+}
+
+/// The protocol and ports of a [`Permit`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Traffic {
+    /// `None` stands for all protocols that a policy cannot name.
+    pub protocol: Option<PolicyProtocol>,
+    /// The destination ports, ascending and apart from each other.
+    pub ports: Vec<PortSpan>,
+    /// Whether it passes only because the policy that denies it is on audit.
+    pub is_audited: bool,
+}
+
+/// The addresses of one node, with what has them.
+pub(in crate::policy) struct Residents<'a> {
+    gates: &'a Gates,
+    entries: BTreeMap<IpAddr, &'a Entry>,
+}
+
+impl<'a> Residents<'a> {
+    pub(in crate::policy) fn of(gates: &'a Gates) -> Self {
+        let own = gates.occupants.iter().filter(|(address, _)| gates.sites.lookup(**address) == Some(&Site::ThisNode));
+        Self { gates, entries: own.map(|(address, entry)| (*address, entry)).collect() }
+    }
+
+    /// The groups for [`Crossing::ToNode`].
+    pub(in crate::policy) fn towards_node(&self, own_addresses: &[IpAddr]) -> Vec<PodGroup> {
+        let mut survey = Survey::new(&self.gates.policies, Gate::Egress);
+        let mut by_class = HashMap::new();
+        self.groups(Gate::Egress, |_, class| {
+            let permits_of_class = || permits(own_addresses.iter().map(|own| (*own, survey.traffic(class, *own))));
+            by_class.entry(std::ptr::from_ref(class)).or_insert_with(permits_of_class).clone()
+        })
+    }
+
+    /// The groups for [`Crossing::FromOverlay`].
+    pub(in crate::policy) fn entered_from_overlay(&self) -> Vec<PodGroup> {
+        let mut survey = Survey::new(&self.gates.policies, Gate::Ingress);
+        self.groups(Gate::Ingress, |pod, class| {
+            let gateway = self.gates.sites.lookup_entry(pod).and_then(|(prefix, _)| prefix.nth(GATEWAY));
+            let traffic = gateway.into_iter().flat_map(|gateway| survey.traffic(class, gateway));
+            traffic.map(|traffic| Permit { traffic, others: None }).collect()
+        })
+    }
+
+    /// The groups for [`Crossing::FromNeighbour`]. `targets` are the destinations of published ports, ascending.
+    pub(in crate::policy) fn entered_by_neighbours(&self, targets: &[Opening]) -> Vec<PodGroup> {
+        self.groups(Gate::Ingress, |pod, class| {
+            let own: Vec<&Opening> = targets.iter().filter(|(_, address, _)| *address == pod).collect();
+            let clients = self.entries.iter().filter(|(client, _)| client.is_ipv4() == pod.is_ipv4());
+            permits(clients.map(|(client, entry)| {
+                let other = match entry {
+                    Entry::Pod(_, class) => Counterpart::Pod(class),
+                    Entry::Other => Counterpart::Address,
+                    Entry::Awaited => Counterpart::Unknown,
+                };
+                let mut passing = Passing::default();
+                for &&(protocol, dst, dst_port) in &own {
+                    let Some(named) = PolicyProtocol::from_number(protocol) else { continue };
+                    let tuple = Tuple { src: *client, dst, protocol, src_port: 0, dst_port };
+                    let judge = || self.gates.policies.judge(Gate::Ingress, class, other, &nameless(&tuple));
+                    // A pod always reaches itself.
+                    let ruling = if *client == pod { Ruling::Open } else { judge() };
+                    passing.insert(Some(named), (dst_port, dst_port), ruling);
+                }
+                (*client, passing.into_traffic())
+            }))
+        })
+    }
+
+    /// Groups the pods that a gate applies to. Nothing passes for a pod whose labels are awaited.
+    fn groups(&self, gate: Gate, mut permits_of: impl FnMut(IpAddr, &PodClass) -> Vec<Permit>) -> Vec<PodGroup> {
+        let mut groups: BTreeMap<Vec<Permit>, Vec<IpAddr>> = BTreeMap::new();
+        for (address, entry) in &self.entries {
+            let permits = match entry {
+                Entry::Pod(_, class) if class.is_subject(gate) => permits_of(*address, class),
+                Entry::Awaited => Vec::new(),
+                Entry::Pod(..) | Entry::Other => continue,
+            };
+            groups.entry(permits).or_default().push(*address);
+        }
+        groups.into_iter().map(|(permits, pods)| PodGroup { pods, permits }).collect()
+    }
+}
+
+/// Turns what passes for each address into one permit for each kind of traffic.
+fn permits(by_address: impl Iterator<Item = (IpAddr, Vec<Arc<Traffic>>)>) -> Vec<Permit> {
+    let mut by_traffic: BTreeMap<Arc<Traffic>, Vec<IpAddr>> = BTreeMap::new();
+    for (address, passing) in by_address {
+        passing.into_iter().for_each(|traffic| by_traffic.entry(traffic).or_default().push(address));
+    }
+    let permit = |(traffic, mut others): (_, Vec<IpAddr>)| {
+        others.sort_unstable();
+        others.dedup();
+        Permit { traffic, others: Some(others) }
+    };
+    by_traffic.into_iter().map(permit).collect()
+}
+
+/// A flow to which no domain name applies.
+fn nameless(tuple: &Tuple) -> Flow<'_> {
+    Flow { tuple, age: FlowAge::New, names: None }
+}
+
+/// Collects the ports that pass, by protocol and by whether they are audited.
+#[derive(Default)]
+struct Passing(BTreeMap<(Option<PolicyProtocol>, bool), Vec<PortSpan>>);
+
+impl Passing {
+    /// The ranges of a protocol must come in ascending order.
+    fn insert(&mut self, protocol: Option<PolicyProtocol>, (first, last): PortSpan, ruling: Ruling) {
+        if !ruling.allows() {
+            return;
+        }
+        let ranges = self.0.entry((protocol, matches!(ruling, Ruling::Audited(_)))).or_default();
+        match ranges.last_mut() {
+            Some((_, end)) if first <= end.saturating_add(1) => *end = last,
+            _ => ranges.push((first, last)),
+        }
+    }
+
+    fn into_traffic(self) -> Vec<Arc<Traffic>> {
+        let traffic = |((protocol, is_audited), ports)| Arc::new(Traffic { protocol, ports, is_audited });
+        self.0.into_iter().map(traffic).collect()
+    }
+}
+
+/// Finds out what one gate lets pass between pods and addresses that are no pod's.
+struct Survey<'a> {
+    policies: &'a Policies,
+    gate: Gate,
+    /// Pods mostly differ in rules about other pods, which play no part here.
+    known: HashMap<Outline, Vec<Arc<Traffic>>>,
+}
+
+/// All that decides between a pod and an address.
+#[derive(PartialEq, Eq, Hash)]
+struct Outline {
+    address: IpAddr,
+    /// If the pod is isolated, whether that is on audit.
+    isolation: Option<bool>,
+    /// The pod's rules that may match the address.
+    rules: Vec<u32>,
+    named_ports: Vec<((PolicyProtocol, u16), RuleBits)>,
+}
+
+impl<'a> Survey<'a> {
+    fn new(policies: &'a Policies, gate: Gate) -> Self {
+        Self { policies, gate, known: HashMap::new() }
+    }
+
+    fn traffic(&mut self, subject: &PodClass, address: IpAddr) -> Vec<Arc<Traffic>> {
+        let outline = self.outline(subject, address);
+        if let Some(known) = self.known.get(&outline) {
+            return known.clone();
+        }
+        let ask = |protocol, dst_port| {
+            // Of the two addresses, a gate looks only at that of the other end.
+            let tuple = Tuple { src: address, dst: address, protocol, src_port: 0, dst_port };
+            self.policies.judge(self.gate, subject, Counterpart::Address, &nameless(&tuple))
+        };
+        let mut passing = Passing::default();
+        passing.insert(None, (0, u16::MAX), ask(protocol::ICMP, 0));
+        for protocol in PolicyProtocol::ALL {
+            let edges = self.port_edges(&outline, protocol);
+            let lasts = edges.iter().skip(1).map(|next| next - 1).chain([u16::MAX]);
+            for (first, last) in edges.iter().zip(lasts) {
+                passing.insert(Some(protocol), (*first, last), ask(protocol.number(), *first));
+            }
+        }
+        self.known.entry(outline).or_insert(passing.into_traffic()).clone()
+    }
+
+    fn outline(&self, subject: &PodClass, address: IpAddr) -> Outline {
+        let (list, class) = (self.policies.list(self.gate), &subject.0[self.gate as usize]);
+        let naming: Vec<&RuleBits> = list.blocks_of(address).chain([&list.for_anyone]).collect();
+        Outline {
+            address,
+            isolation: class.isolation.map(|isolation| isolation.is_audited),
+            rules: class.as_subject.iter().filter(|rule| naming.iter().any(|rules| rules.contains(*rule))).collect(),
+            // A port's name is looked up in the destination.
+            named_ports: if self.gate == Gate::Ingress { class.named_ports.clone() } else { Vec::new() },
+        }
+    }
+
+    /// The first ports of the ranges within which all ports are treated alike, ascending from 0.
+    fn port_edges(&self, outline: &Outline, protocol: PolicyProtocol) -> Vec<u16> {
+        let list = self.policies.list(self.gate);
+        let rule = |number: &u32| self.policies.rule(self.gate, list.rules.get(*number as usize)?.origin);
+        let ports = outline.rules.iter().filter_map(rule).flat_map(|rule| &rule.ports);
+        let numbered = ports.filter_map(|ports| match *ports {
+            Ports::Numbered { protocol, first, last } => Some((protocol, first, last)),
+            Ports::All | Ports::Named { .. } => None,
+        });
+        let named = outline.named_ports.iter().map(|&((protocol, port), _)| (protocol, port, port));
+        let ranges = numbered.chain(named).filter(|(own, ..)| *own == protocol);
+        let mut edges: Vec<u16> =
+            ranges.flat_map(|(_, first, last)| [first, last.wrapping_add(1)]).chain([0]).collect();
+        edges.sort_unstable();
+        edges.dedup();
+        edges
+    }
+}

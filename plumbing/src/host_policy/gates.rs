@@ -1,0 +1,196 @@
+//! The part of `inet NAME-host` that holds Kubernetes' network policies, on the ways that the packet path cannot judge.
+//!
+//! A map leads from a pod's address to the chain of its group. That chain returns for what may pass, and drops the rest. Like the rules, it
+//! looks at the flow's tuples, so it holds for every packet in both directions. Nothing is written while no pod is restricted.
+
+use std::net::IpAddr;
+
+use overlay_dataplane::policy::gates::{Crossing, Permit, PodGroup};
+use overlay_dataplane::{Addresses, HostPolicy, HostWay};
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::policy::PolicyProtocol;
+use overlay_wire::policy::Action;
+
+use super::{
+    ASKED_FOR, DELIVERED_TO, Destination, ERRORS, LOG_RATE, SOURCE, Sets, address_match, ends, lines, traffic,
+};
+use crate::PlumbingConfig;
+use crate::desired::service_addresses;
+use crate::nft::list_of;
+
+/// What `nft` calls each family and the type of its addresses, and the suffix of our maps for it.
+const FAMILIES: [(bool, &str, &str, u8); 2] = [(true, "ip", "ipv4_addr", 4), (false, "ip6", "ipv6_addr", 6)];
+const TRANSLATED: &str = "ct status & dnat == dnat";
+
+/// Where the parts of a flow are found on one crossing.
+struct Layout {
+    name: &'static str,
+    /// The tuple and field with the pod's address.
+    pod: (&'static str, &'static str),
+    /// The same for the other end.
+    other: (&'static str, &'static str),
+    destination: Destination,
+    /// The hand-written rules that stand before the gate.
+    way: HostWay,
+}
+
+impl Layout {
+    fn of(crossing: Crossing) -> Self {
+        let inward = |name| Self {
+            name,
+            pod: DELIVERED_TO.address,
+            other: SOURCE,
+            destination: DELIVERED_TO,
+            way: HostWay::ToContainer,
+        };
+        match crossing {
+            Crossing::ToNode => Self {
+                name: "to_node",
+                pod: SOURCE,
+                other: ASKED_FOR.address,
+                destination: ASKED_FOR,
+                way: HostWay::ToHost,
+            },
+            Crossing::FromOverlay => inward("from_overlay"),
+            Crossing::FromNeighbour => inward("from_neighbour"),
+        }
+    }
+}
+
+/// The lines that send a flow through the gate of its pod; none if no pod has one.
+pub(super) fn lookups(policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
+    let Layout { name, pod: (tuple, field), .. } = Layout::of(crossing);
+    let lookup = |(_, ip, _, n)| format!("  ct {tuple} {ip} {field} vmap @{name}{n}");
+    if policy.groups(crossing).is_empty() { Vec::new() } else { FAMILIES.map(lookup).to_vec() }
+}
+
+/// The verdict for a pod's questions to the daemon's own servers, which no hand-written rule can forbid.
+pub(super) fn question_verdict(policy: &HostPolicy) -> &'static str {
+    if policy.groups(Crossing::ToNode).is_empty() { "accept" } else { "goto translated_to_node" }
+}
+
+/// Writes the chains and maps of all gates, and the chains at the hooks for translated flows.
+pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
+    let crossings: Vec<Crossing> = Crossing::ALL.into_iter().filter(|it| !policy.groups(*it).is_empty()).collect();
+    if crossings.is_empty() {
+        return;
+    }
+    let mut contents = vec![
+        "chain audited {".to_owned(),
+        format!("  ct state new {LOG_RATE} log prefix \"overlayd audit network policy: \" level info"),
+        "  counter comment \"network policy on audit\"".to_owned(),
+        "}".to_owned(),
+    ];
+    for crossing in crossings {
+        let (layout, groups) = (Layout::of(crossing), policy.groups(crossing));
+        for (number, group) in groups.iter().enumerate() {
+            contents.push(format!("chain {}_{number} {{", layout.name));
+            contents.extend(group.permits.iter().flat_map(|permit| permit_lines(sets, &layout, permit)));
+            contents.extend(["  counter drop comment \"network policy\"".to_owned(), "}".to_owned()]);
+        }
+        contents.extend(maps(crossing, groups));
+        contents.extend(translated_chains(sets, policy, crossing));
+    }
+    contents.extend(hooks(config, policy));
+    lines(text, &contents);
+}
+
+fn permit_lines(sets: &mut Sets, layout: &Layout, Permit { traffic, others }: &Permit) -> Vec<String> {
+    let what = match (traffic.protocol.map(PolicyProtocol::number), traffic.ports.as_slice()) {
+        (None, _) => format!("meta l4proto != @{}", sets.name("inet_proto", "6, 17, 132".to_owned())),
+        (Some(number), [(0, u16::MAX)]) => format!("meta l4proto {number}"),
+        (Some(number), ranges) => {
+            let range = |(first, last): &(u16, u16)| match first == last {
+                true => first.to_string(),
+                false => format!("{first}-{last}"),
+            };
+            let set = sets.name("inet_service", ranges.iter().map(range).collect::<Vec<_>>().join(", "));
+            format!("meta l4proto {number} {} @{set}", layout.destination.port)
+        }
+    };
+    let verdict = if traffic.is_audited { "goto audited" } else { "return" };
+    let ends = others.as_ref().map_or_else(|| vec![String::new()], |others| matches(sets, others, layout.other));
+    ends.into_iter().map(|end| format!("  {what} {end}{verdict}")).collect()
+}
+
+/// A match for each family that has any of the addresses; each ends with a space.
+fn matches(sets: &mut Sets, addresses: &[IpAddr], place: (&str, &str)) -> Vec<String> {
+    let addresses = Addresses::Prefixes(addresses.iter().copied().map(Prefix::host).collect());
+    let families = [true, false].into_iter().filter(|ipv4| addresses.has_family(*ipv4));
+    families.map(|ipv4| address_match(sets, &addresses, place, ipv4)).collect()
+}
+
+fn maps(crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
+    let name = Layout::of(crossing).name;
+    // A map with flags is never changed element by element. The table is replaced, and forgets the flows that it has allowed.
+    let flags = if crossing == Crossing::ToNode { " flags interval;" } else { "" };
+    FAMILIES.map(|(ipv4, _, kind, n)| {
+        let elements = groups.iter().enumerate().flat_map(|(number, group)| {
+            let pods = group.pods.iter().filter(move |pod| pod.is_ipv4() == ipv4);
+            pods.map(move |pod| format!("{pod} : jump {name}_{number}"))
+        });
+        format!("map {name}{n} {{ type {kind} : verdict;{flags}{} }}", list_of(&elements.collect::<Vec<_>>()))
+    })
+}
+
+/// The chain for flows that the kernel has translated. A hand-written rule that allows one exempts it from the gate. One that denies it
+/// leaves it to the gate, because it is not the kernel that enforces such rules on these ways.
+fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
+    let Layout { name, pod, destination, way, .. } = Layout::of(crossing);
+    let rules = policy.written_rules(way);
+    let (mut contents, mut exemptions) = (Vec::new(), Vec::new());
+    if let Some(last) = rules.iter().rposition(|rule| rule.action == Action::Allow) {
+        contents.push(format!("chain exempt_{name} {{"));
+        for rule in rules.iter().take(last + 1) {
+            let verdict = if rule.action == Action::Allow { "accept" } else { "return" };
+            let traffic = traffic(sets, rule, destination);
+            contents.extend(ends(sets, rule, destination).iter().map(|ends| format!("  {traffic}{ends}{verdict}")));
+        }
+        contents.push("}".to_owned());
+        let pods: Vec<IpAddr> = policy.groups(crossing).iter().flat_map(|group| &group.pods).copied().collect();
+        exemptions.extend(matches(sets, &pods, pod).iter().map(|pods| format!("  {pods}jump exempt_{name}")));
+    }
+    contents.push(format!("chain translated_{name} {{"));
+    contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
+    contents.extend(exemptions);
+    contents.extend(lookups(policy, crossing));
+    contents.push("}".to_owned());
+    contents
+}
+
+/// The two gates have a hook each, so that an exemption from one is none from the other.
+fn hooks(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<String> {
+    let (tun, group) = (&config.interface, config.group);
+    let mut contents = Vec::new();
+    if !policy.groups(Crossing::ToNode).is_empty() {
+        // Of a pod's packets, the kernel tracks only those for an address of this host.
+        contents.extend([
+            "chain forward {".to_owned(),
+            "  type filter hook forward priority filter; policy accept;".to_owned(),
+            format!("  {TRANSLATED} ct direction original iifgroup {group} goto translated_to_node"),
+            format!("  {TRANSLATED} ct direction reply oifgroup {group} goto translated_to_node"),
+            "}".to_owned(),
+        ]);
+    }
+    if !policy.groups(Crossing::FromOverlay).is_empty() {
+        contents.extend([
+            "chain postrouting {".to_owned(),
+            // Here even a flow's first packet has its new source.
+            "  type filter hook postrouting priority srcnat + 10; policy accept;".to_owned(),
+        ]);
+        contents.extend(service_addresses(config).into_iter().map(|mask| {
+            let ip = if mask.is_ipv4() { "ip" } else { "ip6" };
+            format!("  {TRANSLATED} ct reply {ip} daddr {mask} goto translated_from_neighbour")
+        }));
+        contents.extend([
+            format!(
+                "  {TRANSLATED} ct direction original iifname \"{tun}\" oifgroup {group} goto translated_from_overlay"
+            ),
+            format!(
+                "  {TRANSLATED} ct direction reply iifgroup {group} oifname \"{tun}\" goto translated_from_overlay"
+            ),
+            "}".to_owned(),
+        ]);
+    }
+    contents
+}
