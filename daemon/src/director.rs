@@ -38,7 +38,7 @@ use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, O
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
-    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_TRACE,
+    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_TRACE,
 };
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::mpsc;
@@ -781,7 +781,8 @@ pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr
             | FEATURE_TRACE
             | FEATURE_COPIES
             | FEATURE_ON_FAIL
-            | FEATURE_LABEL_REQUESTS,
+            | FEATURE_LABEL_REQUESTS
+            | FEATURE_PODS,
         software: env!("CARGO_PKG_VERSION").to_owned(),
         prefixes: config.node.prefixes.clone(),
     }

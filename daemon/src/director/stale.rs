@@ -88,6 +88,7 @@ fn matters(event: &GossipEvent) -> bool {
         GossipEvent::Equivocation { .. }
         | GossipEvent::LabelsRefused { .. }
         | GossipEvent::SharingChanged(_)
+        | GossipEvent::PodsChanged
         | GossipEvent::OwnIdentityElsewhere { .. }
         | GossipEvent::IdentityInUseTwice { .. }
         | GossipEvent::CheckAnswered { .. }

@@ -31,6 +31,7 @@ mod pair;
 mod paths;
 mod peer;
 mod peers;
+mod pods;
 mod policy;
 mod publish;
 mod reflexive;
@@ -70,6 +71,7 @@ use contact::Contacts;
 use detect::Detector;
 use issuers::IssuerRole;
 use local::LocalHost;
+use pods::PodExchange;
 use policy::CurrentPolicy;
 use publish::Publisher;
 use reflexive::Reflexive;
@@ -113,6 +115,7 @@ pub struct Gossip {
     service_cache: ServiceCache,
     sharer: Sharer,
     subscriptions: Subscriptions,
+    pods: PodExchange,
     /// When the next protocol period begins.
     next_tick: Instant,
 }
@@ -146,6 +149,7 @@ impl Gossip {
             service_cache: ServiceCache::default(),
             sharer: Sharer::default(),
             subscriptions: Subscriptions::default(),
+            pods: PodExchange::new(Arc::clone(&local)),
             next_tick: now + TICK,
             local,
         };

@@ -1,4 +1,4 @@
-//! Subscriptions to the labels of single addresses.
+//! Subscriptions to single addresses. Labels and pods each have their own.
 //!
 //! A large Kubernetes cluster starts and ends too many pods to tell every member about each. Its nodes therefore keep their pods
 //! out of their records. A member subscribes to the addresses that it needs, and their owner tells it of every change until the
@@ -23,10 +23,22 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 /// How many repetitions follow each other at the first pause. Packets wait three seconds for labels.
 const QUICK_RETRIES: u32 = 8;
 
+/// What this host tells about its addresses, and the messages for it.
+pub(super) trait Topic {
+    /// Whether there is something to tell about an address.
+    fn has(&self, address: &IpAddr) -> bool;
+
+    /// The message that asks another member for the same about its addresses.
+    fn request(&self, addresses: BTreeSet<IpAddr>) -> Message;
+
+    /// Sends as many updates as the member's budget allows; the rest goes with a repetition.
+    fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant);
+}
+
 /// Who has subscribed to this host's addresses, and which messages have not been answered.
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
-    /// Goes up with every change to this host's labels.
+    /// Goes up with every change to this host's addresses.
     version: u64,
     /// Only addresses that exist have subscribers.
     subscribers: BTreeSet<(IpAddr, HostId)>,
@@ -53,11 +65,23 @@ impl Subscriptions {
         self.next_retry
     }
 
-    /// Asks a member for the labels of its addresses, except those that it is being asked for already.
-    pub(super) fn request(&mut self, transport: &mut Transport, owner: HostId, addresses: &[IpAddr], now: Instant) {
+    /// The version that messages about this host's addresses carry now.
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Asks a member about its addresses, except those that it is being asked for already.
+    pub(super) fn request(
+        &mut self,
+        transport: &mut Transport,
+        topic: &impl Topic,
+        owner: HostId,
+        addresses: &[IpAddr],
+        now: Instant,
+    ) {
         let requests = &mut self.unanswered_of(owner, now).requests;
         let is_new = |address: &IpAddr| requests.len() < MAX_RECEIVED && requests.insert(*address);
-        send_requests(transport, owner, &addresses.iter().copied().filter(is_new).collect::<Vec<_>>());
+        send_requests(transport, topic, owner, &addresses.iter().copied().filter(is_new).collect::<Vec<_>>());
     }
 
     /// Whether a member is told about an address.
@@ -65,33 +89,40 @@ impl Subscriptions {
         self.subscribers.contains(&(address, member))
     }
 
-    /// Tells a member the labels of these addresses, now and whenever they change.
+    /// Tells a member about these addresses, now and whenever they change.
     pub(super) fn subscribe(
         &mut self,
         transport: &mut Transport,
-        own: &Published,
+        own: &impl Topic,
         member: HostId,
         addresses: &[IpAddr],
         now: Instant,
     ) {
-        // Changes always find room, so this bounds what a member that never acknowledges can leave here.
-        if addresses.is_empty() || self.unanswered.get(&member).is_some_and(|it| it.updates.len() >= MAX_RECEIVED) {
-            return;
+        if self.enrol(own, member, addresses) {
+            self.update(transport, own, member, addresses, now);
         }
-        let existing = addresses.iter().filter(|address| own.contains_key(address));
-        self.subscribers.extend(existing.map(|address| (*address, member)));
-        self.update(transport, own, member, addresses, now);
     }
 
-    /// Tells the subscribers of addresses whose labels have changed or are gone.
-    pub(super) fn notify(&mut self, transport: &mut Transport, own: &Published, changed: &[IpAddr], now: Instant) {
+    /// Tells a member about these addresses whenever they change, but not now. Returns whether it will be told.
+    pub(super) fn enrol(&mut self, own: &impl Topic, member: HostId, addresses: &[IpAddr]) -> bool {
+        // Changes always find room, so this bounds what a member that never acknowledges can leave here.
+        if addresses.is_empty() || self.unanswered.get(&member).is_some_and(|it| it.updates.len() >= MAX_RECEIVED) {
+            return false;
+        }
+        let existing = addresses.iter().filter(|address| own.has(address));
+        self.subscribers.extend(existing.map(|address| (*address, member)));
+        true
+    }
+
+    /// Tells the subscribers of addresses that have changed or are gone.
+    pub(super) fn notify(&mut self, transport: &mut Transport, own: &impl Topic, changed: &[IpAddr], now: Instant) {
         self.version += 1;
         let mut by_member: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
         for address in changed {
             let all = self.subscribers.range((*address, HostId([0; 16]))..=(*address, HostId([0xff; 16])));
             for (_, member) in all.copied().collect::<Vec<_>>() {
                 by_member.entry(member).or_default().push(*address);
-                if !own.contains_key(address) {
+                if !own.has(address) {
                     self.subscribers.remove(&(*address, member));
                 }
             }
@@ -99,7 +130,7 @@ impl Subscriptions {
         by_member.into_iter().for_each(|(member, addresses)| self.update(transport, own, member, &addresses, now));
     }
 
-    /// Acknowledges a member's update, and returns whether it counts. One that a newer one has overtaken does not: it could bring
+    /// Acknowledges a member's update of labels, and returns whether it counts. One that a newer one has overtaken does not: it could bring
     /// back an address that is gone. The member repeats whatever is still true of it.
     pub(super) fn handle_update(
         &mut self,
@@ -111,9 +142,14 @@ impl Subscriptions {
         if !transport.peers.get_mut(&owner).is_some_and(|peer| peer.labels.advance_to(version)) {
             return false;
         }
-        self.note_answer(owner, |it| it.requests.retain(|address| !addresses.contains(address)));
+        self.handle_answer(owner, &addresses);
         transport.send(owner, &Message::Labels(LabelMessage::Ack { version, addresses }));
         true
+    }
+
+    /// Stops repeating the requests that a member has answered.
+    pub(super) fn handle_answer(&mut self, owner: HostId, addresses: &BTreeSet<IpAddr>) {
+        self.note_answer(owner, |it| it.requests.retain(|address| !addresses.contains(address)));
     }
 
     /// Stops repeating the updates that a member has acknowledged.
@@ -129,23 +165,23 @@ impl Subscriptions {
     }
 
     /// Repeats the requests and updates that are due.
-    pub(super) fn retry(&mut self, transport: &mut Transport, own: &Published, now: Instant) {
+    pub(super) fn retry(&mut self, transport: &mut Transport, own: &impl Topic, now: Instant) {
         self.unanswered.retain(|member, it| !it.is_empty() && transport.peers.contains_key(member));
         for (member, it) in self.unanswered.iter_mut().filter(|(_, it)| it.due <= now) {
             it.retries = it.retries.saturating_add(1);
             it.due = now + (RETRY.0 * (1 << it.retries.saturating_sub(QUICK_RETRIES).min(8))).min(RETRY.1);
             if transport.peers.get(member).is_some_and(|peer| peer.state.is_reachable()) {
-                send_requests(transport, *member, &it.requests.iter().copied().collect::<Vec<_>>());
-                send_updates(transport, *member, updates(own, self.version, it.updates.keys()), now);
+                send_requests(transport, own, *member, &it.requests.iter().copied().collect::<Vec<_>>());
+                own.send_updates(transport, *member, self.version, &Vec::from_iter(it.updates.keys().copied()), now);
             }
         }
         self.next_retry = self.unanswered.values().map(|it| it.due).min();
     }
 
-    fn update(&mut self, transport: &mut Transport, own: &Published, member: HostId, list: &[IpAddr], now: Instant) {
+    fn update(&mut self, transport: &mut Transport, own: &impl Topic, member: HostId, list: &[IpAddr], now: Instant) {
         let version = self.version;
         self.unanswered_of(member, now).updates.extend(list.iter().map(|address| (*address, version)));
-        send_updates(transport, member, updates(own, version, list.iter()), now);
+        own.send_updates(transport, member, version, list, now);
     }
 
     /// A member's entry, due for a repetition soon.
@@ -174,30 +210,43 @@ impl Unanswered {
     }
 }
 
-fn updates<'a>(own: &Published, version: u64, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<LabelMessage> {
-    LabelMessage::updates(version, addresses.map(|address| (*address, own.get(address).cloned())))
-}
+impl Topic for Published {
+    fn has(&self, address: &IpAddr) -> bool {
+        self.contains_key(address)
+    }
 
-fn send_requests(transport: &mut Transport, owner: HostId, addresses: &[IpAddr]) {
-    for part in addresses.chunks(MAX_ADDRESSES) {
-        transport.send(owner, &Message::Labels(LabelMessage::Request(part.iter().copied().collect())));
+    fn request(&self, addresses: BTreeSet<IpAddr>) -> Message {
+        Message::Labels(LabelMessage::Request(addresses))
+    }
+
+    fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant) {
+        let entries = list.iter().map(|address| (*address, self.get(address).cloned()));
+        for message in LabelMessage::updates(version, entries).into_iter().map(Message::Labels) {
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes);
+            if !may_send(transport, member, bytes.len(), now) {
+                return;
+            }
+            transport.send(member, &message);
+        }
     }
 }
 
-/// Sends as many updates as the member's budget allows; the rest goes with a repetition. As with records, a member first has to
-/// answer a probe at its current address, or a forged source address could direct the updates at a third party.
-fn send_updates(transport: &mut Transport, member: HostId, updates: Vec<LabelMessage>, now: Instant) {
-    for message in updates.into_iter().map(Message::Labels) {
-        let Some(peer) = transport.peers.get_mut(&member) else { return };
-        if !peer.is_proven() {
-            return transport.prompt_probe(member, now);
-        }
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        if !peer.answers.take(ANSWER_RATE, bytes.len() as u64, now) {
-            transport.outbox.counters.rate_limited += 1;
-            return;
-        }
-        transport.send(member, &message);
+/// Takes bytes from a member's budget, and returns whether they may be sent. As with records, a member first has to answer a probe
+/// at its current address, or a forged source address could direct the bytes at a third party.
+pub(super) fn may_send(transport: &mut Transport, member: HostId, bytes: usize, now: Instant) -> bool {
+    let Some(peer) = transport.peers.get_mut(&member) else { return false };
+    if !peer.is_proven() {
+        transport.prompt_probe(member, now);
+        return false;
+    }
+    let has_budget = peer.answers.take(ANSWER_RATE, bytes as u64, now);
+    transport.outbox.counters.rate_limited += u64::from(!has_budget);
+    has_budget
+}
+
+fn send_requests(transport: &mut Transport, topic: &impl Topic, owner: HostId, addresses: &[IpAddr]) {
+    for part in addresses.chunks(MAX_ADDRESSES) {
+        transport.send(owner, &topic.request(part.iter().copied().collect()));
     }
 }

@@ -137,6 +137,8 @@ pub enum GossipEvent {
     SharingChanged(super::Sharing),
     /// [`super::Gossip::identities`] changed.
     LabelsChanged,
+    /// [`super::Gossip::pods`] or [`super::Gossip::node_prefixes`] changed.
+    PodsChanged,
     /// A member labelled addresses that it does not own, or its own host addresses. The labels are ignored.
     LabelsRefused {
         /// The member.
@@ -339,7 +341,7 @@ pub struct GossipCounters {
     pub unknown_message: u64,
     /// Records refused: unknown owner, signature, limits or body.
     pub records_refused: u64,
-    /// Labels refused because the signer does not own the address, or because it is a host's own address.
+    /// Labels refused because the signer does not own the address, because it is a host's own address, or for lack of room.
     pub identities_refused: u64,
     /// Datagrams dropped because the send queue was full.
     pub queue_full: u64,

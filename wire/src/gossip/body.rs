@@ -38,6 +38,8 @@ pub const FEATURE_COPIES: u64 = 32;
 pub const FEATURE_ON_FAIL: u64 = 64;
 /// Feature bit: the host asks for the labels of single addresses, and answers such requests.
 pub const FEATURE_LABEL_REQUESTS: u64 = 128;
+/// Feature bit: the host knows pod messages.
+pub const FEATURE_PODS: u64 = 256;
 
 /// What a host says about itself in its HOST record.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -85,7 +85,6 @@ impl LabelMessage {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let addresses = |reader: &mut Reader<'_>| Ok(by_address(reader, |_| Ok(()))?.into_keys().collect());
         let known = |reader: &mut Reader<'_>| match reader.u8("whether labels are known")? {
             0 => Ok(None),
             1 => labels(reader).map(Some),
@@ -101,7 +100,11 @@ impl LabelMessage {
     }
 }
 
-fn put_addresses(out: &mut Vec<u8>, addresses: &BTreeSet<IpAddr>) {
+pub(super) fn addresses(reader: &mut Reader<'_>) -> Result<BTreeSet<IpAddr>, DecodeError> {
+    Ok(by_address(reader, |_| Ok(()))?.into_keys().collect())
+}
+
+pub(super) fn put_addresses(out: &mut Vec<u8>, addresses: &BTreeSet<IpAddr>) {
     out.push(addresses.len().min(255) as u8);
     addresses.iter().for_each(|address| put_ip(out, *address));
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
 use crate::gossip::label_message::LabelMessage;
+use crate::gossip::pod_message::PodMessage;
 use crate::gossip::record::{Record, RecordKey};
 use crate::gossip::trace::{TraceAnswer, TracedPacket};
 use crate::membership::join::{certificate, put_certificate};
@@ -189,6 +190,8 @@ pub enum Message {
     Regrant(Regrant),
     /// About the labels of single addresses. Sent only to hosts with the feature.
     Labels(LabelMessage),
+    /// About the pods at single addresses. Sent only to Kubernetes nodes with the feature.
+    Pods(PodMessage),
 }
 
 impl Message {
@@ -232,6 +235,7 @@ impl Message {
             Self::Suspect { host } => out.extend_from_slice(&host.0),
             Self::Leave => {}
             Self::Regrant(request) => request.encode(out),
+            Self::Pods(message) => message.encode(out),
             Self::Labels(message) => message.encode(out),
             Self::VerdictRequest { version } => out.extend_from_slice(&version.to_be_bytes()),
             Self::Verdicts { version, entries } => {
@@ -336,6 +340,7 @@ impl Message {
             20 => Self::Trace { nonce: reader.u64("nonce")?, answer: TraceAnswer::decode(&mut reader)? },
             21 => Self::Regrant(Regrant::decode(&mut reader)?),
             22 => Self::Labels(LabelMessage::decode(&mut reader)?),
+            23 => Self::Pods(PodMessage::decode(&mut reader)?),
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;
@@ -368,6 +373,7 @@ impl Message {
             Self::Trace { .. } => "trace",
             Self::Regrant(_) => "regrant",
             Self::Labels(_) => "labels",
+            Self::Pods(_) => "pods",
         }
     }
 
@@ -395,6 +401,7 @@ impl Message {
             Self::Trace { .. } => 20,
             Self::Regrant(_) => 21,
             Self::Labels(_) => 22,
+            Self::Pods(_) => 23,
         }
     }
 

@@ -46,6 +46,8 @@ impl RecordKind {
     /// Another member's certificate, which the owner reissued with different grants or rights. It applies whether or
     /// not that member publishes it.
     pub const REISSUED: Self = Self(13);
+    /// What has one address of a Kubernetes node. These records are sent on request and never gossiped: see [`super::pods`].
+    pub const PODS: Self = Self(14);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

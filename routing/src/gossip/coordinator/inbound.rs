@@ -107,6 +107,7 @@ impl Gossip {
                 self.issuer.handle_regrant(&transport.peers, &mut transport.outbox, host, request, now)
             }
             Message::Labels(message) => self.handle_label_message(host, message, now),
+            Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
             Message::PathProbe { nonce } => paths::handle_path_probe(transport, host, from, nonce),
             Message::PathAck { nonce, observed } => {
                 if paths::handle_path_ack(transport, host, from, nonce, observed, now) {
@@ -143,6 +144,8 @@ impl Gossip {
         self.transport.heard_from(introducer.host, from, now);
         self.transport.move_endpoint(introducer.host, from);
         self.transport.prompt_probe(introducer.host, now);
+        // It had lost touch with this host, and may have forgotten who subscribes.
+        self.pods.confirm(&mut self.transport, &self.store, introducer.host, now);
     }
 
     /// Handles the answer to one of our INTRODUCEs.
@@ -213,6 +216,9 @@ impl Gossip {
         self.spreader.greet(&mut self.transport, &self.store, host, now);
         if was == MemberState::Down {
             self.contacts.seek_others(&mut self.transport, now);
+        }
+        if matches!(was, MemberState::Down | MemberState::Degraded) {
+            self.pods.confirm(&mut self.transport, &self.store, host, now);
         }
     }
 

@@ -68,7 +68,7 @@ impl Gossip {
     pub fn ask_labels(&mut self, addresses: &[IpAddr], now: Instant) {
         for (owner, addresses) in self.by_owner(addresses) {
             if self.tells_on_request(owner) {
-                self.subscriptions.request(&mut self.transport, owner, &addresses, now);
+                self.subscriptions.request(&mut self.transport, self.tables.labels.own(), owner, &addresses, now);
             } else {
                 labels::request(&mut self.transport, owner, now);
             }
@@ -138,7 +138,7 @@ impl Gossip {
         self.subscriptions.forget(host);
         let addresses: Vec<IpAddr> = self.tables.labels.received_from(host).map(|(address, _)| address).collect();
         if sharing::has_feature(&self.store, host) == Some(true) {
-            self.subscriptions.request(&mut self.transport, host, &addresses, now);
+            self.subscriptions.request(&mut self.transport, self.tables.labels.own(), host, &addresses, now);
         } else {
             self.receive_labels(host, addresses.into_iter().map(|address| (address, None)).collect());
         }

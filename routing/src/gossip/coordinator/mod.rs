@@ -8,6 +8,7 @@ mod in_memory;
 mod inbound;
 mod labels;
 mod members;
+mod pods;
 mod policy;
 mod reachability;
 mod records;

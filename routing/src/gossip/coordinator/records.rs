@@ -150,6 +150,7 @@ impl Gossip {
         }
         if run_before.is_some() && run_before != run(&self.store) {
             self.renew_subscriptions(key.owner, now);
+            self.pods.handle_restart(&mut self.transport, &self.store, key.owner, now);
         }
         self.note_membership_record(key, now);
         self.tables.record_changed(key.kind);
@@ -213,6 +214,7 @@ impl Gossip {
     pub(in crate::gossip) fn settle_routes(&mut self) {
         let (sources, outbox) = sources::split(&mut self.transport, &self.store, &self.publisher, &self.trust);
         if self.tables.rebuild(sources, outbox) {
+            self.pods.settle(sources, self.tables.rib(), outbox);
             self.refresh_published();
             self.sharer.is_stale = true;
         }

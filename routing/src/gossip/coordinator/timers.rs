@@ -40,6 +40,9 @@ impl Gossip {
         if due(self.subscriptions.poll_timeout()) {
             self.subscriptions.retry(&mut self.transport, self.tables.labels.own(), now);
         }
+        if due(self.pods.poll_timeout()) {
+            self.pods.retry(&mut self.transport, now);
+        }
         if self.next_tick <= now {
             self.tick(now);
         }
@@ -58,6 +61,7 @@ impl Gossip {
             self.spreader.poll_timeout(),
             self.verdicts.poll_timeout(),
             self.subscriptions.poll_timeout(),
+            self.pods.poll_timeout(),
             self.tables.poll_timeout(),
             Some(self.next_tick),
         ];
@@ -73,6 +77,7 @@ impl Gossip {
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
         self.settle_standing(now);
         self.settle_sharing(now);
+        self.pods.tick(&mut self.transport, now);
         self.renewal_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);
         self.settle_reflexive(now);

@@ -1,0 +1,45 @@
+//! The driver's interface to the pods of Kubernetes nodes, which nodes ask each other for by address.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use overlay_wire::kubernetes::policy::Occupant;
+use overlay_wire::{HostId, Prefix};
+
+use crate::gossip::Gossip;
+
+impl Gossip {
+    /// Replaces the occupants of this node's addresses, and tells their subscribers. No request is answered before the first call,
+    /// so that call must be complete. Returns the addresses whose pods do not fit a record; they stay unknown to other nodes.
+    pub fn publish_pods(&mut self, own: &BTreeMap<IpAddr, Occupant>, now: Instant) -> Vec<IpAddr> {
+        self.pods.publish(&mut self.transport, own, now)
+    }
+
+    /// Asks other nodes what has these addresses. Addresses that are known, or belong to no other node, are ignored.
+    pub fn ask_pods(&mut self, addresses: &[IpAddr], now: Instant) {
+        self.pods.ask(&mut self.transport, &self.store, addresses, now);
+    }
+
+    /// Tells a node about one of this node's pods, unless it was told before. Call it when a flow from that pod to the node begins.
+    pub fn introduce_pod(&mut self, member: HostId, address: IpAddr, now: Instant) {
+        self.pods.introduce(&mut self.transport, &self.store, (member, address), now);
+    }
+
+    /// The known occupants of other nodes' addresses. A pod keeps its allocation while it does not change.
+    pub fn pods(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {
+        self.pods.known()
+    }
+
+    /// The occupant of another node's address, if it is known.
+    #[must_use]
+    pub fn pod(&self, address: IpAddr) -> Option<&Occupant> {
+        self.pods.occupant(address)
+    }
+
+    /// The container prefixes that other nodes own, in ascending order.
+    #[must_use]
+    pub fn node_prefixes(&self) -> Vec<Prefix> {
+        self.pods.node_prefixes()
+    }
+}

@@ -1,0 +1,289 @@
+//! The exchange of PODS records between Kubernetes nodes, for network policies.
+//!
+//! A node subscribes to the addresses that it needs, and their owner tells it of every change until the pod ends. Whenever the
+//! owner may have lost the subscriptions or failed to deliver a change, the subscriber asks again for all that it knows. Only nodes
+//! take part, on either side.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::gossip::Message;
+use overlay_wire::gossip::body::FEATURE_PODS;
+use overlay_wire::gossip::pod_message::{Occasion, PodMessage};
+use overlay_wire::kubernetes::policy::Occupant;
+use overlay_wire::{HostId, Prefix};
+
+use super::local::LocalHost;
+use super::outbox::Outbox;
+use super::sharing::is_node;
+use super::sources::Sources;
+use super::store::Store;
+use super::subscriptions::{Subscriptions, Topic as _};
+use super::transport::Transport;
+use super::view::{GossipEvent, MemberState};
+use crate::ownership::Owner;
+use crate::rib::{ClaimSource, Rib};
+
+mod known;
+mod own;
+
+use known::{KnownPods, Signer};
+use own::OwnPods;
+
+/// How long a request for an address without a record is remembered. It outlasts the longest pause between two repetitions.
+const EARLY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most such requests of one node.
+const MAX_EARLY_REQUESTS: usize = 512;
+/// The pods of a node that is out of reach are forgotten after this much silence: half the cooldown of an address.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// This node's pods, those of other nodes, and the subscriptions in both directions.
+pub(super) struct PodExchange {
+    local: Arc<LocalHost>,
+    own: OwnPods,
+    known: KnownPods,
+    subscriptions: Subscriptions,
+    /// The addresses that nodes have asked for before there was a record, and until when they are remembered.
+    early: BTreeMap<HostId, BTreeMap<IpAddr, Instant>>,
+    nodes: Nodes,
+}
+
+/// Who takes part, as of the last rebuild of the routes.
+#[derive(Default)]
+struct Nodes {
+    /// Whether this host is a node.
+    includes_self: bool,
+    /// The other nodes, and the container prefixes that they own.
+    prefixes: BTreeMap<HostId, Vec<Prefix>>,
+    rib: Arc<Rib>,
+}
+
+impl PodExchange {
+    pub(super) fn new(local: Arc<LocalHost>) -> Self {
+        Self {
+            own: OwnPods::new(Arc::clone(&local)),
+            known: KnownPods::default(),
+            subscriptions: Subscriptions::default(),
+            early: BTreeMap::new(),
+            nodes: Nodes::default(),
+            local,
+        }
+    }
+
+    pub(super) fn known(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {
+        self.known.iter()
+    }
+
+    pub(super) fn occupant(&self, address: IpAddr) -> Option<&Occupant> {
+        self.known.get(self.nodes.owner(address)?, address)
+    }
+
+    pub(super) fn node_prefixes(&self) -> Vec<Prefix> {
+        let mut prefixes: Vec<Prefix> = self.nodes.prefixes.values().flatten().copied().collect();
+        prefixes.sort_unstable();
+        prefixes
+    }
+
+    /// When [`Self::retry`] is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.subscriptions.poll_timeout()
+    }
+
+    /// Repeats the requests and updates that are due.
+    pub(super) fn retry(&mut self, transport: &mut Transport, now: Instant) {
+        self.subscriptions.retry(transport, &self.own, now);
+    }
+
+    /// Replaces this node's occupants, tells those who wait for them, and returns the addresses that do not fit a record.
+    pub(super) fn publish(
+        &mut self,
+        transport: &mut Transport,
+        occupants: &BTreeMap<IpAddr, Occupant>,
+        now: Instant,
+    ) -> Vec<IpAddr> {
+        let is_first = !self.own.is_published();
+        let changed = self.own.replace(occupants);
+        self.subscriptions.notify(transport, &self.own, &changed, now);
+        for (member, asked) in &mut self.early {
+            // Requests from before the first publication have had no answer at all.
+            let ready: Vec<IpAddr> = asked.keys().filter(|it| is_first || self.own.has(it)).copied().collect();
+            asked.retain(|address, _| !self.own.has(address));
+            self.subscriptions.subscribe(transport, &self.own, *member, &ready, now);
+        }
+        self.own.left_out()
+    }
+
+    /// Subscribes to those of the addresses that belong to other nodes and are not known.
+    pub(super) fn ask(&mut self, transport: &mut Transport, store: &Store, addresses: &[IpAddr], now: Instant) {
+        let mut by_owner: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
+        for address in addresses {
+            if let Some(owner) = self.nodes.owner(*address).filter(|it| self.known.get(*it, *address).is_none()) {
+                by_owner.entry(owner).or_default().push(*address);
+            }
+        }
+        for (owner, addresses) in by_owner {
+            if self.nodes.speaks_with(store, owner) {
+                self.subscriptions.request(transport, &self.own, owner, &addresses, now);
+            }
+        }
+    }
+
+    /// Subscribes a node to one of this node's addresses, unless it is subscribed already.
+    pub(super) fn introduce(
+        &mut self,
+        transport: &mut Transport,
+        store: &Store,
+        (member, address): (HostId, IpAddr),
+        now: Instant,
+    ) {
+        let is_news = self.own.has(&address) && !self.subscriptions.is_subscribed(member, address);
+        if is_news && self.nodes.speaks_with(store, member) {
+            self.subscriptions.subscribe(transport, &self.own, member, &[address], now);
+        }
+    }
+
+    pub(super) fn handle_message(
+        &mut self,
+        transport: &mut Transport,
+        store: &Store,
+        host: HostId,
+        message: PodMessage,
+        now: Instant,
+    ) {
+        if !self.nodes.includes_self || !self.nodes.prefixes.contains_key(&host) {
+            transport.outbox.counters.records_refused += u64::from(matches!(message, PodMessage::Records { .. }));
+            return;
+        }
+        match message {
+            PodMessage::Request(addresses) => self.answer(transport, host, &Vec::from_iter(addresses), now),
+            PodMessage::Records { occasion, version, pieces } => {
+                let (Some(peer), Some(body)) = (transport.peers.get(&host), store.host_body(host)) else { return };
+                if !self.known.advance_to(host, version) {
+                    return;
+                }
+                let owns = &|address| self.nodes.owner(address) == Some(host);
+                let (identity, cluster) = (peer.member.identity, &self.local.cluster);
+                let signer = Signer { host, identity, cluster, boot_epoch: body.boot_epoch, owns };
+                let mut addresses = BTreeSet::new();
+                for piece in pieces {
+                    let address = piece.address;
+                    if self.known.handle_piece(&signer, piece, &mut transport.outbox.counters) {
+                        addresses.insert(address);
+                    }
+                }
+                self.subscriptions.handle_answer(host, &addresses);
+                if occasion == Occasion::Update && !addresses.is_empty() {
+                    transport.send(host, &Message::Pods(PodMessage::Ack { version, addresses }));
+                }
+                self.report(&mut transport.outbox);
+            }
+            PodMessage::Ack { version, addresses } => self.subscriptions.handle_ack(host, version, &addresses),
+        }
+    }
+
+    /// Starts over with a member that has restarted. Its pods stay in force until it has answered, so no flow has to wait.
+    pub(super) fn handle_restart(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+        self.subscriptions.forget(host);
+        self.early.remove(&host);
+        self.known.begin_run(host);
+        self.confirm(transport, store, host, now);
+    }
+
+    /// Asks a member again for all that is known of it. What it can no longer be asked for is forgotten.
+    pub(super) fn confirm(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
+        let addresses = self.known.addresses_of(host);
+        if addresses.is_empty() {
+            return;
+        }
+        if self.nodes.speaks_with(store, host) {
+            self.subscriptions.request(transport, &self.own, host, &addresses, now);
+        } else {
+            self.known.forget(host);
+            self.report(&mut transport.outbox);
+        }
+    }
+
+    /// Forgets old requests, and the pods of nodes that have been out of reach for so long that they may reuse addresses.
+    pub(super) fn tick(&mut self, transport: &mut Transport, now: Instant) {
+        self.early.retain(|_, asked| {
+            asked.retain(|_, until| *until > now);
+            !asked.is_empty()
+        });
+        for peer in self.known.hosts().iter().filter_map(|host| transport.peers.get(host)) {
+            let is_silent = peer.last_heard.is_none_or(|at| now.saturating_duration_since(at) >= SILENCE_TIMEOUT);
+            if is_silent && matches!(peer.state, MemberState::Down | MemberState::Degraded) {
+                self.known.retain(peer.host, |_| false);
+            }
+        }
+        self.report(&mut transport.outbox);
+    }
+
+    /// Follows a rebuild of the routes: forgets hosts that are no longer nodes, and addresses that have changed their owner.
+    pub(super) fn settle(&mut self, sources: Sources<'_>, rib: &Arc<Rib>, outbox: &mut Outbox) {
+        let before = std::mem::replace(&mut self.nodes, Nodes::new(sources, rib));
+        let nodes = &self.nodes;
+        let has_moved = before.prefixes != nodes.prefixes;
+        if !has_moved && before.includes_self == nodes.includes_self && Arc::ptr_eq(&before.rib, rib) {
+            return;
+        }
+        let takes_part = |host: &HostId| nodes.includes_self && nodes.prefixes.contains_key(host);
+        for host in before.prefixes.keys().filter(|host| before.includes_self && !takes_part(host)) {
+            self.subscriptions.forget(*host);
+            self.early.remove(host);
+            self.known.forget(*host);
+        }
+        for host in self.known.hosts() {
+            self.known.retain(host, |address| nodes.owner(address) == Some(host));
+        }
+        if self.known.take_changed() || has_moved {
+            outbox.emit(GossipEvent::PodsChanged);
+        }
+    }
+
+    fn answer(&mut self, transport: &mut Transport, member: HostId, addresses: &[IpAddr], now: Instant) {
+        for address in addresses.iter().filter(|address| !self.own.has(address)) {
+            let asked = self.early.entry(member).or_default();
+            if asked.len() < MAX_EARLY_REQUESTS || asked.contains_key(address) {
+                asked.insert(*address, now + EARLY_REQUEST_TIMEOUT);
+            }
+        }
+        if self.own.is_published() && self.subscriptions.enrol(&self.own, member, addresses) {
+            self.own.send(transport, member, (Occasion::Answer, self.subscriptions.version()), addresses, now);
+        }
+    }
+
+    fn report(&mut self, outbox: &mut Outbox) {
+        if self.known.take_changed() {
+            outbox.emit(GossipEvent::PodsChanged);
+        }
+    }
+}
+
+impl Nodes {
+    fn new(sources: Sources<'_>, rib: &Arc<Rib>) -> Self {
+        let nodes = sources.peers.values().filter(|peer| is_node(peer.authority.certificate()));
+        let mut prefixes: BTreeMap<HostId, Vec<Prefix>> = nodes.map(|peer| (peer.host, Vec::new())).collect();
+        for claim in rib.best().filter(|claim| matches!(claim.source, ClaimSource::HostRecord { .. })) {
+            if let Owner::Member(host) = claim.owner
+                && let Some(owned) = prefixes.get_mut(&host)
+            {
+                owned.push(claim.prefix);
+            }
+        }
+        Self { includes_self: is_node(sources.trust.certificate()), prefixes, rib: Arc::clone(rib) }
+    }
+
+    /// The other node that may have a pod at an address. A network that it announces behind itself has no pods.
+    fn owner(&self, address: IpAddr) -> Option<HostId> {
+        let Some(Owner::Member(host)) = self.rib.owner(address) else { return None };
+        self.prefixes.get(&host)?.iter().any(|prefix| prefix.contains(address)).then_some(host)
+    }
+
+    /// Whether both hosts are nodes, and the other one's release knows pod messages.
+    fn speaks_with(&self, store: &Store, host: HostId) -> bool {
+        let has_feature = || store.host_body(host).is_some_and(|body| body.features & FEATURE_PODS != 0);
+        self.includes_self && self.prefixes.contains_key(&host) && has_feature()
+    }
+}

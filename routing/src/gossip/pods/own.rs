@@ -1,0 +1,119 @@
+//! This node's PODS records. Each is signed once, when its address changes, and then sent to whoever subscribes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::Message;
+use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
+use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, encode_occupant};
+use overlay_wire::kubernetes::policy::Occupant;
+
+use crate::gossip::local::LocalHost;
+use crate::gossip::sharing::is_node;
+use crate::gossip::subscriptions::{Topic, may_send};
+use crate::gossip::transport::Transport;
+
+/// How many signed withdrawals are kept. Others are signed when they are sent.
+const MAX_WITHDRAWALS: usize = 1024;
+/// What a piece is charged besides its bytes, so that a member's budget also covers the heads.
+const PIECE_CHARGE: usize = 32;
+
+/// What this node says about its addresses.
+pub(super) struct OwnPods {
+    local: Arc<LocalHost>,
+    /// Counts the publications of this run.
+    version: u64,
+    /// As the driver gave them.
+    occupants: BTreeMap<IpAddr, Occupant>,
+    /// The records of the occupants that fit one.
+    records: BTreeMap<IpAddr, Vec<Piece>>,
+    withdrawals: BTreeMap<IpAddr, Vec<Piece>>,
+}
+
+impl OwnPods {
+    pub(super) fn new(local: Arc<LocalHost>) -> Self {
+        Self { local, version: 0, occupants: BTreeMap::new(), records: BTreeMap::new(), withdrawals: BTreeMap::new() }
+    }
+
+    /// Whether the driver has published in this run. Until then, an address without a record may well have a pod.
+    pub(super) fn is_published(&self) -> bool {
+        self.version > 0
+    }
+
+    /// Replaces the occupants, and returns the addresses that have changed.
+    pub(super) fn replace(&mut self, occupants: &BTreeMap<IpAddr, Occupant>) -> Vec<IpAddr> {
+        self.version += 1;
+        let before = std::mem::replace(&mut self.occupants, occupants.clone());
+        let gone = before.keys().filter(|address| !occupants.contains_key(address));
+        let different = occupants.iter().filter(|(address, occupant)| before.get(address) != Some(occupant));
+        let changed: Vec<IpAddr> = gone.chain(different.map(|(address, _)| address)).copied().collect();
+        for address in &changed {
+            if let Some(body) = occupants.get(address).and_then(|occupant| encode_occupant(occupant).ok()) {
+                self.records.insert(*address, self.sign(*address, body));
+                self.withdrawals.remove(address);
+            } else if self.records.remove(address).is_some() {
+                if self.withdrawals.len() >= MAX_WITHDRAWALS {
+                    self.withdrawals.pop_first();
+                }
+                self.withdrawals.insert(*address, self.sign(*address, Vec::new()));
+            }
+        }
+        changed
+    }
+
+    /// The addresses whose occupants do not fit a record.
+    pub(super) fn left_out(&self) -> Vec<IpAddr> {
+        self.occupants.keys().filter(|address| !self.records.contains_key(address)).copied().collect()
+    }
+
+    /// Sends a node as many records as its budget allows. A record is sent whole or not at all, or the last pieces of a large one
+    /// might never get their turn.
+    pub(super) fn send(
+        &self,
+        transport: &mut Transport,
+        member: HostId,
+        (occasion, version): (Occasion, u64),
+        addresses: &[IpAddr],
+        now: Instant,
+    ) {
+        if !transport.peers.get(&member).is_some_and(|peer| is_node(peer.authority.certificate())) {
+            return;
+        }
+        let mut pieces = Vec::new();
+        for address in addresses {
+            let signed = self.records.get(address).or_else(|| self.withdrawals.get(address));
+            let charge = |pieces: &Vec<Piece>| pieces.iter().map(|piece| PIECE_CHARGE + piece.bytes.len()).sum();
+            if !may_send(transport, member, signed.map_or(PIECE_CHARGE + SIGNATURE_BYTES, charge), now) {
+                break;
+            }
+            pieces.extend(signed.cloned().unwrap_or_else(|| self.sign(*address, Vec::new())));
+        }
+        for message in PodMessage::records(occasion, version, pieces) {
+            transport.send(member, &Message::Pods(message));
+        }
+    }
+
+    fn sign(&self, address: IpAddr, mut body: Vec<u8>) -> Vec<Piece> {
+        let LocalHost { identity, host, cluster, boot_epoch, .. } = &*self.local;
+        let head = PodRecordHead { owner: *host, address, boot_epoch: *boot_epoch, version: self.version };
+        body.extend(identity.sign(&head.signed_bytes(cluster, &body)));
+        Piece::cut(address, self.version, &body)
+    }
+}
+
+impl Topic for OwnPods {
+    fn has(&self, address: &IpAddr) -> bool {
+        self.records.contains_key(address)
+    }
+
+    fn request(&self, addresses: BTreeSet<IpAddr>) -> Message {
+        Message::Pods(PodMessage::Request(addresses))
+    }
+
+    fn send_updates(&self, transport: &mut Transport, member: HostId, version: u64, list: &[IpAddr], now: Instant) {
+        self.send(transport, member, (Occasion::Update, version), list, now);
+    }
+}
