@@ -11,6 +11,7 @@ mod footprint;
 pub mod load;
 pub mod objects;
 mod outage;
+pub mod policy;
 mod propagation;
 mod restarts;
 pub mod rollout;
