@@ -14,7 +14,7 @@ mod disk;
 mod errors;
 mod fault;
 mod liar;
-mod link;
+pub(crate) mod link;
 mod node;
 mod outcome;
 mod pods;

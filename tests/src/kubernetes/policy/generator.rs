@@ -49,8 +49,13 @@ impl Generator {
     /// A generator with three random ports and no addresses.
     pub fn new(seed: u64) -> Generator {
         let random = ChaCha8Rng::seed_from_u64(seed);
-        let mut new =
-            Generator { random, ports: Vec::new(), addresses: Vec::new(), priorities: BTreeSet::new(), policies_made: 0 };
+        let mut new = Generator {
+            random,
+            ports: Vec::new(),
+            addresses: Vec::new(),
+            priorities: BTreeSet::new(),
+            policies_made: 0,
+        };
         new.ports = (0..3).map(|_| new.pick(&PORTS)).collect();
         new
     }
@@ -76,7 +81,8 @@ impl Generator {
         for number in 0..4 {
             let (node, host) = (1 + self.below(2), 4 + number * 60 + self.below(3));
             let own = self.new_addresses(&format!("10.244.{node}.{host}"), &format!("fd00:10:244:{node}::{host:x}"));
-            let containers = ["one", "two"].map(|name| json!({ "name": name, "image": "who", "ports": self.container_ports() }));
+            let containers =
+                ["one", "two"].map(|name| json!({ "name": name, "image": "who", "ports": self.container_ports() }));
             objects.pods.push(json!({
                 "metadata": { "name": format!("p{number}"), "namespace": self.pick(&NAMESPACES), "labels": self.labels() },
                 "spec": { "nodeName": format!("n{node}"), "containers": containers },
@@ -221,7 +227,8 @@ impl Generator {
                 break priority;
             }
         };
-        let mut spec = json!({ "tier": self.pick(&["Admin", "Baseline"]), "priority": priority, "subject": self.pods() });
+        let mut spec =
+            json!({ "tier": self.pick(&["Admin", "Baseline"]), "priority": priority, "subject": self.pods() });
         for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
             let rules = self.list(0..5, |new| new.cluster_rule(peers));
             self.often(&mut spec, direction, Value::Array(rules));
@@ -235,7 +242,9 @@ impl Generator {
         let parties = self.list(1..3, |new| match if peers == "to" { new.below(7) } else { 6 } {
             0 => json!({ "nodes": new.selector() }),
             1 | 2 => json!({ "networks": BTreeSet::from_iter(new.list(1..4, |new| cidr(new.range()))) }),
-            3 if action == "Accept" => json!({ "domainNames": BTreeSet::from_iter(new.list(1..3, |new| new.pick(&PATTERNS))) }),
+            3 if action == "Accept" => {
+                json!({ "domainNames": BTreeSet::from_iter(new.list(1..3, |new| new.pick(&PATTERNS))) })
+            }
             _ => new.pods(),
         });
         // The API forbids a named port beside a peer that is not a pod.
@@ -244,7 +253,11 @@ impl Generator {
         self.often(&mut rule, "name", json!(action.to_lowercase()));
         if self.chance(65) {
             rule["protocols"] = Value::Array(self.list(1..5, |new| {
-                if may_name && new.chance(25) { json!({ "destinationNamedPort": new.pick(&PORT_NAMES) }) } else { new.protocol() }
+                if may_name && new.chance(25) {
+                    json!({ "destinationNamedPort": new.pick(&PORT_NAMES) })
+                } else {
+                    new.protocol()
+                }
             }));
         }
         rule
@@ -279,7 +292,9 @@ impl Generator {
             let (key, values) = (self.pick(&KEYS), self.list(1..4, |new| new.pick(&VALUES)));
             match self.pick(&["In", "NotIn", "Exists", "DoesNotExist", "="]) {
                 "=" => drop(labels.insert(key.to_owned(), json!(values[0]))),
-                operator @ ("In" | "NotIn") => expressions.push(json!({ "key": key, "operator": operator, "values": values })),
+                operator @ ("In" | "NotIn") => {
+                    expressions.push(json!({ "key": key, "operator": operator, "values": values }))
+                }
                 operator => expressions.push(json!({ "key": key, "operator": operator })),
             }
         }
@@ -297,7 +312,8 @@ impl Generator {
     fn range(&mut self) -> Prefix {
         let index = self.below(self.addresses.len());
         let address = self.addresses[index];
-        let lengths = if address.is_ipv4() { [0, 0, 8, 15, 16, 24, 25, 31, 32] } else { [0, 0, 16, 47, 56, 64, 121, 127, 128] };
+        let lengths =
+            if address.is_ipv4() { [0, 0, 8, 15, 16, 24, 25, 31, 32] } else { [0, 0, 16, 47, 56, 64, 121, 127, 128] };
         Prefix::truncating(address, self.pick(&lengths)).expect("the lengths fit the family")
     }
 
@@ -324,7 +340,8 @@ impl Generator {
 
     fn annotate(&mut self, mut policy: Value) -> Value {
         if self.chance(20) {
-            policy["metadata"]["annotations"] = json!({ "overlay/audit": self.pick(&["true", "true", "true", "false"]) });
+            policy["metadata"]["annotations"] =
+                json!({ "overlay/audit": self.pick(&["true", "true", "true", "false"]) });
         }
         policy
     }

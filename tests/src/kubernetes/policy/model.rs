@@ -116,9 +116,10 @@ impl Model {
 
     /// Whether an address that no pod has belongs to this node.
     fn is_node(&self, name: &str, address: IpAddr) -> bool {
-        self.nodes.iter().filter(|node| node.metadata.name == name).any(|node| {
-            has_address(node, address) || node.spec.pod_ranges.iter().any(|range| contains(range, address))
-        })
+        self.nodes
+            .iter()
+            .filter(|node| node.metadata.name == name)
+            .any(|node| has_address(node, address) || node.spec.pod_ranges.iter().any(|range| contains(range, address)))
     }
 
     /// Collects the rules that apply to a pod and name the other end.
@@ -159,9 +160,10 @@ impl Model {
             ClusterPeer::Pods { namespace_selector, pod_selector } => other.pod.is_some_and(|pod| {
                 self.selects_namespace(namespace_selector, pod) && selects(pod_selector, &pod.metadata.labels)
             }),
-            ClusterPeer::Nodes(selector) => {
-                self.nodes.iter().any(|node| selects(selector, &node.metadata.labels) && has_address(node, other.address))
-            }
+            ClusterPeer::Nodes(selector) => self
+                .nodes
+                .iter()
+                .any(|node| selects(selector, &node.metadata.labels) && has_address(node, other.address)),
             ClusterPeer::Networks(ranges) => ranges.iter().any(|range| contains(range, other.address)),
             ClusterPeer::DomainNames(patterns) => self.answers.iter().any(|answer| {
                 answer.address == other.address
@@ -198,9 +200,10 @@ impl Side<'_> {
             return Verdict { allows, reason: Reason::Admin, is_audited };
         }
         if !self.isolating.is_empty() {
-            let allows = self.allowing.iter().any(|rule| {
-                rule.ports.is_empty() || rule.ports.iter().any(|port| is_port(port, traffic, destination))
-            });
+            let allows = self
+                .allowing
+                .iter()
+                .any(|rule| rule.ports.is_empty() || rule.ports.iter().any(|port| is_port(port, traffic, destination)));
             if allows || !self.isolating.iter().all(|policy| is_on_audit(policy)) {
                 return Verdict { allows, reason: Reason::NetworkPolicy, is_audited };
             }
@@ -309,5 +312,8 @@ fn contains(range: &Cidr, address: IpAddr) -> bool {
 }
 
 fn read<'a, T: DeserializeOwned>(objects: impl IntoIterator<Item = &'a Value>) -> Result<Vec<T>> {
-    objects.into_iter().map(|object| T::deserialize(object).map_err(|error| anyhow::anyhow!("{error}: {object}"))).collect()
+    objects
+        .into_iter()
+        .map(|object| T::deserialize(object).map_err(|error| anyhow::anyhow!("{error}: {object}")))
+        .collect()
 }

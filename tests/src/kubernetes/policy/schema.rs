@@ -260,7 +260,8 @@ impl TryFrom<String> for Cidr {
 
     fn try_from(text: String) -> Result<Cidr, String> {
         let parts = text.split_once('/');
-        let cidr = parts.and_then(|(address, length)| Some(Cidr { address: address.parse().ok()?, length: length.parse().ok()? }));
+        let cidr = parts
+            .and_then(|(address, length)| Some(Cidr { address: address.parse().ok()?, length: length.parse().ok()? }));
         cidr.ok_or_else(|| format!("{text} is no CIDR"))
     }
 }
