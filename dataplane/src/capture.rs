@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::packet::{Headers, Transport, protocol};
+use overlay_wire::packet::{Headers, protocol};
 
 /// The longest expression, in bytes.
 pub const MAX_BYTES: usize = 2048;
@@ -76,12 +76,7 @@ impl Filter {
     /// Whether it chooses a packet with these headers.
     #[must_use]
     pub fn matches(&self, headers: &Headers) -> bool {
-        let ports = match &headers.transport {
-            Transport::Tcp(tcp) => Some((tcp.src_port, tcp.dst_port)),
-            Transport::Udp(udp) => Some((udp.src_port, udp.dst_port)),
-            Transport::Icmp(_) | Transport::Other | Transport::None => None,
-        };
-        matches(&self.0, (headers.src, headers.dst), ports, headers.protocol)
+        matches(&self.0, (headers.src, headers.dst), headers.ports(), headers.protocol)
     }
 }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::Prefix;
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::PlumbingConfig;
 use super::desired::{Family, gateway_address, source_for};
@@ -26,7 +26,6 @@ use super::nft::{line, list_of, prefix_set};
 
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
-const PROTOCOLS: [PortProtocol; 2] = [PortProtocol::Tcp, PortProtocol::Udp];
 
 /// Where clients outside the cluster connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,13 +53,13 @@ pub struct ExternalPorts {
     /// NodePorts are served at the node's addresses in these ranges.
     pub node_port_ranges: Vec<Prefix>,
     /// Every entrance.
-    pub entrances: BTreeMap<(PortProtocol, Entrance), Destination>,
+    pub entrances: BTreeMap<(ServiceProtocol, Entrance), Destination>,
 }
 
 impl ExternalPorts {
     /// Where a packet to this address is led. `host_addresses` are those of this node.
     #[must_use]
-    pub fn target(&self, protocol: PortProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {
+    pub fn target(&self, protocol: ServiceProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {
         let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
         let node_port = is_node.then(|| Entrance::NodePort(Family::of(to.ip()), to.port()));
         let mut entrances = [Some(Entrance::Address(to)), node_port].into_iter().flatten();
@@ -89,7 +88,7 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
     prefix_set(&mut text, "node", ports.node_port_ranges.iter().copied());
     for family in Family::ALL {
         maps(&mut text, family, ports);
-        for protocol in PROTOCOLS {
+        for protocol in ServiceProtocol::ALL {
             source_sets(&mut text, family, protocol, ports);
         }
     }
@@ -128,7 +127,7 @@ fn maps(text: &mut String, family: Family, ports: &ExternalPorts) {
 
 /// The addresses that only some clients may use, and those clients. Each protocol has its own sets, because the kernel refuses what
 /// `nft` 1.0.6 makes of a protocol in a set with ranges.
-fn source_sets(text: &mut String, family: Family, protocol: PortProtocol, ports: &ExternalPorts) {
+fn source_sets(text: &mut String, family: Family, protocol: ServiceProtocol, ports: &ExternalPorts) {
     let (mut restricted, mut allowed) = (Vec::new(), Vec::new());
     for (key, destination) in &ports.entrances {
         let ((of, Entrance::Address(at)), Some(sources)) = (key, &destination.sources) else { continue };
@@ -164,7 +163,7 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
     ];
     for family in Family::ALL {
         let (ip, _, n) = words(family);
-        lines.extend(PROTOCOLS.map(PortProtocol::name).map(|name| {
+        lines.extend(ServiceProtocol::ALL.map(ServiceProtocol::name).map(|name| {
             let (key, drop) =
                 (format!("{ip} daddr . {name} dport"), "counter drop comment \"outside loadBalancerSourceRanges\"");
             format!("  {key} @restricted_{name}{n} {key} . {ip} saddr != @allowed_{name}{n} {drop}")
@@ -172,9 +171,9 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
         let port = "meta l4proto . th dport";
         let key = format!("{ip} daddr . {port}");
         lines.extend([
-            format!("  meta l4proto {{ 6, 17 }} dnat {ip} addr . port to {key} map @addresses{n}"),
+            format!("  meta l4proto {{ 6, 17, 132 }} dnat {ip} addr . port to {key} map @addresses{n}"),
             format!(
-                "  meta l4proto {{ 6, 17 }} {ip} daddr @node{n} fib daddr type local dnat {ip} addr . port to {port} map @node_ports{n}"
+                "  meta l4proto {{ 6, 17, 132 }} {ip} daddr @node{n} fib daddr type local dnat {ip} addr . port to {port} map @node_ports{n}"
             ),
         ]);
     }
@@ -243,12 +242,12 @@ mod tests {
     fn ports(node_ports: u16) -> ExternalPorts {
         let open = |address| Destination { address: at(address), sources: None };
         let node_port =
-            |port| ((PortProtocol::Udp, Entrance::NodePort(Family::V4, 30_000 + port)), open("10.96.0.7:80"));
+            |port| ((ServiceProtocol::Udp, Entrance::NodePort(Family::V4, 30_000 + port)), open("10.96.0.7:80"));
         let mut entrances: BTreeMap<_, _> = (0..node_ports).map(node_port).collect();
         let sources = Some(prefixes(&["198.51.100.7/32", "198.51.100.0/24", "198.51.100.0/24", "2001:db8:7::/48"]));
         for (from, to) in [("203.0.113.1:443", "10.96.0.8:443"), ("[2001:db8:1::1]:443", "[fd00:96::8]:443")] {
             let destination = Destination { sources: sources.clone(), ..open(to) };
-            entrances.insert((PortProtocol::Tcp, Entrance::Address(at(from))), destination);
+            entrances.insert((ServiceProtocol::Tcp, Entrance::Address(at(from))), destination);
         }
         let (service_ranges, node_port_ranges) = (prefixes(&["10.96.0.0/12"]), prefixes(&["192.0.2.0/24"]));
         ExternalPorts { service_ranges, node_port_ranges, entrances }
@@ -275,7 +274,7 @@ mod tests {
     #[test]
     fn node_port_is_served_at_the_nodes_own_addresses_in_the_ranges() {
         let own = ["192.0.2.1", "172.17.0.1"].map(|it| it.parse().unwrap());
-        let target = |to| ports(1).target(PortProtocol::Udp, at(to), &own);
+        let target = |to| ports(1).target(ServiceProtocol::Udp, at(to), &own);
         assert_eq!(target("192.0.2.1:30000"), Some(at("10.96.0.7:80")));
         assert_eq!(["192.0.2.2:30000", "172.17.0.1:30000", "192.0.2.1:30001"].map(target), [None; 3]);
     }

@@ -5,7 +5,9 @@
 //! header.
 
 use std::net::IpAddr;
+use std::ops::Range;
 
+use crate::crc32c;
 use crate::packet::{Headers, IPV4_HEADER_LEN, Transport, protocol};
 
 /// One's complement sum of the bytes as big-endian 16-bit words; an odd last byte is padded with zero.
@@ -111,7 +113,7 @@ pub fn update_bytes(checksum: u16, old: &[u8], new: &[u8]) -> u16 {
     update(checksum, sum(old), sum(new))
 }
 
-/// Offset of the transport checksum in the packet; `None` if the protocol has none that we know of.
+/// Offset of the transport checksum in the packet; `None` if the protocol has no Internet checksum that we know of.
 #[inline]
 #[must_use]
 pub fn transport_field(headers: &Headers) -> Option<usize> {
@@ -119,7 +121,7 @@ pub fn transport_field(headers: &Headers) -> Option<usize> {
         Transport::Tcp(_) => 16,
         Transport::Udp(_) => 6,
         Transport::Icmp(_) => 2,
-        Transport::Other | Transport::None => return None,
+        Transport::Sctp(_) | Transport::Other | Transport::None => return None,
     };
     Some(usize::from(headers.l4_offset) + inside)
 }
@@ -150,7 +152,9 @@ fn transport_sum(packet: &[u8], headers: &Headers) -> Option<u16> {
 #[inline]
 #[must_use]
 pub fn verify_transport(packet: &[u8], headers: &Headers) -> bool {
-    let Some(field) = transport_field(headers) else { return true };
+    let Some(field) = transport_field(headers) else {
+        return whole_sctp(headers).is_none_or(|range| packet.get(range).is_some_and(crc32c::verify));
+    };
     if headers.is_partial() {
         return true;
     }
@@ -164,7 +168,9 @@ pub fn verify_transport(packet: &[u8], headers: &Headers) -> bool {
 ///
 /// Returns whether a checksum was written.
 pub fn fill_transport(packet: &mut [u8], headers: &Headers) -> bool {
-    let Some(field) = transport_field(headers) else { return false };
+    let Some(field) = transport_field(headers) else {
+        return whole_sctp(headers).and_then(|range| packet.get_mut(range)).is_some_and(crc32c::fill);
+    };
     if headers.is_partial() || !write_word(packet, field, 0) {
         return false;
     }
@@ -175,6 +181,12 @@ pub fn fill_transport(packet: &mut [u8], headers: &Headers) -> bool {
         (_, value) => value,
     };
     write_word(packet, field, value)
+}
+
+/// Where an SCTP packet lies that is not in fragments.
+#[inline]
+fn whole_sctp(headers: &Headers) -> Option<Range<usize>> {
+    (headers.sctp().is_some() && !headers.is_partial()).then(|| headers.l4_offset.into()..headers.total_len.into())
 }
 
 /// Whether the IPv4 header checksum is right; always true for IPv6, which has none.

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
-use crate::service::PortProtocol;
+use crate::packet::protocol;
 
 /// The certificate label of a member that is a node. Its value is derived from the UID of the Node object.
 pub const NODE_LABEL: &str = "k8s-node";
@@ -36,14 +36,51 @@ pub struct Cluster {
     pub unmoved: Option<Vec<Prefix>>,
 }
 
+/// The protocol of a Service's port. The overlay's own services have no SCTP, because older hosts could not read their records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceProtocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+impl ServiceProtocol {
+    /// All three.
+    pub const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
+
+    /// The IP protocol number.
+    #[must_use]
+    pub fn number(self) -> u8 {
+        match self {
+            Self::Tcp => protocol::TCP,
+            Self::Udp => protocol::UDP,
+            Self::Sctp => protocol::SCTP,
+        }
+    }
+
+    /// Its name in lower case.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+        }
+    }
+}
+
 /// A port of a Service, or the port of an EndpointSlice that it leads to. The two are matched by name and protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
     /// Its name; empty for the only port of a Service.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// TCP or UDP.
-    pub protocol: PortProtocol,
+    /// Its protocol.
+    pub protocol: ServiceProtocol,
     /// Its number.
     pub port: u16,
 }
@@ -97,7 +134,7 @@ pub struct External {
     pub traffic: TrafficPolicy,
 }
 
-/// Whether an endpoint gets new connections. TCP connections that exist stay in every state.
+/// Whether an endpoint gets new connections. TCP connections and SCTP associations that exist stay in every state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointState {

@@ -8,6 +8,7 @@
 pub mod bucket;
 pub mod checksum;
 pub mod codec;
+pub mod crc32c;
 mod datagram;
 mod dns_label;
 pub mod ecn;

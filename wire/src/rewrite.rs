@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::checksum::{self, read_word, write_word};
+use crate::crc32c;
 use crate::icmp::{Quote, QuotedTransport};
 use crate::packet::{Headers, Transport, protocol};
 
@@ -16,7 +17,7 @@ pub enum Sums {
     Pseudo,
 }
 
-/// A packet's new source and destination; `None` leaves one unchanged. Ports apply to TCP and UDP only.
+/// A packet's new source and destination; `None` leaves one unchanged. Ports apply to TCP, UDP and SCTP only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ends {
     /// Source address and port.
@@ -35,7 +36,9 @@ impl Ends {
 /// Rewrites a packet's source and destination. `headers` must come from this packet and is stale afterwards. Returns
 /// false and changes nothing if the family differs.
 ///
-/// Only the first fragment holds the ports and checksum, so in later fragments only the addresses are rewritten.
+/// Only the first fragment holds the ports and checksum, so in later fragments only the addresses are rewritten. The
+/// checksum of SCTP depends on the datagram's length, which a first fragment does not tell. There the caller must update
+/// it with [`crc32c::update_ports`].
 pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bool {
     if !ends.fit(headers.src) || packet.len() < usize::from(headers.l4_offset) {
         return false;
@@ -60,6 +63,11 @@ pub fn ends(packet: &mut [u8], headers: &Headers, ends: &Ends, sums: Sums) -> bo
         // ICMP has no pseudo header over IPv4.
         Transport::Icmp(_) if headers.protocol == protocol::ICMPV6 => {
             update_word(packet, l4 + 2, old, new);
+            return true;
+        }
+        Transport::Sctp(sctp) => {
+            let len = (!headers.is_partial()).then(|| headers.total_len - headers.l4_offset);
+            sctp_ports(&mut packet[l4..], (sctp.src_port, sctp.dst_port), ends, len);
             return true;
         }
         _ => return true,
@@ -111,6 +119,11 @@ pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &Quote, ends: &E
     let field = match quote.transport {
         QuotedTransport::Tcp { .. } => Some((l4 + 16, false)),
         QuotedTransport::Udp { .. } => Some((l4 + 6, true)),
+        QuotedTransport::Sctp { src_port, dst_port } => {
+            let len = (quote.total_len as usize).checked_sub(l4 - start).and_then(|len| u16::try_from(len).ok());
+            sctp_ports(packet.get_mut(l4..).unwrap_or_default(), (src_port, dst_port), ends, len);
+            None
+        }
         _ => None,
     };
     if let Some((field, is_udp)) = field {
@@ -125,6 +138,19 @@ pub fn quoted_ends(packet: &mut [u8], headers: &Headers, quote: &Quote, ends: &E
     let after = packet.get(start..end).map_or(before, checksum::sum);
     update_word(packet, icmp_field, before, after);
     true
+}
+
+/// Writes the ports of an SCTP packet, and updates its checksum if its length is known.
+#[cold]
+fn sctp_ports(sctp: &mut [u8], before: (u16, u16), ends: &Ends, len: Option<u16>) {
+    for (end, at) in [(ends.src, 0), (ends.dst, 2)] {
+        if let Some(end) = end {
+            write_word(sctp, at, end.port());
+        }
+    }
+    if let Some(len) = len {
+        crc32c::update_ports(sctp, before, len);
+    }
 }
 
 /// Writes an address, and returns the sums of the old and the new bytes.

@@ -6,8 +6,7 @@ use overlay_plumbing::desired::Family;
 use overlay_plumbing::external_ports::{Destination, Entrance};
 use overlay_services::kubernetes::{Share, Target};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{External, Port};
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::{External, Port, ServiceProtocol};
 
 /// What the ways into a Service depend on, besides the tables.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,8 +24,8 @@ impl ThisNode<'_> {
         self.pods.iter().any(|pods| pods.contains(address))
     }
 
-    pub(super) fn is_underlay(&self, protocol: PortProtocol, port: u16) -> bool {
-        protocol == PortProtocol::Udp && port == self.underlay_port
+    pub(super) fn is_underlay(&self, protocol: ServiceProtocol, port: u16) -> bool {
+        protocol == ServiceProtocol::Udp && port == self.underlay_port
     }
 
     /// Whether all its pods of an address's family are among the sources of a load balancer.

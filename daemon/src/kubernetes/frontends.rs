@@ -12,13 +12,12 @@ use overlay_dataplane::service::{
 use overlay_plumbing::external_ports::{Destination, Entrance, ExternalPorts};
 use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Port, Service, TrafficPolicy};
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
 
 use super::external::{self, ThisNode};
 
 /// Entries for the kernel's maps.
-type Entrances = Vec<((PortProtocol, Entrance), Destination)>;
+type Entrances = Vec<((ServiceProtocol, Entrance), Destination)>;
 
 /// The frontends of all Services, the ranges of their addresses, and the ways to them from outside.
 #[derive(Debug, Default)]
@@ -208,8 +207,11 @@ mod tests {
     impl Node {
         /// Gives `shop/web` the pods `web-N` with these numbers; whether the frontends are different.
         fn serve(&mut self, pods: impl IntoIterator<Item = u16>) -> bool {
-            let ports =
-                [PortProtocol::Tcp, PortProtocol::Udp].map(|protocol| Port { name: String::new(), protocol, port: 80 });
+            let ports = [ServiceProtocol::Tcp, ServiceProtocol::Udp].map(|protocol| Port {
+                name: String::new(),
+                protocol,
+                port: 80,
+            });
             let service =
                 Service { addresses: vec![[10, 96, 0, 7].into()], ports: ports.to_vec(), ..Service::default() };
             let endpoint = |number: u16| Endpoint {
@@ -262,7 +264,7 @@ mod tests {
 
     /// The frontends of a Service at 10.96.0.7:80 with these endpoints, of which those below .10 are on this node, 10.42.1.0/24.
     fn exposed(external: External, endpoints: &[&str]) -> Frontends {
-        let ports = vec![Port { name: String::new(), protocol: PortProtocol::Tcp, port: 80 }];
+        let ports = vec![Port { name: String::new(), protocol: ServiceProtocol::Tcp, port: 80 }];
         let endpoint = |address: &&str| Endpoint {
             address: address.parse().unwrap(),
             state: EndpointState::Ready,

@@ -14,7 +14,7 @@ use overlay_dataplane::{Origin, Route, Tuple, Verdict, trace};
 use overlay_forwarder::capture::{Capture, Choice, MAX_CAPTURES, Packet, peer_of};
 use overlay_forwarder::shared::SharedRef;
 use overlay_plumbing::PlumbingHandle;
-use overlay_wire::packet::{Headers, Transport};
+use overlay_wire::packet::Headers;
 
 use super::pod_names::{Directory, NameIndex, Named};
 use super::{label_lookup, not_found};
@@ -159,11 +159,7 @@ impl Batches for Reading {
 
 /// The tuple of a packet, as the filter sees it.
 fn tuple_of(headers: &Headers) -> Tuple {
-    let (src_port, dst_port) = match &headers.transport {
-        Transport::Tcp(tcp) => (tcp.src_port, tcp.dst_port),
-        Transport::Udp(udp) => (udp.src_port, udp.dst_port),
-        Transport::Icmp(_) | Transport::Other | Transport::None => (0, 0),
-    };
+    let (src_port, dst_port) = headers.ports().unwrap_or_default();
     Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
 }
 

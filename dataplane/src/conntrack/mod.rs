@@ -212,6 +212,7 @@ impl Conntrack {
                 let request = early::is_echo_request(icmp.kind);
                 (if request { Message::EchoRequest } else { Message::EchoReply }, ports)
             }
+            Transport::Sctp(sctp) => (Message::Other, (sctp.src_port, sctp.dst_port)),
             Transport::Other | Transport::None => (Message::Other, (0, 0)),
         };
         let key = FlowKey::new(headers.src, headers.dst, headers.protocol, ports.0, ports.1);
@@ -512,7 +513,9 @@ fn echo_ports(kind: u8, id: u16) -> Option<(u16, u16)> {
 fn quoted_flow(quote: &Quote) -> Option<(FlowKey, Option<u32>)> {
     let (ports, seq) = match quote.transport {
         QuotedTransport::Tcp { src_port, dst_port, seq } => ((src_port, dst_port), Some(seq)),
-        QuotedTransport::Udp { src_port, dst_port } => ((src_port, dst_port), None),
+        QuotedTransport::Udp { src_port, dst_port } | QuotedTransport::Sctp { src_port, dst_port } => {
+            ((src_port, dst_port), None)
+        }
         QuotedTransport::Icmp { kind, id, .. } => (echo_ports(kind, id)?, None),
         QuotedTransport::Other => ((0, 0), None),
         QuotedTransport::LaterFragment => return None,

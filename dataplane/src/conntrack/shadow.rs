@@ -60,6 +60,7 @@ fn key_of(headers: &Headers, bytes: &[u8]) -> Option<FlowKey> {
         Transport::Tcp(tcp) => (tcp.src_port, tcp.dst_port),
         Transport::Udp(udp) => (udp.src_port, udp.dst_port),
         Transport::Icmp(icmp) => echo_ports(icmp.kind, icmp.id.unwrap_or(0))?,
+        Transport::Sctp(sctp) => (sctp.src_port, sctp.dst_port),
         Transport::Other | Transport::None => (0, 0),
     };
     Some(FlowKey::new(headers.src, headers.dst, headers.protocol, ports.0, ports.1))

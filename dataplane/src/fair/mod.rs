@@ -46,6 +46,7 @@ impl Place {
         let ports = match (&headers.fragment, &headers.transport) {
             (None, Transport::Tcp(tcp)) => (tcp.src_port, tcp.dst_port),
             (None, Transport::Udp(udp)) => (udp.src_port, udp.dst_port),
+            (None, Transport::Sctp(sctp)) => (sctp.src_port, sctp.dst_port),
             _ => (0, 0),
         };
         let key = FlowKey::new(headers.src, headers.dst, headers.protocol, ports.0, ports.1);

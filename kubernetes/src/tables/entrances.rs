@@ -8,8 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::{Port, Service};
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::{Port, Service, ServiceProtocol};
 
 use super::reduce::{Record, ReducedService};
 
@@ -18,7 +17,7 @@ use super::reduce::{Record, ReducedService};
 pub(crate) struct Entrance {
     /// Absent for a NodePort.
     address: Option<IpAddr>,
-    protocol: PortProtocol,
+    protocol: ServiceProtocol,
     port: u16,
 }
 
@@ -28,7 +27,7 @@ impl Entrance {
     }
 
     pub(super) fn health_port(port: u16) -> Self {
-        Self { address: None, protocol: PortProtocol::Tcp, port }
+        Self { address: None, protocol: ServiceProtocol::Tcp, port }
     }
 
     /// Every port of a Service at one of its external addresses.

@@ -12,8 +12,9 @@ use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Service, TrafficPolicy};
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::{
+    Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Service, ServiceProtocol, TrafficPolicy,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -339,10 +340,10 @@ fn address(text: &str, has_right_family: impl Fn(IpAddr) -> bool, flaws: &mut Ve
     None
 }
 
-fn protocol(name: Option<&str>) -> Option<PortProtocol> {
+fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     match name {
-        None | Some("" | "TCP") => Some(PortProtocol::Tcp),
-        Some("UDP") => Some(PortProtocol::Udp),
+        None | Some("" | "TCP") => Some(ServiceProtocol::Tcp),
+        Some("UDP") => Some(ServiceProtocol::Udp),
         Some(_) => None,
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
@@ -65,7 +65,7 @@ impl External {
 
 /// The kernel translates a flow as it did its first packet, and a UDP client that keeps sending would never get to the new target.
 fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresses: &[IpAddr]) {
-    let is_udp = |((protocol, _), _): &(&(PortProtocol, _), _)| *protocol == PortProtocol::Udp;
+    let is_udp = |((protocol, _), _): &(&(ServiceProtocol, _), _)| *protocol == ServiceProtocol::Udp;
     let (had, has) = (before.entrances.iter().filter(is_udp), now.entrances.iter().filter(is_udp));
     if had.eq(has) && before.node_port_ranges == now.node_port_ranges {
         return;
@@ -73,7 +73,7 @@ fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresse
     // Flows that kube-proxy has translated have neither target, and stay.
     let is_stale = |flow: &Flow| {
         let [old, new] =
-            [before, now].map(|it| it.target(PortProtocol::Udp, flow.to, host_addresses).unwrap_or(flow.to));
+            [before, now].map(|it| it.target(ServiceProtocol::Udp, flow.to, host_addresses).unwrap_or(flow.to));
         old != new && (flow.answers == old || flow.answers == flow.to && new != flow.to)
     };
     for ipv4 in [true, false] {

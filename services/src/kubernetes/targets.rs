@@ -3,8 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_wire::kubernetes::{Endpoint, EndpointState, Hint, Hints, Port, TrafficPolicy};
-use overlay_wire::service::PortProtocol;
+use overlay_wire::kubernetes::{Endpoint, EndpointState, Hint, Hints, Port, ServiceProtocol, TrafficPolicy};
 
 use super::tables::Tables;
 
@@ -31,7 +30,7 @@ pub struct Target<'a> {
 impl Tables {
     /// The endpoints behind a port at one of a Service's addresses, sorted by address.
     ///
-    /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its TCP connections. UDP
+    /// Ready endpoints get new flows, and terminating ones only while none is ready. Every endpoint keeps its connections. UDP
     /// has nothing that would end a flow, so an endpoint that no longer serves is left out, and its flows move on.
     /// Topology hints narrow down who gets new flows, unless the policy is `Local`.
     #[must_use]
@@ -51,7 +50,7 @@ impl Tables {
         let best = endpoints.iter().filter(|(_, it)| serves(it)).map(|(_, it)| it.state).min();
         let hint = (policy == TrafficPolicy::Cluster).then(|| hint_in_force(&endpoints)).flatten();
         let is_preferred = |it: &Endpoint| hint.is_none_or(|hint| hint(it.hints) == Some(Hint::Here));
-        let listed = endpoints.into_iter().filter(|(_, it)| port.protocol == PortProtocol::Tcp || serves(it));
+        let listed = endpoints.into_iter().filter(|(_, it)| port.protocol != ServiceProtocol::Udp || serves(it));
         listed
             .map(|(address, it)| {
                 let is_chosen = serves(it) && Some(it.state) == best && is_preferred(it);

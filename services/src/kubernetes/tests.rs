@@ -1,17 +1,17 @@
 //! Tests of the tables, their transfer and the choice of endpoints.
 
 use overlay_wire::kubernetes::EndpointState::{NotReady, Ready, Terminating};
+use overlay_wire::kubernetes::ServiceProtocol::{self, Tcp, Udp};
 use overlay_wire::kubernetes::{
     Cluster, Endpoint, EndpointSlice, EndpointState, Hint, Hints, Port, Position, Service, TableChanges, TrafficPolicy,
 };
-use overlay_wire::service::PortProtocol::{self, Tcp, Udp};
 use proptest::prelude::*;
 
 use super::*;
 
 const WEB: &str = "shop/web";
 
-fn port(protocol: PortProtocol, port: u16) -> Port {
+fn port(protocol: ServiceProtocol, port: u16) -> Port {
     Port { name: protocol.name().to_owned(), protocol, port }
 }
 
@@ -43,7 +43,7 @@ fn changes(policy: TrafficPolicy, slices: Vec<EndpointSlice>) -> TableChanges {
 }
 
 /// The targets as text; those that only keep their flows are in brackets.
-fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: PortProtocol) -> String {
+fn targets(policy: TrafficPolicy, slices: Vec<EndpointSlice>, protocol: ServiceProtocol) -> String {
     let mut tables = Tables::default();
     tables.apply(changes(policy, slices));
     let shown = tables
@@ -85,7 +85,7 @@ fn local_policy_prefers_a_terminating_endpoint_here_to_a_ready_one_elsewhere() {
 }
 
 /// The targets of endpoints 1, 11 and 12. Each has a letter for its node hint and one for its zone hint: here, elsewhere or none.
-fn hinted(policy: TrafficPolicy, states: [EndpointState; 3], letters: [&str; 3], protocol: PortProtocol) -> String {
+fn hinted(policy: TrafficPolicy, states: [EndpointState; 3], letters: [&str; 3], protocol: ServiceProtocol) -> String {
     let mut slice = slice(WEB, &[(1, states[0]), (11, states[1]), (12, states[2])]);
     for (endpoint, letters) in slice.endpoints.iter_mut().zip(letters) {
         let hint = |at: usize| match &letters[at..=at] {

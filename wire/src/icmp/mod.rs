@@ -1,5 +1,5 @@
-//! Builds replies to a packet (ICMP and ICMPv6 errors, TCP resets, echo replies) and reads the packet quoted in an
-//! error.
+//! Builds replies to a packet (ICMP and ICMPv6 errors, TCP resets, SCTP aborts, echo replies) and reads the packet
+//! quoted in an error.
 //!
 //! Errors follow RFC 792, RFC 1122 section 3.2.2 and RFC 1812 section 4.3.2 (at most 576 bytes) for IPv4, and RFC 4443
 //! section 2.4 (at most 1,280 bytes) for IPv6. No error is built in reply to an error or redirect, a fragment other
@@ -19,7 +19,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 pub use quote::{Quote, QuotedTransport, reported_mtu};
 
 use crate::checksum;
-use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, TcpFlags, Transport, protocol};
+use crate::packet::{Headers, IPV4_HEADER_LEN, IPV6_HEADER_LEN, Sctp, TcpFlags, Transport, protocol};
 
 /// Longest ICMP error packet (RFC 1812, section 4.3.2.3).
 pub const MAX_IPV4_ERROR_LEN: usize = 576;
@@ -142,6 +142,32 @@ pub fn build_tcp_reset(headers: &Headers, out: &mut [u8]) -> usize {
     };
     let (src, dst) = (SocketAddr::new(headers.dst, tcp.dst_port), SocketAddr::new(headers.src, tcp.src_port));
     write_reset(src, dst, (seq, ack, flags), out)
+}
+
+/// Builds the packet with which an SCTP endpoint refuses one that belongs to no association (RFC 9260, section 8.4). That is an ABORT,
+/// except that a SHUTDOWN ACK gets a SHUTDOWN COMPLETE.
+///
+/// Returns the length written; 0 for a packet that must not be answered.
+pub fn build_sctp_abort(original: &[u8], headers: &Headers, out: &mut [u8]) -> usize {
+    let Some(sctp) = headers.sctp().filter(|_| is_single_host(headers.src) && is_single_host(headers.dst)) else {
+        return 0;
+    };
+    let (chunk, chunk_flags, tag) = match sctp.chunk {
+        Sctp::ABORT | Sctp::SHUTDOWN_COMPLETE | Sctp::COOKIE_ACK | Sctp::ERROR => return 0,
+        Sctp::INIT => {
+            let value = original.get(usize::from(headers.l4_offset) + Sctp::MIN_LEN..usize::from(headers.total_len));
+            let Some(initiate_tag) = value.and_then(<[u8]>::first_chunk).filter(|_| sctp.is_init()) else { return 0 };
+            (Sctp::ABORT, 0, u32::from_be_bytes(*initiate_tag))
+        }
+        Sctp::SHUTDOWN_ACK => (Sctp::SHUTDOWN_COMPLETE, Sctp::REFLECTED, sctp.tag),
+        _ => (Sctp::ABORT, Sctp::REFLECTED, sctp.tag),
+    };
+    let ip_len = crate::ipip::outer_len(headers.src);
+    let Some(packet) = out.get_mut(..ip_len + Sctp::MIN_LEN) else { return 0 };
+    let answer = Sctp { src_port: sctp.dst_port, dst_port: sctp.src_port, tag, chunk, chunk_flags };
+    packet[ip_len..].copy_from_slice(&answer.emit(0));
+    crate::crc32c::fill(&mut packet[ip_len..]);
+    write_ip_header(packet, headers.dst, headers.src, protocol::SCTP, 0)
 }
 
 /// Builds a reset for an established connection, addressed to the end that expects byte `seq` next.

@@ -47,6 +47,13 @@ pub enum QuotedTransport {
         /// Destination port.
         dst_port: u16,
     },
+    /// SCTP.
+    Sctp {
+        /// Source port.
+        src_port: u16,
+        /// Destination port.
+        dst_port: u16,
+    },
     /// ICMP or ICMPv6.
     Icmp {
         /// Type.
@@ -121,13 +128,13 @@ impl Quote {
         })
     }
 
-    /// Source and destination port of a quoted TCP or UDP packet.
+    /// Source and destination port of a quoted TCP, UDP or SCTP packet.
     #[must_use]
     pub fn ports(&self) -> Option<(u16, u16)> {
         match self.transport {
-            QuotedTransport::Tcp { src_port, dst_port, .. } | QuotedTransport::Udp { src_port, dst_port } => {
-                Some((src_port, dst_port))
-            }
+            QuotedTransport::Tcp { src_port, dst_port, .. }
+            | QuotedTransport::Udp { src_port, dst_port }
+            | QuotedTransport::Sctp { src_port, dst_port } => Some((src_port, dst_port)),
             _ => None,
         }
     }
@@ -139,7 +146,7 @@ impl QuotedTransport {
         if is_later {
             return Some(Self::LaterFragment);
         }
-        if !matches!(kind, protocol::TCP | protocol::UDP) && kind != icmp {
+        if !protocol::has_ports(kind) && kind != icmp {
             return Some(Self::Other);
         }
         let first = bytes.first_chunk::<8>()?;
@@ -151,6 +158,7 @@ impl QuotedTransport {
                 Self::Tcp { src_port, dst_port, seq }
             }
             protocol::UDP => Self::Udp { src_port, dst_port },
+            protocol::SCTP => Self::Sctp { src_port, dst_port },
             _ => Self::Icmp { kind: first[0], code: first[1], id: u16::from_be_bytes([first[4], first[5]]) },
         })
     }

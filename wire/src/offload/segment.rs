@@ -180,6 +180,8 @@ impl<'a> Segments<'a> {
 /// field is allowed, so that the packet still matches `headers`, on which its verdict is based. Fields after the
 /// headers belong to nested packets: Linux leaves those to us when a tunnel starts in a container (VXLAN, Geneve).
 ///
+/// Linux computes the CRC of SCTP before a packet reaches a TUN device, but a virtual machine may leave it to us.
+///
 /// # Errors
 /// When the field lies outside the packet, or lies within its headers but is not the transport checksum.
 pub fn complete_checksum(packet: &mut [u8], headers: &Headers, vnet: &VnetHeader) -> Result<(), OffloadError> {
@@ -191,6 +193,11 @@ pub fn complete_checksum(packet: &mut [u8], headers: &Headers, vnet: &VnetHeader
             offset: vnet.csum_offset,
             len: packet.len(),
         });
+    }
+    if headers.sctp().is_some() {
+        let is_its_own = vnet.csum_start == headers.l4_offset && usize::from(vnet.csum_offset) == crate::crc32c::FIELD;
+        let is_filled = is_its_own && checksum::fill_transport(packet, headers);
+        return if is_filled { Ok(()) } else { Err(OffloadError::ChecksumField(field)) };
     }
     if field < headers.payload_offset() && checksum::transport_field(headers) != Some(field) {
         return Err(OffloadError::ChecksumField(field));

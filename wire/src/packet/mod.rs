@@ -2,20 +2,24 @@
 //!
 //! [`Headers`] is `Copy` and borrows nothing: it is made once per packet (or super-packet) and every later stage reads
 //! it instead of the bytes. Lengths are checked here and nowhere else: `total_len <= packet.len()`, `l4_offset <=
-//! total_len`, and the whole TCP, UDP or ICMP header lies inside `total_len` whenever [`Transport`] says so.
+//! total_len`, and the whole TCP, UDP, SCTP or ICMP header lies inside `total_len` whenever [`Transport`] says so.
 //!
 //! Follows RFC 791 and RFC 1858 (IPv4 and its fragments), RFC 8200 and RFC 7112 (IPv6 and its header chain), RFC 9293
-//! (TCP), RFC 768 (UDP), RFC 792 and RFC 4443 (ICMP).
+//! (TCP), RFC 768 (UDP), RFC 9260 (SCTP), RFC 792 and RFC 4443 (ICMP).
 
 pub(crate) mod extension;
+mod sctp;
 mod tcp_options;
 mod transport;
 
+#[cfg(test)]
+mod sctp_tests;
 #[cfg(test)]
 mod tests;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+pub use sctp::Sctp;
 pub use tcp_options::{TcpOption, TcpOptions};
 pub use transport::{Icmp, Tcp, TcpFlags, Transport, Udp};
 
@@ -51,6 +55,23 @@ pub mod protocol {
     pub const DESTINATION: u8 = 60;
     /// SCTP.
     pub const SCTP: u8 = 132;
+
+    /// Whether packets of this protocol have ports.
+    #[must_use]
+    pub const fn has_ports(number: u8) -> bool {
+        matches!(number, TCP | UDP | SCTP)
+    }
+
+    /// The name of a protocol that has ports.
+    #[must_use]
+    pub const fn name(number: u8) -> Option<&'static str> {
+        match number {
+            TCP => Some("tcp"),
+            UDP => Some("udp"),
+            SCTP => Some("sctp"),
+            _ => None,
+        }
+    }
 }
 
 /// Length of an IPv4 header without options, in bytes.
@@ -299,6 +320,7 @@ impl Headers {
         match self.transport {
             Transport::Tcp(tcp) => tcp.header_len.into(),
             Transport::Udp(_) | Transport::Icmp(_) => 8,
+            Transport::Sctp(_) => Sctp::HEADER_LEN,
             Transport::Other | Transport::None => 0,
         }
     }
@@ -317,13 +339,14 @@ impl Headers {
         usize::from(self.l4_offset) + self.l4_header_len()
     }
 
-    /// Source and destination port of TCP and UDP.
+    /// Source and destination port of TCP, UDP and SCTP.
     #[inline]
     #[must_use]
     pub fn ports(&self) -> Option<(u16, u16)> {
         match self.transport {
             Transport::Tcp(tcp) => Some((tcp.src_port, tcp.dst_port)),
             Transport::Udp(udp) => Some((udp.src_port, udp.dst_port)),
+            Transport::Sctp(sctp) => Some((sctp.src_port, sctp.dst_port)),
             Transport::Icmp(_) | Transport::Other | Transport::None => None,
         }
     }
@@ -334,6 +357,16 @@ impl Headers {
     pub fn tcp(&self) -> Option<&Tcp> {
         match &self.transport {
             Transport::Tcp(tcp) => Some(tcp),
+            _ => None,
+        }
+    }
+
+    /// The start of an SCTP packet, if there is one.
+    #[inline]
+    #[must_use]
+    pub fn sctp(&self) -> Option<&Sctp> {
+        match &self.transport {
+            Transport::Sctp(sctp) => Some(sctp),
             _ => None,
         }
     }

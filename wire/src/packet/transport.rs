@@ -1,6 +1,6 @@
-//! The upper-layer headers the overlay understands: TCP, UDP, ICMP and ICMPv6.
+//! The upper-layer headers the overlay understands: TCP, UDP, SCTP, ICMP and ICMPv6.
 
-use super::{Family, Fragment, ParseError, TcpOption, TcpOptions, protocol};
+use super::{Family, Fragment, ParseError, Sctp, TcpOption, TcpOptions, protocol};
 
 /// The upper-layer header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -11,6 +11,8 @@ pub enum Transport {
     Udp(Udp),
     /// ICMP or ICMPv6, by the packet's family.
     Icmp(Icmp),
+    /// SCTP.
+    Sctp(Sctp),
     /// Another protocol, not looked into.
     Other,
     /// None: a fragment other than the first, or no next header.
@@ -143,6 +145,7 @@ impl Transport {
             (protocol::ICMP, Family::V4) | (protocol::ICMPV6, Family::V6) => {
                 Icmp::parse(segment, kind, family).map(Self::Icmp)
             }
+            (protocol::SCTP, _) => Sctp::parse(segment).map(Self::Sctp),
             (protocol::NO_NEXT_HEADER, Family::V6) => Ok(Self::None),
             _ => Ok(Self::Other),
         }
