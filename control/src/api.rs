@@ -26,8 +26,8 @@ pub use custody::{
 };
 pub use dns::{DnsRequest, DnsStatus};
 pub use endpoint::{
-    CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, PODMAN_OWNER,
-    cni_container, link_alias,
+    CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, MAX_POD_WAIT,
+    PODMAN_OWNER, cni_container, link_alias,
 };
 pub use error::{ApiError, Problem};
 pub use kubernetes::{Handler, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, ServiceTraffic};

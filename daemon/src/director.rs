@@ -1,8 +1,10 @@
 //! The director: the one task that owns gossip and may change what is in force. It drives the gossip state machine,
 //! applies configuration changes whole, rebuilds the packet path's snapshot, and sends data-path probes.
 
+mod configured;
 mod endpoints;
 mod flannel;
+mod gates;
 mod journal;
 mod kubernetes;
 mod labels;
@@ -34,13 +36,9 @@ use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::linked;
 use overlay_plumbing::{Desired, LearnedRoutes, PlumbingHandle};
-use overlay_routing::gossip::{Authority, ForeignPrefixes, Gossip, GossipEvent, OwnHost, StaticMember};
+use overlay_routing::gossip::{Authority, Gossip, GossipEvent};
 use overlay_routing::identity::IdentityPublic;
-use overlay_wire::gossip::RouteAnnouncement;
-use overlay_wire::gossip::body::{
-    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_TRACE,
-};
-use overlay_wire::{HostId, Prefix};
+use overlay_wire::HostId;
 use tokio::sync::mpsc;
 
 use crate::asking::{Listeners, MemberAnswer, Question};
@@ -64,6 +62,7 @@ use crate::settings::{Settings, check_identities};
 use path_mtus::PathMtus;
 use path_probes::{PathProbes, echo_ends};
 
+pub(crate) use gates::{GateDriver, WaysIn, behind_gates, first_gates};
 pub(crate) use journal::Journal;
 pub(crate) use kubernetes::KubernetesDriver;
 pub(crate) use services::ServiceDriver;
@@ -87,6 +86,7 @@ const PATHS_EVERY: Duration = Duration::from_millis(250);
 /// How often what gossip has learned is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 
+pub use configured::{announcements, foreign_prefixes, own_host, static_members};
 pub use endpoints::{Underlay, own_endpoints};
 pub(crate) use membership::{enter, publish};
 pub(crate) use policy::{PolicyDriver, made as policy_made};
@@ -186,6 +186,8 @@ pub struct Director {
     pub(crate) services: ServiceDriver,
     /// Kubernetes.
     pub(crate) kubernetes: KubernetesDriver,
+    /// Kubernetes' network policies.
+    pub(crate) gates: GateDriver,
 }
 
 impl Director {
@@ -227,7 +229,8 @@ impl Director {
         let mut keep = tokio::time::interval(SAVE_EVERY);
         keep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let timers = [self.gossip.poll_timeout(), self.policy.poll_timeout(), self.stale.due(Instant::now())];
+            let stale = self.stale.due(Instant::now());
+            let timers = [self.gossip.poll_timeout(), self.policy.poll_timeout(), self.gates.poll_timeout(), stale];
             let due = timers.into_iter().flatten().min();
             let services_due = self.services.due;
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(1));
@@ -248,6 +251,7 @@ impl Director {
                 }
                 () = tokio::time::sleep_until(due.into()) => {
                     self.gossip.handle_timeout(Instant::now());
+                    self.stale.outdated.gates |= self.gates.handle_timeout(Instant::now());
                     self.drain_in_time();
                 }
                 Some(change) = self.changes.recv() => self.change(change),
@@ -362,6 +366,7 @@ impl Director {
             let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
             self.journal.record(&self.parts.events, &event, name, now);
             self.policy_event(&event);
+            self.gate_event(&event, now);
             cut.extend(self.membership_event(&event));
         }
         if served {
@@ -377,6 +382,8 @@ impl Director {
         }
         if outdated.snapshot {
             self.rebuild();
+        } else if outdated.gates {
+            self.swap_gates();
         }
         for (host, endpoint) in outdated.moved {
             self.move_path(host, endpoint);
@@ -394,6 +401,7 @@ impl Director {
                 .send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
         }
         self.policy_turn();
+        self.answer_gate_requests();
         if self.must_save {
             self.keep();
         }
@@ -423,6 +431,7 @@ impl Director {
         let now = Instant::now();
         let parts = Arc::clone(&self.parts);
         let config = parts.settings.config.load_full();
+        self.refresh_gates();
         let members = self.gossip.members();
         let rib = self.gossip.rib();
         let by_identity: BTreeMap<HostId, &overlay_config::Member> = config
@@ -451,7 +460,8 @@ impl Director {
         let (kind, gateways) = (HostKind::in_gossip(&self.gossip), self.kubernetes.gateways.clone());
         let known =
             Known { rib: &rib, networks: &networks, identities: &identities, services, kind, gateways: &gateways };
-        let rebuilt = rebuild(&parts, &config, &inputs, known);
+        let mut rebuilt = rebuild(&parts, &config, &inputs, known);
+        rebuilt.snapshot.tables.policy = rebuilt.snapshot.tables.policy.with_gates(self.gates.current());
         self.kubernetes.unmoved = rebuilt.listed_unmoved;
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
@@ -481,7 +491,8 @@ impl Director {
         let virtuals = parts.packet_path.shared.services.load().ranges().to_vec();
         let external_ports = (kind == HostKind::Node).then(|| Arc::clone(self.kubernetes.frontends.external_ports()));
         let routes = LearnedRoutes { announced, networks: options, virtuals, external_ports, ..rebuilt.learned };
-        self.apply_to_host(routes, rebuilt.host_policy);
+        let host_policy = self.gated_host_policy(rebuilt.host_policy);
+        self.apply_to_host(routes, host_policy);
     }
 
     /// Passes the desired state to the plumbing, if it has changed.
@@ -531,6 +542,8 @@ impl Director {
                 self.apply_kubernetes();
                 let _ = done.send(());
             }
+            Change::Gates(done) => self.request_gates(done),
+            Change::AskPods(addresses) => self.want_pods(&addresses),
             Change::Networks(done) => {
                 let _ = done.send(self.publish_networks());
             }
@@ -650,7 +663,7 @@ impl Director {
                 }
             }
             WorkerEvent::Rules(decided, suppressed) => self.record_rules(&decided, suppressed),
-            WorkerEvent::LabelsWanted(addresses) => self.want_labels(&addresses),
+            WorkerEvent::LabelsWanted(addresses) => self.want_for_packets(&addresses),
             WorkerEvent::FlowsBegan(pairs) => self.introduce(&pairs),
             WorkerEvent::SegmentationLost => {
                 events.warn(
@@ -728,62 +741,5 @@ impl Director {
             }
         }
         self.transmit();
-    }
-}
-
-/// The members as gossip wants them; an identity that does not parse was refused with the configuration already.
-#[must_use]
-pub fn static_members(config: &Config) -> Vec<StaticMember> {
-    config
-        .members
-        .iter()
-        .filter_map(|member| {
-            Some(StaticMember {
-                name: member.name.clone(),
-                identity: IdentityPublic::from_bytes(&member.identity.0).ok()?,
-                endpoints: member.endpoint.into_iter().collect(),
-                allow: member.allow.clone(),
-            })
-        })
-        .collect()
-}
-
-/// The foreign peers' prefixes, in configuration order.
-#[must_use]
-pub fn foreign_prefixes(config: &Config) -> Vec<ForeignPrefixes> {
-    config
-        .peers
-        .iter()
-        .map(|peer| ForeignPrefixes { name: peer.name.clone(), allowed_ips: peer.allowed_ips.clone() })
-        .collect()
-}
-
-/// The prefixes behind this host.
-#[must_use]
-pub fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
-    let mut prefixes: Vec<Prefix> = config.node.announce.clone();
-    prefixes.sort_unstable();
-    prefixes.dedup();
-    prefixes.into_iter().map(|prefix| RouteAnnouncement { prefix, metric: 0 }).collect()
-}
-
-/// What this host says about itself.
-#[must_use]
-pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
-    OwnHost {
-        name: config.node.name.clone(),
-        endpoints: endpoints.to_vec(),
-        wireguard_key: host_facts.keys.public(),
-        encapsulation: config.overlay.encapsulation,
-        mtu: host_facts.mtu,
-        features: FEATURE_CLOCK
-            | FEATURE_PATHS
-            | FEATURE_TRACE
-            | FEATURE_COPIES
-            | FEATURE_ON_FAIL
-            | FEATURE_LABEL_REQUESTS
-            | FEATURE_PODS,
-        software: env!("CARGO_PKG_VERSION").to_owned(),
-        prefixes: config.node.prefixes.clone(),
     }
 }

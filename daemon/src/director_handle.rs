@@ -42,6 +42,10 @@ pub enum Change {
     Services(oneshot::Sender<()>),
     /// Put the Kubernetes tables in force, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
+    /// Put the compiled network policies in force. The reply is as for `Labels`.
+    Gates(oneshot::Sender<Option<u64>>),
+    /// Ask other nodes which pods have these addresses. The answers show up in the snapshot's gates.
+    AskPods(Vec<IpAddr>),
     /// Publish the labels that the plumbing has now; the number of the policy that follows from them, if the plumbing got it.
     Labels(oneshot::Sender<Option<u64>>),
     /// Ask for the labels that these addresses' owners tell only on request; the addresses that were asked for.

@@ -71,7 +71,7 @@ impl PathPeer {
 }
 
 /// Everything the packet path needs from the control side.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     /// Owners, policy, peers' sizes, local addresses.
     pub tables: Tables,

@@ -5,17 +5,19 @@
 //! again, in a file of its own: the name may be attached anew meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use overlay_control::api::{EndpointInfo, EndpointLease, EndpointState};
+use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::Identities;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde::{Deserialize, Serialize};
 
 use super::PlumbingError;
@@ -81,6 +83,9 @@ pub struct Lease {
     /// Whether its labels are still pending.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
+    /// The UID of its Kubernetes pod. Leases from older releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_uid: Option<String>,
     /// The bridge its host end is a port of, in a network of that mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<String>,
@@ -181,6 +186,42 @@ pub struct OwnLabels {
     pub known: Identities,
     /// Addresses whose labels are still pending.
     pub awaited: BTreeSet<IpAddr>,
+    /// The leases that belong to Kubernetes pods, by their numbers, with their addresses.
+    pub pods: BTreeMap<u64, (PodClaim, Vec<IpAddr>)>,
+}
+
+/// The Kubernetes pod that an endpoint is for, as the container engine has named it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodClaim {
+    /// Its UID, unless an older release made the lease or the engine does not pass it.
+    pub uid: Option<String>,
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name, as [`pod_name_label`](overlay_wire::kubernetes::pod_name_label) shortens it.
+    pub name_label: String,
+}
+
+impl PodClaim {
+    /// The pod of an endpoint with this UID, owner and labels; `None` if it is not a pod's.
+    #[must_use]
+    pub fn of(uid: Option<&str>, owner: Option<&str>, labels: &Labels) -> Option<Self> {
+        let [namespace, name] = [POD_NAMESPACE_LABEL, POD_NAME_LABEL].map(|key| labels.get(key));
+        let is_named = owner.is_some_and(|it| it.starts_with(CNI_OWNER)) && namespace.is_some() && name.is_some();
+        (uid.is_some() || is_named).then(|| Self {
+            uid: uid.map(str::to_owned),
+            namespace: namespace.cloned().unwrap_or_default(),
+            name_label: name.cloned().unwrap_or_default(),
+        })
+    }
+}
+
+impl fmt::Display for PodClaim {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.uid {
+            Some(uid) if self.name_label.is_empty() => write!(out, "with UID {uid}"),
+            _ => write!(out, "{}/{}", self.namespace, self.name_label),
+        }
+    }
 }
 
 /// All leases of this host.
@@ -251,6 +292,9 @@ impl Journal {
     pub fn labels(&self) -> OwnLabels {
         let mut labels = OwnLabels::default();
         for lease in self.all_live() {
+            if let Some(claim) = PodClaim::of(lease.pod_uid.as_deref(), lease.owner.as_deref(), &lease.labels) {
+                labels.pods.insert(lease.id, (claim, lease.addresses.clone()));
+            }
             if lease.labels_awaited {
                 labels.awaited.extend(&lease.addresses);
             } else {
@@ -396,6 +440,7 @@ mod tests {
             network: None,
             labels: Labels::new(),
             labels_awaited: false,
+            pod_uid: None,
             bridge: None,
             on_link: Vec::new(),
             mtu: 1420,

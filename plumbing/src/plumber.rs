@@ -344,6 +344,12 @@ impl Plumber {
     pub fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         self.guards.apply_host_policy(policy)
     }
+
+    /// Says whether the kernel has taken the latest policy between containers and this host.
+    #[must_use]
+    pub fn has_host_policy(&self) -> bool {
+        self.guards.has_host_policy()
+    }
 }
 
 // Endpoints.

@@ -1,5 +1,6 @@
 //! The Services of a Kubernetes cluster, as one node knows them: the tables, how they arrive, and which endpoints a port leads to.
 
+mod policies;
 mod receiver;
 mod tables;
 mod targets;

@@ -96,6 +96,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
         network: add.network,
         labels: labels(add.labels)?,
         labels_awaited: false,
+        ..EndpointRequest::default()
     };
     let _turn = NamespaceLock::take(&namespace)?;
     let route_query = RouteQuery::run(&namespace);

@@ -6,6 +6,7 @@
 //! nor aborted is undone by the daemon.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
@@ -15,6 +16,8 @@ use serde::{Deserialize, Serialize};
 pub const CNI_OWNER: &str = "cni/";
 /// How the owners begin that are networks of podman's netavark.
 pub const PODMAN_OWNER: &str = "podman/";
+/// The longest that a Kubernetes node waits for the labels of a pod that is to be attached.
+pub const MAX_POD_WAIT: Duration = Duration::from_secs(10);
 
 /// The alias of the host's end of an endpoint's link: by it the link is known as ours without asking the daemon.
 #[must_use]
@@ -59,6 +62,13 @@ pub struct EndpointRequest {
     /// not the same as none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_awaited: bool,
+    /// The UID of its Kubernetes pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_uid: Option<String>,
+    /// How long a Kubernetes node may wait for the pod's labels before it refuses, in milliseconds; absent: one second. It waits
+    /// for [`MAX_POD_WAIT`] at most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_wait_ms: Option<u64>,
 }
 
 /// Labels to be given to an endpoint, and taken from it. After it they are known, also where it changes none.

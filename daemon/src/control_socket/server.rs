@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{ApiError, CaptureRequest, Captured, Event, Request, Response};
+use overlay_control::api::{ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, Request, Response};
 use overlay_control::codes::Code;
 use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
@@ -185,6 +185,7 @@ async fn serve<B: Backend>(
         let deadline = match &request {
             Request::Doctor { .. } => DOCTOR_DEADLINE,
             Request::Membership(request) if request.is_slow() => DOCTOR_DEADLINE,
+            Request::EndpointPrepare(request) if request.pod_wait_ms.is_some() => REQUEST_DEADLINE + MAX_POD_WAIT,
             _ => REQUEST_DEADLINE,
         };
         let reply = match timeout(deadline, backend.handle(caller, request)).await {

@@ -21,6 +21,7 @@ impl Director {
                 format!("{left_out} addresses of containers do not fit: rules about labels deny them elsewhere");
             self.parts.events.warn("labels-full", None, message);
         }
+        self.stale.outdated.gates = true;
         // Changed labels have everything built anew.
         self.drain(!self.host_policy_taken);
         self.host_policy_taken.then_some(self.host_policies_given)
@@ -33,7 +34,15 @@ impl Director {
         }
     }
 
-    /// Packets wait for the labels of these addresses.
+    /// Packets wait for what is known about these addresses: their labels for a rule, or their pods for a network policy.
+    pub(super) fn want_for_packets(&mut self, addresses: &[IpAddr]) {
+        if self.rules_name_labels() {
+            self.want_labels(addresses);
+        }
+        self.want_pods(addresses);
+    }
+
+    /// Asks for the labels of these addresses.
     pub(super) fn want_labels(&mut self, addresses: &[IpAddr]) {
         self.gossip.ask_labels(addresses, Instant::now());
         self.transmit();
@@ -42,12 +51,22 @@ impl Director {
     /// Containers of this host begin flows towards peers.
     pub(super) fn introduce(&mut self, pairs: &[(IpAddr, PeerIndex)]) {
         let peers = self.parts.peer_table.all_peers();
+        let (has_label_rules, now) = (self.rules_name_labels(), Instant::now());
         for (address, peer) in pairs {
             let peer = peers.iter().find(|known| known.index == *peer);
             if let Some(PeerKind::Member(host)) = peer.map(|peer| &peer.kind) {
-                self.gossip.introduce_labels(*host, *address, Instant::now());
+                if has_label_rules {
+                    self.gossip.introduce_labels(*host, *address, now);
+                }
+                if self.gates.introduces() {
+                    self.gossip.introduce_pod(*host, *address, now);
+                }
             }
         }
         self.transmit();
+    }
+
+    fn rules_name_labels(&self) -> bool {
+        self.parts.packet_path.shared.snapshot.load().tables.policy.speaks_of_labels()
     }
 }

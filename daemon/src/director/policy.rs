@@ -150,7 +150,7 @@ impl Director {
                     known,
                     self.parts.service_state.catalogue.served(),
                 );
-                (read.map(Arc::new), Arc::new(policy))
+                (read.map(Arc::new), Arc::new(self.behind_current_gates(policy)))
             }
             Err(refusal) => {
                 self.policy.tracker.settled(rules, Err(refusal), Instant::now());

@@ -23,6 +23,8 @@ const RESERVE: Duration = Duration::from_secs(2);
 pub(super) struct Outdated {
     /// The packet path's snapshot.
     pub(super) snapshot: bool,
+    /// The gates of network policies. They are swapped on their own, unless the whole snapshot is rebuilt.
+    pub(super) gates: bool,
     /// The zone of names.
     pub(super) zone: bool,
     /// Where members have moved.
@@ -50,7 +52,8 @@ impl Stale {
     /// When the next rebuild may run; `None` while everything is up to date.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         let debt = self.paid_off.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
-        (self.outdated.snapshot || self.outdated.zone).then(|| now + debt.saturating_sub(RESERVE))
+        (self.outdated.snapshot || self.outdated.gates || self.outdated.zone)
+            .then(|| now + debt.saturating_sub(RESERVE))
     }
 
     /// Charges a rebuild that began at `now`.

@@ -58,6 +58,7 @@ impl Director {
         // The member judges by labels, and has had no flow that would have brought them.
         for address in [packet.src, packet.dst] {
             self.gossip.introduce_labels(host, address, Instant::now());
+            self.gossip.introduce_pod(host, address, Instant::now());
         }
         match self.gossip.ask_trace(host, packet, Instant::now()) {
             Some(nonce) => self.traces.asked.push((nonce, answer)),

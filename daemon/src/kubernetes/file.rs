@@ -1,4 +1,5 @@
-//! `kubernetes.json` in the state directory: the last tables, so that Services work after a restart while the API server is away.
+//! `kubernetes.json` in the state directory: the last tables, so that Services and network policies work after a restart while the
+//! API server is away.
 //!
 //! The file is a cache. If it cannot be used, the daemon starts without it and waits for the tables.
 
@@ -8,6 +9,7 @@ use std::sync::Arc;
 
 use overlay_services::kubernetes::Tables;
 use overlay_wire::HostId;
+use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyTables, SelectableNode};
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +27,19 @@ struct Content<T> {
     version: u32,
     /// Tables belong to one member: which endpoints are local differs from node to node.
     host: HostId,
+    /// Tells tables that had no policies from those of a release that did not know policies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_policy_off: bool,
     tables: T,
+}
+
+/// What the last run has left.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Restored {
+    /// Its tables.
+    pub(crate) tables: Tables,
+    /// Whether the agent had said that this node is not to enforce network policies.
+    pub(crate) is_policy_off: bool,
 }
 
 /// Tables in the format of [`TableChanges`]. A copy of them and its text would take more memory than the tables themselves.
@@ -34,6 +48,26 @@ struct Borrowed<'a> {
     cluster: &'a Cluster,
     services: BTreeMap<&'a str, &'a Service>,
     slices: BTreeMap<&'a str, &'a EndpointSlice>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy: Option<BorrowedPolicy<'a>>,
+}
+
+#[derive(Serialize)]
+struct BorrowedPolicy<'a> {
+    policies: BTreeMap<&'a str, &'a Policy>,
+    namespaces: BTreeMap<&'a str, &'a ObjectLabels>,
+    nodes: BTreeMap<&'a str, &'a SelectableNode>,
+    pods: BTreeMap<&'a str, &'a Pod>,
+}
+
+impl<'a> BorrowedPolicy<'a> {
+    fn of(tables: &'a PolicyTables) -> Self {
+        fn all<T>(table: &BTreeMap<String, Arc<T>>) -> BTreeMap<&str, &T> {
+            table.iter().map(|(key, entry)| (key.as_str(), entry.as_ref())).collect()
+        }
+        let PolicyTables { policies, namespaces, nodes, pods } = tables;
+        Self { policies: all(policies), namespaces: all(namespaces), nodes: all(nodes), pods: all(pods) }
+    }
 }
 
 /// Why the file is not used.
@@ -61,27 +95,30 @@ impl TableFile {
     }
 
     /// Reads the tables. They are empty if there is no file, or if an earlier identity wrote it.
-    pub(crate) fn load(&self) -> Result<Tables, LoadError> {
-        let mut tables = Tables::default();
-        let Some(bytes) = self.directory.read(NAME, MAX_BYTES)? else { return Ok(tables) };
+    pub(crate) fn load(&self) -> Result<Restored, LoadError> {
+        let mut restored = Restored::default();
+        let Some(bytes) = self.directory.read(NAME, MAX_BYTES)? else { return Ok(restored) };
         let content: Content<TableChanges> = serde_json::from_slice(&bytes)?;
         drop(bytes);
         if content.version != VERSION {
             return Err(LoadError::Version(content.version));
         }
         if content.host == self.host {
-            tables.apply(content.tables);
+            restored.tables.apply(content.tables);
+            restored.is_policy_off = content.is_policy_off;
         }
-        Ok(tables)
+        Ok(restored)
     }
 
-    /// Replaces the file.
+    /// Replaces the file with tables that the agent has sent.
     pub(crate) fn save(&self, tables: &Tables) -> Result<(), StateError> {
         let (services, slices) = (tables.all_services().collect(), tables.all_slices().collect());
-        let tables = Borrowed { cluster: tables.cluster(), services, slices };
+        let policy = tables.policy().map(BorrowedPolicy::of);
+        let is_policy_off = policy.is_none();
+        let tables = Borrowed { cluster: tables.cluster(), services, slices, policy };
         self.directory.replace_with(NAME, |file| {
             let mut writer = BufWriter::with_capacity(WRITE_BYTES, file);
-            serde_json::to_writer(&mut writer, &Content { version: VERSION, host: self.host, tables })?;
+            serde_json::to_writer(&mut writer, &Content { version: VERSION, host: self.host, is_policy_off, tables })?;
             writer.flush()
         })
     }
@@ -101,7 +138,9 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
         directory.replace(NAME, include_bytes!("../../../tests/fixtures/c55004a/kubernetes.json")).unwrap();
-        let tables = TableFile::new(&directory, "96eeafcb2460e22e56d013d620073768".parse().unwrap()).load().unwrap();
+        let Restored { tables, is_policy_off } =
+            TableFile::new(&directory, "96eeafcb2460e22e56d013d620073768".parse().unwrap()).load().unwrap();
+        assert!(tables.policy().is_none() && !is_policy_off);
         assert_eq!((tables.service_ranges().len(), tables.keys().len(), tables.endpoint_count()), (2, 7, 13));
         assert_eq!(tables.service("default/sticky").unwrap().affinity_s, Some(10_800));
         assert!(tables.service("default/one").unwrap().external.is_none() && tables.node_port_ranges().is_empty());
@@ -114,7 +153,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
         let [file, other] = [1, 2].map(|number| TableFile::new(&directory, HostId([number; 16])));
-        assert_eq!(file.load().unwrap(), Tables::default());
+        assert_eq!(file.load().unwrap(), Restored::default());
         let mut tables = Tables::default();
         tables.apply(TableChanges {
             services: [("a/b".to_owned(), Some(Service::default()))].into(),
@@ -122,7 +161,14 @@ mod tests {
             ..Default::default()
         });
         file.save(&tables).unwrap();
-        assert_eq!([file.load().unwrap(), other.load().unwrap()], [tables, Tables::default()]);
+        assert_eq!(file.load().unwrap(), Restored { tables: tables.clone(), is_policy_off: true });
+        let policy = r#"{"policy":{
+            "policies":{"a/b":{"tier":"namespace","subject":{"namespaces":{"named":"a"},"pods":[]},"ingress":[]}},
+            "namespaces":{"a":{}},"nodes":{"n":{"labels":{},"addresses":[]}},"pods":{"1":{"namespace":"a","name":"p"}}}}"#;
+        tables.apply(serde_json::from_str(policy).unwrap());
+        file.save(&tables).unwrap();
+        assert_eq!(file.load().unwrap(), Restored { tables, is_policy_off: false });
+        assert_eq!(other.load().unwrap(), Restored::default());
 
         let text = std::fs::read_to_string(place.path().join(NAME)).unwrap();
         directory.replace(NAME, text.replace("\"version\":1", "\"version\":2").as_bytes()).unwrap();

@@ -5,11 +5,15 @@ mod external;
 mod file;
 mod frontends;
 mod kube_proxy;
+mod pods;
+mod policies;
 mod state;
 mod task;
 
 pub(crate) use external::ThisNode;
-pub(crate) use file::TableFile;
+pub(crate) use file::{Restored, TableFile};
 pub(crate) use frontends::Frontends;
+pub(crate) use pods::{OwnPods, Roster};
+pub(crate) use policies::NodePolicies;
 pub(crate) use state::KubernetesState;
 pub(crate) use task::KubernetesTask;

@@ -1,14 +1,17 @@
 //! The Kubernetes state that tasks share.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{KubeProxyMode, Problem, ServiceTraffic};
-use overlay_services::kubernetes::{Receiver, Tables};
+use overlay_services::kubernetes::Receiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::kube_proxy::Process;
+use super::{NodePolicies, Restored};
 
 /// `overlay-kubernetes` reports every few seconds; after this long it counts as gone.
 const SILENT_AFTER: Duration = Duration::from_secs(30);
@@ -20,12 +23,31 @@ const MAX_PROBLEMS: usize = 64;
 pub(crate) struct KubernetesState {
     /// The tables. Requests change them, and the director puts the changes in force.
     pub(crate) receiver: Mutex<Receiver>,
-    /// When they last changed in this run.
+    /// Their network policies, compiled. They follow the tables by the time that compiling takes.
+    pub(crate) policies: watch::Sender<NodePolicies>,
+    /// Held while `policies` is brought up to date, so that an older state never replaces a newer one.
+    compiling: Mutex<()>,
+    /// What the director has made of the pods.
+    pub(crate) census: Mutex<Census>,
+    /// When the tables last changed in this run.
     pub(crate) changed: watch::Sender<Option<SystemTime>>,
     /// Who handles which traffic for Services, if this host is a node. The task writes it.
     pub(crate) traffic: Mutex<Option<ServiceTraffic>>,
     /// The last report and its time; until the first one, the time of the start.
     report: Mutex<(Report, Instant)>,
+}
+
+/// The pods that the gates know, and those that they cannot serve.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Census {
+    /// How many pods of this node have labels and a link.
+    pub(crate) own: usize,
+    /// How many pods of other nodes are known.
+    pub(crate) remote: usize,
+    /// The pods that are cut off until their labels are known, and since when.
+    pub(crate) awaited: BTreeMap<String, Instant>,
+    /// The pods whose labels are too large to tell other nodes.
+    pub(crate) too_large: Vec<String>,
 }
 
 /// What the agent has reported.
@@ -37,13 +59,31 @@ pub(super) struct Report {
 
 impl KubernetesState {
     /// Starts with the tables of the last run.
-    pub(crate) fn new(tables: Tables, now: Instant) -> Self {
+    pub(crate) fn new(Restored { tables, is_policy_off }: Restored, now: Instant) -> Self {
+        let policies = NodePolicies { is_current: is_policy_off, ..NodePolicies::default() };
         Self {
+            policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
+            compiling: Mutex::new(()),
+            census: Mutex::default(),
             receiver: Mutex::new(Receiver::restored(tables)),
             changed: watch::Sender::new(None),
             traffic: Mutex::new(None),
             report: Mutex::new((Report { problems: Vec::new(), kube_proxy: Process::Unknown }, now)),
         }
+    }
+
+    /// Whether `policies` lacks something that the agent has sent. Call it only after the agent has sent tables.
+    pub(crate) fn are_policies_behind(&self) -> bool {
+        let (sent, known) = (self.receiver.lock().tables().shared_policy(), self.policies.borrow());
+        !known.is_current || sent.as_ref().map(Arc::as_ptr) != known.tables.as_ref().map(Arc::as_ptr)
+    }
+
+    /// Brings `policies` up to date with the tables that the agent has sent. It blocks while it compiles.
+    pub(crate) fn compile_policies(&self) {
+        let _turn = self.compiling.lock();
+        let sent = self.receiver.lock().tables().shared_policy();
+        let known = self.policies.borrow().clone();
+        self.policies.send_replace(NodePolicies { is_current: true, ..known.with_tables(sent) });
     }
 
     /// Replaces the last report.
@@ -64,9 +104,9 @@ impl KubernetesState {
 pub(super) fn silent() -> Problem {
     Problem {
         code: ProblemCode::KubernetesSilent.into(),
-        what: "this node does not follow changes to Services".to_owned(),
+        what: "this node does not follow changes to Services and network policies, and new pods cannot start on it unless policies are switched off".to_owned(),
         why: format!(
-            "overlay-kubernetes has not reported for {} s; the Services and endpoints that it last sent stay in force",
+            "overlay-kubernetes has not reported for {} s; the Services, endpoints and policies that it last sent stay in force",
             SILENT_AFTER.as_secs()
         ),
         next: "`kubectl -n overlay-system get pods -o wide` names this node's pod; read `kubectl -n overlay-system logs POD -c agent`"
@@ -81,7 +121,7 @@ mod tests {
     #[test]
     fn report_counts_until_its_sender_falls_silent() {
         let start = Instant::now();
-        let state = KubernetesState::new(Tables::default(), start);
+        let state = KubernetesState::new(Restored::default(), start);
         let seen = |now| state.reported(now).map(|report| (report.problems.len(), report.kube_proxy));
         assert_eq!([seen(start), seen(start + SILENT_AFTER)], [Some((0, Process::Unknown)), None]);
         state.handle_report(vec![silent(); 1000], None, start + SILENT_AFTER);

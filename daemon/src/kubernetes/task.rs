@@ -18,6 +18,16 @@ use crate::problem_board::{ProblemBoard, Reporter};
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// A pause is at least this many times as long as the save before it, so that large tables that change all the time cost little.
 const PAUSE_FACTOR: u32 = 50;
+/// The same after a change of policies or pods. It is saved at once if it can be, since a crash would bring back the old policies.
+const POLICY_PAUSE_FACTOR: u32 = 10;
+
+/// Why the task wakes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wake {
+    Stop,
+    Tick,
+    Policies,
+}
 
 /// The task's state.
 pub(crate) struct KubernetesTask {
@@ -38,20 +48,33 @@ impl KubernetesTask {
         let (mut finder, mut observer) = (RuleFinder::default(), Observer::default());
         let mut tick = tokio::time::interval(MIN_PAUSE);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut policies = self.state.policies.subscribe();
+        let (mut has_unsaved_policies, mut next_policy_save) = (false, next_save);
         loop {
-            let is_stopping = tokio::select! {
-                _ = stop.changed() => true,
-                _ = tick.tick() => false,
+            let wake = tokio::select! {
+                _ = stop.changed() => Wake::Stop,
+                _ = tick.tick() => Wake::Tick,
+                Ok(()) = policies.changed(), if !has_unsaved_policies => {
+                    has_unsaved_policies = true;
+                    continue;
+                }
+                () = tokio::time::sleep_until(next_policy_save.into()), if has_unsaved_policies => Wake::Policies,
             };
             let (now, changed) = (Instant::now(), *self.state.changed.borrow());
-            if changed != saved && (is_stopping || now >= next_save) {
+            if changed != saved && (wake != Wake::Tick || now >= next_save) {
                 if self.save().await {
                     saved = changed;
                 }
                 next_save = now + now.elapsed() * PAUSE_FACTOR;
+                next_policy_save = now + now.elapsed() * POLICY_PAUSE_FACTOR;
             }
-            if is_stopping {
-                return;
+            match wake {
+                Wake::Stop => return,
+                Wake::Policies => {
+                    has_unsaved_policies = false;
+                    continue;
+                }
+                Wake::Tick => {}
             }
             let is_node =
                 self.member_state.certificate().is_some_and(|own| own.certificate.labels.contains_key(NODE_LABEL));
@@ -76,7 +99,9 @@ impl KubernetesTask {
             let error = error.to_api();
             Problem {
                 code: ProblemCode::StateNotSaved.into(),
-                what: "the Services of Kubernetes cannot be saved; after a restart they need the API server".to_owned(),
+                what:
+                    "the Services and policies of Kubernetes cannot be saved; after a restart they need the API server"
+                        .to_owned(),
                 why: error.why,
                 next: error.next,
             }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::api::{EndpointRequest, LabelChange, Response};
 use overlay_control::{ApiError, Code};
@@ -13,15 +12,13 @@ use overlay_wire::gossip::NetworkEntry;
 use super::done;
 use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
-use crate::gossip_view::GossipView;
+use crate::gossip_view::{GossipView, HostKind};
 use crate::health::events::EventLog;
-use crate::packet_path::PacketPath;
+use crate::requests::in_force::{InForce, Kernel};
 use crate::requests::limits::LimitRequests;
 use crate::requests::networks::NetworkRequests;
+use crate::requests::pod_admission::PodAdmission;
 use crate::settings::Settings;
-
-/// How often a plumbing that is behind is asked again.
-const PLUMBING_TRIES: u32 = 5;
 
 pub(super) fn refused(error: &PlumbingError) -> ApiError {
     let code = match error {
@@ -50,8 +47,6 @@ pub(crate) struct EndpointRequests {
     pub(super) events: EventLog,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
-    /// The packet path.
-    pub(super) packet_path: Arc<PacketPath>,
     /// The host plumbing.
     pub(super) plumbing: PlumbingHandle,
     /// Services.
@@ -62,24 +57,45 @@ pub(crate) struct EndpointRequests {
     pub(super) network_requests: Arc<NetworkRequests>,
     /// Answers requests about limits.
     pub(super) rates: Arc<LimitRequests>,
-    /// The number of the policy between containers and this host that is known to be in force.
-    pub(super) host_policy_settled: std::sync::atomic::AtomicU64,
+    /// Waits until labels are in force.
+    pub(super) in_force: Arc<InForce>,
+    /// Holds back pods whose labels are not known.
+    pub(super) admission: PodAdmission,
 }
 
 impl EndpointRequests {
     pub(super) async fn endpoint_prepare(&self, request: EndpointRequest) -> Result<Response, ApiError> {
+        if self.gossip_view.view.load().kind == HostKind::Node {
+            self.admission.wait(&request).await?;
+        }
         let before = self.plumbing.own_networks();
         let prepared = self.plumbing.prepare(request).await;
         self.announce_blocks(&before).await?;
         let lease = prepared.map_err(|error| refused(&self.with_owner(error)))?;
         // Before the caller can let the container send anything.
-        if let Err(error) = self.labels_in_force().await {
+        if let Err(error) = self.ready_for_packets(&lease).await {
             // What cannot be undone now expires by itself.
             let _ = self.plumbing.change(async move |plumber| plumber.abort(lease.id).await).await;
             return Err(error);
         }
         self.rates.prune_limits().await;
         Ok(Response::Lease(lease.to_api()))
+    }
+
+    /// Puts the labels of a new endpoint in force. A pod must not start with network policies that only the packet path has.
+    async fn ready_for_packets(&self, lease: &Lease) -> Result<(), ApiError> {
+        let kernel = self.in_force.apply(Change::Labels).await?;
+        let snapshot = self.in_force.packet_path.shared.snapshot.load();
+        let gates = snapshot.tables.policy.gates().filter(|gates| !gates.policies().is_empty());
+        if kernel == Kernel::Refused && gates.is_some() && lease.pod_uid.is_some() {
+            return Err(ApiError::new(
+                Code::NotReady,
+                "the pod cannot start, because its network policies are not in force",
+                "the kernel has refused the nft table that holds them",
+                "`overlayctl status` on this node says why; the kubelet tries again",
+            ));
+        }
+        Ok(())
     }
 
     /// Where a network has a block more than before: nobody is to take its first packets for another network's.
@@ -147,22 +163,7 @@ impl EndpointRequests {
 
     /// Publishes the labels of this host's containers and waits until the packet path and the kernel go by them.
     async fn labels_in_force(&self) -> Result<(), ApiError> {
-        for _ in 0..PLUMBING_TRIES {
-            let given = self.director.call(Change::Labels).await?;
-            // The worker may be in a turn that began before: once it answers, the next packet meets what is new.
-            let _ = self.packet_path.workers.report().await;
-            let settled = &self.host_policy_settled;
-            if given.is_some_and(|given| given <= settled.load(Relaxed)) {
-                return Ok(());
-            }
-            // What it was given before this is done when it answers.
-            self.plumbing.settled().await.map_err(|error| refused(&error))?;
-            if let Some(given) = given {
-                settled.fetch_max(given, Relaxed);
-                return Ok(());
-            }
-        }
-        Err(ApiError::new(Code::Busy, "the labels are not in force yet", "the host plumbing is behind", "try again"))
+        self.in_force.apply(Change::Labels).await.map(drop)
     }
 
     pub(super) async fn endpoint_list(&self) -> Result<Response, ApiError> {

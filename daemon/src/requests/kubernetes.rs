@@ -10,7 +10,9 @@ use overlay_wire::Prefix;
 use overlay_wire::kubernetes::TableChanges;
 
 use super::done;
+use super::in_force::InForce;
 use crate::director_handle::{Change, DirectorHandle};
+use crate::errors::ended;
 use crate::gossip_view::GossipView;
 use crate::kubernetes::KubernetesState;
 use crate::problem_board::{ProblemBoard, Reporter};
@@ -29,6 +31,8 @@ pub(crate) struct KubernetesRequests {
     pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
+    /// Waits until policies are in force.
+    pub(super) in_force: Arc<InForce>,
     /// What is wrong.
     pub(super) problem_board: Arc<ProblemBoard>,
     /// The configuration.
@@ -67,14 +71,27 @@ impl KubernetesRequests {
         changes
     }
 
-    /// Changes the tables and waits until the packet path has them.
+    /// Changes the tables and waits until the packet path and the kernel have them.
     async fn apply(
         &self,
         change: impl FnOnce(&mut Receiver) -> Result<(), ReceiveError>,
     ) -> Result<Response, ApiError> {
         change(&mut self.state.receiver.lock()).map_err(refused)?;
         self.state.changed.send_replace(Some(SystemTime::now()));
+        // In a task of its own, which goes on if the request times out.
+        let policies = self.state.are_policies_behind().then(|| {
+            let (state, in_force) = (Arc::clone(&self.state), Arc::clone(&self.in_force));
+            tokio::spawn(async move {
+                tokio::task::spawn_blocking(move || state.compile_policies())
+                    .await
+                    .map_err(|_| ended("compiler of policies"))?;
+                in_force.apply(Change::Gates).await
+            })
+        });
         self.director.call(Change::Kubernetes).await?;
+        if let Some(policies) = policies {
+            policies.await.map_err(|_| ended("compiler of policies"))??;
+        }
         Ok(done(true, Vec::new()))
     }
 
@@ -124,7 +141,9 @@ fn remove_unusable(ranges: &mut Vec<Prefix>, pool: &[Prefix]) -> Vec<Problem> {
 fn refused(error: ReceiveError) -> ApiError {
     let (code, next) = match error {
         ReceiveError::OutOfSequence(_) => (Code::Conflict, "send the tables whole, in a new session"),
-        ReceiveError::TooLarge => (Code::Invalid, "delete Services or endpoints; the tables from before stay in force"),
+        ReceiveError::TooLarge => {
+            (Code::Invalid, "delete Services, endpoints or policies; the tables from before stay in force")
+        }
     };
     ApiError::new(code, "the Kubernetes tables are refused", error.to_string(), next)
 }

@@ -28,12 +28,14 @@ use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::flows::FlowRequests;
+use crate::requests::in_force::InForce;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::limits::LimitRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::networks::NetworkRequests;
 use crate::requests::peers::PeerReport;
 use crate::requests::pings::PingRequests;
+use crate::requests::pod_admission::PodAdmission;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::ports::PortRequests;
 use crate::requests::routes::RouteRequests;
@@ -136,17 +138,23 @@ impl Api {
             plumbing: parts.plumbing.clone(),
             settings: parts.settings.clone(),
         });
+        let in_force = Arc::new(InForce {
+            director: parts.director.clone(),
+            packet_path: parts.packet_path.clone(),
+            plumbing: parts.plumbing.clone(),
+            settled: Default::default(),
+        });
         let endpoint_requests = Arc::new(EndpointRequests {
             director: parts.director.clone(),
             events: parts.events.clone(),
             gossip_view: parts.gossip_view.clone(),
-            packet_path: parts.packet_path.clone(),
             plumbing: parts.plumbing.clone(),
             service_state: parts.service_state.clone(),
             settings: parts.settings.clone(),
             network_requests: Arc::clone(&network_requests),
             rates: Arc::clone(&rates),
-            host_policy_settled: Default::default(),
+            in_force: Arc::clone(&in_force),
+            admission: PodAdmission::new(parts.kubernetes.clone()),
         });
         let policy_requests = Arc::new(PolicyRequests {
             gossip_view: parts.gossip_view.clone(),
@@ -272,6 +280,7 @@ impl Api {
             examiner,
             flows,
             kubernetes: KubernetesRequests {
+                in_force,
                 director: parts.director.clone(),
                 gossip_view: parts.gossip_view.clone(),
                 problem_board: parts.problem_board.clone(),

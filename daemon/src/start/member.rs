@@ -44,11 +44,13 @@ use crate::director::{
     ANYWHERE, Director, DirectorParts, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints,
     own_host, publish, static_members,
 };
+use crate::director::{GateDriver, WaysIn, behind_gates, first_gates};
 use crate::director_handle::Change;
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::errors::{device_error, internal, plumbing_error};
 use crate::health::events::EventLog;
 use crate::host_facts::{host_addresses, plumbing_config};
+use crate::kubernetes::{KubernetesState, Restored, TableFile};
 use crate::limits::Limits;
 use crate::membership::{IssuerTask, SavedMembership, Work};
 use crate::packet_path::PacketPath;
@@ -56,6 +58,7 @@ use crate::requests::{Api, Parts};
 use crate::settings::check_identities;
 use crate::storage;
 use crate::storage::flows::FlowStore;
+use overlay_wire::HostId;
 
 /// Handshake messages between worker and handshake thread, at most.
 const HANDSHAKE_QUEUE: usize = 512;
@@ -152,7 +155,9 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
 
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = PolicyState::restored(saved_policy, Instant::now());
-    let first_policy = remembered_host_policy(process, &config, membership.as_ref(), &policy)?;
+    let events = EventLog::default();
+    let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
+    let first_policy = remembered_host_policy(process, &config, membership.as_ref(), (&policy, &kubernetes))?;
     let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, first_policy, &queues[0], found).await?;
     let kernel_tunnels = check_kernel_tunnels(&config, &plumbing, &queues[0], found).await?;
 
@@ -168,7 +173,6 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         shared_state(&config, &queues[0], &service_flows, (start, found));
     let (packet_path, worker_inboxes) = packet_path(&config, shared, queues.len())?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
-    let events = EventLog::default();
     let ingredients = Ingredients {
         packet_path,
         identity: identity.public(),
@@ -184,6 +188,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         limits,
         events,
         plumbing: plumbing.clone(),
+        kubernetes,
     };
     let parts = assemble(process, config, ingredients);
     let backend = Arc::new(Api::new(&parts));
@@ -235,8 +240,7 @@ impl Running {
         threads.finish(&parts.packet_path).await;
         if leaves {
             // A file that stays does no harm: it names the identity that wrote it.
-            let _ =
-                crate::kubernetes::TableFile::new(parts.member_state.store.directory(), parts.host_facts.id).remove();
+            let _ = TableFile::new(parts.member_state.store.directory(), parts.host_facts.id).remove();
             stop_plumbing(&parts.plumbing).await;
             let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
         } else if tokio::time::timeout(STOP_WITHIN, parts.plumbing.settled()).await.is_err() {
@@ -351,12 +355,21 @@ fn open_device(
     Ok((device, queues, found))
 }
 
+/// The tables of Kubernetes that the last run saved, or none.
+fn restored_kubernetes(process: &Process, host: HostId, events: &EventLog) -> KubernetesState {
+    let restored = TableFile::new(process.store.directory(), host).load().unwrap_or_else(|error| {
+        events.warn("kubernetes-not-restored", None, format!("Services and pods wait for the API server: {error}"));
+        Restored::default()
+    });
+    KubernetesState::new(restored, Instant::now())
+}
+
 /// The policy between containers and this host, built from what the last run saved.
 fn remembered_host_policy(
     process: &Process,
     config: &Config,
     membership: Option<&SavedMembership>,
-    policy: &PolicyState,
+    (policy, kubernetes): (&PolicyState, &KubernetesState),
 ) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
@@ -370,8 +383,13 @@ fn remembered_host_policy(
     let (services, served) = saved_services(process, config, membership);
     let own = membership.and_then(SavedMembership::certificate);
     let kind = crate::gossip_view::HostKind::of(own.as_ref().map(|own| &own.certificate));
+    let gates =
+        (kind == crate::gossip_view::HostKind::Node).then(|| first_gates(config, &labels, kubernetes)).flatten();
     let remembered = Remembered { networks: ledger.networks(), labels, services, served, kind };
-    Ok(first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered))
+    let policy = first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
+    // The plumbing finds the other ways, which stay closed to restricted pods until the director begins.
+    let ways = WaysIn { addresses: host_addresses(&config.node.prefixes), ..WaysIn::default() };
+    Ok(behind_gates(policy, gates.as_ref(), &ways))
 }
 
 /// The receiving ends of the workers' channels.
@@ -594,6 +612,7 @@ fn director(
     Ok(Director {
         services: crate::director::ServiceDriver::default(),
         kubernetes: crate::director::KubernetesDriver::default(),
+        gates: GateDriver::default(),
         labels_left_out: 0,
         answer_trace,
         policy: PolicyDriver::new(&parts),

@@ -24,7 +24,7 @@ use crate::discovery::services::{self, Registry, ServiceState};
 use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
 use crate::host_facts::{HostFacts, host_addresses};
-use crate::kubernetes::{KubernetesState, TableFile};
+use crate::kubernetes::KubernetesState;
 use crate::limits::Limits;
 use crate::membership::{MembershipState, Work};
 use crate::packet_path::PacketPath;
@@ -47,6 +47,7 @@ pub(super) struct Ingredients {
     pub(super) limits: Limits,
     pub(super) events: EventLog,
     pub(super) plumbing: PlumbingHandle,
+    pub(super) kubernetes: KubernetesState,
 }
 
 /// The parts as they are before the director has published anything.
@@ -66,16 +67,13 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         limits,
         events,
         plumbing,
+        kubernetes,
     } = ingredients;
     let addresses = host_addresses(&config.node.prefixes);
     let zone = Zone::new(&config.dns.domain, &[], &[], 1).expect("the configured domain was checked");
     let upstreams = Upstreams::new(config.dns.forward.clone(), &addresses);
-    let tables = TableFile::new(process.store.directory(), identity.host_id()).load().unwrap_or_else(|error| {
-        events.warn("kubernetes-not-restored", None, format!("Services wait for the API server: {error}"));
-        Default::default()
-    });
     Parts {
-        kubernetes: Arc::new(KubernetesState::new(tables, std::time::Instant::now())),
+        kubernetes: Arc::new(kubernetes),
         settings: Arc::new(Settings {
             config: ArcSwap::from_pointee(config),
             path: process.config_path.clone(),

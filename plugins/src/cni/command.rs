@@ -60,6 +60,8 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     }
     let mac = config.mac(environment)?;
     let limits = config.bandwidth()?;
+    let socket = config.socket();
+    let control = control(config, &socket);
     let request = EndpointRequest {
         name: naming::endpoint(&config.name, container, interface),
         interface: interface.to_owned(),
@@ -71,6 +73,9 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         network: config.network()?,
         labels: labels::of(config, environment)?,
         labels_awaited: false,
+        pod_uid: environment.argument("K8S_POD_UID").filter(|uid| !uid.is_empty()).map(str::to_owned),
+        // The other half is for attaching.
+        pod_wait_ms: u64::try_from(control.budget.as_millis() / 2).ok(),
     };
     let claims = Claims {
         netns: netns.to_owned(),
@@ -80,7 +85,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         recovered: Vec::new(),
     };
     let wanted = Wanted { request, claims, mac, names: names::of(config, environment), limits };
-    let AttachedLink { lease, host, inside, dns } = link::make(control(config, &config.socket()), &wanted)?;
+    let AttachedLink { lease, host, inside, dns } = link::make(control, &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 

@@ -266,6 +266,7 @@ impl Driver {
             labels,
             labels_awaited: reported.is_none(),
             engine: Some(EngineNetwork { gateways: gateways.clone(), mtu: network.mtu, internal: network.internal }),
+            ..EndpointRequest::default()
         };
         let mut daemon = self.daemon(deadline)?;
         let book = daemon.addresses()?;

@@ -155,6 +155,7 @@ fn wanted(
         network: Some(options.cluster.clone()).filter(|name| name != DEFAULT_NETWORK),
         labels,
         labels_awaited: container.late.is_some(),
+        ..EndpointRequest::default()
     };
     let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
     // podman has the short id and the host name among the aliases.

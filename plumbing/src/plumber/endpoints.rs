@@ -72,7 +72,12 @@ impl Endpoints {
         if known.state != LeaseState::Prepared || !is_same {
             return Err(PlumbingError::EndpointExists(request.name.clone()));
         }
-        let lease = Lease { labels: request.labels.clone(), labels_awaited: request.labels_awaited, ..known.clone() };
+        let lease = Lease {
+            labels: request.labels.clone(),
+            labels_awaited: request.labels_awaited,
+            pod_uid: request.pod_uid.clone(),
+            ..known.clone()
+        };
         if *known != lease {
             self.journal.save(lease.clone())?;
         }
@@ -108,6 +113,7 @@ impl Endpoints {
             network: request.network.clone().filter(|network| network != DEFAULT_NETWORK),
             labels: request.labels.clone(),
             labels_awaited: request.labels_awaited,
+            pod_uid: request.pod_uid.clone(),
             bridge,
             on_link,
             addresses,

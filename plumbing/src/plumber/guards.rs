@@ -73,6 +73,11 @@ impl Guards {
         self.guard.is_up_to_date() && self.host_policy.is_installed()
     }
 
+    /// Says whether the kernel has the host policy that was set last.
+    pub(super) fn has_host_policy(&self) -> bool {
+        self.host_policy.is_up_to_date()
+    }
+
     /// Says whether all tables that this endpoint needs are in force.
     pub(super) fn cover(&self, lease: &Lease) -> bool {
         self.are_in_force() && (lease.bridge.is_none() || self.bridge_guard.is_up_to_date())

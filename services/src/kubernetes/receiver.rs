@@ -14,7 +14,7 @@ pub enum ReceiveError {
     #[error("message {} of session {:016x} does not follow the last one received", .0.number, .0.session)]
     OutOfSequence(Position),
     /// The tables would grow too large.
-    #[error("the tables would hold more than {MAX_ENTRIES} objects, ports and endpoints")]
+    #[error("the tables would hold more than {MAX_ENTRIES} objects, ports, endpoints, rules and labels")]
     TooLarge,
 }
 
@@ -68,14 +68,15 @@ impl Receiver {
         Ok(())
     }
 
-    /// Applies a difference to the tables in force.
+    /// Applies a difference to the tables in force. Its policies are ignored unless the whole tables had that part.
     ///
     /// # Errors
     /// When it is out of sequence or the tables would grow too large.
-    pub fn handle_difference(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
+    pub fn handle_difference(&mut self, position: Position, mut changes: TableChanges) -> Result<(), ReceiveError> {
         if !self.position.is_some_and(|last| follows(last, position)) {
             return Err(ReceiveError::OutOfSequence(position));
         }
+        changes.policy = changes.policy.filter(|_| self.tables.policy().is_some());
         if !self.tables.has_room_for(&changes) {
             return Err(ReceiveError::TooLarge);
         }

@@ -1,15 +1,20 @@
-//! Services and their EndpointSlices, by key. Copies share their entries, so a copy is cheap enough to save in the background.
+//! Services, their EndpointSlices and network policies, by key. Copies share their entries, so a copy is cheap enough to save in
+//! the background.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_wire::Prefix;
+use overlay_wire::kubernetes::policy::PolicyTables;
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, Service, TableChanges};
 
-/// The most objects, ports and endpoints that the tables hold together. Kubernetes is tested with 10,000 Services and 150,000 pods.
+use super::policies;
+
+/// The most objects, ports, endpoints, rules and labels that the tables hold together. Kubernetes is tested with 10,000 Services and
+/// 150,000 pods.
 pub const MAX_ENTRIES: usize = 1_000_000;
 
-/// Everything that a node knows of the cluster's Services.
+/// Everything that a node knows of the cluster's Services and network policies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tables {
     cluster: Cluster,
@@ -17,6 +22,7 @@ pub struct Tables {
     slices: BTreeMap<String, Arc<EndpointSlice>>,
     /// The keys of the slices, by the key of their Service.
     slices_of: BTreeMap<String, BTreeSet<String>>,
+    policy: Option<Arc<PolicyTables>>,
     entries: usize,
 }
 
@@ -77,6 +83,18 @@ impl Tables {
         self.slices.iter().map(|(key, slice)| (key.as_str(), slice.as_ref()))
     }
 
+    /// The network policies and what they select, if this node is to enforce them.
+    #[must_use]
+    pub fn policy(&self) -> Option<&PolicyTables> {
+        self.policy.as_deref()
+    }
+
+    /// The same, to keep. Later changes do not show in it.
+    #[must_use]
+    pub fn shared_policy(&self) -> Option<Arc<PolicyTables>> {
+        self.policy.clone()
+    }
+
     /// The changes that turn empty tables into these.
     #[must_use]
     pub fn to_changes(&self) -> TableChanges {
@@ -84,7 +102,7 @@ impl Tables {
             cluster: Some(self.cluster.clone()),
             services: self.services.iter().map(|(key, it)| (key.clone(), Some(Service::clone(it)))).collect(),
             slices: self.slices.iter().map(|(key, it)| (key.clone(), Some(EndpointSlice::clone(it)))).collect(),
-            policy: None,
+            policy: self.policy().map(policies::to_changes),
         }
     }
 
@@ -95,7 +113,8 @@ impl Tables {
             + changes.slices.values().flatten().map(slice_entries).sum::<usize>();
         let removed = changes.services.keys().filter_map(|key| self.service(key)).map(service_entries).sum::<usize>()
             + changes.slices.keys().filter_map(|key| self.slices.get(key)).map(|it| slice_entries(it)).sum::<usize>();
-        self.entries + added - removed <= MAX_ENTRIES
+        let of_policy = changes.policy.as_ref().map(|changes| policies::growth(self.policy(), changes));
+        of_policy.unwrap_or_default().applied_to(self.entries + added - removed) <= MAX_ENTRIES
     }
 
     /// Applies changes, and returns the keys of the Services that they concern.
@@ -108,6 +127,10 @@ impl Tables {
         let mut concerned = BTreeSet::new();
         if let Some(cluster) = changes.cluster {
             self.cluster = cluster;
+        }
+        if let Some(changes) = changes.policy {
+            self.entries = policies::growth(self.policy(), &changes).applied_to(self.entries);
+            policies::apply(Arc::make_mut(self.policy.get_or_insert_default()), changes, other.policy());
         }
         for (key, service) in changes.services {
             self.entries -= self.services.remove(&key).map_or(0, |old| service_entries(&old));
@@ -144,7 +167,7 @@ impl Tables {
 }
 
 /// The known entry if it is equal, and otherwise a copy. A copy has none of the spare capacity that parsing leaves in lists.
-fn shared<T: Clone + PartialEq>(entry: &T, known: Option<&Arc<T>>) -> Arc<T> {
+pub(super) fn shared<T: Clone + PartialEq>(entry: &T, known: Option<&Arc<T>>) -> Arc<T> {
     known.filter(|known| ***known == *entry).map_or_else(|| Arc::new(entry.clone()), Arc::clone)
 }
 

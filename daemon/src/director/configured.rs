@@ -1,0 +1,71 @@
+//! What gossip is told from the configuration: members, foreign peers, announced prefixes and this host.
+
+use std::net::SocketAddr;
+
+use overlay_config::Config;
+use overlay_routing::gossip::{ForeignPrefixes, OwnHost, StaticMember};
+use overlay_routing::identity::IdentityPublic;
+use overlay_wire::Prefix;
+use overlay_wire::gossip::RouteAnnouncement;
+use overlay_wire::gossip::body::{
+    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_TRACE,
+};
+
+use crate::host_facts::HostFacts;
+
+/// The members as gossip wants them; an identity that does not parse was refused with the configuration already.
+#[must_use]
+pub fn static_members(config: &Config) -> Vec<StaticMember> {
+    config
+        .members
+        .iter()
+        .filter_map(|member| {
+            Some(StaticMember {
+                name: member.name.clone(),
+                identity: IdentityPublic::from_bytes(&member.identity.0).ok()?,
+                endpoints: member.endpoint.into_iter().collect(),
+                allow: member.allow.clone(),
+            })
+        })
+        .collect()
+}
+
+/// The foreign peers' prefixes, in configuration order.
+#[must_use]
+pub fn foreign_prefixes(config: &Config) -> Vec<ForeignPrefixes> {
+    config
+        .peers
+        .iter()
+        .map(|peer| ForeignPrefixes { name: peer.name.clone(), allowed_ips: peer.allowed_ips.clone() })
+        .collect()
+}
+
+/// The prefixes behind this host.
+#[must_use]
+pub fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
+    let mut prefixes: Vec<Prefix> = config.node.announce.clone();
+    prefixes.sort_unstable();
+    prefixes.dedup();
+    prefixes.into_iter().map(|prefix| RouteAnnouncement { prefix, metric: 0 }).collect()
+}
+
+/// What this host says about itself.
+#[must_use]
+pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
+    OwnHost {
+        name: config.node.name.clone(),
+        endpoints: endpoints.to_vec(),
+        wireguard_key: host_facts.keys.public(),
+        encapsulation: config.overlay.encapsulation,
+        mtu: host_facts.mtu,
+        features: FEATURE_CLOCK
+            | FEATURE_PATHS
+            | FEATURE_TRACE
+            | FEATURE_COPIES
+            | FEATURE_ON_FAIL
+            | FEATURE_LABEL_REQUESTS
+            | FEATURE_PODS,
+        software: env!("CARGO_PKG_VERSION").to_owned(),
+        prefixes: config.node.prefixes.clone(),
+    }
+}

@@ -1,0 +1,85 @@
+//! Joins this node's leases with the pods in its tables, to say who has which address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_dataplane::policy::gates::Population;
+use overlay_plumbing::lease::OwnLabels;
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::policy::{Occupant, Pod};
+
+use super::NodePolicies;
+
+/// Who has this node's addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct OwnPods {
+    /// The addresses whose occupants are known.
+    pub(crate) occupants: BTreeMap<IpAddr, Occupant>,
+    /// The addresses of pods that are cut off until their labels are known.
+    pub(crate) awaited: Vec<IpAddr>,
+    /// The names of those pods.
+    pub(crate) awaited_names: BTreeSet<String>,
+}
+
+impl OwnPods {
+    /// Whether the node needs gates: it enforces policies, or it has pods that it may have policies for.
+    pub(crate) fn need_gates(&self, policies: &NodePolicies) -> bool {
+        policies.tables.is_some() || !self.awaited.is_empty()
+    }
+
+    /// The population of a node that knows no other node.
+    pub(crate) fn population(&self, own_prefixes: &[Prefix]) -> Population {
+        Population {
+            own_prefixes: own_prefixes.to_vec(),
+            node_prefixes: Vec::new(),
+            occupants: self.occupants.iter().map(|(address, occupant)| (*address, occupant.clone())).collect(),
+            awaited: self.awaited.clone(),
+        }
+    }
+}
+
+/// Remembers the pod of each lease. A pod that is deleted by force keeps running for a moment, and keeps its policies.
+#[derive(Debug, Default)]
+pub(crate) struct Roster {
+    /// The UID and the last known state, by the number of the lease.
+    pods: BTreeMap<u64, (String, Arc<Pod>)>,
+}
+
+impl Roster {
+    /// Says who has the addresses of these leases.
+    pub(crate) fn join(&mut self, leases: &OwnLabels, policies: &NodePolicies) -> OwnPods {
+        let mut before = std::mem::take(&mut self.pods);
+        let all = leases.known.keys().chain(&leases.awaited);
+        let mut own = OwnPods { occupants: all.map(|at| (*at, Occupant::Other)).collect(), ..OwnPods::default() };
+        if policies.are_off() {
+            return own;
+        }
+        for (lease, (claim, addresses)) in &leases.pods {
+            let known = match before.remove(lease).zip(policies.tables.as_ref()) {
+                Some(((uid, last), tables)) => Some((uid.clone(), tables.pods.get(&uid).map_or(last, Arc::clone))),
+                None => policies.find(claim).map(|(uid, pod)| (uid.clone(), Arc::clone(pod))),
+            };
+            let is_awaited = match &known {
+                Some((_, pod)) => !policies.can_judge(pod),
+                // A lease without a UID is from a release that enforced nothing, so an upgrade does not cut it off.
+                None => !policies.compiled.is_empty() || !policies.is_current && claim.uid.is_some(),
+            };
+            if is_awaited {
+                own.awaited.extend(addresses);
+                own.awaited_names.insert(claim.to_string());
+            }
+            for address in addresses {
+                match &known {
+                    Some((_, pod)) => own.occupants.insert(*address, Occupant::Pod(Arc::clone(pod))),
+                    None => own.occupants.remove(address),
+                };
+            }
+            self.pods.extend(known.map(|known| (*lease, known)));
+        }
+        own
+    }
+}
+
+#[cfg(test)]
+mod tests;

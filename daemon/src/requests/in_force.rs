@@ -1,0 +1,60 @@
+//! Waits until the packet path and the kernel go by a change of labels or policies.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_control::{ApiError, Code};
+use overlay_plumbing::PlumbingHandle;
+use tokio::sync::oneshot;
+
+use crate::director_handle::{Change, DirectorHandle};
+use crate::errors::ended;
+use crate::packet_path::PacketPath;
+
+/// How often a plumbing that is behind is asked again.
+const PLUMBING_TRIES: u32 = 5;
+
+/// What the kernel has made of the policy between containers and this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kernel {
+    Follows,
+    /// It keeps the policy from before. The plumbing reports why, and tries again.
+    Refused,
+}
+
+/// Follows a change from the director to the workers and the kernel.
+#[derive(Debug)]
+pub(super) struct InForce {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// The packet path.
+    pub(super) packet_path: Arc<PacketPath>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// The number of the policy between containers and this host that is known to be in force.
+    pub(super) settled: AtomicU64,
+}
+
+impl InForce {
+    /// Asks the director for a change, and returns once the next packet meets it.
+    pub(super) async fn apply(&self, change: fn(oneshot::Sender<Option<u64>>) -> Change) -> Result<Kernel, ApiError> {
+        for _ in 0..PLUMBING_TRIES {
+            let given = self.director.call(change).await?;
+            // The worker may be in a turn that began before: once it answers, the next packet meets what is new.
+            let _ = self.packet_path.workers.report().await;
+            if given.is_some_and(|given| given <= self.settled.load(Relaxed)) {
+                return Ok(Kernel::Follows);
+            }
+            // What it was given before this is done when it answers.
+            if !self.plumbing.read(|plumber| plumber.has_host_policy()).await.map_err(|_| ended("host plumbing"))? {
+                return Ok(Kernel::Refused);
+            }
+            if let Some(given) = given {
+                self.settled.fetch_max(given, Relaxed);
+                return Ok(Kernel::Follows);
+            }
+        }
+        Err(ApiError::new(Code::Busy, "the change is not in force yet", "the host plumbing is behind", "try again"))
+    }
+}
