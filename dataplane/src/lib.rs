@@ -21,6 +21,7 @@ mod fair;
 mod flow_state;
 mod fragment;
 mod introductions;
+pub mod learned;
 mod limiter;
 mod note;
 mod path;

@@ -9,6 +9,7 @@ use std::time::Instant;
 use arc_swap::ArcSwap;
 use crossbeam_channel::Sender;
 use overlay_dataplane::RuleEvent;
+use overlay_dataplane::learned::LearnedTable;
 use overlay_dataplane::service::{ServiceTable, Translator};
 use overlay_wire::PeerIndex;
 
@@ -135,6 +136,8 @@ pub struct Shared {
     pub services: ArcSwap<ServiceTable>,
     /// Flows through virtual addresses.
     pub translator: Translator,
+    /// The addresses that the cluster's DNS gave this node's pods.
+    pub learned: Arc<LearnedTable>,
     /// Drops outside the filter.
     pub counters: PathCounters,
     /// What the kernel gets wrong with joined packets.
@@ -183,6 +186,7 @@ impl Shared {
             snapshot: ArcSwap::default(),
             services: ArcSwap::default(),
             translator: Translator::new(1000, [1; 16], now),
+            learned: Arc::new(LearnedTable::new(now, std::time::Duration::ZERO)),
             counters: PathCounters::default(),
             offload_faults: OffloadFaults::default(),
             start: now,

@@ -35,6 +35,7 @@ pub const TARGETS: &[(&str, Body)] = &[
     ("dataplane", bodies::dataplane::engine),
     ("flows", bodies::dataplane::saved_flows),
     ("dns", bodies::dns::message),
+    ("learned", bodies::learned::answers),
     ("docker", bodies::docker::call),
     ("podman", bodies::podman::input),
     ("consul", bodies::discovery::consul),

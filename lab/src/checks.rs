@@ -35,7 +35,7 @@ const PURE: &[(&str, &[&str])] = &[
             "rand_chacha",
         ],
     ),
-    ("dataplane", &["overlay-wire", "overlay-routing", "thiserror", "siphasher", "parking_lot"]),
+    ("dataplane", &["overlay-wire", "overlay-routing", "domain", "thiserror", "siphasher", "parking_lot"]),
     (
         "services",
         &["overlay-wire", "domain", "serde", "serde_json", "thiserror", "siphasher", "rand_core", "rand_chacha"],

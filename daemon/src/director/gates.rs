@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::Config;
-use overlay_dataplane::policy::gates::{GateBuilder, Gates, Policies};
+use overlay_dataplane::policy::gates::{GateBuilder, Gates, LearnedNames, Policies};
 use overlay_dataplane::{HostPolicy, Published};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::Openings;
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 
 use super::Director;
 use crate::gossip_view::HostKind;
-use crate::kubernetes::{KubernetesState, OwnPods, Roster};
+use crate::kubernetes::{KubernetesState, OwnPods, Roster, local_pods};
 
 /// How long news of other nodes' pods is gathered while no policy needs it. The flow history and `trace` still read it.
 const GATHER: Duration = Duration::from_millis(250);
@@ -121,6 +121,11 @@ enum RemotePods {
 }
 
 impl GateDriver {
+    /// A driver whose gates look up domain names in `names`.
+    pub(crate) fn new(names: Arc<dyn LearnedNames>) -> Self {
+        Self { builder: GateBuilder::new(names), ..Self::default() }
+    }
+
     /// The gates for the snapshot.
     pub(super) fn current(&self) -> Option<Arc<Gates>> {
         self.built.as_ref().map(|(gates, _)| Arc::clone(gates))
@@ -239,6 +244,9 @@ impl Director {
 
     fn build_gates(&mut self) -> Difference {
         let policies = self.parts.kubernetes.policies.borrow().clone();
+        let learned = &self.parts.packet_path.shared.learned;
+        learned.set_pods(local_pods(&self.labels_published));
+        learned.set_policies(&policies.compiled);
         let is_node = HostKind::in_gossip(&self.gossip) == HostKind::Node;
         let own = is_node.then(|| self.gates.roster.join(&self.labels_published, &policies));
         if let Some(own) = &own {

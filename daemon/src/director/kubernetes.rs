@@ -82,6 +82,8 @@ impl Director {
     pub(super) fn update_frontends(&mut self) -> bool {
         let mut receiver = self.parts.kubernetes.receiver.lock();
         let changed = receiver.poll_changed();
+        // A new endpoint of the DNS Service is trusted before it gets its first query.
+        self.parts.packet_path.shared.learned.set_dns(crate::kubernetes::trusted_dns(receiver.tables()));
         let config = self.parts.settings.config.load();
         let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
         let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use overlay_config::{Config, secret};
 use overlay_control::{ApiError, Code};
+use overlay_dataplane::learned::LearnedTable;
 use overlay_dataplane::{Conntrack, HostPolicy};
 use overlay_forwarder::capture::Captures;
 use overlay_forwarder::counters::PathCounters;
@@ -50,7 +51,7 @@ use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::errors::{device_error, internal, plumbing_error};
 use crate::health::events::EventLog;
 use crate::host_facts::{host_addresses, plumbing_config};
-use crate::kubernetes::{KubernetesState, Restored, TableFile};
+use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
 use crate::limits::Limits;
 use crate::membership::{IssuerTask, SavedMembership, Work};
 use crate::packet_path::PacketPath;
@@ -201,8 +202,9 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     }
     let (mut director, issuer) = started?;
 
-    // Flows are restored before the first packet.
+    // Flows and learned names are restored before the first packet.
     let flows = restored_flows(&parts);
+    learned_file(&parts).restore(&parts.packet_path.shared.learned, &parts.events);
     director.begin();
     let inputs = ThreadInputs { queues, worker_inboxes, keys, handshake_messages, flows };
     let threads = Threads::start(&parts, &device, &sockets, inputs)?;
@@ -238,7 +240,9 @@ impl Running {
         // Containers outlive the daemon: tables, links and routes stay, and the next start finds everything in place.
         parts.packet_path.workers.stop(leaves);
         threads.finish(&parts.packet_path).await;
+        learned_file(parts).finish(&parts.packet_path.shared.learned, &parts.events).await;
         if leaves {
+            learned_file(parts).remove();
             // A file that stays does no harm: it names the identity that wrote it.
             let _ = TableFile::new(parts.member_state.store.directory(), parts.host_facts.id).remove();
             stop_plumbing(&parts.plumbing).await;
@@ -415,6 +419,7 @@ fn shared_state(
         snapshot: ArcSwap::from_pointee(Snapshot::default()),
         services: ArcSwap::default(),
         translator: service_flows.restore(config.limits.conntrack_entries as usize / 4, translator_seed, start),
+        learned: Arc::new(LearnedTable::new(Instant::now(), overlay_forwarder::clock::since_boot())),
         counters: PathCounters::default(),
         offload_faults: OffloadFaults::probe(queue.joining()),
         start,
@@ -489,6 +494,10 @@ fn restored_flows(parts: &Parts) -> FlowStore {
         Err(why) => parts.events.warn("flows-not-restored", None, why),
     }
     store
+}
+
+fn learned_file(parts: &Parts) -> LearnedFile {
+    LearnedFile::new(parts.member_state.store.directory(), parts.host_facts.id)
 }
 
 async fn stop_plumbing(plumbing: &PlumbingHandle) {
@@ -604,6 +613,7 @@ fn director(
         service_state: parts.service_state.clone(),
         settings: parts.settings.clone(),
     });
+    let gates = GateDriver::new(parts.packet_path.shared.learned.clone());
     let tracer = Arc::clone(&api.tracer);
     let answer_trace: crate::director::AnswerTrace = Box::new(move |host, packet| {
         let tracer = Arc::clone(&tracer);
@@ -612,7 +622,7 @@ fn director(
     Ok(Director {
         services: crate::director::ServiceDriver::default(),
         kubernetes: crate::director::KubernetesDriver::default(),
-        gates: GateDriver::default(),
+        gates,
         labels_left_out: 0,
         answer_trace,
         policy: PolicyDriver::new(&parts),

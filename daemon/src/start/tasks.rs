@@ -16,7 +16,7 @@ use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
 use crate::health::metrics;
 use crate::http::HttpParts;
-use crate::kubernetes::{KubernetesTask, TableFile};
+use crate::kubernetes::{KubernetesTask, LearnedFile, LearnedTask, TableFile};
 use crate::membership::{IssuerTask, SavedMembership, keep, save_epoch};
 use crate::problem_board::Reporter;
 use crate::requests::{Api, Parts};
@@ -72,7 +72,15 @@ impl Tasks {
             member_state: parts.member_state.clone(),
             problem_board: parts.problem_board.clone(),
         };
-        let kubernetes = tokio::spawn(kubernetes.run(stopped.clone()));
+        let learned = LearnedTask {
+            packet_path: parts.packet_path.clone(),
+            file: LearnedFile::new(process.store.directory(), parts.host_facts.id),
+            events: parts.events.clone(),
+        };
+        let (kubernetes, learned) = (kubernetes.run(stopped.clone()), learned.run(stopped.clone()));
+        let kubernetes = tokio::spawn(async move {
+            tokio::join!(kubernetes, learned);
+        });
         let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(backend), stopped.clone()));
         let wg = Arc::new(WgDevice {
             events: parts.events.clone(),

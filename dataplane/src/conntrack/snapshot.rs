@@ -1,12 +1,13 @@
 //! Flows as shown to people, and their removal by selector.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::{PeerIndex, Prefix};
 
 use super::entry::{Entry, TICKS_PER_SECOND, Tick, Track};
 use super::tcp::TcpState;
-use super::{Conntrack, selected};
+use super::{Conntrack, Direction, FlowKey, selected};
 use crate::flow_state::FlowState;
 use crate::policy::Tuple;
 use crate::reason::Traffic;
@@ -128,6 +129,24 @@ impl Conntrack {
             (tuple.src, tuple.dst, tuple.protocol, tuple.src_port, tuple.dst_port)
         });
         flows
+    }
+
+    /// Whether `client` opened a flow to `server` that has not expired.
+    pub(crate) fn was_opened_by(&self, protocol: u8, client: SocketAddr, server: SocketAddr, now: Instant) -> bool {
+        let key = FlowKey::new(client.ip(), server.ip(), protocol, client.port(), server.port());
+        let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
+        let mut shard = self.shards[self.shard_of(hash)].lock();
+        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == Direction::Original);
+        found.and_then(|(handle, _)| shard.get(handle)).is_some_and(|entry| entry.expires > now)
+    }
+
+    /// Calls `visit` with the original source and destination of every live flow. No lock is held during a call.
+    pub(crate) fn visit_addresses(&self, now: Instant, mut visit: impl FnMut(IpAddr, IpAddr)) {
+        let (now, mut keys) = (self.tick(now), Vec::new());
+        for shard in &self.shards {
+            keys.extend(shard.lock().iter().filter(|(_, entry)| entry.expires > now).map(|(_, entry)| entry.original));
+            keys.drain(..).map(|key| key.tuple()).for_each(|tuple| visit(tuple.src, tuple.dst));
+        }
     }
 
     /// Removes every flow that `selector` chooses; returns how many. Their next packets are decided as new.

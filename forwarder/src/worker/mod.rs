@@ -20,6 +20,7 @@ mod deferred;
 mod deliver;
 mod handle;
 mod inbound;
+mod learning;
 mod outbound;
 mod packet;
 mod pending;

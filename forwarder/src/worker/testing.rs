@@ -85,7 +85,7 @@ pub(super) fn datagram(number: u8) -> Vec<u8> {
 
 /// The number of the next datagram that the worker wrote.
 pub(super) fn written(device: &UnixDatagram) -> u8 {
-    let mut packet = [0; 64];
+    let mut packet = [0; 128];
     let len = device.recv(&mut packet).expect("a packet");
     packet[len - 1]
 }

@@ -71,6 +71,7 @@ impl Worker {
             Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer(peer, Some(mtu))),
             Verdict::Deliver => {
                 packet.finish();
+                self.learn_names(turn, packet);
                 self.translate_reply(turn, packet).then_some(NextHop::Device)
             }
             // "Unreachable" would end a connect that succeeds when it is repeated.

@@ -207,6 +207,10 @@ metrics! {
         DnsNames = Gauge "overlay_dns_names" "" ["kind"]
             "Names known here, of hosts or containers."
             manual: "Names known here, of `host` or `container`.";
+        DnsLearned = Gauge "overlay_dns_learned_addresses" "" []
+            "Pairs of a domain name and an address that this node's pods have learned from the cluster's DNS.";
+        DnsLearnedEvictions = Counter "overlay_dns_learned_evictions" "" []
+            "Such pairs that were forgotten early, because their pod had too many.";
         PortsPublished = Gauge "overlay_ports_published" "" []
             "Ports of this host that lead to containers.";
     }

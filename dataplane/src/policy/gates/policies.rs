@@ -98,6 +98,13 @@ impl Policies {
         self.list(gate).needs_counterparts()
     }
 
+    /// Whether some rule names a domain, exactly or by a wildcard. The name is in lower case and has no final dot.
+    #[must_use]
+    pub fn names_domain(&self, name: &str) -> bool {
+        let wildcards = name.match_indices('.').filter_map(|(at, _)| name.get(at..));
+        wildcards.chain([name]).any(|pattern| self.list(Gate::Egress).domains.contains_key(pattern))
+    }
+
     pub(super) fn list(&self, gate: Gate) -> &RuleList {
         &self.lists[gate as usize]
     }

@@ -1,0 +1,284 @@
+//! The addresses that the cluster's DNS gave each pod of this node, for policies that name domains.
+//!
+//! A worker shows the table each answer before it writes the answer to the device, so a pod never knows an address that is not in
+//! force yet. Only an endpoint of the DNS Service is believed, and only in a flow that the pod opened.
+//!
+//! Each pod has its own lock and its own share of the table. The filter asks the table while it holds a lock of the flow table, so
+//! the flow table is never asked while a lock of this one is held.
+
+mod answer;
+mod pod_names;
+mod reassembly;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use overlay_wire::Prefix;
+use overlay_wire::packet::{Headers, Transport, protocol};
+use parking_lot::{Mutex, RwLock};
+
+pub use pod_names::{GRACE, LearnedAddress, RETENTION};
+
+use crate::conntrack::Conntrack;
+use crate::policy::gates::{FlowAge, LearnedNames, Policies};
+use answer::Answer;
+use pod_names::{Bounds, PodNames, Seconds};
+use reassembly::Reassembly;
+
+/// The most pairs of a name and an address in the table. They take about 25 MB, or 60 MB with the longest names.
+pub const MAX_ENTRIES: usize = 131_072;
+/// The most pairs of one pod. A node with more than 32 pods divides [`MAX_ENTRIES`] evenly.
+pub const MAX_POD_ENTRIES: usize = 4096;
+/// The length of a UDP header, in bytes.
+const UDP_HEADER_BYTES: usize = 8;
+
+/// The cluster's DNS.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct TrustedDns {
+    /// The endpoints of its Service, each with its IP protocol.
+    pub servers: BTreeSet<(u8, SocketAddr)>,
+    /// The ranges of ClusterIPs. These are not learned, because the gates see the endpoints behind them.
+    pub service_ranges: Vec<Prefix>,
+}
+
+/// A pod of this node. Two are the same pod if both fields are equal.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LocalPod {
+    /// What tells it from an earlier pod with the same addresses.
+    pub id: String,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// A packet or super-packet that the filter has accepted for the device, before its source is translated.
+#[derive(Clone, Copy, Debug)]
+pub struct Delivery<'a> {
+    /// Its headers.
+    pub headers: &'a Headers,
+    /// All its bytes.
+    pub packet: &'a [u8],
+    /// The payload of each segment of a super-packet, in bytes.
+    pub segment_bytes: Option<usize>,
+}
+
+/// What the table holds and has done.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LearnedFigures {
+    /// The pairs of a name and an address in it.
+    pub entries: usize,
+    /// How many pairs were new, or had expired, when an answer brought them.
+    pub learned: u64,
+    /// How many pairs were evicted for lack of room.
+    pub evicted: u64,
+}
+
+/// The table, shared by all workers.
+#[derive(Debug)]
+pub struct LearnedTable {
+    /// An instant, and what the table's clock read then.
+    origin: (Instant, Duration),
+    /// The latest time that the table was told.
+    now: AtomicU32,
+    /// The servers' lowest port in the upper half, and their highest in the lower half.
+    ports: AtomicU32,
+    scope: RwLock<Scope>,
+    learned: AtomicU64,
+    evicted: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Scope {
+    dns: TrustedDns,
+    policies: Arc<Policies>,
+    pods: BTreeMap<LocalPod, Arc<Mutex<Shard>>>,
+    by_address: BTreeMap<IpAddr, Arc<Mutex<Shard>>>,
+}
+
+/// The part of the table that belongs to one pod.
+#[derive(Debug, Default)]
+struct Shard {
+    names: PodNames,
+    reassembly: Reassembly,
+}
+
+impl LearnedTable {
+    /// Makes an empty table whose clock reads `clock` at `start`. Saved entries keep their times if the next table gets the same clock.
+    #[must_use]
+    pub fn new(start: Instant, clock: Duration) -> Self {
+        Self {
+            origin: (start, clock),
+            now: AtomicU32::new(seconds(clock)),
+            ports: AtomicU32::new(port_range(&TrustedDns::default())),
+            scope: RwLock::default(),
+            learned: AtomicU64::new(0),
+            evicted: AtomicU64::new(0),
+        }
+    }
+
+    /// Says whose answers are believed from now on.
+    pub fn set_dns(&self, dns: TrustedDns) {
+        if self.scope.read().dns != dns {
+            let mut scope = self.scope.write();
+            self.ports.store(port_range(&dns), Relaxed);
+            scope.dns = dns;
+        }
+    }
+
+    /// Says which names matter most when room is short.
+    pub fn set_policies(&self, policies: &Arc<Policies>) {
+        if !Arc::ptr_eq(&self.scope.read().policies, policies) {
+            // Workers do not wait while the old ones are freed.
+            let _old = std::mem::replace(&mut self.scope.write().policies, Arc::clone(policies));
+        }
+    }
+
+    /// Says which pods there are, and forgets what all others have learned.
+    pub fn set_pods(&self, pods: BTreeSet<LocalPod>) {
+        let known = self.scope.read();
+        if known.pods.keys().eq(&pods) {
+            return;
+        }
+        let with_shard = |pod| (known.pods.get(&pod).cloned().unwrap_or_default(), pod);
+        let mut pods: BTreeMap<_, _> = pods.into_iter().map(with_shard).map(|(shard, pod)| (pod, shard)).collect();
+        drop(known);
+        let by_address = pods.iter().flat_map(|(pod, shard)| pod.addresses.iter().map(|it| (*it, Arc::clone(shard))));
+        let by_address = by_address.collect();
+        let mut scope = self.scope.write();
+        scope.by_address = by_address;
+        std::mem::swap(&mut scope.pods, &mut pods);
+    }
+
+    /// Whether [`Self::handle_delivery`] may have a use for a packet. It takes no lock.
+    #[inline]
+    #[must_use]
+    pub fn may_be_answer(&self, headers: &Headers) -> bool {
+        let Some((src_port, _)) = headers.ports() else { return headers.is_later_fragment() };
+        let ports = self.ports.load(Relaxed);
+        (ports >> 16..=ports & 0xffff).contains(&u32::from(src_port))
+    }
+
+    /// Learns from a packet if it completes an answer of the cluster's DNS to a pod.
+    pub fn handle_delivery(&self, delivery: &Delivery<'_>, conntrack: &Conntrack, now: Instant) {
+        let headers = delivery.headers;
+        if !headers.is_later_fragment() && !self.is_trusted_reply(headers, conntrack, now) {
+            return;
+        }
+        let Some(segment) = delivery.packet.get(headers.l4_offset.into()..headers.total_len.into()) else { return };
+        let payload = segment.get(headers.l4_header_len()..).unwrap_or_default();
+        let (now, scope) = (self.advance(now), self.scope.read());
+        let Some(mut shard) = scope.by_address.get(&headers.dst).map(|shard| shard.lock()) else { return };
+        let Shard { names, reassembly } = &mut *shard;
+        let mut learn = |message: &[u8]| {
+            let Some(mut answer) = Answer::parse(message) else { return };
+            answer.addresses.retain(|(address, _)| !scope.dns.service_ranges.iter().any(|it| it.contains(*address)));
+            self.learned.fetch_add(names.insert(&answer, scope.bounds(), now), Relaxed);
+            self.evicted.fetch_add(names.take_evicted(), Relaxed);
+        };
+        match headers.transport {
+            // In IPv6, options may lie between the fragment header and UDP, and shift the offsets.
+            _ if headers.is_partial() && (headers.protocol != protocol::UDP || headers.has_options) => {}
+            _ if headers.is_partial() => reassembly.handle_fragment(headers, segment, now, |datagram| {
+                learn(datagram.get(UDP_HEADER_BYTES..).unwrap_or_default());
+            }),
+            Transport::Tcp(_) => reassembly.handle_segment(headers, payload, now, learn),
+            _ => payload.chunks(delivery.segment_bytes.unwrap_or(usize::MAX).max(1)).for_each(learn),
+        }
+    }
+
+    /// Advances the time by which answers expire. Call it every second.
+    pub fn handle_timeout(&self, now: Instant) {
+        self.advance(now);
+    }
+
+    /// Notes which addresses have flows, and removes the entries that are needed no more. It reads the whole flow table, and must be
+    /// called at least every half minute.
+    pub fn sweep(&self, conntrack: &Conntrack, now: Instant) {
+        let time = self.advance(now);
+        if self.figures().entries > 0 {
+            conntrack.visit_addresses(now, |src, dst| {
+                if let Some(shard) = self.scope.read().by_address.get(&src) {
+                    shard.lock().names.note_flow(dst, time);
+                }
+            });
+        }
+        for (_, shard) in self.shards() {
+            let scope = self.scope.read();
+            let mut shard = shard.lock();
+            shard.reassembly.expire(time);
+            shard.names.expire(scope.bounds(), time);
+            self.evicted.fetch_add(shard.names.take_evicted(), Relaxed);
+        }
+    }
+
+    /// What the table holds and has done.
+    #[must_use]
+    pub fn figures(&self) -> LearnedFigures {
+        let entries = self.scope.read().pods.values().map(|shard| shard.lock().names.len()).sum();
+        LearnedFigures { entries, learned: self.learned.load(Relaxed), evicted: self.evicted.load(Relaxed) }
+    }
+
+    /// Copies the entries of each pod that has any.
+    #[must_use]
+    pub fn save(&self) -> BTreeMap<LocalPod, Vec<LearnedAddress>> {
+        let copies = self.shards().into_iter().map(|(pod, shard)| (pod, shard.lock().names.save()));
+        copies.filter(|(_, entries)| !entries.is_empty()).collect()
+    }
+
+    /// Takes up the pods and entries of an earlier table. Call it before [`Self::set_pods`], which removes the pods that are gone.
+    pub fn restore(&self, saved: BTreeMap<LocalPod, Vec<LearnedAddress>>) {
+        self.set_pods(saved.keys().cloned().collect());
+        let scope = self.scope.read();
+        for (pod, entries) in saved {
+            if let Some(shard) = scope.pods.get(&pod) {
+                shard.lock().names.restore(entries, scope.bounds().entries);
+            }
+        }
+    }
+
+    fn is_trusted_reply(&self, headers: &Headers, conntrack: &Conntrack, now: Instant) -> bool {
+        let Some((src_port, dst_port)) = headers.ports() else { return false };
+        let (server, client) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
+        let is_server = self.scope.read().dns.servers.contains(&(headers.protocol, server));
+        is_server && conntrack.was_opened_by(headers.protocol, client, server, now)
+    }
+
+    /// The shards, for work that is too long to keep the director waiting for the scope, and the workers behind it.
+    fn shards(&self) -> Vec<(LocalPod, Arc<Mutex<Shard>>)> {
+        self.scope.read().pods.iter().map(|(pod, shard)| (pod.clone(), Arc::clone(shard))).collect()
+    }
+
+    fn advance(&self, now: Instant) -> Seconds {
+        let (start, clock) = self.origin;
+        let now = seconds(clock + now.saturating_duration_since(start));
+        self.now.fetch_max(now, Relaxed).max(now)
+    }
+}
+
+impl LearnedNames for LearnedTable {
+    fn visit(&self, pod: IpAddr, address: IpAddr, age: FlowAge, visit: &mut dyn FnMut(&str)) {
+        if let Some(shard) = self.scope.read().by_address.get(&pod) {
+            shard.lock().names.visit(address, age, self.now.load(Relaxed), visit);
+        }
+    }
+}
+
+impl Scope {
+    fn bounds(&self) -> Bounds<'_> {
+        Bounds { entries: MAX_POD_ENTRIES.min(MAX_ENTRIES / self.pods.len().max(1)), policies: &self.policies }
+    }
+}
+
+/// The value of [`LearnedTable::ports`]. Without servers the range is empty.
+fn port_range(dns: &TrustedDns) -> u32 {
+    let ports = || dns.servers.iter().map(|(_, server)| u32::from(server.port()));
+    ports().min().unwrap_or(0xffff) << 16 | ports().max().unwrap_or(0)
+}
+
+fn seconds(time: Duration) -> Seconds {
+    Seconds::try_from(time.as_secs()).unwrap_or(Seconds::MAX)
+}

@@ -1,0 +1,215 @@
+//! What one pod has learned, for how long each entry counts, and which entries go when room is short.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::answer::{Answer, is_name};
+use crate::policy::gates::{FlowAge, Policies};
+
+/// How long after its TTL an answer still allows new connections. Clients cache answers without regard to the TTL.
+pub const GRACE: Duration = Duration::from_secs(300);
+/// How long after that an entry is kept for existing connections even though no flow to its address is tracked.
+pub const RETENTION: Duration = Duration::from_secs(3600);
+/// An entry counts as used for this long after a flow to its address was last seen. It spans several sweeps.
+const USED_FOR: Seconds = 60;
+/// The most names of one address. The gate looks at each for every new flow, under a lock of the flow table.
+pub(super) const MAX_NAMES: usize = 128;
+/// The pod is about to connect to the addresses of this many of its latest answers.
+const LATEST_ANSWERS: u64 = 8;
+/// An eviction frees one part in this many, so that its cost is spread over many answers.
+const EVICTED_PART: usize = 8;
+
+/// A reading of the table's clock.
+pub(super) type Seconds = u32;
+
+/// An entry, as it is saved.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LearnedAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// The name that led to it.
+    pub name: Arc<str>,
+    /// The last second of the table's clock in which it allows new connections.
+    pub expires_s: u32,
+}
+
+/// How many entries a pod may have, and the policies whose names are evicted last.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Bounds<'a> {
+    pub(super) entries: usize,
+    pub(super) policies: &'a Policies,
+}
+
+/// The entries of one pod.
+#[derive(Debug, Default)]
+pub(super) struct PodNames {
+    by_address: BTreeMap<IpAddr, Vec<Entry>>,
+    len: usize,
+    /// The number of the latest answer.
+    answers: u64,
+    evicted: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    name: Arc<str>,
+    expires: Seconds,
+    used_until: Seconds,
+    /// The number of the answer that brought it last.
+    answer: u64,
+}
+
+/// Of two entries, the one with the lower worth is evicted first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Worth {
+    need: Need,
+    answer: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Need {
+    None,
+    /// A policy names it, but it has expired.
+    Past,
+    /// It has a flow, which a new policy may come to allow by this name.
+    Possible,
+    /// A policy allows new connections by it.
+    NewFlows,
+    /// A policy allows a live flow by it.
+    LiveFlow,
+    /// A policy names it, and the pod has only just been told.
+    Imminent,
+}
+
+impl PodNames {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Gives each name of an answer all its addresses. Returns how many entries were new or had expired.
+    pub(super) fn insert(&mut self, answer: &Answer, bounds: Bounds<'_>, now: Seconds) -> u64 {
+        if answer.addresses.is_empty() {
+            return 0;
+        }
+        self.answers += 1;
+        let mut learned = 0;
+        for (name, chain_ttl) in &answer.names {
+            let mut shared = None;
+            for (address, ttl) in &answer.addresses {
+                let expires = now.saturating_add(*ttl.min(chain_ttl)).saturating_add(GRACE.as_secs() as Seconds);
+                let entries = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
+                if let Some(entry) = entries.iter_mut().find(|entry| *entry.name == **name) {
+                    learned += u64::from(entry.expires < now);
+                    // Another process of the pod may still hold the earlier answer.
+                    (entry.expires, entry.answer) = (entry.expires.max(expires), self.answers);
+                    continue;
+                }
+                let name = Arc::clone(shared.get_or_insert_with(|| Arc::from(name.as_str())));
+                entries.push(Entry { name, expires, used_until: 0, answer: self.answers });
+                (self.len, learned) = (self.len + 1, learned + 1);
+                if entries.len() > MAX_NAMES {
+                    entries.sort_by_cached_key(|entry| entry.worth(bounds.policies, self.answers, now));
+                    let evicted = entries.drain(..MAX_NAMES / EVICTED_PART).len();
+                    (self.len, self.evicted) = (self.len - evicted, self.evicted + evicted as u64);
+                }
+            }
+        }
+        self.evict(bounds, now);
+        learned
+    }
+
+    /// Calls `visit` with the names of an address that count for a flow of this age.
+    pub(super) fn visit(&mut self, address: IpAddr, age: FlowAge, now: Seconds, visit: &mut dyn FnMut(&str)) {
+        for entry in self.by_address.get_mut(&address).into_iter().flatten() {
+            match age {
+                FlowAge::New if entry.expires < now => continue,
+                // The flow must not lose its entry before the next sweep finds it.
+                FlowAge::New => entry.used_until = now.saturating_add(USED_FOR),
+                FlowAge::Established => {}
+            }
+            visit(&entry.name);
+        }
+    }
+
+    /// Notes that the pod has a flow to an address.
+    pub(super) fn note_flow(&mut self, address: IpAddr, now: Seconds) {
+        for entry in self.by_address.get_mut(&address).into_iter().flatten() {
+            entry.used_until = now.saturating_add(USED_FOR);
+        }
+    }
+
+    /// Removes the unused entries whose retention is over, and those beyond a share that has shrunk.
+    pub(super) fn expire(&mut self, bounds: Bounds<'_>, now: Seconds) {
+        self.retain(|entry| entry.is_used(now) || now <= entry.expires.saturating_add(RETENTION.as_secs() as Seconds));
+        self.evict(bounds, now);
+    }
+
+    /// How many entries were evicted since the last call.
+    pub(super) fn take_evicted(&mut self) -> u64 {
+        std::mem::take(&mut self.evicted)
+    }
+
+    pub(super) fn save(&self) -> Vec<LearnedAddress> {
+        let entries = self.by_address.iter().flat_map(|(address, entries)| entries.iter().map(|it| (*address, it)));
+        entries.map(|(address, it)| LearnedAddress { address, name: it.name.clone(), expires_s: it.expires }).collect()
+    }
+
+    /// Takes up saved entries, as far as they are valid and fit.
+    pub(super) fn restore(&mut self, saved: Vec<LearnedAddress>, most: usize) {
+        let valid = saved.into_iter().filter(|entry| is_name(&entry.name));
+        for LearnedAddress { address, name, expires_s } in valid.take(most.saturating_sub(self.len)) {
+            let entries = self.by_address.entry(address).or_insert_with(|| Vec::with_capacity(1));
+            if entries.len() < MAX_NAMES {
+                entries.push(Entry { name, expires: expires_s, used_until: 0, answer: 0 });
+                self.len += 1;
+            }
+        }
+        self.answers += LATEST_ANSWERS;
+    }
+
+    fn evict(&mut self, bounds: Bounds<'_>, now: Seconds) {
+        if self.len <= bounds.entries {
+            return;
+        }
+        let count = self.len - (bounds.entries - bounds.entries / EVICTED_PART);
+        let worths = self.by_address.values().flatten().map(|entry| entry.worth(bounds.policies, self.answers, now));
+        let mut order: Vec<(Worth, usize)> = worths.zip(0..).collect();
+        order.select_nth_unstable(count - 1);
+        let mut stays = vec![true; order.len()];
+        order.iter().take(count).for_each(|(_, place)| stays[*place] = false);
+        let mut stays = stays.into_iter();
+        self.retain(|_| stays.next().unwrap_or(true));
+        self.evicted += count as u64;
+    }
+
+    /// Visits the entries in the order of `by_address`.
+    fn retain(&mut self, mut stays: impl FnMut(&Entry) -> bool) {
+        self.by_address.retain(|_, entries| {
+            entries.retain(&mut stays);
+            entries.shrink_to(2 * entries.len());
+            !entries.is_empty()
+        });
+        self.len = self.by_address.values().map(Vec::len).sum();
+    }
+}
+
+impl Entry {
+    fn is_used(&self, now: Seconds) -> bool {
+        now < self.used_until
+    }
+
+    fn worth(&self, policies: &Policies, latest_answer: u64, now: Seconds) -> Worth {
+        let (is_named, is_used, is_fresh) = (policies.names_domain(&self.name), self.is_used(now), now <= self.expires);
+        let need = match (is_named, is_used) {
+            (true, _) if is_fresh && latest_answer - self.answer < LATEST_ANSWERS => Need::Imminent,
+            (true, true) => Need::LiveFlow,
+            (true, false) if is_fresh => Need::NewFlows,
+            (true, false) => Need::Past,
+            (false, true) => Need::Possible,
+            (false, false) => Need::None,
+        };
+        Worth { need, answer: self.answer }
+    }
+}

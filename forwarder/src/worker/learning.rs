@@ -1,0 +1,39 @@
+//! Shows the answers of the cluster's DNS to the table of learned names.
+//!
+//! Every packet for the device passes here right after its verdict: before its source is translated, and before it is deferred or
+//! written. So the addresses in an answer are in force on all workers by the time the pod reads it.
+
+use overlay_dataplane::learned::Delivery;
+use overlay_wire::offload::GsoKind;
+
+use super::Worker;
+use super::packet::SuperPacket;
+use super::turn::Turn;
+
+impl Worker {
+    /// Learns from an accepted and finished packet if it is a DNS answer and this node enforces policies.
+    #[inline]
+    pub(super) fn learn_names(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>) {
+        if turn.snapshot.tables.policy.gates().is_some() && self.shared.learned.may_be_answer(packet.headers) {
+            self.show_answer(turn, packet);
+        }
+    }
+
+    #[cold]
+    fn show_answer(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>) {
+        let bytes = if packet.is_contiguous() {
+            packet.head()
+        } else {
+            self.gathered.clear();
+            packet.parts().for_each(|part| self.gathered.extend_from_slice(part));
+            &self.gathered
+        };
+        let vnet = &packet.segmentation.vnet;
+        let segment_bytes = (vnet.gso != GsoKind::None).then_some(vnet.gso_size.into());
+        let delivery = Delivery { headers: packet.headers, packet: bytes, segment_bytes };
+        self.shared.learned.handle_delivery(&delivery, self.engine.conntrack(), turn.now);
+    }
+}
+
+#[cfg(test)]
+mod tests;
