@@ -1,8 +1,10 @@
-//! `who PORT`: the server in the test image of the Kubernetes lab. It says who it is and whom it sees.
+//! `who PORT [ADDRESS:PORT ...]`: the server in the test image of the Kubernetes lab. It says who it is and whom it sees.
 //!
 //! It answers HTTP on the TCP port and any datagram on the UDP port with `POD NODE sees ADDRESS`; `NODE` comes from the
 //! environment. A datagram that starts with `!` is printed instead of answered. `/bytes/N` is answered with N bytes.
 //! `/healthz` fails while the file `/sick` exists. Connections are kept open until the file `/closing` exists.
+//!
+//! Before anything else it sends the datagram `POD NODE 0` to each address. Ten more follow within a second, numbered 1 to 10.
 //!
 //! The lab compiles this file by itself into a static program, so it uses only the standard library.
 
@@ -28,6 +30,10 @@ extern "C" fn end(_: i32) {
 }
 
 fn main() -> io::Result<()> {
+    let targets: Vec<SocketAddr> = std::env::args().skip(2).filter_map(|target| target.parse().ok()).collect();
+    if !targets.is_empty() {
+        call_out(targets)?;
+    }
     // SAFETY: the handler only exits. The first process of a container ignores a signal that has no handler.
     unsafe { signal(SIGTERM, end) };
     let port = std::env::args().nth(1).and_then(|port| port.parse().ok()).unwrap_or(8080);
@@ -38,6 +44,23 @@ fn main() -> io::Result<()> {
     for stream in listener.incoming().flatten() {
         std::thread::spawn(move || answer_requests(&stream));
     }
+    Ok(())
+}
+
+fn call_out(targets: Vec<SocketAddr>) -> io::Result<()> {
+    let sockets = [UdpSocket::bind("0.0.0.0:0")?, UdpSocket::bind("[::]:0")?];
+    let send = move |number: u32| {
+        for target in &targets {
+            let _ = sockets[usize::from(target.is_ipv6())].send_to(format!("{} {number}", *NAME).as_bytes(), target);
+        }
+    };
+    send(0);
+    std::thread::spawn(move || {
+        for number in 1..=10 {
+            std::thread::sleep(std::time::Duration::from_micros(500 << number));
+            send(number);
+        }
+    });
     Ok(())
 }
 

@@ -213,7 +213,7 @@ struct Arguments {
 pub fn program(rows: &[Row]) -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.list {
-        rows.iter().for_each(|row| println!("{:<12} {}", row.name, row.about));
+        rows.iter().for_each(|row| println!("{:<14} {}", row.name, row.about));
         return ExitCode::SUCCESS;
     }
     clean::on_interrupt();

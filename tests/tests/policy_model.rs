@@ -79,7 +79,7 @@ fn make(seed: u64) -> (Generator, Objects) {
 
 /// Compares every connection. The model gets `objects` and the product gets `given`.
 fn compare(generator: &Generator, objects: &Objects, given: &Objects, mix: &mut Mix) -> Result<(), String> {
-    let (model, nodes) = (Model::new(objects).unwrap(), Enforcer::all(given));
+    let (model, nodes) = (Model::new(objects).map_err(|error| error.to_string())?, Enforcer::all(given));
     let ports = |protocol| generator.ports.iter().map(move |port| (protocol, *port));
     let traffic = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().flat_map(ports);
     let traffic: Vec<Traffic> = traffic.chain([(Protocol::Icmp, 0)]).collect();

@@ -72,7 +72,7 @@ pub(super) fn memory(run: &Run) -> Result<Vec<Figure>> {
     ])
 }
 
-fn resident_mib(process: &Path) -> Result<f64> {
+pub(super) fn resident_mib(process: &Path) -> Result<f64> {
     let status = std::fs::read_to_string(process.join("status"))?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
     Ok(kib.context("the process has no memory")?.parse::<f64>()? / 1024.0)

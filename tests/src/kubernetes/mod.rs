@@ -38,5 +38,9 @@ pub const ROWS: &[Row] = &[
     Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
     Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
     Row { name: "upstream", about: "Kubernetes' own tests of Services and DNS pass", run: upstream::run },
+    Row { name: "policy-model", about: "random policies are enforced as the model says", run: policy::stage::run },
+    Row { name: "policy-delay", about: "a changed policy is soon in force on every node", run: policy::delay::run },
+    Row { name: "policy-cost", about: "10,000 policies cost a connection little more than 10", run: policy::cost::run },
+    Row { name: "policy-starts", about: "a new pod passes no packet before its policies", run: policy::starts::run },
     Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
 ];

@@ -1,12 +1,9 @@
-//! The tools name pods and Services, and what is not supported is reported.
+//! The tools name pods and Services.
 
 use anyhow::ensure;
 use overlay_tests::kubernetes::client::{Connection, ask};
 use overlay_tests::kubernetes::objects::{POD_PORT, SERVICE_PORT};
-use overlay_tests::kubernetes::site::{
-    eventually, service_addresses, wait_for_problem, wait_for_warning, wait_healthy,
-};
-use serde_json::json;
+use overlay_tests::kubernetes::site::{eventually, service_addresses};
 
 use crate::shared::in_turn;
 
@@ -44,19 +41,6 @@ fn flow_list_names_the_pod_and_the_service() {
         let names_service = flows.replace("default/who-", "").contains("default/who");
         ensure!(flows.contains(&format!("default/{}", one.name)) && names_service, "{flows}");
         Ok(())
-    });
-}
-
-#[test]
-fn network_policy_is_reported_as_not_enforced() {
-    in_turn(|shared| {
-        let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
-        let policy = json!({ "metadata": { "name": "closed" }, "spec": { "podSelector": {} } });
-        shared.cluster.api().create(policies, &policy)?;
-        let reported = wait_for_problem(&shared.cluster, "n2", "NetworkPolic")
-            .and_then(|()| wait_for_warning(&shared.cluster, "NetworkPolic"));
-        shared.cluster.api().delete(&format!("{policies}/closed"))?;
-        reported.and_then(|()| wait_healthy(&shared.cluster))
     });
 }
 
