@@ -30,7 +30,9 @@ pub use endpoint::{
     PODMAN_OWNER, cni_container, link_alias,
 };
 pub use error::{ApiError, Problem};
-pub use kubernetes::{Handler, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, ServiceTraffic};
+pub use kubernetes::{
+    Handler, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus, ServiceTraffic,
+};
 pub use limit::{LimitInfo, LimitRate, LimitRequest};
 pub use membership::{
     CertificateInfo, Export, InitRequest, Invitation, InviteRequest, Joined, MembershipRequest, MembershipResponse,

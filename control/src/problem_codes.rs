@@ -128,6 +128,9 @@ problem_codes! {
     KubernetesJoin "KUBERNETES_JOIN" Host
         "No: the node is not admitted to the overlay, or only as an earlier Node."
         "The problem says why. `kubectl -n overlay-system logs deployment/overlay-issuer` has the issuer's side.";
+    KubernetesLabels "KUBERNETES_LABELS" Host
+        "No, not those of the pods that are named, wherever a network policy may apply."
+        "The problem says whether the agent has not sent the pods' labels, or they are too large.";
     KubernetesMigration "KUBERNETES_MIGRATION" Host
         "Yes, but unencrypted to and from the nodes that are still on flannel."
         "Finish the move as [kubernetes-from-flannel.md](kubernetes-from-flannel.md) shows.";
@@ -146,8 +149,11 @@ problem_codes! {
     KubernetesRange "KUBERNETES_RANGE" Host
         "Yes, but the overlay's own services have no address in that family."
         "Set `services.cidr` to a range that Kubernetes does not use, the same on all hosts.";
+    KubernetesRule "KUBERNETES_RULE" Host
+        "Yes, also those that a network policy forbids."
+        "Remove or narrow the rule that is named. [Rules](policy.md) are asked before network policies.";
     KubernetesSilent "KUBERNETES_SILENT" Host
-        "Yes, by the Services and endpoints that were last known."
+        "Yes, by the Services, endpoints and network policies that were last known. New pods cannot start."
         "`kubectl -n overlay-system logs POD -c agent` says why `overlay-kubernetes` does not run on this node.";
     MetricsListen "METRICS_LISTEN" Host
         "Yes. There is no page of metrics."

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 pub(crate) enum Kubernetes {
     /// Look at a cluster before installing the overlay; changes nothing. Runs `kubectl`.
     Check(ClusterAccess),
-    /// The Services that this node's daemon has in force.
+    /// The Services and network policies that this node's daemon has in force.
     Status,
     /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
     Remove(Removal),

@@ -5,7 +5,9 @@ mod kubectl;
 mod objects;
 mod remove;
 
-use overlay_control::api::{Handler, KubeProxy, KubernetesRequest, Request, Response, ServiceTraffic};
+use overlay_control::api::{
+    Handler, KubeProxy, KubernetesRequest, NetworkPolicyStatus, Request, Response, ServiceTraffic,
+};
 use overlay_control::codes::exit;
 
 use super::Context;
@@ -57,7 +59,26 @@ fn status(context: &mut Context<'_>) -> Outcome {
             output.line(&format!("{name:<15} {}", handler(by, traffic)))?;
         }
     }
+    for (name, value) in status.policies.iter().flat_map(policy_lines) {
+        output.line(&format!("{name:<15} {value}"))?;
+    }
     Ok(exit::OK)
+}
+
+fn policy_lines(status: &NetworkPolicyStatus) -> Vec<(&'static str, String)> {
+    let NetworkPolicyStatus { network_policies, cluster_network_policies, audited, .. } = status;
+    let mut lines = Vec::new();
+    if status.enforced {
+        let counts = format!("{network_policies} NetworkPolicy, {cluster_network_policies} ClusterNetworkPolicy");
+        lines.push(("policies", format!("enforced: {counts}, {audited} of them on audit")));
+        lines.push(("pods", format!("{} on this node, {} known on other nodes", status.own_pods, status.remote_pods)));
+    } else {
+        lines.push(("policies", "not enforced".to_owned()));
+    }
+    if status.awaited_pods > 0 {
+        lines.push(("pods cut off", format!("{}, until the agent sends their labels", status.awaited_pods)));
+    }
+    lines
 }
 
 /// Who handles which traffic for Services, in one line.

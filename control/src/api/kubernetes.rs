@@ -70,6 +70,28 @@ pub struct KubernetesStatus {
     /// Who handles which traffic for Services; absent on a host that is not a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_traffic: Option<ServiceTraffic>,
+    /// The network policies; absent on a host that is not a node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policies: Option<NetworkPolicyStatus>,
+}
+
+/// The network policies of a node, and the pods that it knows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkPolicyStatus {
+    /// Whether the node enforces them.
+    pub enforced: bool,
+    /// How many NetworkPolicies there are.
+    pub network_policies: u64,
+    /// How many ClusterNetworkPolicies there are.
+    pub cluster_network_policies: u64,
+    /// How many of both kinds are on audit.
+    pub audited: u64,
+    /// How many pods of this node are attached and have labels.
+    pub own_pods: u64,
+    /// How many pods of this node are cut off until their labels are known.
+    pub awaited_pods: u64,
+    /// How many pods of other nodes are known. A node learns of a pod when a flow needs it.
+    pub remote_pods: u64,
 }
 
 /// Who handles which traffic for Services on a node.

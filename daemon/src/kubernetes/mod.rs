@@ -8,6 +8,7 @@ mod kube_proxy;
 mod learned;
 mod pods;
 mod policies;
+mod policy_problems;
 mod state;
 mod task;
 
@@ -17,5 +18,6 @@ pub(crate) use frontends::Frontends;
 pub(crate) use learned::{LearnedFile, LearnedTask, local_pods, trusted_dns};
 pub(crate) use pods::{OwnPods, Roster};
 pub(crate) use policies::NodePolicies;
+pub(crate) use policy_problems::{blanket_rule, pod_problems};
 pub(crate) use state::KubernetesState;
 pub(crate) use task::KubernetesTask;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{KubeProxyMode, Problem, ServiceTraffic};
+use overlay_control::api::{KubeProxyMode, NetworkPolicyStatus, Problem, ServiceTraffic};
 use overlay_services::kubernetes::Receiver;
+use overlay_wire::kubernetes::policy::{Policy, Tier};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -84,6 +85,23 @@ impl KubernetesState {
         let sent = self.receiver.lock().tables().shared_policy();
         let known = self.policies.borrow().clone();
         self.policies.send_replace(NodePolicies { is_current: true, ..known.with_tables(sent) });
+    }
+
+    /// Counts the policies and pods.
+    pub(crate) fn policy_status(&self) -> NetworkPolicyStatus {
+        let policies = self.policies.borrow().clone();
+        let count =
+            |is_it: fn(&Policy) -> bool| policies.compiled.all().iter().filter(|(_, it)| is_it(it)).count() as u64;
+        let census = self.census.lock();
+        NetworkPolicyStatus {
+            enforced: policies.tables.is_some(),
+            network_policies: count(|policy| policy.tier == Tier::Namespace),
+            cluster_network_policies: count(|policy| policy.tier != Tier::Namespace),
+            audited: count(|policy| policy.audit),
+            own_pods: census.own as u64,
+            awaited_pods: census.awaited.len() as u64,
+            remote_pods: census.remote as u64,
+        }
     }
 
     /// Replaces the last report.

@@ -13,7 +13,7 @@ use super::done;
 use super::in_force::InForce;
 use crate::director_handle::{Change, DirectorHandle};
 use crate::errors::ended;
-use crate::gossip_view::GossipView;
+use crate::gossip_view::{GossipView, HostKind};
 use crate::kubernetes::KubernetesState;
 use crate::problem_board::{ProblemBoard, Reporter};
 use crate::settings::Settings;
@@ -107,6 +107,7 @@ impl KubernetesRequests {
             gateways: view.gateways.names.clone(),
             pool: self.settings.config.load().overlay.pool.clone(),
             service_traffic: *self.state.traffic.lock(),
+            policies: (view.kind == HostKind::Node).then(|| self.state.policy_status()),
         })
     }
 }

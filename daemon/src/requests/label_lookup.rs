@@ -1,4 +1,4 @@
-//! Fetches the labels of pods for `trace`, `capture` and `flow list`.
+//! Fetches the labels of pods for `trace`, `policy test`, `capture` and `flow list`.
 //!
 //! The nodes of a large cluster tell labels only on request. Where all labels arrive in records, nothing is asked and nobody waits.
 
@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
+use crate::packet_path::PacketPath;
 
 /// How long answers are waited for. It allows for one lost datagram and a deferred rebuild.
 const TIMEOUT: Duration = Duration::from_millis(800);
@@ -27,6 +28,19 @@ pub(super) async fn fetch(director: &DirectorHandle, gossip_view: &GossipView, a
         missing.is_empty()
     })
     .await;
+}
+
+/// Asks other nodes for the pods that have these addresses, if there are network policies, and waits briefly for them.
+pub(super) async fn fetch_pods(director: &DirectorHandle, packet_path: &PacketPath, addresses: &[IpAddr]) {
+    let untold = || -> Vec<IpAddr> {
+        let snapshot = packet_path.shared.snapshot.load();
+        let gates = snapshot.tables.policy.gates().filter(|gates| !gates.policies().is_empty());
+        addresses.iter().copied().filter(|address| gates.is_some_and(|gates| gates.is_untold(*address))).collect()
+    };
+    let missing = untold();
+    if !missing.is_empty() && director.changes.send(Change::AskPods(missing)).await.is_ok() {
+        wait_until(|| untold().is_empty()).await;
+    }
 }
 
 /// Asks for the labels of these addresses without waiting.

@@ -24,6 +24,7 @@ use crate::discovery::services::ServiceState;
 use crate::gossip_view::GossipView;
 use crate::health::metrics::{HttpFigures, Metric, Page, Source};
 use crate::host_facts::HostFacts;
+use crate::kubernetes::KubernetesState;
 use crate::membership::MembershipState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
@@ -46,6 +47,8 @@ pub(crate) struct MetricsPage {
     pub(super) host_facts: Arc<HostFacts>,
     /// What the HTTP server did.
     pub(super) http_figures: Arc<HttpFigures>,
+    /// What is known of Kubernetes.
+    pub(super) kubernetes: Arc<KubernetesState>,
     /// The membership.
     pub(super) member_state: Arc<MembershipState>,
     /// Names.
@@ -72,6 +75,7 @@ impl Source for MetricsPage {
         let report = self.packet_path.workers.report().await?;
         let mut page = Page::default();
         self.put_daemon(&mut page);
+        self.put_network_policies(&mut page);
         self.put_peers(&mut page);
         self.put_packets(&mut page, &report);
         self.put_conntrack(&mut page);
@@ -110,6 +114,16 @@ impl MetricsPage {
         page.count(Metric::PolicyChanges, &["lapsed"], counters.lapsed);
         let warnings = self.packet_path.shared.snapshot.load().tables.policy.warnings().len();
         page.count(Metric::PolicyWarnings, &[], warnings as u64);
+    }
+
+    fn put_network_policies(&self, page: &mut Page) {
+        let status = self.kubernetes.policy_status();
+        page.count(Metric::KubernetesPolicies, &["NetworkPolicy"], status.network_policies);
+        page.count(Metric::KubernetesPolicies, &["ClusterNetworkPolicy"], status.cluster_network_policies);
+        page.count(Metric::KubernetesAudited, &[], status.audited);
+        page.count(Metric::KubernetesPods, &["own"], status.own_pods);
+        page.count(Metric::KubernetesPods, &["remote"], status.remote_pods);
+        page.count(Metric::KubernetesPods, &["awaited"], status.awaited_pods);
     }
 
     async fn put_names(&self, page: &mut Page) {

@@ -33,6 +33,8 @@ mod routes;
 mod services;
 mod status;
 mod trace;
+mod trace_answer;
+mod trace_gates;
 mod trace_service;
 mod wiring;
 
@@ -157,7 +159,7 @@ impl Backend for Api {
             Request::PolicyCheck { policy } => Ok(self.policy_requests.policy_check(&policy)),
             Request::PolicyApply { policy } => self.configuration.policy_apply(policy).await,
             Request::ClusterPolicy(request) => self.cluster_requests.cluster_policy(request).await,
-            Request::PolicyTest(test) => Ok(self.policy_requests.policy_test(&test)),
+            Request::PolicyTest(test) => Ok(self.policy_requests.policy_test(&test).await),
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,
             Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit).await,

@@ -8,9 +8,10 @@ use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Tuple, explain};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
-use super::done;
+use super::{done, label_lookup};
 use crate::cluster_policy::ClusterPolicy;
 use crate::director::rebuild::{Known, Names};
+use crate::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
 use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
@@ -19,6 +20,8 @@ use crate::settings::Settings;
 /// Answers requests about the policy in force.
 #[derive(Debug)]
 pub(crate) struct PolicyRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
     /// The packet path.
@@ -77,7 +80,8 @@ impl PolicyRequests {
         compiled.warnings().iter().map(ToString::to_string).collect()
     }
 
-    pub(super) fn policy_test(&self, test: &PolicyTest) -> Response {
+    pub(super) async fn policy_test(&self, test: &PolicyTest) -> Response {
+        label_lookup::fetch_pods(&self.director, &self.packet_path, &[test.from, test.to]).await;
         let snapshot = self.packet_path.shared.snapshot.load();
         let tuple = Tuple {
             src: test.from,

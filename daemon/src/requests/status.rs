@@ -26,7 +26,7 @@ use crate::clock::{EARLIEST_UNIX, unix_ms};
 use crate::discovery::names::NameState;
 use crate::gossip_view::GossipView;
 use crate::host_facts::HostFacts;
-use crate::kubernetes::KubernetesState;
+use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
@@ -125,6 +125,11 @@ impl StatusReport {
             Reporter::KubernetesRanges,
             Reporter::KubernetesFile,
         ]));
+        problems.extend(pod_problems(&self.kubernetes.census.lock(), Instant::now()));
+        let snapshot = self.packet_path.shared.snapshot.load();
+        if snapshot.tables.policy.gates().is_some_and(|gates| !gates.policies().is_empty()) {
+            problems.extend(blanket_rule(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));
+        }
         if self.member_state.revoked.load().contains(&self.host_facts.id) {
             problems.push(Problem {
                 code: ProblemCode::Revoked.into(),

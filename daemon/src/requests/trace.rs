@@ -24,7 +24,7 @@ use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, gossip};
 
 use super::pod_names::{Directory, Named, pod_of};
-use super::{label_lookup, not_found};
+use super::{label_lookup, not_found, trace_answer, trace_gates};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
 use crate::host_facts::{HostFacts, host_address};
@@ -104,8 +104,11 @@ impl Tracer {
         self.check_translated_here(&packet)?;
         let lead = self.lead(&packet);
         let backend = lead.as_ref().and_then(|(_, backend)| *backend);
-        let addresses = [from, to].into_iter().chain(backend.map(|backend| backend.ip())).collect();
-        label_lookup::fetch(&self.director, &self.gossip_view, addresses).await;
+        let addresses: Vec<IpAddr> = [from, to].into_iter().chain(backend.map(|backend| backend.ip())).collect();
+        tokio::join!(
+            label_lookup::fetch(&self.director, &self.gossip_view, addresses.clone()),
+            label_lookup::fetch_pods(&self.director, &self.packet_path, &addresses),
+        );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
         let (steps, missing) = match lead {
             None => self.both_parts(&packet, &leases).await?,
@@ -447,6 +450,11 @@ impl Tracer {
                             "the labels of {address}, which its host tells when it is reached; or the rule `{rule}` in front"
                         )
                     }
+                    Some(DecidedBy::Gate(gate)) => trace_gates::opening(tables.policy.gates()?, gate, packet)
+                        .unwrap_or_else(|| "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()),
+                    Some(DecidedBy::PodLabels(of)) => {
+                        trace_gates::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
+                    }
                     Some(DecidedBy::Rule(place)) => {
                         format!("the rule `{rule}` in front of rule {} (`overlayctl policy apply FILE`)", place + 1)
                     }
@@ -506,7 +514,12 @@ impl Tracer {
                     );
                 }
                 Ok(Ok(Some(answer))) => {
-                    return (answer.steps.into_iter().map(|step| from_wire(&name, step)).collect(), None);
+                    let mut path = trace_answer::parse(&name, answer);
+                    let snapshot = self.packet_path.shared.snapshot.load();
+                    if let Some((last, gates)) = path.last_mut().zip(snapshot.tables.policy.gates()) {
+                        trace_gates::advise_on_told(last, gates, packet);
+                    }
+                    return (path, None);
                 }
                 Ok(Ok(None)) => {
                     let why = "it is not reachable, or its release cannot be asked";
@@ -531,13 +544,11 @@ impl Tracer {
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
-        let mut path = self.part(packet, part, &leases);
-        // The last step decides, so it is kept whatever else has to go.
-        while path.len() > gossip::trace::MAX_STEPS {
-            let passing = path.iter().position(|step| matches!(step.step.as_str(), "nat" | "addresses" | "rate"));
-            path.remove(passing.unwrap_or(0));
-        }
-        gossip::TraceAnswer { steps: path.into_iter().map(|step| to_wire(&step)).collect() }
+        let ends = [packet.src, packet.dst];
+        // An answer that says "unknown" is better than none.
+        let _ =
+            tokio::time::timeout(ANSWER / 2, label_lookup::fetch_pods(&self.director, &self.packet_path, &ends)).await;
+        trace_answer::emit(&self.part(packet, part, &leases))
     }
 
     /// Sends an echo request as if its source had; how it is called where its capture shows it.
@@ -580,43 +591,20 @@ fn outcome_of(outcome: Outcome) -> TraceOutcome {
     use DropReason as R;
     match outcome.reason() {
         None => TraceOutcome::Pass,
-        Some(R::PolicyDeny | R::PolicyReject | R::PolicyDefault | R::PolicyRevoked | R::IdentityUnknown) => {
-            TraceOutcome::Denied
-        }
+        Some(
+            R::PolicyDeny
+            | R::PolicyReject
+            | R::PolicyDefault
+            | R::PolicyRevoked
+            | R::NetworkPolicy
+            | R::IdentityUnknown,
+        ) => TraceOutcome::Denied,
         Some(R::NoOwner | R::Transit) => TraceOutcome::NoRoute,
         Some(R::UnknownPeer) => TraceOutcome::PathDown,
         Some(R::TooBig) => TraceOutcome::TooBig,
         Some(R::SpoofedSource | R::ForeignSource) => TraceOutcome::AntiSpoof,
         Some(_) => TraceOutcome::Dropped,
     }
-}
-
-/// Each outcome here and in gossip.
-const OUTCOMES: [(TraceOutcome, gossip::TraceOutcome); 7] = [
-    (TraceOutcome::Pass, gossip::TraceOutcome::Pass),
-    (TraceOutcome::Denied, gossip::TraceOutcome::Denied),
-    (TraceOutcome::NoRoute, gossip::TraceOutcome::NoRoute),
-    (TraceOutcome::PathDown, gossip::TraceOutcome::PathDown),
-    (TraceOutcome::TooBig, gossip::TraceOutcome::TooBig),
-    (TraceOutcome::AntiSpoof, gossip::TraceOutcome::AntiSpoof),
-    (TraceOutcome::Dropped, gossip::TraceOutcome::Dropped),
-];
-
-fn to_wire(step: &TraceStep) -> gossip::TraceStep {
-    let outcome = OUTCOMES.iter().find(|(own, _)| *own == step.outcome);
-    let outcome = outcome.map_or(gossip::TraceOutcome::Dropped, |(_, wire)| *wire);
-    gossip::TraceStep::new(&step.step, outcome, &step.text)
-}
-
-fn from_wire(host: &str, step: gossip::TraceStep) -> TraceStep {
-    let outcome = OUTCOMES.iter().find(|(_, wire)| *wire == step.outcome);
-    let outcome = outcome.map_or(TraceOutcome::Dropped, |(own, _)| *own);
-    // What a host sends is short; what would permit it follows from the kind of refusal.
-    let permit = match outcome {
-        TraceOutcome::Pass => None,
-        _ => Some(format!("on {host}: `overlayctl trace --why-not` there says what would permit it")),
-    };
-    TraceStep { host: host.to_owned(), step: step.name, outcome, text: step.text, permit }
 }
 
 #[cfg(test)]

@@ -157,6 +157,7 @@ impl Api {
             admission: PodAdmission::new(parts.kubernetes.clone()),
         });
         let policy_requests = Arc::new(PolicyRequests {
+            director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
             policy_state: parts.policy_state.clone(),
@@ -255,6 +256,7 @@ impl Api {
             status_report: Arc::clone(&status_report),
         });
         let metrics_page = Arc::new(MetricsPage {
+            kubernetes: parts.kubernetes.clone(),
             flow_saves: parts.flow_saves.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use overlay_wire::kubernetes::policy::PolicyChanges;
 use overlay_wire::kubernetes::{Position, TableChanges};
 
 use super::tables::{MAX_ENTRIES, Tables};
@@ -76,7 +77,7 @@ impl Receiver {
         if !self.position.is_some_and(|last| follows(last, position)) {
             return Err(ReceiveError::OutOfSequence(position));
         }
-        changes.policy = changes.policy.filter(|_| self.tables.policy().is_some());
+        changes.policy = changes.policy.filter(|it| self.tables.policy().is_some() && *it != PolicyChanges::default());
         if !self.tables.has_room_for(&changes) {
             return Err(ReceiveError::TooLarge);
         }

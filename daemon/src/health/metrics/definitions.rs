@@ -125,6 +125,12 @@ metrics! {
         PolicyWarnings = Gauge "overlay_policy_warnings" "" []
             "Rules that do not do what they seem to."
             manual: "Rules that do not do what they seem to; `overlayctl status` says how.";
+        KubernetesPolicies = Gauge "overlay_kubernetes_policies" "" ["kind"]
+            "Network policies that this node enforces: `NetworkPolicy` or `ClusterNetworkPolicy`.";
+        KubernetesAudited = Gauge "overlay_kubernetes_audited_policies" "" []
+            "Network policies that are on audit.";
+        KubernetesPods = Gauge "overlay_kubernetes_pods" "" ["state"]
+            "Pods that this node's network policies know: `own`, `remote`, or `awaited` for own pods without labels.";
         PolicyClusterRevision = Gauge "overlay_policy_cluster_revision" "" []
             "Revision of the cluster's policy that is in force here; 0 where this host's own counts.";
         PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]

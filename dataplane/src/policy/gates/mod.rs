@@ -126,6 +126,12 @@ impl Gates {
         }
     }
 
+    /// Whether an address is another node's, and that node has not said who has it.
+    #[must_use]
+    pub fn is_untold(&self, address: IpAddr) -> bool {
+        matches!(self.place(address, 0), Place::Elsewhere(Counterpart::Unknown))
+    }
+
     /// What the selectors say about the pod that has an address, if this node knows it.
     #[must_use]
     pub fn class(&self, address: IpAddr) -> Option<&Arc<PodClass>> {
