@@ -25,7 +25,7 @@ pub(crate) use nat::{HostPort, Nat, Target};
 pub(crate) use plugin::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
 
 pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
-pub(crate) use kubernetes::{ClusterAccess, Kubernetes, Removal};
+pub(crate) use kubernetes::{ClusterAccess, Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
 pub(crate) use network::{Ipam, Network};

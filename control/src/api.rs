@@ -18,6 +18,7 @@ mod request_table;
 mod service;
 mod status;
 mod trace;
+mod trial;
 
 pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
@@ -59,3 +60,4 @@ pub use service::{
 };
 pub use status::{ControlState, DataState, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo};
 pub use trace::{Trace, TraceOutcome, TraceRequest, TraceStep};
+pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};

@@ -22,11 +22,11 @@ pub mod exit {
     pub const TIMED_OUT: u8 = 7;
     /// This host is not a member of a cluster.
     pub const NOT_MEMBER: u8 = 8;
-    /// `status --check`: something is not as it should be, packets flow.
+    /// `status --check`: something is not as it should be, packets flow. `kubernetes policy try`: the result is incomplete.
     pub const DEGRADED: u8 = 10;
     /// `status --check`: packets do not flow.
     pub const UNHEALTHY: u8 = 11;
-    /// `policy test`: the policy forbids it.
+    /// `policy test`: the policy forbids it. `kubernetes policy try`: the change would forbid a flow.
     pub const DENIED: u8 = 20;
     /// No host owns the destination.
     pub const NO_ROUTE: u8 = 21;

@@ -13,7 +13,7 @@ use crate::fragment::{Fragments, Later};
 use crate::limiter::ReplyLimiter;
 use crate::note::{Notes, Recorder, Rehearsal, Silent, SizeNote, Stage};
 use crate::path::{Exit, Path, PathCache};
-use crate::policy::{RuleEvent, RuleLog};
+use crate::policy::{RuleEvent, RuleLog, SightingBatch};
 use crate::rate::Load;
 use crate::reason::{Counters, DropReason};
 use crate::reply::{self, Answer};
@@ -407,6 +407,19 @@ impl Engine {
     /// Takes the local containers that opened flows to peers since the last call. Empty unless the policy uses labels.
     pub fn take_introductions(&mut self) -> Vec<(IpAddr, PeerIndex)> {
         if self.log.introductions.is_empty() { Vec::new() } else { self.log.introductions.take() }
+    }
+
+    /// Takes the new flows that a node with gates has seen, once they are due.
+    #[inline]
+    pub fn take_sightings(&mut self, now: Instant) -> Option<SightingBatch> {
+        self.log.sightings.take(now)
+    }
+
+    /// When [`Engine::take_sightings`] will have something.
+    #[inline]
+    #[must_use]
+    pub fn sightings_due_at(&self) -> Option<Instant> {
+        self.log.sightings.due_at()
     }
 
     /// Moves what rules with `log` or `audit` decided to `out`; returns how many events had no room since the last call.

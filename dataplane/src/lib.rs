@@ -20,6 +20,7 @@ mod explain;
 mod fair;
 mod flow_state;
 mod fragment;
+pub mod history;
 mod introductions;
 pub mod learned;
 mod limiter;

@@ -21,6 +21,7 @@ pub mod peers;
 pub mod ping;
 pub mod probe;
 pub mod shared;
+pub mod sightings;
 pub mod sizes;
 pub mod snapshot;
 mod tuntap;

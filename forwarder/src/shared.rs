@@ -152,6 +152,8 @@ pub struct Shared {
     pub waits_for_labels: AtomicU32,
     /// What several workers cost each other.
     pub lock_waits: LockWaits,
+    /// The new flows of a Kubernetes node.
+    pub sightings: crate::sightings::SightingQueue,
     /// Pings under way.
     pub pings: crate::ping::Pings,
     /// Captures of packets.
@@ -194,6 +196,7 @@ impl Shared {
             probe_id: 0,
             waits_for_labels: AtomicU32::new(0),
             lock_waits: LockWaits::default(),
+            sightings: Default::default(),
             pings: crate::ping::Pings::default(),
             captures: Arc::new(crate::capture::Captures::new(std::time::Duration::ZERO)),
             handshakes,

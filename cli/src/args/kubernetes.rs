@@ -13,6 +13,34 @@ pub(crate) enum Kubernetes {
     Status,
     /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
     Remove(Removal),
+    /// NetworkPolicies and ClusterNetworkPolicies.
+    #[command(subcommand)]
+    Policy(KubernetesPolicy),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum KubernetesPolicy {
+    /// Say which flows of the last hour a change would forbid or newly allow; changes nothing. Runs `kubectl`.
+    ///
+    /// Exits with 20 if a flow would be forbidden, otherwise with 10 if the result is incomplete.
+    Try(PolicyTry),
+    /// Answer for this node alone. `try` runs this in each overlayd pod, with the changes on standard input.
+    #[command(hide = true)]
+    TryHere,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PolicyTry {
+    /// The policies, in YAML or JSON as for `kubectl apply`; `-` reads standard input.
+    pub(crate) file: PathBuf,
+    /// The namespace of NetworkPolicies that name none, if not the context's.
+    #[arg(short, long, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+    /// Try deleting these policies instead of applying them.
+    #[arg(long)]
+    pub(crate) delete: bool,
+    #[command(flatten)]
+    pub(crate) access: ClusterAccess,
 }
 
 /// Which cluster `kubectl` talks to.

@@ -3,6 +3,7 @@
 mod check;
 mod kubectl;
 mod objects;
+mod policy;
 mod remove;
 
 use overlay_control::api::{
@@ -11,7 +12,7 @@ use overlay_control::api::{
 use overlay_control::codes::exit;
 
 use super::Context;
-use crate::args::Kubernetes;
+use crate::args::{Kubernetes, KubernetesPolicy};
 use crate::output::{Outcome, unexpected};
 use crate::units;
 use kubectl::Kubectl;
@@ -21,6 +22,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
         Kubernetes::Check(access) => check::run(context.output, &Kubectl::new(&access)),
         Kubernetes::Status => status(context),
         Kubernetes::Remove(removal) => remove::run(context.output, &removal),
+        Kubernetes::Policy(KubernetesPolicy::Try(words)) => policy::run(context.output, &words),
+        Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),
     }
 }
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Problem;
 use super::request_table::requests;
+use super::trial::TrialRequest;
 use crate::time::Timestamp;
 
 requests! {
@@ -46,6 +47,8 @@ requests! {
         } => changes: true,
         /// The tables in force. Answer: `Kubernetes`.
         Status => changes: false,
+        /// Judges the flows of the last hour under changed policies. Answer: `PolicyTrial`.
+        Try(request: TrialRequest) => changes: false,
     }
 }
 

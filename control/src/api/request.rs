@@ -296,6 +296,8 @@ pub enum Response {
     Service(Box<ServiceResponse>),
     /// The Kubernetes tables in force.
     Kubernetes(KubernetesStatus),
+    /// What changed policies would do to the flows of this node.
+    PolicyTrial(super::trial::PolicyTrial),
     /// Networks.
     Networks(Vec<NetworkInfo>),
     /// Addresses of this host.
@@ -360,6 +362,7 @@ impl Response {
             Self::Dns(_) => "dns",
             Self::Service(_) => "service",
             Self::Kubernetes(_) => "kubernetes",
+            Self::PolicyTrial(_) => "policy_trial",
             Self::Networks(_) => "networks",
             Self::Ipam(_) => "ipam",
             Self::Settings(_) => "settings",

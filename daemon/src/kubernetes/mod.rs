@@ -4,6 +4,7 @@
 mod external;
 mod file;
 mod frontends;
+mod history;
 mod kube_proxy;
 mod learned;
 mod pods;
@@ -15,6 +16,7 @@ mod task;
 pub(crate) use external::ThisNode;
 pub(crate) use file::{Restored, TableFile};
 pub(crate) use frontends::Frontends;
+pub(crate) use history::{FlowHistory, HistoryKeeper};
 pub(crate) use learned::{LearnedFile, LearnedTask, local_pods, trusted_dns};
 pub(crate) use pods::{OwnPods, Roster};
 pub(crate) use policies::NodePolicies;

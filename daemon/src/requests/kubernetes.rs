@@ -14,7 +14,7 @@ use super::in_force::InForce;
 use crate::director_handle::{Change, DirectorHandle};
 use crate::errors::ended;
 use crate::gossip_view::{GossipView, HostKind};
-use crate::kubernetes::KubernetesState;
+use crate::kubernetes::{HistoryKeeper, KubernetesState};
 use crate::problem_board::{ProblemBoard, Reporter};
 use crate::settings::Settings;
 
@@ -33,6 +33,8 @@ pub(crate) struct KubernetesRequests {
     pub(super) gossip_view: Arc<GossipView>,
     /// Waits until policies are in force.
     pub(super) in_force: Arc<InForce>,
+    /// Keeps the flows that policies are tried on.
+    pub(crate) history: HistoryKeeper,
     /// What is wrong.
     pub(super) problem_board: Arc<ProblemBoard>,
     /// The configuration.
@@ -59,6 +61,7 @@ impl KubernetesRequests {
                 Ok(self.status())
             }
             KubernetesRequest::Status => Ok(self.status()),
+            KubernetesRequest::Try(request) => super::trial::run(&self.history, &self.state, request).await,
         }
     }
 

@@ -24,7 +24,7 @@ use crate::discovery::services::ServiceState;
 use crate::gossip_view::GossipView;
 use crate::health::metrics::{HttpFigures, Metric, Page, Source};
 use crate::host_facts::HostFacts;
-use crate::kubernetes::KubernetesState;
+use crate::kubernetes::{FlowHistory, KubernetesState};
 use crate::membership::MembershipState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
@@ -39,6 +39,8 @@ const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 /// Makes the page of metrics.
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
+    /// The flows that this node has seen.
+    pub(super) flow_history: Arc<FlowHistory>,
     /// What saving the flow table did.
     pub(super) flow_saves: Arc<SaveFigures>,
     /// What gossip last reported.
@@ -112,6 +114,9 @@ impl MetricsPage {
         page.count(Metric::PolicyChanges, &["applied"], counters.applied);
         page.count(Metric::PolicyChanges, &["refused"], counters.refused);
         page.count(Metric::PolicyChanges, &["lapsed"], counters.lapsed);
+        let [egress, ingress] = self.flow_history.audited();
+        page.count(Metric::PolicyAudited, &["egress"], egress);
+        page.count(Metric::PolicyAudited, &["ingress"], ingress);
         let warnings = self.packet_path.shared.snapshot.load().tables.policy.warnings().len();
         page.count(Metric::PolicyWarnings, &[], warnings as u64);
     }

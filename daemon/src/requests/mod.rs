@@ -36,6 +36,7 @@ mod trace;
 mod trace_answer;
 mod trace_gates;
 mod trace_service;
+mod trial;
 mod wiring;
 
 use std::sync::Arc;

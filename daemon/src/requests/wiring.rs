@@ -13,7 +13,7 @@ use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpFigures;
 use crate::host_facts::HostFacts;
-use crate::kubernetes::KubernetesState;
+use crate::kubernetes::{FlowHistory, HistoryKeeper, KubernetesState};
 use crate::layer_editor::LayerEditor;
 use crate::limits::Limits;
 use crate::membership::MembershipState;
@@ -72,6 +72,8 @@ pub(crate) struct Parts {
     pub(crate) problem_board: Arc<ProblemBoard>,
     /// The tables of Kubernetes.
     pub(crate) kubernetes: Arc<KubernetesState>,
+    /// The flows that this node has seen.
+    pub(crate) flow_history: Arc<FlowHistory>,
     /// Limits on rates.
     pub(crate) limits: Arc<Limits>,
     /// What the HTTP server did.
@@ -257,6 +259,7 @@ impl Api {
         });
         let metrics_page = Arc::new(MetricsPage {
             kubernetes: parts.kubernetes.clone(),
+            flow_history: parts.flow_history.clone(),
             flow_saves: parts.flow_saves.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
@@ -288,6 +291,12 @@ impl Api {
                 problem_board: parts.problem_board.clone(),
                 settings: parts.settings.clone(),
                 state: parts.kubernetes.clone(),
+                history: HistoryKeeper {
+                    director: parts.director.clone(),
+                    events: parts.events.clone(),
+                    history: parts.flow_history.clone(),
+                    packet_path: parts.packet_path.clone(),
+                },
             },
             layer_editor,
             member_requests,

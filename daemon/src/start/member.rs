@@ -427,6 +427,7 @@ fn shared_state(
         probe_id: (OsRng.next_u32() >> 16) as u16,
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
+        sightings: Default::default(),
         pings: overlay_forwarder::ping::Pings::default(),
         captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
         handshakes,

@@ -125,6 +125,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         limits: Arc::new(limits),
         http_figures: Arc::default(),
         flow_saves: Arc::default(),
+        flow_history: Arc::default(),
         events,
         plumbing,
     }

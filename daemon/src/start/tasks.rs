@@ -78,8 +78,9 @@ impl Tasks {
             events: parts.events.clone(),
         };
         let (kubernetes, learned) = (kubernetes.run(stopped.clone()), learned.run(stopped.clone()));
+        let history = backend.kubernetes.history.clone().run(stopped.clone());
         let kubernetes = tokio::spawn(async move {
-            tokio::join!(kubernetes, learned);
+            tokio::join!(kubernetes, learned, history);
         });
         let api = tokio::spawn(Arc::clone(&process.server).run(Arc::clone(backend), stopped.clone()));
         let wg = Arc::new(WgDevice {

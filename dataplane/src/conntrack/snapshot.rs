@@ -149,6 +149,16 @@ impl Conntrack {
         }
     }
 
+    /// Calls `visit` for every live flow. Each shard is copied in turn, so no lock is held meanwhile.
+    pub(crate) fn visit_flows(&self, now: Instant, mut visit: impl FnMut(&FlowSnapshot)) {
+        let (now, mut flows) = (self.tick(now), Vec::new());
+        for shard in &self.shards {
+            let is_live = |(_, entry): &(u32, &Entry)| entry.expires > now;
+            flows.extend(shard.lock().iter().filter(is_live).map(|(_, entry)| snapshot(entry, now)));
+            flows.drain(..).for_each(|flow| visit(&flow));
+        }
+    }
+
     /// Removes every flow that `selector` chooses; returns how many. Their next packets are decided as new.
     pub fn kill(&self, selector: &FlowSelector) -> usize {
         let mut killed = 0;

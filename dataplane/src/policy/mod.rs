@@ -17,6 +17,7 @@ mod published;
 mod record;
 mod selector;
 mod served;
+mod sightings;
 #[cfg(test)]
 mod tests;
 
@@ -39,6 +40,7 @@ pub use node::Node;
 pub use published::{Opening, Published};
 pub use selector::Addresses;
 pub use served::Served;
+pub use sightings::{Decider, SIGHTING_DELAY, Sighting, SightingBatch};
 
 use crate::end::End;
 use crate::reason::DropReason;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use overlay_wire::policy::Action;
 
 use super::Tuple;
+use super::sightings::Sightings;
 use crate::introductions::Introductions;
 
 /// Events kept until they are taken.
@@ -62,11 +63,17 @@ pub(crate) struct RuleLog {
     events: Vec<RuleEvent>,
     suppressed: u64,
     pub(crate) introductions: Introductions,
+    pub(crate) sightings: Sightings,
 }
 
 impl RuleLog {
     pub(crate) fn new() -> Self {
-        Self { events: Vec::with_capacity(MAX_EVENTS), suppressed: 0, introductions: Introductions::new() }
+        Self {
+            events: Vec::with_capacity(MAX_EVENTS),
+            suppressed: 0,
+            introductions: Introductions::new(),
+            sightings: Sightings::default(),
+        }
     }
 
     pub(crate) fn push(&mut self, event: RuleEvent) {

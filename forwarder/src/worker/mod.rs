@@ -278,6 +278,9 @@ impl Worker {
         }
         self.expire(now);
         self.report_rules(now);
+        if let Some(batch) = self.engine.take_sightings(now) {
+            self.shared.sightings.push(batch);
+        }
         work
     }
 
@@ -308,6 +311,9 @@ impl Worker {
             (Some(_), true) => SLEEP,
         };
         let longest = self.decisions.timeout(now).map_or(longest, |timeout| timeout.min(longest));
+        // Sleeps end with a whole millisecond, and not before the time.
+        let until = |due: Instant| due.saturating_duration_since(now) + Duration::from_millis(1);
+        let longest = self.engine.sightings_due_at().map_or(longest, |due| until(due).min(longest));
         let next = self.deferred.next();
         let next = next.map(|next| next.saturating_duration_since(Instant::now()));
         let device = self.queue.as_ref().map(Queue::raw_fd);

@@ -10,6 +10,7 @@ mod step3_services;
 mod step3_ways_in;
 mod step4_explanations;
 mod step4_policy;
+mod step4_policy_try;
 mod step5_outside;
 mod step5_with_kube_proxy;
 mod step6_faults;

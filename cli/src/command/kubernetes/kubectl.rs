@@ -1,14 +1,19 @@
 //! Runs `kubectl` against the chosen cluster.
 
 use std::ffi::OsString;
-use std::io::{ErrorKind, Write as _};
-use std::process::{Command, Stdio};
+use std::io::{ErrorKind, Read, Write as _};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
 use serde_json::Value;
 
 use crate::args::ClusterAccess;
+
+/// The most that [`Kubectl::attempt`] reads from one stream.
+const MAX_PRINTED_BYTES: u64 = 64 << 20;
 
 /// `kubectl` with the options that choose the cluster.
 #[derive(Debug)]
@@ -51,14 +56,7 @@ impl Kubectl {
 
     /// Runs a command with this standard input, and returns what it printed.
     pub(super) fn feed(&self, words: &[&str], input: &str) -> Result<String, ApiError> {
-        let not_run = |error: std::io::Error| {
-            let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::Io };
-            let next = "install kubectl, or run this command where you usually run kubectl";
-            ApiError::new(code, "kubectl cannot be run", error.to_string(), next)
-        };
-        let mut command = Command::new("kubectl");
-        command.args(&self.0).args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(not_run)?;
+        let mut child = self.spawn(words)?;
         let pipe = child.stdin.take();
         let output = std::thread::scope(|scope| {
             // If it ends without reading everything, its own message says why.
@@ -79,4 +77,55 @@ impl Kubectl {
         let shown: Vec<&str> = words.iter().copied().take_while(|word| !word.starts_with("--")).collect();
         Err(ApiError::new(code, format!("`kubectl {}` failed", shown.join(" ")), why, next))
     }
+
+    /// Runs a command for at most `limit`, which `--request-timeout` does not ensure for `exec`. Returns what it printed, or all
+    /// that it said if it failed.
+    pub(super) fn attempt(
+        &self,
+        words: &[&str],
+        input: &Arc<[u8]>,
+        limit: Duration,
+    ) -> Result<Result<Vec<u8>, String>, ApiError> {
+        let (mut child, deadline) = (self.spawn(words)?, Instant::now() + limit);
+        let (pipe, input) = (child.stdin.take(), Arc::clone(input));
+        std::thread::spawn(move || pipe.map(|mut pipe| pipe.write_all(&input)));
+        let streams = [read_all(child.stdout.take()), read_all(child.stderr.take())];
+        let read = streams.map(|stream| stream.recv_timeout(deadline.saturating_duration_since(Instant::now())));
+        let [Ok(printed), Ok(said)] = read else {
+            // It may have ended this very moment.
+            let _ = (child.kill(), child.wait());
+            return Ok(Err(format!("there was no answer within {} s", limit.as_secs())));
+        };
+        let status = child.wait().map_err(not_run)?;
+        let said = String::from_utf8_lossy(&said).trim().to_owned();
+        Ok(match (status.success(), said.is_empty()) {
+            (true, _) => Ok(printed),
+            (false, true) => Err(format!("kubectl ended with {status}")),
+            (false, false) => Err(said),
+        })
+    }
+
+    fn spawn(&self, words: &[&str]) -> Result<Child, ApiError> {
+        let mut command = Command::new("kubectl");
+        command.args(&self.0).args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().map_err(not_run)
+    }
+}
+
+/// Reads a stream on a thread that nobody joins, because a login helper of kubectl may keep the stream open.
+fn read_all(stream: Option<impl Read + Send + 'static>) -> mpsc::Receiver<Vec<u8>> {
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        // After a failed read, what has arrived is cut short and does not parse.
+        let _ = stream.map(|stream| stream.take(MAX_PRINTED_BYTES).read_to_end(&mut bytes));
+        sender.send(bytes)
+    });
+    receiver
+}
+
+fn not_run(error: std::io::Error) -> ApiError {
+    let code = if error.kind() == ErrorKind::NotFound { Code::NotFound } else { Code::Io };
+    let next = "install kubectl, or run this command where you usually run kubectl";
+    ApiError::new(code, "kubectl cannot be run", error.to_string(), next)
 }

@@ -137,6 +137,10 @@ metrics! {
             "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed)."
             manual: "Revisions of the cluster's policy that were `applied` here, `refused`, or went back unconfirmed \
                      (`lapsed`).";
+        PolicyAudited = Counter "overlay_policy_audited_connections" "" ["gate"]
+            "New connections that passed only because a network policy of Kubernetes is on audit."
+            manual: "New connections that passed only because a network policy of Kubernetes is on audit; `gate` is \
+                     `egress` or `ingress`.";
     }
     "Peers" {
         PeerInfo = Gauge "overlay_peer_info" "" ["peer" "kind" "encapsulation"]

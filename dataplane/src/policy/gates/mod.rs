@@ -5,6 +5,7 @@
 //! policies there are.
 
 mod class;
+mod holder;
 mod judge;
 mod kernel;
 mod policies;
@@ -23,6 +24,7 @@ use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{Gate, Pod};
 
 pub use class::PodClass;
+pub(crate) use holder::Holder;
 pub use judge::{Counterpart, Flow, Ruling, Source};
 pub(super) use kernel::Residents;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};

@@ -1,0 +1,52 @@
+//! `overlayctl kubernetes policy try`: has the API server check a change, asks every node what it would do to the flows of the last
+//! hour, and merges the answers. It changes nothing.
+
+mod change;
+mod nodes;
+mod report;
+mod tables;
+
+use std::io::Read as _;
+use std::time::Duration;
+
+use overlay_control::api::{ApiError, KubernetesRequest, Request, Response};
+use overlay_control::codes::{Code, exit};
+use overlay_control::frame::MAX_REQUEST_BYTES;
+
+use super::kubectl::Kubectl;
+use crate::args::PolicyTry;
+use crate::command::Context;
+use crate::output::{Outcome, Output, unexpected};
+use report::Report;
+
+/// How long a daemon may take. It compiles all policies twice, and other trials may be ahead in its queue.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(25);
+
+pub(super) fn run(output: &mut Output, words: &PolicyTry) -> Outcome {
+    let kubectl = Kubectl::new(&words.access);
+    let mut change = change::read(&kubectl, words)?;
+    let nodes = kubectl.get(&["nodes"])?;
+    change.add_selected_nodes(&nodes);
+    let answers = nodes::ask_all(&kubectl, &nodes, &change.encode()?)?;
+    let report = Report::merge(change, answers);
+    if output.json {
+        output.object("kubernetes-policy-try", &report)?;
+    } else {
+        tables::print(output, &report)?;
+    }
+    Ok(report.exit_code())
+}
+
+/// The part that runs in a node's overlayd pod.
+pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
+    let request = serde_json::from_reader(std::io::stdin().lock().take(MAX_REQUEST_BYTES as u64)).map_err(|error| {
+        let next = "use `overlayctl kubernetes policy try FILE`, of the release that the nodes run";
+        ApiError::new(Code::Invalid, "standard input holds no change of policies", error.to_string(), next)
+    })?;
+    context.client()?.set_timeout(DAEMON_TIMEOUT)?;
+    match context.call(Request::Kubernetes(KubernetesRequest::Try(request)))? {
+        Response::PolicyTrial(trial) => context.output.stream("kubernetes-policy-trial", &trial)?,
+        other => return Err(unexpected(&other)),
+    }
+    Ok(exit::OK)
+}

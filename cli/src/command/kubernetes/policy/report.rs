@@ -1,0 +1,125 @@
+//! Merges the answers of all nodes, so that a flow that two nodes have seen counts once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use overlay_control::Timestamp;
+use overlay_control::api::{TrialEffect, TriedFlow};
+use overlay_control::codes::exit;
+use serde::Serialize;
+
+use super::change::Change;
+use super::nodes::Answers;
+
+/// The result for the whole cluster, as `--json` prints it. The numbers are connections.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Report {
+    /// Whether all nodes have answered and had room for every flow.
+    pub(super) complete: bool,
+    pub(super) forbidden: Vec<Row>,
+    pub(super) allowed: Vec<Row>,
+    pub(super) unchanged: u64,
+    pub(super) decided_by_rules: u64,
+    pub(super) unknown_pods: u64,
+    pub(super) nodes: BTreeMap<String, Watch>,
+    /// The nodes that have not answered, and why.
+    pub(super) unanswered: BTreeMap<String, String>,
+    pub(super) warnings: Vec<String>,
+    /// Whether the change may concern what pods send to their own node.
+    #[serde(skip)]
+    pub(super) concerns_egress: bool,
+}
+
+/// Connections between two workloads that the change affects alike.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Row {
+    pub(super) from: String,
+    pub(super) to: String,
+    pub(super) port: String,
+    /// The source and destination of the latest.
+    addresses: (IpAddr, IpAddr),
+    pub(super) names: BTreeSet<String>,
+    pub(super) connections: u64,
+    pub(super) idle_seconds: u64,
+    pub(super) why: String,
+}
+
+/// How much one node has seen.
+#[derive(Debug, Serialize)]
+pub(super) struct Watch {
+    pub(super) watching_since: Timestamp,
+    pub(super) watched_seconds: u64,
+    pub(super) not_remembered: u64,
+    pub(super) not_listed: u64,
+}
+
+impl Report {
+    pub(super) fn merge(change: Change, answers: Answers) -> Self {
+        let mut policies = change.request.policies.values();
+        let concerns_egress = policies.any(|policy| policy.as_ref().is_none_or(|policy| policy.egress.is_some()));
+        let mut report = Self { warnings: change.warnings, concerns_egress, ..Self::default() };
+        let mut alike: BTreeMap<_, Vec<TriedFlow>> = BTreeMap::new();
+        for (node, answer) in answers {
+            let trial = match answer {
+                Ok(trial) => trial,
+                Err(why) => {
+                    report.unanswered.insert(node, why);
+                    continue;
+                }
+            };
+            report.unchanged = report.unchanged.saturating_add(trial.unchanged);
+            report.decided_by_rules = report.decided_by_rules.saturating_add(trial.decided_by_rules);
+            report.unknown_pods = report.unknown_pods.saturating_add(trial.unknown_pods);
+            let watch = Watch {
+                watching_since: trial.watching_since,
+                watched_seconds: trial.watched_seconds,
+                not_remembered: trial.not_remembered,
+                not_listed: trial.not_listed,
+            };
+            report.nodes.insert(node, watch);
+            for flow in trial.flows {
+                let key = [&flow.from, &flow.to, &flow.port, &flow.why].map(String::clone);
+                alike.entry((flow.effect, key)).or_default().push(flow);
+            }
+        }
+        for ((effect, _), flows) in alike {
+            let rows = match effect {
+                TrialEffect::Forbidden => &mut report.forbidden,
+                TrialEffect::Allowed => &mut report.allowed,
+            };
+            rows.extend(row(&flows));
+        }
+        let has_gaps = report.nodes.values().any(|watch| watch.not_remembered > 0 || watch.not_listed > 0);
+        report.complete = report.unanswered.is_empty() && !has_gaps;
+        report
+    }
+
+    pub(super) fn exit_code(&self) -> u8 {
+        match (self.forbidden.is_empty(), self.complete) {
+            (false, _) => exit::DENIED,
+            (true, false) => exit::DEGRADED,
+            (true, true) => exit::OK,
+        }
+    }
+}
+
+/// Adds numbers that other machines have sent.
+pub(super) fn total(numbers: impl IntoIterator<Item = u64>) -> u64 {
+    numbers.into_iter().fold(0, u64::saturating_add)
+}
+
+/// Joins what several nodes say about one flow. The sources' nodes and the destinations' nodes count the same connections, and the
+/// side that has seen more of them is believed.
+fn row(flows: &[TriedFlow]) -> Option<Row> {
+    let latest = flows.iter().min_by_key(|flow| flow.idle_seconds)?;
+    Some(Row {
+        from: latest.from.clone(),
+        to: latest.to.clone(),
+        port: latest.port.clone(),
+        addresses: latest.addresses,
+        names: flows.iter().flat_map(|flow| flow.names.clone()).collect(),
+        connections: total(flows.iter().map(|flow| flow.sent)).max(total(flows.iter().map(|flow| flow.received))),
+        idle_seconds: latest.idle_seconds,
+        why: latest.why.clone(),
+    })
+}

@@ -1,0 +1,78 @@
+//! Trying a change of Kubernetes' network policies on the flows that one node has seen.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_wire::kubernetes::policy::{Policy, SelectableNode};
+use serde::{Deserialize, Serialize};
+
+use crate::time::Timestamp;
+
+/// The change to try.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrialRequest {
+    /// Each replaces the policy with its key, and `None` removes it. They count as enforced even if they are on audit.
+    pub policies: BTreeMap<String, Option<Policy>>,
+    /// The nodes that they select. A daemon that knows the nodes already goes by its own table.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nodes: BTreeMap<String, SelectableNode>,
+}
+
+/// What a change would do to the flows of one node.
+///
+/// The numbers are connections. One between two nodes counts only on its source's node, so the numbers of all nodes can be added.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyTrial {
+    /// Since when the node has been watching. The history is in memory, so a restart of overlayd empties it.
+    pub watching_since: Timestamp,
+    /// How far back the history reaches; an hour at most.
+    pub watched_seconds: u64,
+    /// The flows that are affected. A flow between two nodes is in the answers of both.
+    pub flows: Vec<TriedFlow>,
+    /// Those whose outcome stays.
+    pub unchanged: u64,
+    /// Those that the overlay's own rules decide, whatever the policies say.
+    pub decided_by_rules: u64,
+    /// Those that cannot be judged, because the pod at the other end never became known.
+    pub unknown_pods: u64,
+    /// Those that the history had no room for, whichever node their source is on.
+    pub not_remembered: u64,
+    /// Those that are affected but did not fit into `flows`, whichever node their source is on.
+    pub not_listed: u64,
+}
+
+/// What a change does to a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrialEffect {
+    /// It passes now, and would not.
+    Forbidden,
+    /// It does not pass now, and would.
+    Allowed,
+}
+
+/// Connections between two workloads that a change affects alike.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TriedFlow {
+    /// What happens to them.
+    pub effect: TrialEffect,
+    /// `NAMESPACE/POD`, a pattern such as `shop/web-*` for the pods of a controller, or an address.
+    pub from: String,
+    /// The same for the destination.
+    pub to: String,
+    /// Protocol and destination port, as in `tcp/80` or `icmp`.
+    pub port: String,
+    /// The source and destination of the latest.
+    pub addresses: (IpAddr, IpAddr),
+    /// The domain names under which the source knew the destination.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// How many were opened by pods of this node. Of a flow that is denied, each attempt counts.
+    pub sent: u64,
+    /// How many were opened to pods of this node.
+    pub received: u64,
+    /// The time since the latest was seen.
+    pub idle_seconds: u64,
+    /// The policy and rule that would decide.
+    pub why: String,
+}

@@ -1,0 +1,136 @@
+//! Feeds the history of flows, writes its audit log, and asks for the pods that it lacks.
+//!
+//! The work is done on a blocking thread, because the director shares its thread with every task. A host without gates does none.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::history::{AuditLine, Observer, Recollection};
+use overlay_dataplane::policy::SIGHTING_DELAY;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::director_handle::{Change, DirectorHandle};
+use crate::health::events::EventLog;
+use crate::packet_path::PacketPath;
+
+/// The longest time between two steps.
+const TICK: Duration = Duration::from_secs(1);
+/// Before the history is read, unknown pods are waited for this many times.
+const POD_WAITS: usize = 4;
+const POD_WAIT: Duration = Duration::from_millis(200);
+/// The kind of the events.
+const AUDIT_EVENT: &str = "network-policy-audit";
+
+/// The flows that this node has seen.
+#[derive(Debug, Default)]
+pub(crate) struct FlowHistory {
+    /// Absent while there are no gates. Only blocking threads lock it.
+    observer: Mutex<Option<Observer>>,
+    /// What the observer has counted as audited, by gate.
+    audited: [AtomicU64; 2],
+    /// Held during a trial, which copies the history and compiles all policies twice.
+    pub(crate) trial: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl FlowHistory {
+    /// How many new connections passed only because a policy is on audit, at the egress and at the ingress gate.
+    pub(crate) fn audited(&self) -> [u64; 2] {
+        self.audited.each_ref().map(|count| count.load(Relaxed))
+    }
+}
+
+/// Keeps the history up to date.
+#[derive(Debug, Clone)]
+pub(crate) struct HistoryKeeper {
+    /// The way to the director, which asks other nodes for their pods.
+    pub(crate) director: Arc<DirectorHandle>,
+    /// Where audit lines go.
+    pub(crate) events: EventLog,
+    /// The history.
+    pub(crate) history: Arc<FlowHistory>,
+    /// The packet path.
+    pub(crate) packet_path: Arc<PacketPath>,
+}
+
+/// Whether a step searches the flow table even if that is not due.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scan {
+    WhenDue,
+    Now,
+}
+
+impl HistoryKeeper {
+    /// Runs until `stop` is set.
+    pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
+        let mut had_gates = false;
+        loop {
+            let has_gates = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
+            if has_gates || had_gates {
+                self.step(Scan::WhenDue).await;
+            }
+            had_gates = has_gates;
+            tokio::select! {
+                _ = stop.changed() => return,
+                () = self.packet_path.shared.sightings.arrival() => {}
+                () = sleep(TICK) => {}
+            }
+        }
+    }
+
+    /// Copies the history, with the flows up to this call. Returns `None` if this host has no gates.
+    pub(crate) async fn recall(&self) -> Option<Recollection> {
+        sleep(2 * SIGHTING_DELAY).await;
+        let mut awaits_pods = self.step(Scan::Now).await;
+        for _ in 0..POD_WAITS {
+            if awaits_pods {
+                sleep(POD_WAIT).await;
+                awaits_pods = self.step(Scan::WhenDue).await;
+            }
+        }
+        let history = Arc::clone(&self.history);
+        let recall = move || history.observer.lock().as_ref().map(|observer| observer.recall(Instant::now()));
+        spawn_blocking(recall).await.ok().flatten()
+    }
+
+    /// Returns whether pods are still awaited.
+    async fn step(&self, scan: Scan) -> bool {
+        let keeper = self.clone();
+        spawn_blocking(move || keeper.step_blocking(scan)).await.unwrap_or(false)
+    }
+
+    fn step_blocking(&self, scan: Scan) -> bool {
+        let PacketPath { shared, conntrack, .. } = &*self.packet_path;
+        let mut observer = self.history.observer.lock();
+        let ((batches, lost), snapshot, now) = (shared.sightings.take(), shared.snapshot.load_full(), Instant::now());
+        let Some(gates) = snapshot.tables.policy.gates() else {
+            *observer = None;
+            return false;
+        };
+        let observer = observer.get_or_insert_with(|| Observer::new(now));
+        batches.iter().for_each(|batch| observer.handle_sightings(batch, gates, now));
+        observer.handle_missed(lost, now);
+        if scan == Scan::Now {
+            observer.scan(&snapshot.tables, conntrack, now);
+        }
+        observer.handle_timeout(&snapshot.tables, conntrack, now);
+        let wanted = observer.poll_wanted(now);
+        if !wanted.is_empty() {
+            // If the director is busy, they are asked for again later.
+            let _ = self.director.changes.try_send(Change::AskPods(wanted));
+        }
+        for line in observer.poll_audit(gates, now) {
+            match line {
+                AuditLine::Flow { subject, cause } => self.events.info(AUDIT_EVENT, Some(&subject), cause),
+                AuditLine::LeftOut(count) => {
+                    self.events.warn(AUDIT_EVENT, None, format!("{count} more connections were not logged"));
+                }
+            }
+        }
+        self.history.audited.iter().zip(observer.audited()).for_each(|(shown, count)| shown.store(count, Relaxed));
+        observer.awaits_pods()
+    }
+}

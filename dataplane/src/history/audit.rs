@@ -1,0 +1,223 @@
+//! Finds the flows that pass only because a policy is on audit, and words them for the log.
+//!
+//! A flow is logged once a minute. Each source has a share of the lines, and what is left out is counted in a line of its own.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_wire::bucket::{Rate, TokenBucket};
+use overlay_wire::kubernetes::policy::Gate;
+
+use super::ends::traffic_words;
+use crate::policy::Tuple;
+use crate::policy::gates::{FlowAge, Gates, Holder, Ruling};
+
+/// The lines of a node.
+const LINES: Rate = Rate { per_second: 10, burst: 200 };
+/// The same flow is logged again after this time.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+/// The lines about one source within that time.
+pub(super) const SOURCE_SHARE: usize = 30;
+/// How long a line waits for the name of another node's pod.
+const NAME_WAIT: Duration = Duration::from_secs(2);
+/// The least time between two lines that count what was left out.
+const SUMMARY_EVERY: Duration = Duration::from_secs(10);
+/// The least time between two reviews of the live connections. Each is a pass over the flow table.
+const REVIEW_EVERY: Duration = Duration::from_secs(2);
+/// How often a review is repeated for connections whose pods were not known.
+const MAX_REPEATS: u8 = 2;
+/// The most addresses that are asked for at once.
+const MAX_UNKNOWN: usize = 512;
+
+/// One line for the audit log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum AuditLine {
+    /// A flow that would be dropped.
+    Flow {
+        /// Its ends and port.
+        subject: String,
+        /// The policy and the rule.
+        cause: String,
+    },
+    /// This many connections were not logged.
+    LeftOut(u64),
+}
+
+#[derive(Debug)]
+pub(super) struct Audit {
+    /// New connections that were audited, by gate.
+    pub(super) counts: [u64; 2],
+    bucket: TokenBucket,
+    /// What was logged lately, by source. The bucket bounds it.
+    recent: BTreeMap<IpAddr, Vec<Logged>>,
+    waiting: Vec<Waiting>,
+    left_out: u64,
+    next_summary: Instant,
+    /// The gates whose findings about live connections have been logged.
+    reviewed: Arc<Gates>,
+    /// The gates before the last review, and how often that review was repeated.
+    review: Option<(Arc<Gates>, u8)>,
+    is_review_incomplete: bool,
+    next_review: Instant,
+    unknown: Vec<IpAddr>,
+}
+
+#[derive(Debug)]
+struct Logged {
+    at: Instant,
+    /// Without the source port.
+    tuple: Tuple,
+    why: String,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    until: Instant,
+    tuple: Tuple,
+    /// Source and destination in words, once they are known.
+    ends: [Option<String>; 2],
+    cause: String,
+}
+
+impl Audit {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            counts: [0; 2],
+            bucket: TokenBucket::full(LINES, now),
+            recent: BTreeMap::new(),
+            waiting: Vec::new(),
+            left_out: 0,
+            next_summary: now,
+            reviewed: Arc::default(),
+            review: None,
+            is_review_incomplete: false,
+            next_review: now,
+            unknown: Vec::new(),
+        }
+    }
+
+    pub(super) fn handle_new_flows(&mut self, gates: &Gates, tuple: &Tuple, count: u32, now: Instant) {
+        for (gate, why) in findings(gates, tuple, FlowAge::New) {
+            self.counts[gate as usize] += u64::from(count);
+            if !self.log(gates, tuple, ("would be dropped", why), now) {
+                self.left_out += u64::from(count);
+            }
+        }
+    }
+
+    /// Says whether the live connections are to be reviewed now, and if so returns the gates to compare with.
+    pub(super) fn poll_review(&mut self, gates: &Arc<Gates>, now: Instant) -> Option<Arc<Gates>> {
+        if now < self.next_review {
+            return None;
+        }
+        let before = std::mem::replace(&mut self.reviewed, Arc::clone(gates));
+        let is_incomplete = std::mem::take(&mut self.is_review_incomplete);
+        self.review = match self.review.take() {
+            Some((earlier, repeats)) if is_incomplete && repeats < MAX_REPEATS => Some((earlier, repeats + 1)),
+            _ if Arc::ptr_eq(before.policies(), gates.policies()) => None,
+            _ => {
+                let all = gates.policies().all();
+                (all.iter().any(|(_, policy)| policy.audit) && all != before.policies().all()).then_some((before, 0))
+            }
+        };
+        let (before, _) = self.review.as_ref()?;
+        self.next_review = now + REVIEW_EVERY;
+        Some(Arc::clone(before))
+    }
+
+    /// Logs a live connection for what the gates in force say to it and those before did not.
+    pub(super) fn handle_live_flow(&mut self, [gates, before]: [&Gates; 2], tuple: &Tuple, now: Instant) {
+        if let Some((_, Ruling::AwaitsCounterpart(_))) = gates.judge(tuple, FlowAge::Established).obstacle() {
+            self.is_review_incomplete = true;
+            self.want_ends(gates, tuple);
+        }
+        for finding in findings(gates, tuple, FlowAge::Established) {
+            if !findings(before, tuple, FlowAge::Established).contains(&finding)
+                && !self.log(gates, tuple, ("is open and would be cut", finding.1), now)
+            {
+                self.left_out += 1;
+            }
+        }
+    }
+
+    pub(super) fn take_unknown(&mut self) -> Vec<IpAddr> {
+        std::mem::take(&mut self.unknown)
+    }
+
+    pub(super) fn poll_lines(&mut self, gates: &Gates, now: Instant) -> Vec<AuditLine> {
+        self.recent.retain(|_, logged| {
+            logged.retain(|line| now.saturating_duration_since(line.at) < REPEAT_AFTER);
+            !logged.is_empty()
+        });
+        let mut lines = Vec::new();
+        self.waiting.retain_mut(|Waiting { until, tuple, ends, cause }| {
+            for (end, address) in ends.iter_mut().zip([tuple.src, tuple.dst]) {
+                *end = end.take().or_else(|| end_words(gates, address));
+            }
+            if ends.contains(&None) && now < *until {
+                return true;
+            }
+            let from = ends[0].take().unwrap_or_else(|| tuple.src.to_string());
+            let to = ends[1].take().unwrap_or_else(|| tuple.dst.to_string());
+            let subject = format!("{from} -> {to} {}", traffic_words(tuple.protocol, tuple.dst_port));
+            lines.push(AuditLine::Flow { subject, cause: std::mem::take(cause) });
+            false
+        });
+        if self.left_out > 0 && now >= self.next_summary {
+            self.next_summary = now + SUMMARY_EVERY;
+            lines.push(AuditLine::LeftOut(std::mem::take(&mut self.left_out)));
+        }
+        lines
+    }
+
+    /// Queues a line unless it repeats a recent one. Returns false if there is no room for it.
+    fn log(&mut self, gates: &Gates, tuple: &Tuple, (fate, why): (&str, String), now: Instant) -> bool {
+        let tuple = Tuple { src_port: 0, ..*tuple };
+        let recent = self.recent.get(&tuple.src).map_or(&[][..], Vec::as_slice);
+        if recent.iter().any(|line| line.tuple == tuple && line.why == why) {
+            return true;
+        }
+        if recent.len() >= SOURCE_SHARE || !self.bucket.take(LINES, 1, now) {
+            return false;
+        }
+        self.want_ends(gates, &tuple);
+        let ends = [tuple.src, tuple.dst].map(|address| end_words(gates, address));
+        self.waiting.push(Waiting { until: now + NAME_WAIT, tuple, ends, cause: format!("{fate}: {why}") });
+        self.recent.entry(tuple.src).or_default().push(Logged { at: now, tuple, why });
+        true
+    }
+
+    fn want_ends(&mut self, gates: &Gates, tuple: &Tuple) {
+        for address in [tuple.src, tuple.dst] {
+            let is_unknown = matches!(gates.holder(address, 0), Holder::Unknown);
+            if is_unknown && self.unknown.len() < MAX_UNKNOWN && !self.unknown.contains(&address) {
+                self.unknown.push(address);
+            }
+        }
+    }
+}
+
+/// The gates at which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
+fn findings(gates: &Gates, tuple: &Tuple, age: FlowAge) -> Vec<(Gate, String)> {
+    let passage = gates.judge(tuple, age);
+    let audited = passage.rulings().filter_map(|(gate, ruling)| match ruling {
+        Ruling::Audited(source) if passage.obstacle().is_none() => {
+            Some((gate, gates.policies().denial_words(gate, source)))
+        }
+        _ => None,
+    });
+    audited.collect()
+}
+
+/// One end of a flow in words; `None` for a pod that is not known.
+fn end_words(gates: &Gates, address: IpAddr) -> Option<String> {
+    match gates.holder(address, 0) {
+        Holder::OwnPod(pod, _) | Holder::OtherPod(pod, _) => {
+            Some(format!("{}/{} ({address})", pod.namespace, pod.name))
+        }
+        Holder::Address | Holder::Exempt => Some(address.to_string()),
+        Holder::Unknown => None,
+    }
+}

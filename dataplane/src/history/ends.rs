@@ -1,0 +1,159 @@
+//! The ends of a remembered flow. The pods of one workload are one [`Profile`] as long as policies cannot tell them apart.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyProtocol};
+use overlay_wire::policy::Protocol;
+use siphasher::sip::SipHasher13;
+
+use crate::policy::gates::{Gates, Holder};
+
+/// About what a label or a port takes in memory besides its text.
+const ITEM_BYTES: usize = 64;
+
+/// Pods as they were when a flow was seen.
+#[derive(Debug)]
+pub struct Profile {
+    /// A hash of the rest.
+    pub(super) id: u64,
+    /// What they have in common. The name is a pattern such as `web-*` if a controller has made it up.
+    pub pod: Pod,
+    pub(super) namespace_labels: Arc<ObjectLabels>,
+    /// About how much memory it keeps in use.
+    pub(super) bytes: usize,
+}
+
+/// One end of a remembered flow.
+#[derive(Clone, Debug)]
+pub enum Side {
+    /// Pods of this node.
+    OwnPod(Arc<Profile>),
+    /// Pods of other nodes.
+    OtherPod(Arc<Profile>),
+    /// An address for pods whose node has not said who has it.
+    Unknown(IpAddr),
+    /// No pod.
+    Address(IpAddr),
+}
+
+/// Stands for a [`Side`] in keys.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum SideKey {
+    OwnPod(u64),
+    OtherPod(u64),
+    Unknown(IpAddr),
+    Address(IpAddr),
+}
+
+impl Side {
+    /// The pods, if they are known.
+    #[must_use]
+    pub fn profile(&self) -> Option<&Profile> {
+        match self {
+            Self::OwnPod(profile) | Self::OtherPod(profile) => Some(profile),
+            Self::Unknown(_) | Self::Address(_) => None,
+        }
+    }
+
+    /// Whether it is on this node.
+    #[must_use]
+    pub fn is_own(&self) -> bool {
+        matches!(self, Self::OwnPod(_))
+    }
+
+    pub(super) fn key(&self) -> SideKey {
+        match self {
+            Self::OwnPod(profile) => SideKey::OwnPod(profile.id),
+            Self::OtherPod(profile) => SideKey::OtherPod(profile.id),
+            Self::Unknown(address) => SideKey::Unknown(*address),
+            Self::Address(address) => SideKey::Address(*address),
+        }
+    }
+
+    /// The namespace; all addresses share the empty one.
+    pub(super) fn namespace(&self) -> &str {
+        self.profile().map_or("", |profile| &profile.pod.namespace)
+    }
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OwnPod(it) | Self::OtherPod(it) => write!(out, "{}/{}", it.pod.namespace, it.pod.name),
+            Self::Unknown(address) | Self::Address(address) => address.fmt(out),
+        }
+    }
+}
+
+/// The profiles in use, so that each is kept once.
+#[derive(Debug, Default)]
+pub(super) struct Profiles(BTreeMap<u64, Arc<Profile>>);
+
+impl Profiles {
+    /// The end of a flow as the first of these gates knows it that knows a pod there. `None` if its flows are exempt from policies.
+    pub(super) fn side(&mut self, gates: [&Gates; 2], address: IpAddr, src_port: u16) -> Option<Side> {
+        let knowing = gates.into_iter().find(|gates| gates.pod(address).is_some()).unwrap_or(gates[0]);
+        match knowing.holder(address, src_port) {
+            Holder::OwnPod(pod, namespace) => Some(Side::OwnPod(self.profile(pod, namespace))),
+            Holder::OtherPod(pod, namespace) => Some(Side::OtherPod(self.profile(pod, namespace))),
+            Holder::Unknown => Some(Side::Unknown(address)),
+            Holder::Address => Some(Side::Address(address)),
+            Holder::Exempt => None,
+        }
+    }
+
+    /// Forgets the profiles that no flow has.
+    pub(super) fn prune(&mut self) {
+        self.0.retain(|_, profile| Arc::strong_count(profile) > 1);
+    }
+
+    fn profile(&mut self, pod: &Pod, namespace_labels: &Arc<ObjectLabels>) -> Arc<Profile> {
+        let stem = workload_stem(pod);
+        let id = fingerprint(&(&pod.namespace, stem.ok_or(&pod.name), &pod.labels, &pod.ports, namespace_labels));
+        let profile = self.0.entry(id).or_insert_with(|| {
+            let labels = pod.labels.iter().chain(namespace_labels.iter()).map(|(key, value)| key.len() + value.len());
+            let texts = labels.chain(pod.ports.iter().map(|port| port.name.len()));
+            let bytes = texts.chain([pod.namespace.len(), pod.name.len()]).map(|len| len + ITEM_BYTES).sum();
+            let name = stem.map_or_else(|| pod.name.clone(), |stem| format!("{stem}-*"));
+            let namespace_labels = Arc::clone(namespace_labels);
+            Arc::new(Profile { id, pod: Pod { name, ..pod.clone() }, namespace_labels, bytes })
+        });
+        Arc::clone(profile)
+    }
+}
+
+pub(super) fn fingerprint(value: &impl Hash) -> u64 {
+    let mut hasher = SipHasher13::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The start of a pod's name that it shares with the rest of its workload, going by the labels that Kubernetes' controllers set.
+pub(super) fn workload_stem(pod: &Pod) -> Option<&str> {
+    let stem = pod.name.rsplit_once('-').map(|(stem, _)| stem);
+    if let Some(hash) = pod.labels.get("pod-template-hash") {
+        // A Deployment. A long name is cut short, and then lacks the hash.
+        return stem.map(|stem| stem.strip_suffix(hash).and_then(|it| it.strip_suffix('-')).unwrap_or(stem));
+    }
+    if let Some(job) = pod.labels.get("batch.kubernetes.io/job-name").or_else(|| pod.labels.get("job-name")) {
+        // A CronJob appends the minutes since 1970 to the names of its Jobs.
+        let is_time = |text: &str| text.len() >= 8 && text.bytes().all(|byte| byte.is_ascii_digit());
+        return Some(job.rsplit_once('-').filter(|(_, end)| is_time(end)).map_or(job, |(name, _)| name));
+    }
+    // A DaemonSet or a StatefulSet.
+    stem.filter(|_| pod.labels.contains_key("controller-revision-hash"))
+}
+
+/// The protocol and destination port of a flow, as in `tcp/80` or `icmp`.
+#[must_use]
+pub fn traffic_words(protocol: u8, port: u16) -> String {
+    match PolicyProtocol::from_number(protocol) {
+        Some(PolicyProtocol::Sctp) => format!("sctp/{port}"),
+        Some(PolicyProtocol::Tcp | PolicyProtocol::Udp) => format!("{}/{port}", Protocol::Number(protocol)),
+        None => Protocol::Number(protocol).to_string(),
+    }
+}

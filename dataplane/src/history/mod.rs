@@ -1,0 +1,176 @@
+//! The flows that a Kubernetes node has seen in the last hour, and what policies say to them.
+//!
+//! The [`Observer`] gets the workers' sightings and looks through the flow table for long connections. It keeps them in a bounded
+//! store, with the pods at both ends as they were, and reports the flows that only pass because a policy is on audit.
+//! [`try_policies`] judges what it remembers under other policies. None of this runs on the packet path.
+
+mod audit;
+mod ends;
+mod store;
+#[cfg(test)]
+mod tests;
+mod trial;
+mod turns;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub use audit::AuditLine;
+pub use ends::{Profile, Side, traffic_words};
+pub use store::{Remembered, WINDOW};
+pub use trial::{Effect, Finding, Trial, try_policies};
+
+use crate::conntrack::{Conntrack, FlowSnapshot};
+use crate::flow_state::FlowState;
+use crate::path;
+use crate::policy::gates::{FlowAge, Gates};
+use crate::policy::{Decider, SightingBatch, Tuple};
+use crate::tables::{Route, Tables};
+use crate::verdict::Origin;
+use audit::Audit;
+use store::{Count, Store};
+
+/// How often the flow table is searched for long connections, and the store for entries that are too old.
+const SCAN_EVERY: Duration = Duration::from_secs(60);
+/// A connection is long once it has been used for this time. The sighting of a shorter one says all there is to say.
+const LONG: Duration = Duration::from_secs(5);
+/// An unknown pod is asked for again after this time.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// The most addresses that are asked for within [`ASK_AGAIN_AFTER`].
+const MAX_ASKED: usize = 1024;
+
+/// Watches the flows of one node.
+#[derive(Debug)]
+pub struct Observer {
+    since: Instant,
+    store: Store,
+    audit: Audit,
+    next_scan: Instant,
+    /// The addresses of unknown pods, and when each was asked for.
+    asked: BTreeMap<IpAddr, Instant>,
+}
+
+/// A copy of what an [`Observer`] remembers.
+#[derive(Debug)]
+pub struct Recollection {
+    /// For how long it has been watching. This may be longer than it remembers.
+    pub watched: Duration,
+    /// The flows of the last hour.
+    pub flows: Vec<Remembered>,
+    /// How many connections of the last hour found no room.
+    pub missed: u64,
+}
+
+impl Observer {
+    /// Begins to watch.
+    #[must_use]
+    pub fn new(now: Instant) -> Self {
+        Self { since: now, store: Store::new(now), audit: Audit::new(now), next_scan: now, asked: BTreeMap::new() }
+    }
+
+    /// Takes in what a worker has seen. `gates` are those in force.
+    pub fn handle_sightings(&mut self, batch: &SightingBatch, gates: &Gates, now: Instant) {
+        self.store.count_missed(batch.missed, now);
+        for sighting in &batch.sightings {
+            let tuple = &sighting.tuple;
+            self.store.insert([gates, &batch.gates], (tuple, sighting.decider), Count::Opened(sighting.count), now);
+            if sighting.decider == Decider::Gates {
+                let has_ended = |address| gates.pod(address).is_none() && batch.gates.pod(address).is_some();
+                let gates = if has_ended(tuple.src) || has_ended(tuple.dst) { &batch.gates } else { gates };
+                self.audit.handle_new_flows(gates, tuple, sighting.count, now);
+            }
+        }
+    }
+
+    /// Counts connections whose sightings were lost on the way here.
+    pub fn handle_missed(&mut self, connections: u64, now: Instant) {
+        self.store.count_missed(connections, now);
+    }
+
+    /// Does what is due. Call it about once a second, and after sightings.
+    pub fn handle_timeout(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
+        let Some(gates) = tables.policy.gates() else { return };
+        self.store.resolve(gates, now);
+        if now >= self.next_scan {
+            self.scan(tables, conntrack, now);
+        }
+        if let Some(before) = self.audit.poll_review(gates, now) {
+            conntrack.visit_flows(now, |flow| {
+                if is_open(flow) && flow.idle < WINDOW && decider(tables, &flow.tuple) != Some(Decider::Rules) {
+                    self.audit.handle_live_flow([gates, &before], &flow.tuple, now);
+                }
+            });
+        }
+    }
+
+    /// Notes the long connections that were used lately, and forgets what is too old.
+    ///
+    /// An idle connection is left out, because its entry may have outlived its pod, whose address another pod has now.
+    pub fn scan(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
+        let Some(gates) = tables.policy.gates() else { return };
+        self.next_scan = now + SCAN_EVERY;
+        self.store.expire(now);
+        let sighted_within = now.saturating_duration_since(self.since).min(WINDOW);
+        conntrack.visit_flows(now, |flow| {
+            if flow.idle <= 2 * SCAN_EVERY && flow.age.saturating_sub(flow.idle) >= LONG && is_open(flow) {
+                let count = Count::Alive { idle: flow.idle, unsighted: (flow.age > sighted_within).into() };
+                // The gates wait for labels only after the rules have passed the flow on.
+                let decider = decider(tables, &flow.tuple).unwrap_or(Decider::Gates);
+                self.store.insert([gates, gates], (&flow.tuple, decider), count, now);
+            }
+        });
+    }
+
+    /// The addresses whose pods should be asked for now.
+    pub fn poll_wanted(&mut self, now: Instant) -> Vec<IpAddr> {
+        self.asked.retain(|_, at| now.saturating_duration_since(*at) < ASK_AGAIN_AFTER);
+        let unknown = self.audit.take_unknown().into_iter().chain(self.store.unknown());
+        let mut wanted = Vec::new();
+        for address in unknown {
+            if self.asked.len() < MAX_ASKED && !self.asked.contains_key(&address) {
+                self.asked.insert(address, now);
+                wanted.push(address);
+            }
+        }
+        wanted
+    }
+
+    /// Whether an answer about a pod may still be on its way.
+    #[must_use]
+    pub fn awaits_pods(&self) -> bool {
+        self.store.has_unresolved()
+    }
+
+    /// The lines for the audit log.
+    pub fn poll_audit(&mut self, gates: &Arc<Gates>, now: Instant) -> Vec<AuditLine> {
+        self.audit.poll_lines(gates, now)
+    }
+
+    /// How many new connections passed only because a policy is on audit, at the egress and at the ingress gate.
+    #[must_use]
+    pub fn audited(&self) -> [u64; 2] {
+        self.audit.counts
+    }
+
+    /// Copies what is remembered.
+    #[must_use]
+    pub fn recall(&self, now: Instant) -> Recollection {
+        let watched = now.saturating_duration_since(self.since);
+        Recollection { watched, flows: self.store.recall(now), missed: self.store.missed(now) }
+    }
+}
+
+/// Whether a flow of the table may carry more packets.
+fn is_open(flow: &FlowSnapshot) -> bool {
+    matches!(flow.state, FlowState::Established | FlowState::FinWait | FlowState::Replied | FlowState::Unreplied)
+}
+
+/// Whose decision a flow of the table is; `None` while labels are missing.
+fn decider(tables: &Tables, tuple: &Tuple) -> Option<Decider> {
+    let origin = if let Some(Route::Peer(peer)) = tables.owner(tuple.src) { Origin::Peer(peer) } else { Origin::Tun };
+    let Ok(path) = path::find(tables, origin, tuple.src, tuple.dst) else { return Some(Decider::Rules) };
+    let ends = (path.from, path.to);
+    tables.policy.decider(tuple, tables.policy.decide_aged(tuple, ends, path.labels, FlowAge::Established), ends)
+}

@@ -1,0 +1,195 @@
+//! Judges remembered flows under the policies in force and under changed ones.
+//!
+//! Both gates are asked, although a node enforces only those of its own pods: a flow that is denied at its source never reaches
+//! the other node, and is newly allowed only if that node would let it in.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use overlay_wire::kubernetes::policy::{Gate, Party, Policy, PolicyChanges, PolicyTables, SelectableNode};
+
+use super::ends::Side;
+use super::store::Remembered;
+use super::turns::take_turns;
+use crate::policy::Decider;
+use crate::policy::gates::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, Policies, Ruling};
+
+/// What a change does to a flow.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Effect {
+    /// It passes now, and would not.
+    Forbidden,
+    /// It does not pass now, and would.
+    Allowed,
+}
+
+/// A flow that a change affects.
+#[derive(Debug)]
+pub struct Finding {
+    /// The flow.
+    pub flow: Remembered,
+    /// What happens to it.
+    pub effect: Effect,
+    /// The policy and rule that would decide.
+    pub why: String,
+}
+
+/// The outcome on one node.
+///
+/// The numbers are connections. One between two nodes counts only on its source's node, so the numbers of all nodes can be added.
+#[derive(Debug, Default)]
+pub struct Trial {
+    /// The flows that are affected. The namespaces and pods that opened them take turns, so the list can be cut short.
+    pub findings: Vec<Finding>,
+    /// Those whose outcome stays.
+    pub unchanged: u64,
+    /// Those that the overlay's own rules decide.
+    pub decided_by_rules: u64,
+    /// Those whose other pod never became known.
+    pub unknown_pods: u64,
+}
+
+/// Tries changes: each replaces the policy with its key, and `None` removes it. They count as enforced even if they are on audit.
+/// `nodes` stand in if the tables have none, because no policy selects nodes so far.
+#[must_use]
+pub fn try_policies(
+    tables: &PolicyTables,
+    mut policies: BTreeMap<String, Option<Policy>>,
+    nodes: BTreeMap<String, SelectableNode>,
+    flows: Vec<Remembered>,
+) -> Trial {
+    policies.values_mut().flatten().for_each(|policy| policy.audit = false);
+    let domains = domains(tables.policies.values().map(AsRef::as_ref).chain(policies.values().flatten()));
+    let nodes = nodes.into_iter().filter(|_| tables.nodes.is_empty()).map(|(name, node)| (name, Some(node))).collect();
+    let mut changed = tables.clone();
+    changed.apply(PolicyChanges { policies, nodes, ..PolicyChanges::default() });
+    let mut versions = Versions { before: Judge::new(tables), after: Judge::new(&changed), domains };
+    let mut trial = Trial::default();
+    for flow in flows {
+        let counts_here = flow.from.is_own() || matches!(flow.from, Side::Address(_));
+        let counter = match versions.compare(&flow) {
+            Comparison::Differs(effect, why) => {
+                trial.findings.push(Finding { flow, effect, why });
+                continue;
+            }
+            Comparison::Same => &mut trial.unchanged,
+            Comparison::UpToRules => &mut trial.decided_by_rules,
+            Comparison::UnknownPod => &mut trial.unknown_pods,
+        };
+        *counter += if counts_here { flow.connections } else { 0 };
+    }
+    trial.findings.sort_by_key(|finding| Reverse(finding.flow.connections));
+    let findings = take_turns(trial.findings, |it| ((it.effect, it.flow.from.key()), 1));
+    trial.findings = take_turns(findings, |it| ((it.effect, it.flow.from.namespace().to_owned()), 1));
+    trial
+}
+
+enum Comparison {
+    Differs(Effect, String),
+    Same,
+    UpToRules,
+    UnknownPod,
+}
+
+/// The two sets of policies.
+struct Versions {
+    before: Judge,
+    after: Judge,
+    /// A name for each domain of either set.
+    domains: Names,
+}
+
+impl Versions {
+    fn compare(&mut self, flow: &Remembered) -> Comparison {
+        if flow.decider == Decider::Rules {
+            return Comparison::UpToRules;
+        }
+        let names = Names(flow.names.clone());
+        let (before, after) = (self.before.judge(flow, &names), self.after.judge(flow, &names));
+        let outcomes = [outcome(flow, &before), outcome(flow, &after)];
+        // Only the source's node knows the names. If they matter, the flow is left to that node.
+        if !flow.from.is_own() && !self.domains.0.is_empty() {
+            let with_names = [self.before.judge(flow, &self.domains), self.after.judge(flow, &self.domains)];
+            if outcomes != with_names.map(|passage| outcome(flow, &passage)) {
+                return Comparison::Same;
+            }
+        }
+        match (outcomes, after.obstacle()) {
+            ([Some(false), Some(false)] | [Some(true), Some(true)], _) => Comparison::Same,
+            ([_, Some(false)], Some((gate, ruling))) if before.obstacle().is_none() => {
+                Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(gate, ruling))
+            }
+            ([Some(false), Some(true)], _) => Comparison::Differs(Effect::Allowed, self.opening_words(&before, &after)),
+            _ => Comparison::UnknownPod,
+        }
+    }
+
+    /// Says why the gates that were closed are open.
+    fn opening_words(&self, before: &Passage, after: &Passage) -> String {
+        let opened = before.rulings().zip(after.rulings()).filter(|((_, before), _)| !before.allows());
+        let words = opened.map(|(_, (gate, ruling))| match ruling {
+            Ruling::Open => format!("no policy would restrict its {gate}"),
+            ruling => self.after.policies.ruling_words(gate, ruling),
+        });
+        words.collect::<Vec<_>>().join("; ")
+    }
+}
+
+/// Whether a flow passes; `None` if that depends on a pod that is not known.
+fn outcome(flow: &Remembered, passage: &Passage) -> Option<bool> {
+    let has_unknown_end = matches!(flow.from, Side::Unknown(_)) || matches!(flow.to, Side::Unknown(_));
+    match passage.obstacle() {
+        Some((_, Ruling::Denied(_))) => Some(false),
+        Some(_) => None,
+        None => (!has_unknown_end).then_some(true),
+    }
+}
+
+/// One set of policies, and what its selectors say about the profiles that it has met.
+struct Judge {
+    policies: Policies,
+    classes: BTreeMap<u64, PodClass>,
+}
+
+impl Judge {
+    fn new(tables: &PolicyTables) -> Self {
+        Self { policies: Policies::compile(tables), classes: BTreeMap::new() }
+    }
+
+    fn judge(&mut self, remembered: &Remembered, names: &Names) -> Passage {
+        for profile in [&remembered.from, &remembered.to].into_iter().filter_map(Side::profile) {
+            let classify = || self.policies.classify_in(&profile.pod, &profile.namespace_labels);
+            self.classes.entry(profile.id).or_insert_with(classify);
+        }
+        let [from, to] = [&remembered.from, &remembered.to].map(|side| match side {
+            Side::Address(_) => Counterpart::Address,
+            side => {
+                side.profile().and_then(|it| self.classes.get(&it.id)).map_or(Counterpart::Unknown, Counterpart::Pod)
+            }
+        });
+        let flow = Flow { tuple: &remembered.tuple, age: FlowAge::New, names: Some(names) };
+        let ask = |gate, subject, other| match subject {
+            Counterpart::Pod(class) => Some(self.policies.judge(gate, class, other, &flow)),
+            Counterpart::Address | Counterpart::Unknown => None,
+        };
+        Passage { egress: ask(Gate::Egress, from, to), ingress: ask(Gate::Ingress, to, from) }
+    }
+}
+
+/// Names that count for every address.
+#[derive(Debug)]
+struct Names(Vec<String>);
+
+impl LearnedNames for Names {
+    fn visit(&self, _pod: IpAddr, _address: IpAddr, _age: FlowAge, visit: &mut dyn FnMut(&str)) {
+        self.0.iter().for_each(|name| visit(name));
+    }
+}
+
+/// The domains that policies have. A pattern with `*` matches itself, so it can stand for a name.
+fn domains<'a>(policies: impl Iterator<Item = &'a Policy>) -> Names {
+    let parties = policies.flat_map(|policy| policy.egress.iter().flatten()).flat_map(|rule| &rule.parties);
+    let domains = parties.filter_map(|party| if let Party::Domain(name) = party { Some(name) } else { None });
+    Names(domains.collect::<BTreeSet<_>>().into_iter().cloned().collect())
+}

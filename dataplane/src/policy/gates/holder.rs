@@ -1,0 +1,44 @@
+//! Who has an address, for those who keep a record of flows.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_wire::kubernetes::policy::{ObjectLabels, Pod};
+
+use super::{Counterpart, Gates, LearnedNames, Place};
+
+/// What the gates take one end of a flow for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Holder<'a> {
+    /// A pod of this node, with the labels of its namespace.
+    OwnPod(&'a Pod, &'a Arc<ObjectLabels>),
+    /// A pod of another node, with the same.
+    OtherPod(&'a Pod, &'a Arc<ObjectLabels>),
+    /// Probably a pod, whose labels are not known.
+    Unknown,
+    /// No pod.
+    Address,
+    /// An address of this node that nothing has, or a masked source. No policy decides about its flows.
+    Exempt,
+}
+
+impl Gates {
+    /// Who has an address. `src_port` is 0 for a destination.
+    pub(crate) fn holder(&self, address: IpAddr, src_port: u16) -> Holder<'_> {
+        let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
+        match self.place(address, src_port) {
+            Place::Here(_) => known().map_or(Holder::Unknown, |(pod, labels)| Holder::OwnPod(pod, labels)),
+            Place::Elsewhere(Counterpart::Pod(_)) => {
+                known().map_or(Holder::Unknown, |(pod, labels)| Holder::OtherPod(pod, labels))
+            }
+            Place::AwaitedHere | Place::Elsewhere(Counterpart::Unknown) => Holder::Unknown,
+            Place::Elsewhere(Counterpart::Address) => Holder::Address,
+            Place::Vacant | Place::Masked => Holder::Exempt,
+        }
+    }
+
+    /// What this node's pods have learned from DNS.
+    pub(crate) fn learned_names(&self) -> Option<&dyn LearnedNames> {
+        self.names.as_deref()
+    }
+}
