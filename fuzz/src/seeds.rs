@@ -9,6 +9,7 @@ use std::path::Path;
 
 use overlay_wire::gossip::identities::{Identities, place};
 use overlay_wire::gossip::message::{Message, PlainStatus, RouteVerdict, VersionEntry};
+use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
 use overlay_wire::gossip::record::{Record, RecordKey, RecordKind};
 use overlay_wire::gossip::{
     HostBody, Labels, NetworkEntry, NetworkMode, NetworkOptions, NetworksBody, RouteAnnouncement, RoutesBody,
@@ -258,9 +259,13 @@ fn envelopes() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+/// The body of a PODS record with a common label, one that is written out, and a named port.
+const POD: &[u8] = b"\x02\x04shop\x03web\0\x02\x01\x03web\0\0\x04tier\0\0\x01\x04http\x06\0\x50";
+
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let key = record().key;
     let entries = vec![VersionEntry { key, version: 5, hash: 6 }];
+    let pieces = [Piece::cut(V4.0, 5, POD), Piece::cut(V6.0, 6, &[9; 64])].concat();
     let all = vec![
         ("probe", Message::Probe { nonce: 1, plain: PlainStatus::Gre }),
         ("ack", Message::Ack { nonce: 1, plain: PlainStatus::Refused, observed: Some(endpoint()) }),
@@ -281,6 +286,9 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ("clock", Message::Clock { nonce: 1, unix_ms: 1_800_000_000_000 }),
         ("trace-request", Message::TraceRequest { nonce: 1, packet: traced() }),
         ("trace", Message::Trace { nonce: 1, answer: trace_answer() }),
+        ("pod-request", Message::Pods(PodMessage::Request([V4.0, V6.0].into()))),
+        ("pod-update", Message::Pods(PodMessage::Records { occasion: Occasion::Update, version: 7, pieces })),
+        ("pod-ack", Message::Pods(PodMessage::Ack { version: 7, addresses: [V4.0].into() })),
     ];
     let encode = |message: Message| {
         let mut bytes = Vec::new();
@@ -327,6 +335,7 @@ fn records() -> Vec<(&'static str, Vec<u8>)> {
         ("routes", routes.encode().expect("a seed body fits")),
         ("networks", networks().encode()),
         ("identities", identities()),
+        ("pod", POD.to_vec()),
     ]
 }
 

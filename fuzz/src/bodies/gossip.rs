@@ -3,6 +3,7 @@
 use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::envelope::{Content, Envelope, IntroduceAckContent, IntroduceContent};
 use overlay_wire::gossip::identities::{Identities, place};
+use overlay_wire::gossip::pods::{decode_occupant, encode_occupant};
 use overlay_wire::gossip::{HostBody, IdentitiesBody, Message, NamesBody, NetworksBody, Record, RoutesBody};
 
 /// The clear envelope, and the contents sealed in it.
@@ -59,6 +60,9 @@ pub fn record(bytes: &[u8]) {
         assert_eq!(place(std::slice::from_ref(&body), &all), (vec![body], 0));
         let (pieces, left_out) = place(&[], &all);
         assert!(left_out == 0 && pieces.len() <= 2 && pieces.iter().all(|piece| piece.encode().is_ok()));
+    }
+    if let Ok(occupant) = decode_occupant(bytes) {
+        assert!(encode_occupant(&occupant).is_ok_and(|again| bytes.starts_with(&again)));
     }
     if let Ok(body) = RoutesBody::decode(bytes) {
         assert_eq!(body.encode().as_deref(), Ok(bytes));

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_routing::fib::Fib;
@@ -10,8 +11,10 @@ use overlay_routing::gossip::{
 };
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::CaKey;
-use overlay_wire::gossip::body::FEATURE_CLOCK;
+use overlay_wire::gossip::body::{FEATURE_CLOCK, FEATURE_PODS};
 use overlay_wire::gossip::{Grant, RouteAnnouncement, envelope};
+use overlay_wire::kubernetes::NODE_LABEL;
+use overlay_wire::kubernetes::policy::{Occupant, Pod};
 use overlay_wire::membership::{AuthorityBody, Certificate, Labels, Rights, Serial};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
@@ -31,7 +34,7 @@ pub fn gossip(bytes: &[u8]) {
     script(bytes, node, false);
 }
 
-/// The same with members by certificate; beside it the wall clock jumps, policies are published and hosts revoked.
+/// The same with members by certificate; beside it the wall clock jumps, policies and pods are published and hosts revoked.
 pub fn certified(bytes: &[u8]) {
     script(bytes, certified_node, true);
 }
@@ -88,6 +91,7 @@ fn script(bytes: &[u8], node: fn(usize, Instant, u64) -> Gossip, by_certificate:
                 let prefix = Prefix::truncating(IpAddr::from([10, third, 42, 0]), input.u8() % 33).expect("at most 32");
                 let _ = nodes[at].announce(vec![RouteAnnouncement { prefix, metric: 1 }], now);
             }
+            11 if operation & 0x40 != 0 => exchange_pods(&mut nodes, at, input.u8(), now),
             11 => {
                 let other = nodes[1 - at].host_id();
                 nodes[at].probe_now(now);
@@ -122,8 +126,23 @@ fn script(bytes: &[u8], node: fn(usize, Instant, u64) -> Gossip, by_certificate:
             assert!(due > now, "a timer stays due after it was handled");
             wire.extend(drain(node).into_iter().map(|transmit| (from, transmit)));
             let _ = (node.members(), node.rib(), node.counters());
+            assert!(node.pods().all(|(address, _)| node.node_prefixes().iter().any(|it| it.contains(address))));
         }
         wire.truncate(MAX_BURST);
+    }
+}
+
+/// One node publishes a pod of up to six pieces, or none, and either introduces it or is asked for it.
+fn exchange_pods(nodes: &mut [Gossip; 2], at: usize, what: u8, now: Instant) {
+    let address = IpAddr::from([10, 42, at as u8 + 1, 4 + (what & 1)]);
+    let labels = (0..what >> 2).map(|key| (key.to_string(), "v".repeat(80))).collect();
+    let pod = (what >= 4).then(|| (address, Occupant::Pod(Arc::new(Pod { labels, ..Pod::default() }))));
+    assert!(nodes[at].publish_pods(&pod.into_iter().collect(), now).is_empty());
+    if what & 2 == 0 {
+        nodes[1 - at].ask_pods(&[address], now);
+    } else {
+        let other = nodes[1 - at].host_id();
+        nodes[at].introduce_pod(other, address, now);
     }
 }
 
@@ -171,7 +190,7 @@ fn node(index: usize, now: Instant, epoch: u64) -> Gossip {
             wireguard_key: [index as u8 + 1; 32],
             encapsulation: Encapsulation::Wireguard,
             mtu: Mtu::ETHERNET,
-            features: FEATURE_CLOCK,
+            features: FEATURE_CLOCK | FEATURE_PODS,
             software: "fuzz".to_owned(),
             prefixes: vec![prefix(index).parse().expect("a fixed prefix parses")],
         },
@@ -198,7 +217,7 @@ fn certified_node(index: usize, now: Instant, epoch: u64) -> Gossip {
             admitted: Serial(index as u64 + 1),
             grants: vec![Grant::explicit(format!("10.42.{}.0/24", index + 1).parse().expect("a fixed prefix parses"))],
             max_prefixes: 64,
-            labels: Labels::new(),
+            labels: Labels::from([(NODE_LABEL.to_owned(), "n".to_owned())]),
             rights: Rights::POLICY,
             not_before: START - 300,
             not_after: START + 24 * 3600,

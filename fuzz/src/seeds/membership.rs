@@ -123,6 +123,7 @@ pub(super) fn scripts() -> Vec<(&'static str, Vec<u8>)> {
         ("contact", contact.clone()),
         ("clock", [contact.clone(), vec![13, 0xff, 0xff], pause.to_vec(), vec![0x8d, 0x40, 0], vec![0; 9]].concat()),
         ("policy", [contact.clone(), vec![14, 3], pause.to_vec(), vec![0; 12]].concat()),
+        ("pods", [contact.clone(), vec![0x4b, 80], vec![0; 8], vec![0x4b, 0], vec![0; 6]].concat()),
         ("revoke", [contact, vec![14, 0x80], pause.to_vec(), vec![0; 12]].concat()),
     ]
 }

@@ -10,6 +10,7 @@ mod issuers;
 mod large;
 mod own_addresses;
 mod paths;
+mod pods;
 mod probing;
 mod services;
 mod shares;
