@@ -121,10 +121,12 @@ fn all_hosts_end_with_the_same_catalogue() {
 
 #[test]
 fn nodes_have_the_labels_that_they_need_while_pods_come_and_go() {
-    let outcome = hold("pods", Request { runs: Some(20), minutes: Some(0.5), ..request(40, 5.0, 1) });
-    // At this size records could stay below the limit too, but not near the cost of an idle cluster.
-    assert!(value(&outcome, "sent and received per node, mean") < 10.0);
-    assert!(value(&outcome, "flows opened") > 500.0);
+    for scenario in ["pods", "pods-no-rules"] {
+        let outcome = hold(scenario, Request { runs: Some(20), minutes: Some(0.5), ..request(40, 5.0, 1) });
+        // At this size records could stay below the limit too, but not near the cost of an idle cluster.
+        assert!(value(&outcome, "sent and received per node, mean") < 10.0);
+        assert!(value(&outcome, "flows opened") > 500.0);
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use overlay_routing::gossip::{OwnHost, StaticMember, cluster_id};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
-use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
+use overlay_wire::gossip::body::{FEATURE_LABEL_REQUESTS, FEATURE_PODS};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
 use overlay_wire::policy::DefaultPolicy;
@@ -87,7 +87,7 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
 
 /// What a Kubernetes node says about itself.
 pub(crate) fn own_node(index: usize) -> OwnHost {
-    OwnHost { features: FEATURE_LABEL_REQUESTS, ..own_host(index) }
+    OwnHost { features: FEATURE_LABEL_REQUESTS | FEATURE_PODS, ..own_host(index) }
 }
 
 /// A host as the others' configuration names it.

@@ -1,9 +1,11 @@
 //! The pods of a simulated Kubernetes cluster, and what each node's daemon tells gossip about them.
 //!
-//! A pod has the two labels and the two names that the CNI plugin gives it, as long as those of a Deployment's pods are.
+//! A pod has the two labels and the two names that the CNI plugin gives it, as long as those of a Deployment's pods are. Its
+//! PODS record has the labels that a Helm chart sets, one of its team's own, and a named port.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_routing::gossip::Gossip;
@@ -11,6 +13,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::Identities;
 use overlay_wire::gossip::names::ContainerNames;
+use overlay_wire::kubernetes::policy::{self, NamedPort, Occupant, PolicyProtocol};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 
 use super::cast;
@@ -40,6 +43,7 @@ struct NodePods {
     host: HostId,
     labels: Identities,
     names: ContainerNames,
+    occupants: BTreeMap<IpAddr, Occupant>,
     serials: BTreeMap<IpAddr, u64>,
     /// Addresses are given out in turn, so one that was released has its cooldown.
     last_given: u32,
@@ -51,6 +55,7 @@ impl Pods {
             host: cast::identity(index).host_id(),
             labels: Identities::new(),
             names: ContainerNames::new(),
+            occupants: BTreeMap::new(),
             serials: BTreeMap::new(),
             last_given: 0,
         };
@@ -67,6 +72,7 @@ impl Pods {
         let (serial, hash) = (self.started, self.started.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let namespace = format!("{}-prod-{:02}", TEAMS[serial as usize % TEAMS.len()], serial % 97);
         let name = format!("{}-{:010x}-{serial:05x}", WORKLOADS[serial as usize % WORKLOADS.len()], hash >> 24);
+        own.occupants.insert(address, occupant(serial, &namespace, &name));
         own.names.extend([format!("{name}_{namespace}"), format!("{:012x}", hash >> 16)].map(|it| (it, vec![address])));
         own.labels.insert(address, [(POD_NAME_LABEL.into(), name), (POD_NAMESPACE_LABEL.into(), namespace)].into());
         own.serials.insert(address, serial);
@@ -78,6 +84,7 @@ impl Pods {
         let own = &mut self.nodes[pod.node];
         own.serials.remove(&pod.address);
         own.labels.remove(&pod.address);
+        own.occupants.remove(&pod.address);
         own.names.retain(|_, addresses| !addresses.contains(&pod.address));
     }
 
@@ -92,6 +99,7 @@ impl Pods {
         with_engine(world, node, |engine, now| {
             assert_eq!(engine.publish_labels(&own.labels, now), 0, "a node's pods have room");
             engine.publish_names(&own.names, now);
+            assert!(engine.publish_pods(&own.occupants, now).is_empty(), "every pod fits a record");
         })
     }
 
@@ -110,6 +118,31 @@ impl Pods {
         let identities = world.nodes[node].engine()?.identities();
         identities.of_member(self.host(pod.node), pod.address).map(|held| Some(&**held) == self.labels(pod))
     }
+
+    /// The same for the pod's PODS record.
+    pub(crate) fn is_record_right_at(&self, world: &World, node: usize, pod: Pod) -> Option<bool> {
+        let wanted = self.labels(pod).and(self.nodes[pod.node].occupants.get(&pod.address));
+        world.nodes[node].engine()?.pod(pod.address).map(|held| Some(held) == wanted)
+    }
+}
+
+fn occupant(serial: u64, namespace: &str, name: &str) -> Occupant {
+    let (team, workload) = (TEAMS[serial as usize % TEAMS.len()], WORKLOADS[serial as usize % WORKLOADS.len()]);
+    let labels = [
+        ("app.kubernetes.io/instance", workload),
+        ("app.kubernetes.io/managed-by", "Helm"),
+        ("app.kubernetes.io/name", workload),
+        ("app.kubernetes.io/version", "1.24.3"),
+        ("example.com/team", team),
+        ("helm.sh/chart", "service-2.11.0"),
+        ("pod-template-hash", "7d9c6b5f48"),
+    ];
+    Occupant::Pod(Arc::new(policy::Pod {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+        ports: vec![NamedPort { name: "http".to_owned(), protocol: PolicyProtocol::Tcp, port: 8080 }],
+    }))
 }
 
 /// Calls a node's state machine, and sends what it has to send.

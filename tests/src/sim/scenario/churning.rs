@@ -1,13 +1,14 @@
 //! A Kubernetes cluster in which pods start and end all the time: what gossip costs each node, and how soon it has the labels
 //! that it needs.
 //!
-//! Rules name labels, so both nodes of a flow need the labels of the other end. Every pod calls some others and one of a few DNS
-//! servers, and one monitor calls every pod, so its node follows the whole cluster.
+//! Both nodes of a flow need the PODS record of the other end, and its container labels too if hand-written rules name labels. Every
+//! pod calls some others and one of a few DNS servers, and one monitor calls every pod, so its node follows the whole cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use overlay_routing::gossip::Gossip;
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
@@ -33,6 +34,28 @@ const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most gossip that a node may send and receive together, in kB/s.
 const MAX_TRAFFIC: f64 = 100.0;
 
+/// What a node has to know about the other end of a flow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Needs {
+    Record,
+    RecordAndLabels,
+}
+
+impl Needs {
+    fn ask(self, engine: &mut Gossip, addresses: &[IpAddr], now: Instant) {
+        engine.ask_pods(addresses, now);
+        if self == Self::RecordAndLabels {
+            engine.ask_labels(&engine.labels_to_ask_for(addresses), now);
+        }
+    }
+
+    /// Whether what a node knows about a pod is right; `None` if something is missing.
+    fn is_right_at(self, pods: &Pods, world: &World, node: usize, pod: Pod) -> Option<bool> {
+        let are_labels_right = self == Self::Record || pods.is_right_at(world, node, pod)?;
+        Some(pods.is_record_right_at(world, node, pod)? && are_labels_right)
+    }
+}
+
 /// The first packet of a flow, on its way.
 struct Packet {
     from: Pod,
@@ -54,6 +77,7 @@ struct Tally {
 
 struct Cluster {
     world: World,
+    needs: Needs,
     pods: Pods,
     rng: ChaCha8Rng,
     /// The monitor and the DNS servers, which stay.
@@ -69,9 +93,18 @@ struct Cluster {
 }
 
 pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
+    churn(request, "pods", Needs::RecordAndLabels)
+}
+
+pub(super) fn run_without_rules(request: &Request) -> Result<Outcome, Box<Violation>> {
+    churn(request, "pods-no-rules", Needs::Record)
+}
+
+fn churn(request: &Request, scenario: &str, needs: Needs) -> Result<Outcome, Box<Violation>> {
     let settings = Settings { members: Members::Nodes, ..request.settings(Start::Introduced, 0) };
     let mut cluster = Cluster {
         world: World::new(settings)?,
+        needs,
         pods: Pods::new(request.nodes),
         rng: ChaCha8Rng::seed_from_u64(request.seed ^ 3),
         fixed: Vec::new(),
@@ -109,7 +142,7 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         Row::limited("an ended pod is forgotten, slowest", percentile(forgetting, 100.0), "s", 5.0),
         Row::limited("labels missing or wrong at the end", cluster.count_missing() as f64, "", 0.0),
     ];
-    Ok(request.outcome("pods", &cluster.world, rows))
+    Ok(request.outcome(scenario, &cluster.world, rows))
 }
 
 impl Cluster {
@@ -131,7 +164,7 @@ impl Cluster {
             }
         }
         for (node, addresses) in needed.into_iter().enumerate() {
-            with_engine(&mut self.world, node, |engine, now| engine.ask_labels(&Vec::from_iter(addresses), now))?;
+            with_engine(&mut self.world, node, |engine, now| self.needs.ask(engine, &Vec::from_iter(addresses), now))?;
             self.world.run_for(STEP)?;
         }
         self.world.run_for(Duration::from_secs(5))
@@ -196,7 +229,8 @@ impl Cluster {
         let Self { world, pods, remembered, tally, .. } = self;
         remembered.retain(|(pod, ended, node)| {
             let age = world.now() - *ended;
-            let is_waiting = pods.is_right_at(world, *node, *pod).is_some() && age < FORGET_TIMEOUT;
+            let known = pods.is_record_right_at(world, *node, *pod).or_else(|| pods.is_right_at(world, *node, *pod));
+            let is_waiting = known.is_some() && age < FORGET_TIMEOUT;
             tally.forgetting.extend((!is_waiting).then_some(age));
             is_waiting
         });
@@ -210,14 +244,14 @@ impl Cluster {
             return Ok(None);
         }
         let (node, other) = if packet.has_left { (to.node, *from) } else { (from.node, *to) };
-        let Some(is_right) = self.pods.is_right_at(&self.world, node, other) else {
+        let Some(is_right) = self.needs.is_right_at(&self.pods, &self.world, node, other) else {
             let (first, mut next) = packet.asking.unwrap_or((now, now));
             if now >= first + PACKET_TIMEOUT {
                 self.tally.denied += 1;
                 return Ok(None);
             }
             if now >= next {
-                with_engine(&mut self.world, node, |engine, now| engine.ask_labels(&[other.address], now))?;
+                with_engine(&mut self.world, node, |engine, now| self.needs.ask(engine, &[other.address], now))?;
                 next += ASK_INTERVAL;
             }
             return Ok(Some(Packet { asking: Some((first, next)), ..packet }));
@@ -229,13 +263,18 @@ impl Cluster {
             return Ok(None);
         }
         let member = self.pods.host(to.node);
-        with_engine(&mut self.world, node, |engine, now| engine.introduce_labels(member, from.address, now))?;
+        with_engine(&mut self.world, node, |engine, now| {
+            engine.introduce_pod(member, from.address, now);
+            if self.needs == Needs::RecordAndLabels {
+                engine.introduce_labels(member, from.address, now);
+            }
+        })?;
         Ok(Some(Packet { has_left: true, asking: None, ..packet }))
     }
 
     /// How often a node lacks the right labels of a running pod that it has needed.
     fn count_missing(&self) -> usize {
         let pairs = self.needed_at.iter().flat_map(|(pod, nodes)| nodes.iter().map(move |node| (*node, *pod)));
-        pairs.filter(|(node, pod)| self.pods.is_right_at(&self.world, *node, *pod) != Some(true)).count()
+        pairs.filter(|(node, pod)| self.needs.is_right_at(&self.pods, &self.world, *node, *pod) != Some(true)).count()
     }
 }

@@ -72,7 +72,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 16] = [
+pub const SCENARIOS: [Scenario; 17] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -118,6 +118,11 @@ pub const SCENARIOS: [Scenario; 16] = [
         name: "pods",
         about: "Kubernetes nodes with a hundred pods each (--runs) that start and end: what gossip costs, and whether labels arrive",
         run: churning::run,
+    },
+    Scenario {
+        name: "pods-no-rules",
+        about: "the same without hand-written rules that name labels, so nodes ask only for PODS records",
+        run: churning::run_without_rules,
     },
     Scenario {
         name: "pod-labels",
