@@ -8,6 +8,7 @@ mod step1_installation;
 mod step2_pods;
 mod step3_services;
 mod step3_ways_in;
+mod step4_domain_names;
 mod step4_explanations;
 mod step4_policy;
 mod step4_policy_try;
