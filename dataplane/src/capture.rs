@@ -124,7 +124,7 @@ impl std::str::FromStr for Filter {
     }
 }
 
-const PART: &str = "host, net, port, proto, from, to, tcp, udp, icmp, not or a parenthesis";
+const PART: &str = "host, net, port, proto, from, to, tcp, udp, sctp, icmp, not or a parenthesis";
 
 struct Parser<'a> {
     words: &'a [&'a str],
@@ -210,7 +210,7 @@ impl<'a> Parser<'a> {
                 self.protocol(name)
             }
             _ => match word.split_once('/') {
-                Some((name @ ("tcp" | "udp"), ports)) => {
+                Some((name @ ("tcp" | "udp" | "sctp"), ports)) => {
                     let own = self.protocol(name)?;
                     let mut ranges = Vec::new();
                     for range in ports.split(',') {
@@ -252,6 +252,7 @@ impl<'a> Parser<'a> {
             "any" | "ip" => Part::Everything,
             "tcp" => Part::Protocol(protocol::TCP),
             "udp" => Part::Protocol(protocol::UDP),
+            "sctp" => Part::Protocol(protocol::SCTP),
             "icmp" => Part::Any(vec![Part::Protocol(protocol::ICMP), Part::Protocol(protocol::ICMPV6)]),
             "icmpv6" | "icmp6" => Part::Protocol(protocol::ICMPV6),
             _ => Part::Protocol(word.parse().map_err(|_| self.wrong(PART))?),
@@ -332,6 +333,9 @@ mod tests {
         assert!(takes("icmp", &icmp("10.42.1.5", "10.42.2.5", 8, 0, 1, &[])));
         assert!(takes("icmp", &icmp("fd42:0:0:1::5", "fd42:0:0:2::5", 128, 0, 1, &[])));
         assert!(!takes("port 0", &icmp("10.42.1.5", "10.42.2.5", 8, 0, 1, &[])), "ICMP has no ports");
+        let init = crate::testing::sctp("10.42.1.5:1", "10.42.2.5:9000", 1, 0);
+        let filters = ["sctp", "sctp/9000", "dst port 9000", "sctp/1", "udp/9000"];
+        assert_eq!(filters.map(|filter| takes(filter, &init)), [true, true, true, false, false]);
         assert!(takes("udp/53", &udp("10.42.1.5", 1, "10.42.2.5", 53, 0)));
     }
 

@@ -7,7 +7,7 @@ pub enum FlowState {
     SynSent,
     /// TCP: SYN answered.
     SynReceived,
-    /// TCP: open.
+    /// TCP and SCTP: open.
     Established,
     /// TCP: one side has closed.
     FinWait,
@@ -15,11 +15,11 @@ pub enum FlowState {
     LastAck,
     /// TCP: closed.
     TimeWait,
-    /// TCP: reset.
+    /// TCP: reset. SCTP: aborted or shut down.
     Closed,
-    /// Other protocols: nothing came back yet.
+    /// Other protocols, and SCTP's handshake: nothing came back yet.
     Unreplied,
-    /// Other protocols: packets were seen in both directions.
+    /// Other protocols, and SCTP's handshake: packets were seen in both directions.
     Replied,
 }
 

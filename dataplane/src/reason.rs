@@ -73,6 +73,7 @@ drop_reasons! {
         TcpState => "tcp_state", "A TCP segment that does not fit the state of its flow.";
         TcpWindow => "tcp_window", "A TCP segment outside the windows of its flow.";
         TcpReset => "tcp_reset", "A TCP reset outside the window.";
+        SctpNoFlow => "sctp_no_flow", "An SCTP packet other than INIT that belongs to no flow.";
         IcmpNoFlow => "icmp_no_flow", "An ICMP echo reply nobody asked for, or against the direction of its flow.";
         IcmpUnrelated => "icmp_unrelated", "An ICMP error that quotes no live flow.";
         IcmpRate => "icmp_rate", "More ICMP errors for one flow than 10 in a second.";

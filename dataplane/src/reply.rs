@@ -1,7 +1,7 @@
 //! What the packet path answers to the sender of a dropped packet.
 
 use overlay_wire::icmp;
-use overlay_wire::packet::{Headers, Transport};
+use overlay_wire::packet::Headers;
 
 use crate::tables::Tables;
 use crate::verdict::Reply;
@@ -9,9 +9,9 @@ use crate::verdict::Reply;
 /// What to tell the sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Answer {
-    /// Policy forbids it: a TCP reset, else ICMP "administratively prohibited".
+    /// Policy forbids it: a TCP reset or an SCTP ABORT, else ICMP "administratively prohibited".
     Rejected,
-    /// Nothing is behind the port: a TCP reset, else ICMP "port unreachable".
+    /// Nothing is behind the port: a TCP reset or an SCTP ABORT, else ICMP "port unreachable".
     NoPort,
     /// Nobody owns the destination.
     Unreachable,
@@ -21,9 +21,10 @@ pub(crate) enum Answer {
 
 /// Writes the answer; false when none may be sent. ICMP errors come from the host's own address.
 pub(crate) fn write(tables: &Tables, packet: &[u8], headers: &Headers, answer: Answer, reply: &mut Reply) -> bool {
-    let reset = matches!(answer, Answer::Rejected | Answer::NoPort) && matches!(headers.transport, Transport::Tcp(_));
+    let is_refusal = matches!(answer, Answer::Rejected | Answer::NoPort);
     reply.len = match (tables.host_address(headers.src), answer) {
-        _ if reset => icmp::build_tcp_reset(headers, &mut reply.buf),
+        _ if is_refusal && headers.tcp().is_some() => icmp::build_tcp_reset(headers, &mut reply.buf),
+        _ if is_refusal && headers.sctp().is_some() => icmp::build_sctp_abort(packet, headers, &mut reply.buf),
         (None, _) => 0,
         (Some(source), Answer::Rejected) => icmp::build_admin_prohibited(packet, headers, source, &mut reply.buf),
         (Some(source), Answer::NoPort) => {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_routing::fib::Fib;
 use overlay_routing::identities::{HostLabels, Identities};
 use overlay_wire::gossip::Labels;
-use overlay_wire::packet::{Headers, TcpFlags};
+use overlay_wire::packet::{Headers, Sctp, TcpFlags};
 use overlay_wire::policy::PolicySet;
 use overlay_wire::{HostId, Mtu, PeerIndex, Prefix, checksum};
 
@@ -270,6 +270,13 @@ pub(crate) fn udp_bytes(sport: u16, dport: u16, payload_len: usize) -> Vec<u8> {
     bytes.extend_from_slice(&[0, 0]);
     bytes.extend((0..payload_len).map(|at| at as u8));
     bytes
+}
+
+/// An SCTP packet of 32 bytes with one chunk, between two addresses with ports.
+pub(crate) fn sctp(src: &str, dst: &str, chunk: u8, tag: u32) -> Vec<u8> {
+    let [src, dst] = [src, dst].map(|end| end.parse::<std::net::SocketAddr>().expect("a valid address in a test"));
+    let sctp = Sctp { src_port: src.port(), dst_port: dst.port(), tag, chunk, chunk_flags: 0 };
+    packet(&src.ip().to_string(), &dst.ip().to_string(), 132, &sctp.to_bytes(&[7; 16]))
 }
 
 /// An ICMP message of either family, by the source address.

@@ -22,13 +22,14 @@ pub fn smallest(tuple: &Tuple) -> u16 {
     network
         + match tuple.protocol {
             protocol::TCP => 20,
+            protocol::SCTP => 32,
             protocol::UDP | protocol::ICMP | protocol::ICMPV6 => 8,
             _ => 0,
         }
 }
 
-/// Makes a packet as a flow of this tuple would send it: for TCP a SYN, for ICMP an echo request; `size` bytes long, or as
-/// small as can be, with the don't-fragment bit as given. `None` when the two addresses are of different families.
+/// Makes a packet as a flow of this tuple would send it: for TCP a SYN, for SCTP an INIT, for ICMP an echo request; `size` bytes
+/// long, or as small as can be, with the don't-fragment bit as given. `None` when the two addresses are of different families.
 #[must_use]
 pub fn sample(tuple: &Tuple, size: u16, may_fragment: bool) -> Option<Vec<u8>> {
     let len = size.max(smallest(tuple));
@@ -62,6 +63,12 @@ pub fn sample(tuple: &Tuple, size: u16, may_fragment: bool) -> Option<Vec<u8>> {
             bytes.extend_from_slice(&ports);
             bytes.extend_from_slice(&(payload as u16).to_be_bytes());
             bytes.extend_from_slice(&[0, 0]);
+        }
+        protocol::SCTP => {
+            bytes.extend_from_slice(&ports);
+            bytes.extend_from_slice(&[0; 8]);
+            // The chunk's header, a tag, a window, one stream each way and a sequence number.
+            bytes.extend_from_slice(&[1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1]);
         }
         protocol::ICMP => bytes.extend_from_slice(&[8, 0, 0, 0, 0x0f, 0x1e, 0, 1]),
         protocol::ICMPV6 => bytes.extend_from_slice(&[128, 0, 0, 0, 0x0f, 0x1e, 0, 1]),
@@ -231,7 +238,7 @@ mod tests {
     #[test]
     fn samples_are_whole_packets_of_their_tuple() {
         for (src, dst) in [("10.42.1.5", "10.42.2.5"), ("fd42:0:0:1::5", "fd42:0:0:2::5")] {
-            for protocol in [6, 17, if ip(src).is_ipv4() { 1 } else { 58 }, 50] {
+            for protocol in [6, 17, 132, if ip(src).is_ipv4() { 1 } else { 58 }, 50] {
                 for size in [0, 100, 1500, u16::MAX] {
                     let tuple = tuple(src, dst, protocol, 80);
                     let packet = sample(&tuple, size, true).expect("one family");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::key::FlowKey;
+use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{Direction, TcpState, TcpTrack};
 use crate::reason::{DropReason, Traffic};
 
@@ -30,6 +31,23 @@ pub(crate) enum Track {
     Udp,
     Echo,
     Other,
+    Sctp(SctpTrack),
+}
+
+impl Track {
+    /// Whether only a certain packet begins such a flow.
+    pub(super) fn is_connection(&self) -> bool {
+        matches!(self, Self::Tcp(_) | Self::Sctp(_))
+    }
+
+    /// Whether it is a connection that has ended.
+    pub(super) fn is_over(&self) -> bool {
+        match self {
+            Self::Tcp(track) => track.is_over(),
+            Self::Sctp(track) => track.state == SctpState::Closed,
+            Self::Udp | Self::Echo | Self::Other => false,
+        }
+    }
 }
 
 /// A flow.
@@ -114,6 +132,12 @@ impl Entry {
                 TcpState::TimeWait => 10,
                 TcpState::Closed => 10,
             },
+            // As for TCP, because a program may turn heartbeats off.
+            (Track::Sctp(sctp), _) => match sctp.state {
+                SctpState::Opening => 30,
+                SctpState::Established => 24 * 3600,
+                SctpState::Closed => 10,
+            },
             (Track::Other, true) => 120,
             // A resolver sends each query from a new port, so answered queries must not fill its share.
             (Track::Udp, true) if self.lasts => 120,
@@ -136,15 +160,16 @@ impl Entry {
     /// Whether this is an idle datagram flow from `source`.
     pub(super) fn rests_of(&self, source: [u64; 2], now: Tick) -> bool {
         self.live
-            && !matches!(self.track, Track::Tcp(_))
+            && !self.track.is_connection()
             && self.original.source() == source
             && self.expires.saturating_sub(now) + QUIET <= self.timeout_ticks()
     }
 
-    /// Whether this is a TCP flow from `source` that has not been completed, or has ended.
+    /// Whether this is a connection from `source` that has not been completed, or has ended.
     pub(super) fn is_unconnected_of(&self, source: [u64; 2]) -> bool {
         self.live
-            && matches!(&self.track, Track::Tcp(track) if !self.assured || track.is_over())
+            && self.track.is_connection()
+            && (!self.assured || self.track.is_over())
             && self.original.source() == source
     }
 

@@ -9,6 +9,9 @@
 mod entry;
 mod key;
 mod saved;
+pub(crate) mod sctp;
+#[cfg(test)]
+mod sctp_tests;
 mod shadow;
 mod shard;
 mod share;
@@ -23,7 +26,7 @@ use std::time::Instant;
 
 use overlay_wire::PeerIndex;
 use overlay_wire::icmp::{Quote, QuotedTransport};
-use overlay_wire::packet::{Headers, Transport};
+use overlay_wire::packet::{Headers, Sctp, Transport};
 use overlay_wire::policy::Action;
 use parking_lot::Mutex;
 
@@ -43,6 +46,7 @@ use crate::tables::Tables;
 pub(crate) use entry::Entry;
 use entry::{MOMENT, TICKS_PER_SECOND, Tick, Track};
 pub(crate) use key::FlowKey;
+use sctp::{SctpState, SctpTrack};
 use shard::{Handle, Shard};
 use share::Shares;
 pub(crate) use tcp::Direction;
@@ -124,6 +128,7 @@ enum Message<'a> {
     EchoReply,
     Udp,
     Other,
+    Sctp(&'a Sctp),
 }
 
 impl Conntrack {
@@ -212,7 +217,7 @@ impl Conntrack {
                 let request = early::is_echo_request(icmp.kind);
                 (if request { Message::EchoRequest } else { Message::EchoReply }, ports)
             }
-            Transport::Sctp(sctp) => (Message::Other, (sctp.src_port, sctp.dst_port)),
+            Transport::Sctp(sctp) => (Message::Sctp(sctp), (sctp.src_port, sctp.dst_port)),
             Transport::Other | Transport::None => (Message::Other, (0, 0)),
         };
         let key = FlowKey::new(headers.src, headers.dst, headers.protocol, ports.0, ports.1);
@@ -305,11 +310,26 @@ impl Conntrack {
                 }
                 entry.replied |= direction == Direction::Reply;
             }
+            (Track::Sctp(track), Message::Sctp(sctp)) => {
+                // An INIT from the far end asks for an association of its own, unless it has crossed ours.
+                let is_rival = track.state == SctpState::Established && direction == Direction::Reply;
+                if sctp.is_init() && (is_rival || track.state == SctpState::Closed) {
+                    if is_rival && let Some(refusal) = refuse_rival(recorder, packet, &entry.reply.tuple()) {
+                        return Some(refusal);
+                    }
+                    shard.remove(handle.slot, &self.shares);
+                    return None;
+                }
+                track.packet(sctp, direction);
+                assured |= track.state == SctpState::Established;
+                entry.replied |= direction == Direction::Reply;
+                entry.refresh(now);
+            }
             (track, message) => {
                 let expected = match message {
                     Message::EchoRequest => direction == Direction::Original,
                     Message::EchoReply => direction == Direction::Reply,
-                    Message::Tcp(_) | Message::Udp | Message::Other => true,
+                    Message::Tcp(_) | Message::Udp | Message::Other | Message::Sctp(_) => true,
                 };
                 if !expected || matches!(track, Track::Tcp(_)) {
                     return Some(Admission::Drop(DropReason::IcmpNoFlow));
@@ -331,8 +351,8 @@ impl Conntrack {
     /// filter checks each of its packets. Otherwise its next packet would be mistaken for a reply in a connection that
     /// the far end opened.
     fn end_denied(&self, shard: &mut Shard, handle: Handle, now: Tick) {
-        let is_tcp = shard.get(handle).is_some_and(|entry| matches!(entry.track, Track::Tcp(_)));
-        if !is_tcp || now >= self.pickup_until.load(Ordering::Relaxed) {
+        let is_connection = shard.get(handle).is_some_and(|entry| entry.track.is_connection());
+        if !is_connection || now >= self.pickup_until.load(Ordering::Relaxed) {
             shard.remove(handle.slot, &self.shares);
         }
     }
@@ -353,8 +373,9 @@ impl Conntrack {
         let payload_len = packet.headers.payload_len() as u32;
         let tables = packet.tables;
         recorder.note(|notes| (notes.flow, notes.decision) = (None, None));
-        let (mut original, mut direction) = (*key, Direction::Original);
-        let is_mid_stream = matches!(message, Message::Tcp(tcp) if !tcp.flags.syn());
+        let mut direction = Direction::Original;
+        let is_mid_stream = matches!(message, Message::Tcp(tcp) if !tcp.flags.syn())
+            || matches!(message, Message::Sctp(sctp) if !sctp.is_init());
         let age = if is_mid_stream { FlowAge::Established } else { FlowAge::New };
         let track = match message {
             Message::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => Track::Tcp(TcpTrack::open(tcp, payload_len)),
@@ -363,25 +384,22 @@ impl Conntrack {
                 if tcp.flags.rst() || tcp.flags.syn() || now >= pickup_until {
                     return Admission::Drop(DropReason::TcpNoFlow);
                 }
-                let forward = ask(packet, &key.tuple(), Direction::Original, age);
-                let backward = ask(packet, &key.reversed().tuple(), Direction::Reply, age);
-                // If the rules allow both directions, guess from the ports who opened the connection: the server has
-                // the lower one. Later rules are checked against that direction.
-                let is_answer = backward.allows() && (tcp.src_port < tcp.dst_port || !forward.allows());
-                let is_opener = forward.allows() && !is_answer;
-                recorder.note(|notes| notes.decision = Some(if is_opener { forward } else { backward }));
-                if is_answer {
-                    (original, direction) = (key.reversed(), Direction::Reply);
-                } else if !is_opener {
-                    let missing = |decision: Decision, tuple| Some(decision.missing()?.of(&tuple));
-                    let missing = missing(forward, key.tuple()).or(missing(backward, key.reversed().tuple()));
-                    if let Some(address) = missing {
-                        recorder.note(|notes| notes.reached = Stage::Policy);
-                        return Admission::PendingLabels(address);
-                    }
-                    return Admission::Drop(DropReason::TcpNoFlow);
+                match pick_up(recorder, key, packet, DropReason::TcpNoFlow) {
+                    Ok(found) => direction = found,
+                    Err(admission) => return admission,
                 }
                 Track::Tcp(TcpTrack::pick_up(tcp, payload_len, direction))
+            }
+            Message::Sctp(sctp) if sctp.is_init() => Track::Sctp(SctpTrack::new(SctpState::Opening)),
+            Message::Sctp(sctp) => {
+                if !sctp::is_associated(sctp) || now >= self.pickup_until.load(Ordering::Relaxed) {
+                    return Admission::Drop(DropReason::SctpNoFlow);
+                }
+                match pick_up(recorder, key, packet, DropReason::SctpNoFlow) {
+                    Ok(found) => direction = found,
+                    Err(admission) => return admission,
+                }
+                Track::Sctp(SctpTrack::new(SctpState::Established))
             }
             Message::EchoReply => return Admission::Drop(DropReason::IcmpNoFlow),
             Message::EchoRequest => Track::Echo,
@@ -417,6 +435,7 @@ impl Conntrack {
             }
         }
         recorder.note(|notes| notes.reached = Stage::Table);
+        let original = if direction == Direction::Original { *key } else { key.reversed() };
         let source = original.source();
         if !self.shares.allows(source) {
             // A gateway address stands for many clients, and one that floods must not lock the others out.
@@ -431,6 +450,7 @@ impl Conntrack {
         if direction == Direction::Reply {
             entry.replied = true;
         }
+        entry.assured = is_mid_stream;
         if let Track::Tcp(track) = &mut entry.track {
             entry.assured = track.state == TcpState::Established;
             if packet.headers.is_partial() {
@@ -451,10 +471,7 @@ impl Conntrack {
         let mut shard = self.shards[self.shard_of(hash)].lock();
         let found = shard.find(&key, hash);
         let entry = found.and_then(|(handle, _)| shard.get(handle));
-        entry.is_some_and(|entry| {
-            let is_over = matches!(&entry.track, Track::Tcp(track) if track.is_over());
-            entry.expires > now && !is_over
-        })
+        entry.is_some_and(|entry| entry.expires > now && !entry.track.is_over())
     }
 
     /// Decides an ICMP error by the packet it quotes, which must have been sent by the error's receiver in a live flow.
@@ -522,6 +539,43 @@ fn quoted_flow(quote: &Quote) -> Option<(FlowKey, Option<u32>)> {
         QuotedTransport::LaterFragment => return None,
     };
     Some((FlowKey::new(quote.src, quote.dst, quote.protocol, ports.0, ports.1), seq))
+}
+
+/// Finds the direction of a packet from the middle of an unknown connection. It is dropped as `no_flow` if the filter allows neither.
+fn pick_up<R: Recorder>(
+    recorder: &mut R,
+    key: &FlowKey,
+    packet: &Packet<'_>,
+    no_flow: DropReason,
+) -> Result<Direction, Admission> {
+    let tuple = key.tuple();
+    let forward = ask(packet, &tuple, Direction::Original, FlowAge::Established);
+    let backward = ask(packet, &tuple.reversed(), Direction::Reply, FlowAge::Established);
+    // If the rules allow both directions, guess from the ports who opened the connection: the server has the lower one.
+    // Later rules are checked against that direction.
+    let is_answer = backward.allows() && (tuple.src_port < tuple.dst_port || !forward.allows());
+    let is_opener = forward.allows() && !is_answer;
+    recorder.note(|notes| notes.decision = Some(if is_opener { forward } else { backward }));
+    if is_answer || is_opener {
+        return Ok(if is_opener { Direction::Original } else { Direction::Reply });
+    }
+    let missing = |decision: Decision, tuple| Some(decision.missing()?.of(&tuple));
+    let Some(address) = missing(forward, tuple).or(missing(backward, tuple.reversed())) else {
+        return Err(Admission::Drop(no_flow));
+    };
+    recorder.note(|notes| notes.reached = Stage::Policy);
+    Err(Admission::PendingLabels(address))
+}
+
+/// Asks the filter about a packet that would replace a flow of the other direction; `None` if it may.
+#[cold]
+fn refuse_rival<R: Recorder>(recorder: &mut R, packet: &Packet<'_>, tuple: &Tuple) -> Option<Admission> {
+    let decision = ask(packet, tuple, Direction::Original, FlowAge::New);
+    recorder.note(|notes| (notes.reached, notes.flow, notes.decision) = (Stage::Policy, None, Some(decision)));
+    match decision.missing() {
+        Some(of) => Some(Admission::PendingLabels(of.of(tuple))),
+        None => (!decision.allows()).then(|| Admission::Drop(decision.drop_reason())),
+    }
 }
 
 /// Rechecks a flow that was admitted under other tables. `direction` is that of the current packet, whose path says

@@ -14,6 +14,7 @@ use overlay_wire::packet::protocol;
 use super::Conntrack;
 use super::entry::{Entry, MOMENT, TICKS_PER_SECOND, Tick, Track};
 use super::key::{FlowKey, KEY_BYTES};
+use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{TCP_BYTES, TcpState, TcpTrack};
 use crate::reason::Traffic;
 
@@ -92,12 +93,13 @@ impl Conntrack {
     /// packet.
     ///
     /// If no packet followed the save, every connection is known, so mid-stream pickup is turned off, unless a saved
-    /// flow did not fit.
+    /// flow did not fit or stands for SCTP associations whose ports were not saved.
     pub fn restore(&self, flows: &[u8], saved: SavedWhile, gap: Duration, now: Instant) -> Restored {
         let now = self.tick(now);
         let mut restored = Restored::default();
         let (flows, rest) = flows.as_chunks::<FLOW_BYTES>();
         restored.refused += usize::from(!rest.is_empty());
+        let mut lacks_ports = false;
         for flow in flows {
             let Some(mut entry) = parse(flow, now, gap) else {
                 restored.refused += 1;
@@ -107,6 +109,7 @@ impl Conntrack {
                 restored.expired += 1;
                 continue;
             }
+            lacks_ports |= entry.original.protocol() == protocol::SCTP && !entry.track.is_connection();
             if let Track::Tcp(track) = &mut entry.track {
                 if saved == SavedWhile::Running {
                     track.forget_windows();
@@ -126,7 +129,7 @@ impl Conntrack {
                 None => restored.refused += 1,
             }
         }
-        if saved == SavedWhile::Stopped && restored.refused == 0 {
+        if saved == SavedWhile::Stopped && restored.refused == 0 && !lacks_ports {
             self.pickup_until.store(0, Ordering::Relaxed);
         }
         restored
@@ -139,7 +142,7 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
     let kind = match entry.track {
         Track::Udp => 0,
         Track::Echo => 1,
-        Track::Other => 2,
+        Track::Other | Track::Sctp(_) => 2,
         Track::Tcp(_) => 3,
     };
     out.extend_from_slice(&[kind, mark(entry.replied, REPLIED) | mark(entry.assured, ASSURED)]);
@@ -151,6 +154,7 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
     }
     match &entry.track {
         Track::Tcp(track) => track.emit(out),
+        Track::Sctp(track) => out.extend_from_slice(&track.emit()),
         Track::Udp | Track::Echo | Track::Other => out.extend_from_slice(&[0; TCP_BYTES]),
     }
 }
@@ -171,6 +175,9 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
     let track = match kind {
         0 if original.protocol() == protocol::UDP => Track::Udp,
         1 if is_echo => Track::Echo,
+        2 if original.protocol() == protocol::SCTP => {
+            SctpTrack::parse(take(&mut rest)?).map_or(Track::Other, Track::Sctp)
+        }
         2 if !is_tcp && !is_echo => Track::Other,
         3 if is_tcp => Track::Tcp(TcpTrack::parse(take(&mut rest)?)?),
         _ => return None,
@@ -182,6 +189,7 @@ fn parse(bytes: &[u8; FLOW_BYTES], now: Tick, gap: Duration) -> Option<Entry> {
     // A flow that is exempt from eviction must have earned that by being established or answered.
     let agreed = match &track {
         Track::Tcp(tcp) => !matches!(tcp.state, TcpState::SynSent),
+        Track::Sctp(sctp) => sctp.state != SctpState::Opening,
         Track::Udp | Track::Echo | Track::Other => replied,
     };
     let gap = Tick::try_from(gap.as_millis() / u128::from(1000 / TICKS_PER_SECOND)).unwrap_or(Tick::MAX);

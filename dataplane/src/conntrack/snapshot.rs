@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::{PeerIndex, Prefix};
 
 use super::entry::{Entry, TICKS_PER_SECOND, Tick, Track};
+use super::sctp::SctpState;
 use super::tcp::TcpState;
 use super::{Conntrack, Direction, FlowKey, selected};
 use crate::flow_state::FlowState;
@@ -85,8 +86,10 @@ pub(super) fn state_of(entry: &Entry) -> FlowState {
             TcpState::TimeWait => FlowState::TimeWait,
             TcpState::Closed => FlowState::Closed,
         },
-        (Track::Udp | Track::Echo | Track::Other, true) => FlowState::Replied,
-        (Track::Udp | Track::Echo | Track::Other, false) => FlowState::Unreplied,
+        (Track::Sctp(sctp), _) if sctp.state == SctpState::Established => FlowState::Established,
+        (Track::Sctp(sctp), _) if sctp.state == SctpState::Closed => FlowState::Closed,
+        (Track::Udp | Track::Echo | Track::Other | Track::Sctp(_), true) => FlowState::Replied,
+        (Track::Udp | Track::Echo | Track::Other | Track::Sctp(_), false) => FlowState::Unreplied,
     }
 }
 

@@ -75,7 +75,7 @@ impl Dice {
             }
             4..=6 => udp(src, sport, dst, dport, len),
             7 | 8 => icmp(src, dst, self.of(&[8, 8, 0, 0, 5, 13]), 0, sport, &vec![0; len]),
-            9 => packet(src, dst, self.of(&[50, 4, 47, 132]), &vec![0; len]),
+            9 => packet(src, dst, self.of(&[50, 4, 47, 132]), &vec![0; len.max(16)]),
             // An error about the packet before.
             _ => match last.filter(|last| last.len() >= 40) {
                 Some(last) => {
@@ -97,7 +97,7 @@ fn stage_of(reason: DropReason) -> Stage {
         R::SpoofedSource | R::ForeignSource | R::Transit | R::NoOwner | R::UnknownPeer => Stage::Path,
         R::PolicyDeny | R::PolicyReject | R::PolicyDefault | R::PolicyRevoked | R::IdentityUnknown => Stage::Policy,
         R::TcpFlags | R::TcpNoFlow | R::TcpState | R::TcpWindow | R::TcpReset => Stage::Flow,
-        R::IcmpNoFlow | R::IcmpUnrelated | R::IcmpRate => Stage::Flow,
+        R::SctpNoFlow | R::IcmpNoFlow | R::IcmpUnrelated | R::IcmpRate => Stage::Flow,
         R::ConntrackFull | R::SourceShare => Stage::Table,
         R::FragmentOverlap | R::FragmentLimit | R::FragmentTimeout | R::FragmentRefused => Stage::Fragment,
         R::TooBig => Stage::Size,

@@ -70,6 +70,7 @@ fn every_reason_is_reached_and_counted() {
             }),
         ),
         (R::TcpFlags, "", Box::new(|w| w.out(&mut segment(A, 1, B, 80, SYN | FIN, 1, 0, 0)))),
+        (R::SctpNoFlow, "", Box::new(|w| w.out(&mut sctp("10.42.1.5:1", "10.42.2.5:80", 0, 1)))),
         (R::TcpNoFlow, "", Box::new(|w| w.out(&mut segment(A, 1, B, 80, ACK, 1, 1, 0)))),
         (
             R::TcpState,

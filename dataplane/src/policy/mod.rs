@@ -78,12 +78,11 @@ impl Tuple {
 
 impl fmt::Display for Tuple {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let protocol = overlay_wire::policy::Protocol::Number(self.protocol);
-        if protocol.has_ports() {
+        if let Some(protocol) = overlay_wire::packet::protocol::name(self.protocol) {
             let end = |ip: IpAddr, port| std::net::SocketAddr::new(ip, port);
             write!(f, "{protocol} {} -> {}", end(self.src, self.src_port), end(self.dst, self.dst_port))
         } else {
-            write!(f, "{protocol} {} -> {}", self.src, self.dst)
+            write!(f, "{} {} -> {}", overlay_wire::policy::Protocol::Number(self.protocol), self.src, self.dst)
         }
     }
 }

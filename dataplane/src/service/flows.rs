@@ -43,9 +43,15 @@ pub(crate) struct Name {
 /// no room. Most are one request and its reply.
 const QUIET_MS: u64 = 10_000;
 
-/// A TCP flow idle for this many milliseconds may be evicted when there is no room. Most programs send keepalives after
+/// A connection idle for this many milliseconds may be evicted when there is no room. Most programs send keepalives after
 /// two hours (RFC 5382 section 5).
 const FORSAKEN_MS: u64 = (2 * 3600 + 600) * 1000;
+
+/// Whether flows of a protocol have a handshake and an end.
+#[inline]
+pub(crate) fn is_connection(protocol: u8) -> bool {
+    matches!(protocol, protocol::TCP | protocol::SCTP)
+}
 
 /// The phase of a flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,10 +68,10 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
-    /// How long a flow lives without a packet, in milliseconds: TCP as long as in the filter's table ([`crate::Conntrack`]), where
+    /// How long a flow lives without a packet, in milliseconds: a connection as long as in the filter's table ([`crate::Conntrack`]), where
     /// `is_half` says that one end is done; UDP by RFC 4787 section 4.3.
     fn patience_ms(self, protocol: u8, is_half: bool) -> u64 {
-        1000 * match (self, protocol == protocol::TCP) {
+        1000 * match (self, is_connection(protocol)) {
             (Self::Opening, _) => 30,
             (Self::Open | Self::Resting, true) if is_half => 3600,
             (Self::Open | Self::Resting, true) => 24 * 3600,
@@ -93,7 +99,7 @@ pub(crate) struct Flow {
     pub(crate) phase: Phase,
     /// Backends tried before this one.
     pub(crate) tried: Vec<SocketAddr>,
-    /// The client's SYN, until the backend answers.
+    /// The client's SYN or INIT, until the backend answers.
     pub(crate) syn: Option<Box<[u8]>>,
     /// The client's last SYN was translated and then dropped on this host.
     pub(crate) is_unsent: bool,
@@ -111,11 +117,12 @@ pub(crate) struct Flow {
     pub(crate) volume: u64,
     /// Bytes from the client, and to it.
     pub(crate) bytes: [u64; 2],
-    /// The next byte that each end waits for: the client, the backend. TCP only.
+    /// The next byte that each end waits for: the client, the backend. For SCTP, the tag that each sends.
     pub(crate) expects: [u32; 2],
     /// Whether the client is outside the overlay, where addresses can be forged.
     pub(crate) is_outside: bool,
-    /// The sequence number of the backend's SYN, until a client outside has acknowledged it.
+    /// The sequence number of the backend's SYN, until a client outside has acknowledged it. For SCTP it is 0 until the backend has
+    /// accepted the cookie of any client.
     pub(crate) unacknowledged: Option<u32>,
     /// Its place among the recent connections.
     pub(crate) recent: Option<Entry>,
@@ -234,7 +241,7 @@ impl Flow {
             self.leave_recent();
             let outcome = match self.phase {
                 Phase::Opening => Outcome::Unanswered,
-                _ if self.fins == 0 && self.protocol == protocol::TCP => Outcome::Reset,
+                _ if self.fins == 0 && is_connection(self.protocol) => Outcome::Reset,
                 _ => Outcome::Done,
             };
             self.frontend.log.note(|| EndedFlow {
@@ -304,7 +311,7 @@ impl Flow {
     }
 
     fn is_quiet(&self, now_ms: u64) -> bool {
-        self.protocol != protocol::TCP && self.idle_ms(now_ms) > QUIET_MS
+        !is_connection(self.protocol) && self.idle_ms(now_ms) > QUIET_MS
     }
 
     /// Whether a new flow may evict this one, which is most likely no longer in use.

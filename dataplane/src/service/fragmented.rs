@@ -1,6 +1,8 @@
 //! Datagrams in fragments: the first one has ports and is translated by them, the others get the same ends.
 //!
-//! Bounded are the datagrams remembered, those of one source among them, and the time for each.
+//! New ports change SCTP's checksum in a way that depends on the datagram's length, so there the first fragment waits for the last.
+//!
+//! Bounded are the datagrams remembered, those of one source among them, the bytes that wait, and the time for each.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -16,6 +18,8 @@ const MAX_PER_SOURCE: u32 = 512;
 const TIME_MS: u64 = 5000;
 /// How long fragments may still arrive after the datagram's last fragment has overtaken them.
 const LATE_MS: u64 = 100;
+/// Bytes of first fragments that wait.
+const MAX_PENDING_BYTES: usize = 4 << 20;
 
 /// One fragmented datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -33,11 +37,35 @@ impl Datagram {
     }
 }
 
+/// What is known of a datagram.
+#[derive(Debug)]
+struct Known {
+    ends: Ends,
+    until_ms: u64,
+    first: First,
+}
+
+/// Its first fragment.
+#[derive(Debug)]
+enum First {
+    Translated,
+    /// It waits, untranslated.
+    Pending(Box<[u8]>),
+    /// It is on its way to be translated, and the datagram has this length.
+    Released(u16),
+}
+
+impl First {
+    fn bytes(&self) -> usize {
+        if let Self::Pending(packet) = self { packet.len() } else { 0 }
+    }
+}
+
 /// The datagrams whose first fragment was translated and whose others may follow.
 #[derive(Debug, Default)]
 pub(super) struct Fragmented {
-    /// The new ends, and until when they count.
-    datagrams: HashMap<Datagram, (Ends, u64)>,
+    datagrams: HashMap<Datagram, Known>,
+    pending_bytes: usize,
     per_source: HashMap<IpAddr, u32>,
     /// When the table was last scanned for room.
     searched_ms: u64,
@@ -46,11 +74,41 @@ pub(super) struct Fragmented {
 impl Fragmented {
     /// Remembers the translation of a datagram's first fragment, if there is room.
     pub(super) fn remember(&mut self, headers: &Headers, ends: &Ends, now_ms: u64) {
-        let Some(datagram) = Datagram::of(headers) else { return };
-        let known = (*ends, now_ms + TIME_MS);
+        self.insert(headers, Known { ends: *ends, until_ms: now_ms + TIME_MS, first: First::Translated }, now_ms);
+    }
+
+    /// Does the same for a first fragment that must wait for the last; false if there is no room.
+    pub(super) fn keep(&mut self, headers: &Headers, packet: &[u8], ends: &Ends, now_ms: u64) -> bool {
+        let known = || Known { ends: *ends, until_ms: now_ms + TIME_MS, first: First::Pending(packet.into()) };
+        self.pending_bytes + packet.len() <= MAX_PENDING_BYTES && self.insert(headers, known(), now_ms)
+    }
+
+    /// Takes the first fragment that has waited for this last one.
+    pub(super) fn release(&mut self, last: &Headers) -> Option<Box<[u8]>> {
+        let fragment = last.fragment.filter(|fragment| !fragment.more)?;
+        let len = fragment.offset_bytes.checked_add(last.total_len - last.l4_offset)?;
+        let known = self.datagrams.get_mut(&Datagram::of(last)?)?;
+        let First::Pending(packet) = &mut known.first else { return None };
+        let packet = std::mem::take(packet);
+        known.first = First::Released(len);
+        self.pending_bytes -= packet.len();
+        Some(packet)
+    }
+
+    /// The length of the datagram whose first fragment was just released.
+    pub(super) fn take_len(&mut self, first: &Headers) -> Option<u16> {
+        let known = self.datagrams.get_mut(&Datagram::of(first)?)?;
+        let First::Released(len) = known.first else { return None };
+        known.first = First::Translated;
+        Some(len)
+    }
+
+    fn insert(&mut self, headers: &Headers, known: Known, now_ms: u64) -> bool {
+        let Some(datagram) = Datagram::of(headers) else { return false };
         if let Some(before) = self.datagrams.get_mut(&datagram) {
+            self.pending_bytes = self.pending_bytes - before.first.bytes() + known.first.bytes();
             *before = known;
-            return;
+            return true;
         }
         // Evict datagrams whose last fragment has passed first. This scans every entry, so do not repeat it for each
         // packet of a flood.
@@ -58,10 +116,13 @@ impl Fragmented {
             self.searched_ms = now_ms;
             self.expire(now_ms + LATE_MS);
         }
-        if self.has_room(datagram.src) {
+        let has_room = self.has_room(datagram.src);
+        if has_room {
+            self.pending_bytes += known.first.bytes();
             *self.per_source.entry(datagram.src).or_default() += 1;
             self.datagrams.insert(datagram, known);
         }
+        has_room
     }
 
     fn has_room(&self, source: IpAddr) -> bool {
@@ -71,7 +132,7 @@ impl Fragmented {
 
     /// The translation for a later fragment; `None` if the first fragment is unknown.
     pub(super) fn ends_of(&mut self, headers: &Headers, now_ms: u64) -> Option<Ends> {
-        let (ends, until) = self.datagrams.get_mut(&Datagram::of(headers)?)?;
+        let Known { ends, until_ms: until, .. } = self.datagrams.get_mut(&Datagram::of(headers)?)?;
         if *until <= now_ms {
             return None;
         }
@@ -84,8 +145,9 @@ impl Fragmented {
     /// Forgets datagrams whose time is over.
     pub(super) fn expire(&mut self, now_ms: u64) {
         let per_source = &mut self.per_source;
-        self.datagrams.retain(|datagram, (_, until)| {
-            let stays = *until > now_ms;
+        self.datagrams.retain(|datagram, known| {
+            let stays = known.until_ms > now_ms;
+            self.pending_bytes -= if stays { 0 } else { known.first.bytes() };
             if !stays && let Some(held) = per_source.get_mut(&datagram.src) {
                 *held -= 1;
             }

@@ -11,6 +11,7 @@ mod fragmented;
 mod log;
 mod maglev;
 mod opening;
+mod progress;
 mod recent;
 mod table;
 mod translator;

@@ -4,13 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use overlay_wire::packet::protocol;
 use overlay_wire::service::Algorithm;
 use parking_lot::MutexGuard;
 
 use super::Scene;
 use super::balance::Draw;
-use super::flows::{Flow, Flows, Full, Name, Shard};
+use super::flows::{Flow, Flows, Full, Name, Shard, is_connection};
 use super::table::{Backend, Clients, Frontend};
 use crate::end::End;
 use crate::policy::gates::TRANSLATOR_PORTS;
@@ -152,7 +151,7 @@ fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> 
     let frontend = scene.services.find_for(old.client.ip(), old.vip, old.protocol)?;
     note_failure(frontend, old.backend, now.ms);
     // A retry needs the saved SYN.
-    let may_move = old.protocol != protocol::TCP || old.syn.is_some();
+    let may_move = !is_connection(old.protocol) || old.syn.is_some();
     if !may_move || old.tried.len() >= frontend.retries.into() {
         return None;
     }
@@ -314,7 +313,7 @@ pub(super) fn free_port(
         .filter(|(_, mask)| flows.shard_of(*mask) == shard)
         .filter(|(_, mask)| !held.is_in_use(&Name { protocol: name.protocol, src: backend, dst: *mask }))
         .find(|(_, mask)| {
-            name.protocol != protocol::TCP || !scene.conntrack.is_live(protocol::TCP, *mask, backend, now.at)
+            !is_connection(name.protocol) || !scene.conntrack.is_live(name.protocol, *mask, backend, now.at)
         })
         .ok_or(DropReason::ServiceFlowsFull)?;
     held.next_port = turn + 1;

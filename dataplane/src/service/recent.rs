@@ -1,4 +1,4 @@
-//! The TCP connections that have opened recently, in memory that outlives the process.
+//! The TCP connections and SCTP associations that have opened recently, in memory that outlives the process.
 //!
 //! All flows are saved every few seconds. A connection that opens after the last save would be reset by the next run, so it is
 //! also written here, before its client hears that it is open. That takes a few stores and no system call. A connection gives
@@ -23,6 +23,8 @@ pub const RECENT_WORDS: usize = 4096 * SLOT_WORDS;
 const PROBES: usize = 8;
 const FREE: u64 = 0;
 const BUSY: u64 = 1;
+/// Set in the number of an SCTP association.
+const SCTP: u64 = 1 << 63;
 
 /// Memory that the next run finds as this one leaves it.
 pub trait LastingMemory: std::fmt::Debug + Send + Sync {
@@ -50,20 +52,22 @@ impl RecentFlows {
     #[must_use]
     pub fn take_over(memory: Arc<dyn LastingMemory>) -> (Self, Vec<SavedFlow>) {
         let used = memory.words().chunks_exact(SLOT_WORDS).filter(|slot| slot[0].load(Ordering::Acquire) != FREE);
-        let left = used.filter(|slot| slot[0].swap(FREE, Ordering::AcqRel) != BUSY).map(parse).collect();
+        let left = used.map(|slot| (slot[0].swap(FREE, Ordering::AcqRel), slot));
+        let left = left.filter(|(state, _)| *state != BUSY).map(|(number, slot)| parse(number, slot)).collect();
         (Self { memory, next_number: AtomicU64::new(BUSY + 1) }, left)
     }
 
-    /// Inserts a TCP connection, unless another worker is writing the slot that it would get.
+    /// Inserts a connection, unless another worker is writing the slot that it would get.
     pub(crate) fn insert(&self, flow: &SavedFlow) -> Option<Entry> {
         let words = self.memory.words();
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let count = words.len() / SLOT_WORDS;
         let first = number.checked_rem(count as u64)? as usize;
+        let number = if flow.protocol == protocol::SCTP { number | SCTP } else { number };
         let slots = (first..first + PROBES).map(|slot| slot % count * SLOT_WORDS);
         // A free slot has the lowest number, and then the oldest connection, which has most likely been saved.
         let states = slots.map(|slot| (words[slot].load(Ordering::Relaxed), slot));
-        let (state, slot) = states.filter(|(state, _)| *state != BUSY).min_by_key(|(state, _)| *state)?;
+        let (state, slot) = states.filter(|(state, _)| *state != BUSY).min_by_key(|(state, _)| *state & !SCTP)?;
         words[slot].compare_exchange(state, BUSY, Ordering::AcqRel, Ordering::Relaxed).ok()?;
         words[slot + 1..].iter().zip(emit(flow)).for_each(|(word, value)| word.store(value, Ordering::Relaxed));
         words[slot].store(number, Ordering::Release);
@@ -94,14 +98,15 @@ fn emit(flow: &SavedFlow) -> [u64; SLOT_WORDS - 1] {
     words
 }
 
-fn parse(slot: &[AtomicU64]) -> SavedFlow {
+fn parse(number: u64, slot: &[AtomicU64]) -> SavedFlow {
     let word = |index: usize| slot[1 + index].load(Ordering::Relaxed);
     let [client, vip, backend, mask] = [0, 1, 2, 3].map(|index| {
         let bits = u128::from(word(2 * index)) << 64 | u128::from(word(2 * index + 1));
         SocketAddr::new(Ipv6Addr::from_bits(bits).to_canonical(), (word(8) >> (16 * index)) as u16)
     });
     let (mask, expects) = ((mask.port() != 0).then_some(mask), [(word(9) >> 32) as u32, word(9) as u32]);
-    SavedFlow { protocol: protocol::TCP, client, vip, backend, mask, idle_ms: 0, expects }
+    let protocol = if number & SCTP == 0 { protocol::TCP } else { protocol::SCTP };
+    SavedFlow { protocol, client, vip, backend, mask, idle_ms: 0, expects }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Packets through virtual addresses and the whole packet path.
 
 mod kubernetes;
+mod sctp;
 mod unsaved;
 
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +25,7 @@ const VIP: &str = "10.96.0.1";
 /// The host's service address.
 const MASK: &str = "10.42.1.2";
 
-/// A host with a service `web` at port 80 over both protocols.
+/// A host with a service `web` at port 80 over each protocol.
 struct Host {
     world: World,
     services: ServiceTable,
@@ -69,7 +70,7 @@ impl Host {
             let vip = at(&format!("{VIP}:80"));
             Arc::new(Frontend::new("web".into(), vip, kind, options, backends.clone(), state))
         };
-        let frontends = vec![frontend(protocol::TCP), frontend(protocol::UDP)];
+        let frontends = vec![frontend(protocol::TCP), frontend(protocol::UDP), frontend(protocol::SCTP)];
         self.services = ServiceTable::new(vec![prefix("10.96.0.0/16")], vec![ip(MASK)], frontends, revision);
     }
 

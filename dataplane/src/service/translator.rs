@@ -4,16 +4,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use overlay_wire::icmp::{Quote, QuotedTransport, tcp_reset};
-use overlay_wire::packet::{Headers, Transport, protocol};
+use overlay_wire::crc32c;
+use overlay_wire::icmp::{Quote, tcp_reset};
+use overlay_wire::packet::{Headers, Sctp, Transport, protocol};
 use overlay_wire::rewrite::{self, Ends, Sums};
 use overlay_wire::service::Over;
 use parking_lot::Mutex;
 
 use super::Scene;
-use super::flows::{Flow, Flows, Name, Phase};
+use super::flows::{Flow, Flows, Name, Phase, is_connection};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
+use super::progress::{Side, note_backend, note_client, passes};
 use super::recent::RecentFlows;
 use super::table::{Clients, Frontend, ServiceTable, Unlisted};
 use crate::reason::DropReason;
@@ -24,6 +26,8 @@ use crate::tables::Route;
 const RESEND_MS: u64 = 200;
 /// The longest SYN that is kept to be sent again.
 const MAX_SYN: usize = 120;
+/// The same for an INIT, which lists its sender's addresses and extensions.
+const MAX_INIT: usize = 256;
 
 /// What became of a packet from the TUN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,6 +40,8 @@ pub enum Way {
     Refused(DropReason),
     /// It is dropped silently.
     Dropped(DropReason),
+    /// It is a first fragment, and was copied to wait for [`Translator::take_first_fragment`].
+    Pending,
 }
 
 /// What became of a packet for the TUN.
@@ -48,8 +54,10 @@ pub enum Back {
     /// It is dropped: the service is over its byte limit, or the client is no longer allowed to use it.
     Dropped(DropReason),
     /// The packet says that the backend refuses the flow, which has moved to another backend. Drop it, and handle the
-    /// enclosed SYN to the virtual address as if the client had sent it again.
+    /// enclosed SYN or INIT to the virtual address as if the client had sent it again.
     Retry(Box<[u8]>),
+    /// It is a first fragment, and was copied to wait for [`Translator::take_first_fragment`].
+    Pending,
 }
 
 /// The flows through virtual addresses, shared by all workers.
@@ -71,14 +79,14 @@ impl Translator {
         Self { flows, fragmented: Mutex::default(), detours: AtomicU64::new(0), recent: None, start }
     }
 
-    /// Makes it write each open TCP connection to this table, where the next run finds those that were not saved.
+    /// Makes it write each open connection to this table, where the next run finds those that were not saved.
     #[must_use]
     pub fn with_recent(self, recent: Option<RecentFlows>) -> Self {
         Self { recent, ..self }
     }
 
     fn note_recent(&self, flow: &mut Flow, now_ms: u64) {
-        if flow.protocol == protocol::TCP && flow.phase == Phase::Open {
+        if is_connection(flow.protocol) && flow.phase == Phase::Open {
             flow.recent = self.recent.as_ref().and_then(|recent| recent.insert(&flow.to_saved(now_ms)));
         }
     }
@@ -135,15 +143,14 @@ impl Translator {
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             return self.forward_error(headers, packet, now_ms);
         }
-        let Some((src_port, dst_port)) = ports(headers) else { return Way::Refused(DropReason::NoService) };
+        let Some((src_port, dst_port)) = headers.ports() else { return Way::Refused(DropReason::NoService) };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let name = Name { protocol: headers.protocol, src, dst };
         let ends = match self.backend_of(scene, headers, &name, packet, now) {
             Ok(ends) => ends,
             Err(way) => return way,
         };
-        self.change(headers, packet, &ends, sums, now_ms);
-        Way::Translated
+        self.change(headers, packet, &ends, sums, now_ms)
     }
 
     /// Whether a packet to an external address is for a service. A connection that began before the service had the address is not.
@@ -162,7 +169,7 @@ impl Translator {
             let quoted = Quote::parse(packet, headers).and_then(|quote| Some((quote.protocol, quoted_ends(&quote)?)));
             return quoted.is_some_and(|(protocol, (src, dst))| has_flow(Name { protocol, src: dst, dst: src }));
         }
-        let Some((src_port, dst_port)) = ports(headers) else { return false };
+        let Some((src_port, dst_port)) = headers.ports() else { return false };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         opens(headers) && scene.services.find(dst, headers.protocol).is_some()
             || has_flow(Name { protocol: headers.protocol, src, dst })
@@ -176,9 +183,8 @@ impl Translator {
         if scene.services.is_external(headers.dst) && self.is_for_service(scene, headers, packet, self.now_ms(now)) {
             return self.translate(scene, headers, packet, sums, now);
         }
-        let is_first = headers.tcp().is_some() && opens(headers);
-        let may_clash = is_first || headers.protocol == protocol::UDP || self.detours.load(Ordering::Relaxed) > 0;
-        let Some((src_port, dst_port)) = ports(headers).filter(|_| may_clash && !self.is_empty()) else {
+        let may_clash = opens(headers) || self.detours.load(Ordering::Relaxed) > 0;
+        let Some((src_port, dst_port)) = headers.ports().filter(|_| may_clash && !self.is_empty()) else {
             return Way::Direct;
         };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
@@ -223,8 +229,7 @@ impl Translator {
                 }
             }
         };
-        self.change(headers, packet, &ends, sums, now_ms);
-        Way::Translated
+        self.change(headers, packet, &ends, sums, now_ms)
     }
 
     /// The ends of a packet to a virtual address, of a flow that is there or begins with it.
@@ -249,10 +254,12 @@ impl Translator {
                 return Err(Way::Refused(reason));
             }
             let here = flow.revision == scene.services.revision || has_valid_backend(scene.services, flow, now_ms);
-            let is_tcp = flow.protocol == protocol::TCP;
+            // SCTP clients often have a fixed port. One that starts again must not stay with a backend that has left.
+            let here = here && !(is_first && flow.protocol == protocol::SCTP && !takes_new(scene.services, flow));
+            let is_connection = is_connection(flow.protocol);
             let is_unsent = std::mem::take(&mut flow.is_unsent);
             let is_copy = flow.phase == Phase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
-            if here && !(is_tcp && is_first && flow.phase != Phase::Open && !is_copy) {
+            if here && !(is_connection && is_first && flow.phase != Phase::Open && !is_copy) {
                 if flow.revision != scene.services.revision {
                     flow.revision = scene.services.revision;
                     adopt(scene.services, flow);
@@ -264,11 +271,11 @@ impl Translator {
                 flow.touch(now_ms);
                 return Ok(forward_ends(flow));
             }
-            if is_tcp && !is_first {
+            if is_connection && !is_first {
                 shard.remove(at);
                 return Err(Way::Refused(DropReason::BackendGone));
             }
-            if is_tcp && flow.phase == Phase::Opening && here {
+            if is_connection && flow.phase == Phase::Opening && here {
                 // The client retransmits and the backend has not answered: move to another backend, or stay with this
                 // one.
                 drop(opening::retry(&self.flows, shard, scene, at, now));
@@ -283,8 +290,9 @@ impl Translator {
             }
         } else {
             drop(shard);
-            if headers.protocol == protocol::TCP && !is_first {
-                return Err(Way::Refused(DropReason::TcpNoFlow));
+            if !is_first {
+                let is_tcp = headers.protocol == protocol::TCP;
+                return Err(Way::Refused(if is_tcp { DropReason::TcpNoFlow } else { DropReason::SctpNoFlow }));
             }
         }
         let is_sure = || scene.services.is_settled || scene.services.has_address(name.dst.ip());
@@ -303,7 +311,11 @@ impl Translator {
         })?;
         // A SYN with data is not kept: its data may have been delivered.
         let whole = packet.get(..usize::from(headers.total_len)).unwrap_or_default();
-        if is_first && headers.payload_len() == 0 && whole.len() <= MAX_SYN {
+        let is_bare = match headers.transport {
+            Transport::Sctp(_) => !headers.is_partial() && whole.len() <= MAX_INIT,
+            _ => headers.payload_len() == 0 && whole.len() <= MAX_SYN,
+        };
+        if is_first && is_bare {
             flow.syn = Some(whole.into());
         }
         let settled = opening::settle(&self.flows, scene, frontend, flow, now);
@@ -319,7 +331,8 @@ impl Translator {
     /// saw it, so a retransmission does not count as its failure. `headers` are those of the translated packet. A
     /// connection that the filter denies is forgotten; after a transient drop, an earlier packet may still be answered.
     pub fn note_dropped(&self, headers: &Headers, reason: DropReason, now: Instant) {
-        let Some((src_port, dst_port)) = ports(headers).filter(|_| headers.tcp().is_some() && opens(headers)) else {
+        let Some((src_port, dst_port)) = headers.ports().filter(|_| is_connection(headers.protocol) && opens(headers))
+        else {
             return;
         };
         let (near, far) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
@@ -371,7 +384,7 @@ impl Translator {
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             return self.backward_error(scene, headers, packet, is_answer, now);
         }
-        let Some((src_port, dst_port)) = ports(headers) else { return Back::Direct };
+        let Some((src_port, dst_port)) = headers.ports() else { return Back::Direct };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let name = Name { protocol: headers.protocol, src, dst };
         let mut shard = self.flows.shard(dst);
@@ -386,7 +399,9 @@ impl Translator {
             }
             return Back::Dropped(reason);
         }
-        let refused = flow.phase == Phase::Opening && headers.tcp().is_some_and(|tcp| tcp.flags.rst());
+        let refused = flow.phase == Phase::Opening
+            && (headers.tcp().is_some_and(|tcp| tcp.flags.rst())
+                || headers.sctp().is_some_and(|sctp| sctp.chunk == Sctp::ABORT));
         if refused && !is_answer {
             if let Some(syn) = opening::retry(&self.flows, shard, scene, at, now) {
                 return Back::Retry(syn);
@@ -397,16 +412,17 @@ impl Translator {
         if !passes(flow, headers, Side::Backend, now_ms) {
             return Back::Dropped(DropReason::RateLimit);
         }
-        let was_opening = flow.phase == Phase::Opening;
-        note_backend(flow, headers, now);
-        if was_opening {
+        if note_backend(flow, headers, now) {
             self.note_recent(flow, now_ms);
         }
         flow.touch(now_ms);
         let ends = Ends { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
         drop(shard);
-        self.change(headers, packet, &ends, sums, now_ms);
-        Back::Translated
+        match self.change(headers, packet, &ends, sums, now_ms) {
+            Way::Pending => Back::Pending,
+            Way::Dropped(reason) => Back::Dropped(reason),
+            _ => Back::Translated,
+        }
     }
 
     /// An error about what was sent to a backend.
@@ -453,11 +469,40 @@ impl Translator {
     }
 
     /// Rewrites the ends, and remembers the translation for the datagram's later fragments.
-    fn change(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) {
-        rewrite::ends(packet, headers, ends, sums);
+    fn change(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) -> Way {
         if headers.is_partial() {
-            self.fragmented.lock().remember(headers, ends, now_ms);
+            return self.change_first_fragment(headers, packet, ends, sums, now_ms);
         }
+        rewrite::ends(packet, headers, ends, sums);
+        Way::Translated
+    }
+
+    #[cold]
+    fn change_first_fragment(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) -> Way {
+        let mut fragmented = self.fragmented.lock();
+        let moves = |end: Option<SocketAddr>, port| end.is_some_and(|end| end.port() != port);
+        let Some(sctp) = headers.sctp().filter(|it| moves(ends.src, it.src_port) || moves(ends.dst, it.dst_port))
+        else {
+            rewrite::ends(packet, headers, ends, sums);
+            fragmented.remember(headers, ends, now_ms);
+            return Way::Translated;
+        };
+        let Some(len) = fragmented.take_len(headers) else {
+            let is_kept = fragmented.keep(headers, packet, ends, now_ms);
+            return if is_kept { Way::Pending } else { Way::Dropped(DropReason::FragmentLimit) };
+        };
+        rewrite::ends(packet, headers, ends, sums);
+        let header = packet.get_mut(headers.l4_offset.into()..).unwrap_or_default();
+        crc32c::update_ports(header, (sctp.src_port, sctp.dst_port), len);
+        Way::Translated
+    }
+
+    /// Takes the first fragment that has waited for this packet, whose headers are those from before its translation. The caller
+    /// must translate it again, in the same direction.
+    #[inline]
+    #[must_use]
+    pub fn take_first_fragment(&self, last: &Headers) -> Option<Box<[u8]>> {
+        (last.protocol == protocol::SCTP && last.is_later_fragment()).then(|| self.fragmented.lock().release(last))?
     }
 
     fn later_fragment(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> bool {
@@ -466,25 +511,18 @@ impl Translator {
     }
 }
 
-fn ports(headers: &Headers) -> Option<(u16, u16)> {
-    match headers.transport {
-        Transport::Tcp(_) | Transport::Udp(_) => headers.ports(),
-        _ => None,
-    }
-}
-
-/// Whether a packet may begin a flow: a SYN, or any datagram.
+/// Whether a packet may begin a flow: a SYN, an INIT, or any datagram.
 fn opens(headers: &Headers) -> bool {
-    headers.tcp().is_none_or(|tcp| tcp.flags.syn() && !tcp.flags.ack() && !tcp.flags.rst() && !tcp.flags.fin())
+    match &headers.transport {
+        Transport::Tcp(tcp) => tcp.flags.syn() && !tcp.flags.ack() && !tcp.flags.rst() && !tcp.flags.fin(),
+        Transport::Sctp(sctp) => sctp.is_init(),
+        _ => true,
+    }
 }
 
 fn quoted_ends(quote: &Quote) -> Option<(SocketAddr, SocketAddr)> {
-    match quote.transport {
-        QuotedTransport::Tcp { src_port, dst_port, .. } | QuotedTransport::Udp { src_port, dst_port } => {
-            Some((SocketAddr::new(quote.src, src_port), SocketAddr::new(quote.dst, dst_port)))
-        }
-        _ => None,
-    }
+    let (src_port, dst_port) = quote.ports()?;
+    Some((SocketAddr::new(quote.src, src_port), SocketAddr::new(quote.dst, dst_port)))
 }
 
 /// Host, protocol or port unreachable (RFC 792, RFC 4443 section 3.1), and not "too big".
@@ -519,13 +557,19 @@ fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool 
         return true;
     }
     let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
-    let is_connected = flow.protocol == protocol::TCP && flow.phase != Phase::Opening;
+    let is_connected = is_connection(flow.protocol) && flow.phase != Phase::Opening;
     match frontend.and_then(|frontend| frontend.backend(flow.backend)) {
         Some(backend) => backend.drained_at == 0 || now_ms < backend.drained_at,
         None if is_connected && frontend.is_some_and(|frontend| frontend.unlisted == Unlisted::Keep) => true,
         // Right after the start we have not heard from the other hosts yet.
         None => !services.is_settled,
     }
+}
+
+/// Whether a flow's backend still gets new flows.
+fn takes_new(services: &ServiceTable, flow: &Flow) -> bool {
+    let frontend = services.find_for(flow.client.ip(), flow.vip, flow.protocol);
+    frontend.and_then(|frontend| frontend.backend(flow.backend)).is_some_and(|backend| !backend.draining)
 }
 
 /// Counts a flow of an earlier run with the others of its backend.
@@ -535,83 +579,11 @@ fn adopt(services: &ServiceTable, flow: &mut Flow) {
     flow.count_with(frontend, backend);
 }
 
-/// One end of a flow.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Side {
-    Client = 0,
-    Backend = 1,
-}
-
-/// Counts a packet's bytes and asks the limit on them.
-fn passes(flow: &mut Flow, headers: &Headers, from: Side, now_ms: u64) -> bool {
-    let bytes = u64::from(headers.total_len);
-    if !flow.frontend.volume.take(bytes, flow.volume, now_ms) {
-        flow.frontend.counts.limited.fetch_add(1, Ordering::Relaxed);
-        return false;
-    }
-    flow.frontend.counts.bytes[from as usize].fetch_add(bytes, Ordering::Relaxed);
-    flow.bytes[from as usize] += bytes;
-    true
-}
-
-/// What the client's packet says about the flow.
-fn note_client(flow: &mut Flow, headers: &Headers) {
-    let Some(tcp) = headers.tcp() else { return };
-    if tcp.flags.ack() {
-        flow.expects[Side::Client as usize] = tcp.ack;
-        // Only who has got the backend's SYN knows its number. Data may have followed it.
-        flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
-    }
-    if tcp.flags.rst() {
-        flow.enter(Phase::Closing);
-    } else if tcp.flags.fin() {
-        flow.fins |= 1;
-        if flow.fins == 3 {
-            flow.enter(Phase::Closing);
-        }
-    }
-}
-
-/// What the backend's packet says about the flow.
-fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) {
-    let was_opening = flow.phase == Phase::Opening;
-    let tcp = headers.tcp();
-    if let Some(tcp) = tcp.filter(|tcp| tcp.flags.ack()) {
-        flow.expects[Side::Backend as usize] = tcp.ack;
-    }
-    if tcp.is_some_and(|tcp| tcp.flags.rst()) {
-        return flow.enter(Phase::Closing);
-    }
-    if flow.is_outside
-        && (was_opening || flow.unacknowledged.is_some())
-        && let Some(tcp) = tcp.filter(|tcp| was_opening || tcp.flags.syn())
-    {
-        flow.unacknowledged = Some(tcp.seq);
-    }
-    if was_opening {
-        flow.enter(Phase::Open);
-        flow.syn = None;
-        flow.tried = Vec::new();
-        // The backend answers, so its failures are forgotten.
-        flow.state.failures.store(0, Ordering::Relaxed);
-        flow.state.ejections.store(0, Ordering::Relaxed);
-        if tcp.is_some() {
-            let us = now.at.saturating_duration_since(flow.opened).as_micros().try_into().unwrap_or(u32::MAX);
-            flow.state.note_latency(us, now.ms);
-            flow.frontend.counts.note_connect(us);
-        }
-    }
-    if tcp.is_some_and(|tcp| tcp.flags.fin()) {
-        flow.fins |= 2;
-        if flow.fins == 3 {
-            flow.enter(Phase::Closing);
-        }
-    }
-}
-
 impl Translator {
     /// Ends the flows in one part of the table whose backend may not have them any more. Gives packets that tell both ends
     /// of a connection: each is to be taken as if it had come from the TUN. `None` behind the last part.
+    ///
+    /// The client of an SCTP association gets an ABORT in answer to its next packet.
     pub fn settle(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<Ending>> {
         let now_ms = self.now_ms(now);
         let ended = self.flows.nth(part)?.take_out(|flow| !has_valid_backend(services, flow, now_ms));

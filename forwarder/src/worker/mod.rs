@@ -148,7 +148,7 @@ pub struct Worker {
     /// Whether the services have changed since then, and the earliest time at which that starts the next check.
     is_unsettled: bool,
     may_settle_at: Instant,
-    /// SYNs that an instance refused, to be sent to another one.
+    /// SYNs that an instance refused, to be sent to another one, and first fragments that the translator has released.
     connects: Vec<Box<[u8]>>,
 }
 

@@ -54,7 +54,7 @@ impl Worker {
     }
 
     /// Translates a packet for a virtual address to one for an instance, and keeps direct flows from colliding with translated
-    /// ones. Returns the packet's new headers, or `None` if it was dropped or answered here.
+    /// ones. Returns the packet's new headers, or `None` if it was dropped, kept or answered here.
     pub(super) fn translate_outbound(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Option<Headers> {
         let (tables, now, headers) = (&turn.snapshot.tables, turn.now, packet.headers);
         let Segmentation { vnet, segments, .. } = packet.segmentation;
@@ -66,7 +66,13 @@ impl Worker {
         };
         let reason = match way {
             Way::Direct => return Some(*headers),
-            Way::Translated => return Headers::parse(bytes).ok(),
+            Way::Translated => {
+                if let Some(first) = self.shared.translator.take_first_fragment(headers) {
+                    self.connects.push(first);
+                }
+                return Headers::parse(bytes).ok();
+            }
+            Way::Pending => return None,
             Way::Dropped(reason) => {
                 self.engine.count_drop(reason, segments);
                 reason
@@ -117,7 +123,14 @@ impl Worker {
             false,
             turn.now,
         ) {
-            Back::Direct | Back::Translated => true,
+            Back::Direct => true,
+            Back::Translated => {
+                if let Some(first) = self.shared.translator.take_first_fragment(headers) {
+                    self.deliver_first_fragment(turn, first);
+                }
+                true
+            }
+            Back::Pending => false,
             Back::Dropped(reason) => {
                 self.engine.count_drop(reason, vnet.segments(headers.total_len.into()) as u32);
                 false
@@ -129,7 +142,18 @@ impl Worker {
         }
     }
 
-    /// Does the same for the engine's reply to a packet that was translated and then dropped.
+    /// Delivers a first fragment that has passed the filter, and then waited in the translator for the last.
+    #[cold]
+    fn deliver_first_fragment(&mut self, turn: &Turn<'_>, mut first: Box<[u8]>) {
+        let Ok(headers) = Headers::parse(&first) else { return };
+        let translator = &self.shared.translator;
+        let back = translator.backward(self.scene(turn), &headers, &mut first, Sums::Complete, false, turn.now);
+        if back == Back::Translated {
+            self.write_device(&VnetHeader::default(), &[IoSlice::new(&first)]);
+        }
+    }
+
+    /// Gives the virtual address to the engine's reply to a packet that was translated and then dropped.
     pub(super) fn translate_own_reply(&mut self, turn: &Turn<'_>) {
         if self.services.is_empty() {
             return;

@@ -56,7 +56,7 @@ impl Flaw {
             ),
             Self::Protocol { protocol, port } => (
                 format!("{protocol} port {port} of {object} is not carried"),
-                "Services are translated for TCP and UDP only".to_owned(),
+                "Services are translated for TCP, UDP and SCTP only".to_owned(),
                 "use a headless Service, so that clients connect to the pods' own addresses",
             ),
             Self::PortNumber(port) => {

@@ -344,6 +344,7 @@ fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     match name {
         None | Some("" | "TCP") => Some(ServiceProtocol::Tcp),
         Some("UDP") => Some(ServiceProtocol::Udp),
+        Some("SCTP") => Some(ServiceProtocol::Sctp),
         Some(_) => None,
     }
 }

@@ -198,14 +198,25 @@ fn null_lists_and_ports_without_a_number_are_empty() {
 }
 
 #[test]
-fn sctp_port_is_reported_once_and_the_others_work() {
-    let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 99, "protocol": "SCTP"}, {"port": 70000}]);
+fn sctp_port_is_carried_for_a_service_and_its_slice() {
+    let ports = json!([{"port": 99, "protocol": "SCTP"}]);
+    let web = with(service("web", "10.96.0.5"), &["spec", "ports"], ports.clone());
+    let (tables, reported) = outcome(&[web], &[with(slice("web", &[]), &["ports"], ports)]);
+    for entry in [&tables["services"]["shop/web"], &tables["slices"]["shop/web-1"]] {
+        assert_eq!(entry["ports"], json!([{"protocol": "sctp", "port": 99}]));
+    }
+    assert_eq!(reported, [""; 0]);
+}
+
+#[test]
+fn port_of_an_unknown_protocol_is_reported_once_and_the_others_work() {
+    let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 99, "protocol": "DCCP"}, {"port": 70000}]);
     let web = with(service("web", "10.96.0.5"), &["spec", "ports"], ports.clone());
     let (tables, reported) = outcome(&[web], &[with(slice("web", &[]), &["ports"], json!([ports[0], ports[1]]))]);
     assert_eq!(tables["services"]["shop/web"]["ports"], json!([{"name": "a", "protocol": "tcp", "port": 80}]));
     assert_eq!(
         reported,
-        ["SCTP port 99 of Service shop/web is not carried", "port 70000 of Service shop/web is left out"]
+        ["DCCP port 99 of Service shop/web is not carried", "port 70000 of Service shop/web is left out"]
     );
 }
 

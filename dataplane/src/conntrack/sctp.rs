@@ -1,0 +1,77 @@
+//! Follows an SCTP association by the first chunk of each packet (RFC 9260, sections 5, 8.5 and 9).
+//!
+//! Only an INIT begins one. A second path of a multi-homed association begins with a HEARTBEAT, and so gets no flow: if it did, the
+//! far end of an association that a policy has cut could open it again in the other direction.
+
+use overlay_wire::packet::Sctp;
+
+use super::tcp::{Direction, TCP_BYTES};
+
+/// How far an association has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SctpState {
+    /// The handshake is under way.
+    Opening = 1,
+    /// Both ends have it.
+    Established = 2,
+    /// It was aborted or shut down.
+    Closed = 3,
+}
+
+/// The verification tag that each of the two ends sends; 0 until it is seen.
+pub(crate) type Tags = [u32; 2];
+
+/// What is known of an association.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SctpTrack {
+    pub(crate) state: SctpState,
+    tags: Tags,
+}
+
+/// Whether the sender of a packet has the association. The other chunks are also sent by an end that keeps no state.
+pub(crate) fn is_associated(sctp: &Sctp) -> bool {
+    !sctp.is_last() && !matches!(sctp.chunk, Sctp::INIT | Sctp::INIT_ACK | Sctp::ERROR)
+}
+
+/// Notes the tag of a packet from end 0 or 1, and returns whether the packet ends the association. Its receiver ignores one with
+/// a wrong tag, so that ends nothing here either.
+pub(crate) fn ends_association(tags: &mut Tags, sctp: &Sctp, from: usize) -> bool {
+    if is_associated(sctp) {
+        tags[from] = sctp.tag;
+    }
+    let expected = tags[if sctp.chunk_flags & Sctp::REFLECTED == 0 { from } else { 1 - from }];
+    sctp.is_last() && (expected == 0 || expected == sctp.tag)
+}
+
+impl SctpTrack {
+    pub(crate) fn new(state: SctpState) -> Self {
+        Self { state, tags: [0; 2] }
+    }
+
+    /// Follows a packet.
+    pub(crate) fn packet(&mut self, sctp: &Sctp, direction: Direction) {
+        if ends_association(&mut self.tags, sctp, direction as usize) {
+            self.state = SctpState::Closed;
+        } else if self.state == SctpState::Opening && direction == Direction::Reply && is_associated(sctp) {
+            self.state = SctpState::Established;
+        }
+    }
+
+    /// The saved form, which takes the place of TCP's.
+    pub(super) fn emit(&self) -> [u8; TCP_BYTES] {
+        let mut bytes = [0; TCP_BYTES];
+        bytes[0] = self.state as u8;
+        bytes[1..5].copy_from_slice(&self.tags[0].to_be_bytes());
+        bytes[5..9].copy_from_slice(&self.tags[1].to_be_bytes());
+        bytes
+    }
+
+    /// Reads the saved form; `None` for the zeros that release 0.1.0 wrote there.
+    pub(super) fn parse(bytes: &[u8; TCP_BYTES]) -> Option<Self> {
+        let [state, a, b, c, d, e, f, g, h, ..] = *bytes;
+        let state = [SctpState::Opening, SctpState::Established, SctpState::Closed]
+            .into_iter()
+            .find(|it| *it as u8 == state)?;
+        Some(Self { state, tags: [[a, b, c, d], [e, f, g, h]].map(u32::from_be_bytes) })
+    }
+}

@@ -1,0 +1,117 @@
+//! What a packet says about its flow: how many bytes have passed, and whether the flow has opened or ended.
+
+use std::sync::atomic::Ordering;
+
+use overlay_wire::packet::{Headers, Sctp};
+
+use super::flows::{Flow, Phase, is_connection};
+use super::opening::Now;
+use crate::conntrack::sctp::{ends_association, is_associated};
+
+/// One end of a flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Side {
+    Client = 0,
+    Backend = 1,
+}
+
+/// Counts a packet's bytes and asks the limit on them.
+#[inline]
+pub(super) fn passes(flow: &mut Flow, headers: &Headers, from: Side, now_ms: u64) -> bool {
+    let bytes = u64::from(headers.total_len);
+    if !flow.frontend.volume.take(bytes, flow.volume, now_ms) {
+        flow.frontend.counts.limited.fetch_add(1, Ordering::Relaxed);
+        return false;
+    }
+    flow.frontend.counts.bytes[from as usize].fetch_add(bytes, Ordering::Relaxed);
+    flow.bytes[from as usize] += bytes;
+    true
+}
+
+/// What the client's packet says about the flow.
+#[inline]
+pub(super) fn note_client(flow: &mut Flow, headers: &Headers) {
+    if let Some(sctp) = headers.sctp() {
+        return note_chunk(flow, sctp, Side::Client);
+    }
+    let Some(tcp) = headers.tcp() else { return };
+    if tcp.flags.ack() {
+        flow.expects[Side::Client as usize] = tcp.ack;
+        // Only who has got the backend's SYN knows its number. Data may have followed it.
+        flow.unacknowledged.take_if(|syn| (1..=u32::from(u16::MAX)).contains(&tcp.ack.wrapping_sub(*syn)));
+    }
+    if tcp.flags.rst() {
+        flow.enter(Phase::Closing);
+    } else if tcp.flags.fin() {
+        flow.fins |= 1;
+        if flow.fins == 3 {
+            flow.enter(Phase::Closing);
+        }
+    }
+}
+
+/// What the backend's packet says about the flow. Returns whether the flow has opened with it.
+#[inline]
+pub(super) fn note_backend(flow: &mut Flow, headers: &Headers, now: Now) -> bool {
+    if let Some(sctp) = headers.sctp() {
+        return note_backend_chunk(flow, sctp, now);
+    }
+    let was_opening = flow.phase == Phase::Opening;
+    let tcp = headers.tcp();
+    if let Some(tcp) = tcp.filter(|tcp| tcp.flags.ack()) {
+        flow.expects[Side::Backend as usize] = tcp.ack;
+    }
+    if tcp.is_some_and(|tcp| tcp.flags.rst()) {
+        flow.enter(Phase::Closing);
+        return false;
+    }
+    if flow.is_outside
+        && (was_opening || flow.unacknowledged.is_some())
+        && let Some(tcp) = tcp.filter(|tcp| was_opening || tcp.flags.syn())
+    {
+        flow.unacknowledged = Some(tcp.seq);
+    }
+    if was_opening {
+        note_answer(flow, now);
+    }
+    if tcp.is_some_and(|tcp| tcp.flags.fin()) {
+        flow.fins |= 2;
+        if flow.fins == 3 {
+            flow.enter(Phase::Closing);
+        }
+    }
+    was_opening
+}
+
+/// Leaves the opening phase at the backend's first answer.
+fn note_answer(flow: &mut Flow, now: Now) {
+    flow.enter(Phase::Open);
+    flow.syn = None;
+    flow.tried = Vec::new();
+    // The backend answers, so its failures are forgotten.
+    flow.state.failures.store(0, Ordering::Relaxed);
+    flow.state.ejections.store(0, Ordering::Relaxed);
+    if is_connection(flow.protocol) {
+        let us = now.at.saturating_duration_since(flow.opened).as_micros().try_into().unwrap_or(u32::MAX);
+        flow.state.note_latency(us, now.ms);
+        flow.frontend.counts.note_connect(us);
+    }
+}
+
+/// Notes an SCTP packet's tag, and the end of the association.
+fn note_chunk(flow: &mut Flow, sctp: &Sctp, from: Side) {
+    if ends_association(&mut flow.expects, sctp, from as usize) {
+        flow.fins = if sctp.chunk == Sctp::ABORT { 0 } else { 3 };
+        flow.enter(Phase::Closing);
+    }
+}
+
+/// A backend keeps no state for an INIT, so the association is open only once it has accepted the cookie.
+fn note_backend_chunk(flow: &mut Flow, sctp: &Sctp, now: Now) -> bool {
+    note_chunk(flow, sctp, Side::Backend);
+    if flow.phase == Phase::Opening {
+        note_answer(flow, now);
+        flow.unacknowledged = Some(0);
+    }
+    flow.unacknowledged.take_if(|_| is_associated(sctp)).is_some()
+}
