@@ -283,7 +283,7 @@ pub(crate) struct FlowSelect {
     /// Destination prefix or address.
     #[arg(long, value_parser = prefix_or_address)]
     pub(crate) to: Option<Prefix>,
-    /// `tcp`, `udp`, `icmp`, `icmpv6` or a number.
+    /// `tcp`, `udp`, `sctp`, `icmp`, `icmpv6` or a number.
     #[arg(long, short)]
     pub(crate) protocol: Option<String>,
     /// Destination port.

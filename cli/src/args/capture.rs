@@ -13,7 +13,7 @@ pub(crate) struct Trace {
     pub(crate) from: String,
     /// Who gets it.
     pub(crate) to: String,
-    /// `tcp`, `udp`, `icmp` or a number; default: `tcp` with a port, else `icmp`.
+    /// `tcp`, `udp`, `sctp`, `icmp` or a number; default: `tcp` with a port, else `icmp`.
     #[arg(long, short)]
     pub(crate) protocol: Option<String>,
     /// Destination port.

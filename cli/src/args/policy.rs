@@ -55,7 +55,7 @@ pub(crate) enum Policy {
         from: IpAddr,
         /// The destination address.
         to: IpAddr,
-        /// `tcp/443`, `udp/53`, `icmp`, `icmpv6` or a protocol number.
+        /// `tcp/443`, `udp/53`, `sctp/9000`, `icmp`, `icmpv6` or a protocol number.
         #[arg(default_value = "icmp")]
         protocol: String,
         /// The source port.

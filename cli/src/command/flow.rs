@@ -82,11 +82,12 @@ pub(super) fn protocol(name: &str) -> Result<u8, Failure> {
     match name {
         "tcp" => Ok(6),
         "udp" => Ok(17),
+        "sctp" => Ok(132),
         "icmp" => Ok(1),
         "icmpv6" => Ok(58),
         number => number.parse().map_err(|_| {
             let what = format!("`{number}` is not a protocol");
-            let next = "write tcp, udp, icmp, icmpv6 or a number from 0 to 255";
+            let next = "write tcp, udp, sctp, icmp, icmpv6 or a number from 0 to 255";
             ApiError::new(Code::Usage, what, "protocols are named or numbered", next).into()
         }),
     }

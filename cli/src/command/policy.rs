@@ -143,7 +143,7 @@ fn parse(path: &Path, text: &str) -> Result<PolicyFile, Failure> {
 
 fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<PolicyTest, Failure> {
     let usage = |what: String| {
-        let why = "expected tcp/PORT, udp/PORT, icmp, icmpv6 or a protocol number";
+        let why = "expected tcp/PORT, udp/PORT, sctp/PORT, icmp, icmpv6 or a protocol number";
         Failure::from(ApiError::new(
             Code::Usage,
             what,
@@ -161,7 +161,7 @@ fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<Poli
     // `icmp` means the ICMP of the address's family, so that the default works for both.
     let name = if name == "icmp" && from.is_ipv6() { "icmpv6" } else { name };
     let protocol = flow::protocol(name)?;
-    let has_ports = matches!(protocol, 6 | 17);
+    let has_ports = overlay_wire::packet::protocol::has_ports(protocol);
     if has_ports != port.is_some() {
         return Err(usage(format!("`{text}` {}", if has_ports { "has no port" } else { "cannot have a port" })));
     }

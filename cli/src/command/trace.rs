@@ -16,10 +16,10 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
         None => None,
         Some(name) => Some(flow::protocol(name)?),
     };
-    let has_ports = matches!(protocol, Some(6 | 17));
+    let has_ports = protocol.is_some_and(overlay_wire::packet::protocol::has_ports);
     if has_ports != words.dport.is_some() {
         let (what, next) = if has_ports {
-            ("tcp and udp need a port", "add --dport PORT")
+            ("tcp, udp and sctp need a port", "add --dport PORT")
         } else {
             ("this protocol has no ports", "leave --dport out, or add -p tcp or -p udp")
         };

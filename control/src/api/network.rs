@@ -107,9 +107,9 @@ pub struct PolicyTest {
     pub to: IpAddr,
     /// The protocol number.
     pub protocol: u8,
-    /// The destination port, for TCP and UDP.
+    /// The destination port, for TCP, UDP and SCTP.
     pub port: Option<u16>,
-    /// The source port, for TCP and UDP.
+    /// The source port, for TCP, UDP and SCTP.
     pub source_port: Option<u16>,
 }
 
@@ -154,7 +154,7 @@ pub struct TestVerdict {
 /// One tracked flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
-    /// `tcp`, `udp`, `icmp`, `icmpv6` or a number.
+    /// `tcp`, `udp`, `sctp`, `icmp`, `icmpv6` or a number.
     pub protocol: String,
     /// Who began it, with the port where there is one.
     pub source: String,

@@ -15,9 +15,9 @@ pub struct TraceRequest {
     pub to: String,
     /// The protocol number; absent: an echo request of the addresses' family.
     pub protocol: Option<u8>,
-    /// The source port of TCP and UDP.
+    /// The source port of TCP, UDP and SCTP.
     pub source_port: u16,
-    /// The destination port of TCP and UDP.
+    /// The destination port of TCP, UDP and SCTP.
     pub port: u16,
     /// Its length in bytes; 0: as short as can be.
     pub size: u16,

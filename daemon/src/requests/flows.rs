@@ -65,17 +65,15 @@ const MAX_LISTED: usize = 2000;
 
 fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex) -> Flow {
     let tuple = &flow.tuple;
-    let has_ports = matches!(tuple.protocol, protocol::TCP | protocol::UDP);
+    let has_ports = protocol::has_ports(tuple.protocol);
     let end = |address: IpAddr, port: u16| {
         if has_ports { SocketAddr::new(address, port).to_string() } else { address.to_string() }
     };
     Flow {
         protocol: match tuple.protocol {
-            protocol::TCP => "tcp".to_owned(),
-            protocol::UDP => "udp".to_owned(),
             protocol::ICMP => "icmp".to_owned(),
             protocol::ICMPV6 => "icmpv6".to_owned(),
-            other => other.to_string(),
+            other => protocol::name(other).map_or_else(|| other.to_string(), str::to_owned),
         },
         source: end(tuple.src, tuple.src_port),
         destination: end(tuple.dst, tuple.dst_port),

@@ -94,7 +94,7 @@ impl Tracer {
             None | Some(1 | 58) => echo,
             Some(number) => number,
         };
-        let has_ports = matches!(protocol, 6 | 17);
+        let has_ports = overlay_wire::packet::protocol::has_ports(protocol);
         let port = |port| if has_ports { port } else { 0 };
         let (src_port, dst_port) = (port(request.source_port), port(request.port));
         let tuple = Tuple { src: from, dst: to, protocol, src_port, dst_port };

@@ -70,7 +70,8 @@ impl Tracer {
                 .frontends()
                 .filter(|it| it.vip.ip() == vip.ip())
                 .map(|it| {
-                    format!("{}/{} of {}", if it.protocol == 6 { "tcp" } else { "udp" }, it.vip.port(), it.service)
+                    let name = overlay_wire::packet::protocol::name(it.protocol).unwrap_or_default();
+                    format!("{name}/{} of {}", it.vip.port(), it.service)
                 })
                 .collect();
             ports.sort_unstable();

@@ -70,7 +70,7 @@ fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &Identities) -
         time: Timestamp::from(SystemTime::now()),
         service: &frontend.service,
         instance: frontend.backend(flow.backend).map_or("", |backend| &backend.id),
-        protocol: if flow.protocol == overlay_wire::packet::protocol::UDP { "udp" } else { "tcp" },
+        protocol: overlay_wire::packet::protocol::name(flow.protocol).unwrap_or_default(),
         client: flow.client.to_string(),
         client_labels: labels(flow.client.ip()),
         vip: flow.vip.to_string(),

@@ -404,7 +404,7 @@ function drawDrops({ drops }) {
 
 const words = () => byId('filter').value.toLowerCase().split(/\s+/).filter(Boolean);
 
-const PROTOCOLS = { icmp: 1, tcp: 6, udp: 17, icmpv6: 58 };
+const PROTOCOLS = { icmp: 1, tcp: 6, udp: 17, icmpv6: 58, sctp: 132 };
 
 /** What of the filter the daemon can apply itself, to all flows and not only to those it sent. */
 function flowsPath() {
