@@ -16,6 +16,7 @@ mod propagation;
 mod restarts;
 pub mod rollout;
 mod scale;
+pub mod sctp;
 pub mod site;
 mod speed;
 mod upgrade;
