@@ -146,7 +146,7 @@ impl Plumber {
         self.endpoints.expire(&links, self.addresses.plugin_reservations(), &mut outcome).await;
         let links = self.links.reconcile_bridges(links, self.endpoints.journal(), &mut outcome).await;
 
-        if is_full || self.routing.depends_on_host_routes() {
+        if is_full || self.routing.depends_on_host_routes() || self.guards.depends_on_host_addresses() {
             self.routing.scan_host_networks(&mut outcome).await;
         }
         self.foreign_bridges.scan(scope, &links, self.settings.sysctl(), &mut outcome).await;

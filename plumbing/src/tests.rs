@@ -1,5 +1,6 @@
 //! Tests of the whole module in throw-away network namespaces; they need root and skip loudly without it.
 
+pub(crate) mod gates;
 pub(crate) mod host;
 mod namespaces;
 

@@ -1,6 +1,8 @@
 //! The text against the compiled policy: an interpreter of the few statements used reads what nft is given.
 
-use std::cell::RefCell;
+mod gates;
+
+use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -120,29 +122,33 @@ enum Fate {
 }
 
 /// The script, taken apart.
+#[derive(Default)]
 struct Ruleset {
     chains: HashMap<String, Vec<String>>,
     sets: HashMap<String, Vec<String>>,
     /// What packets put into dynamic sets, by the set's name.
     memory: RefCell<HashMap<String, HashSet<String>>>,
+    /// Whether a packet has passed the chain that logs for network policies on audit.
+    audited: Cell<bool>,
 }
 
 impl Ruleset {
     fn read(script: &str) -> Self {
-        let mut found = Self { chains: HashMap::new(), sets: HashMap::new(), memory: RefCell::new(HashMap::new()) };
+        let mut found = Self::default();
         let mut open = String::new();
         for line in script.lines().map(str::trim) {
             if let Some(name) = line.strip_prefix("chain ") {
                 open = name.trim_end_matches(" {").to_owned();
                 found.chains.insert(open.clone(), Vec::new());
-            } else if let Some(set) = line.strip_prefix("set ") {
+            } else if let Some(set) = line.strip_prefix("set ").or(line.strip_prefix("map ")) {
                 let (name, rest) = set.split_once(' ').unwrap();
                 if rest.contains("flags dynamic") {
                     found.memory.borrow_mut().insert(name.to_owned(), HashSet::new());
                     continue;
                 }
-                let elements = rest.split_once("elements = { ").unwrap().1.trim_end_matches(" } }");
-                found.sets.insert(name.to_owned(), elements.split(", ").map(str::to_owned).collect());
+                let elements =
+                    rest.split_once("elements = { ").map(|(_, list)| list.trim_end_matches(" } }").split(", "));
+                found.sets.insert(name.to_owned(), elements.into_iter().flatten().map(str::to_owned).collect());
             } else if line != "}" && !line.starts_with("table ") && !line.starts_with("delete ") {
                 found.chains.get_mut(&open).unwrap().push(line.to_owned());
             }
@@ -170,6 +176,11 @@ impl Ruleset {
             }
             match self.line(&mut words, packet) {
                 None => {}
+                Some(("return", _)) => return None,
+                Some(("goto", "audited")) => {
+                    self.audited.set(true);
+                    return self.chain("audited", packet);
+                }
                 Some(("accept", _)) => return Some((Fate::Accept, comment)),
                 Some(("drop", _)) => return Some((Fate::Drop, comment)),
                 Some(("goto", "refuse")) => return Some((Fate::Refuse, comment)),
@@ -191,16 +202,16 @@ impl Ruleset {
     }
 
     /// The verdict of a line that matches, with the chain it names.
-    fn line<'a>(&self, words: &mut impl Iterator<Item = &'a str>, packet: &Packet) -> Option<(&'a str, &'a str)> {
+    fn line<'a>(&'a self, words: &mut impl Iterator<Item = &'a str>, packet: &Packet) -> Option<(&'a str, &'a str)> {
         let ipv4 = packet.flow.src.is_ipv4();
-        let ports = matches!(packet.flow.protocol, 6 | 17);
+        let ports = matches!(packet.flow.protocol, 6 | 17 | 132);
         let (src, dst) = packet.ends();
         loop {
             let word = words.next()?;
             let mut next = || words.next().unwrap();
             let matches = match word {
                 "counter" => true,
-                "accept" | "drop" => return Some((word, "")),
+                "accept" | "drop" | "return" => return Some((word, "")),
                 "goto" | "jump" => return Some((word, next())),
                 "iifgroup" => next() == "42" && packet.hook == "input",
                 "oifgroup" => next() == "42" && packet.hook == "output",
@@ -262,11 +273,20 @@ impl Ruleset {
                     "direction" => next() == packet.direction,
                     // No packet of these tests was sent to a published port.
                     "status" => false,
-                    "original" => {
-                        let family = next();
-                        assert_eq!(next(), "saddr");
-                        ipv4 == (family == "ip") && self.any(words, |value| holds(value, packet.flow.src))
-                    }
+                    "original" => match next() {
+                        "proto-dst" => ports && self.any(words, |value| in_range(value, packet.flow.dst_port)),
+                        family => {
+                            let address = if next() == "saddr" { packet.flow.src } else { packet.flow.dst };
+                            let mut rest = words.by_ref().peekable();
+                            if rest.next_if_eq(&"vmap").is_some() {
+                                let map = self.sets[&rest.next().unwrap()[1..]].iter();
+                                let mut jumps = map.map(|element| element.split_once(" : jump ").unwrap());
+                                let found = jumps.find(|(key, _)| ipv4 == (family == "ip") && holds(key, address));
+                                return found.map(|(_, chain)| ("jump", chain));
+                            }
+                            ipv4 == (family == "ip") && self.any(&mut rest, |value| holds(value, address))
+                        }
+                    },
                     "reply" => match next() {
                         "proto-src" => ports && self.any(words, |value| in_range(value, packet.flow.dst_port)),
                         family => {
@@ -343,9 +363,8 @@ fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tu
             None => format!("rule {}", place + 1),
         },
         DecidedBy::Default(_) => "default".to_owned(),
-        DecidedBy::Labels { .. } | DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => {
-            panic!("a host knows the labels of its containers: {decision:?}")
-        }
+        DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => "network policy".to_owned(),
+        DecidedBy::Labels { .. } => panic!("a host knows the labels of its containers: {decision:?}"),
     };
     for (state, direction) in [("new", "original"), ("established", "original"), ("established", "reply")] {
         let packet = Packet::of(flow, way, state, direction);

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use overlay_dataplane::HostPolicy;
+use overlay_dataplane::policy::gates::Crossing;
 use overlay_wire::Prefix;
 
 use super::outcome::{Reconciled, Scope};
@@ -25,6 +26,7 @@ pub(super) struct Guards {
     /// The table with the policy between containers and this host.
     host_policy: Installation,
     host_script: String,
+    names_host_addresses: bool,
 }
 
 /// What the script of the guard depends on, besides the configuration.
@@ -51,20 +53,31 @@ impl Guards {
                 vec![("inet", host_policy::table(&config))],
             ),
             host_script: host_policy::script(&config, &HostPolicy::default()),
+            names_host_addresses: false,
             config,
         }
     }
 
     /// Sets the host policy for the next reconcile.
     pub(super) fn set_host_policy(&mut self, policy: &HostPolicy) {
-        self.host_script = host_policy::script(&self.config, policy);
+        self.keep(policy, host_policy::script(&self.config, policy));
+    }
+
+    fn keep(&mut self, policy: &HostPolicy, script: String) {
+        self.host_script = script;
+        self.names_host_addresses = !policy.groups(Crossing::ToNode).is_empty();
+    }
+
+    /// Says whether the host policy lists the host's addresses. Some pods then cannot reach a new one until it has been noticed.
+    pub(super) fn depends_on_host_addresses(&self) -> bool {
+        self.names_host_addresses
     }
 
     /// Applies a host policy now. If the kernel refuses it, nothing changes.
     pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         let script = host_policy::script(&self.config, policy);
         self.host_policy.ensure(&script, Verification::Skip)?;
-        self.host_script = script;
+        self.keep(policy, script);
         Ok(())
     }
 

@@ -13,16 +13,20 @@
 //! So packets of containers cross the TUN and the filter as all others do, and the answer to each packet comes back to
 //! where the kernel knows its connection. The chains stand before those of others, and a source that is kept is kept
 //! against later chains too.
+//!
+//! A Service's external address may have the same port as a published one. Its flows must not get these sources, which have the
+//! rights of the host, so only flows to a published target do.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{PortProtocol, PublishedPort};
+use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
 use overlay_wire::Prefix;
 
 use super::super::PlumbingConfig;
 use super::super::desired::service_addresses;
-use super::super::nft::{FROM_OTHERS, dns_bridge_sets, line, prefix_set};
+use super::super::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]
@@ -68,6 +72,7 @@ pub fn script<'a>(
     for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
         published_set(&mut text, protocol, ports.clone());
     }
+    target_sets(&mut text, ports.clone());
     prefix_set(&mut text, "closed", internal.iter().copied());
     dns_bridge_sets(&mut text, dns_blocked);
     loopback_guard(&mut text, config);
@@ -89,6 +94,16 @@ fn published_set<'a>(text: &mut String, protocol: PortProtocol, ports: impl Iter
         false => format!(" elements = {{ {} }}", elements.join(", ")),
     };
     line(text, 1, format_args!("set published_{protocol} {{ type inet_service;{elements} }}"));
+}
+
+fn target_sets<'a>(text: &mut String, ports: impl Iterator<Item = &'a PublishedPort>) {
+    let targets: BTreeSet<(SocketAddr, u8)> = ports.map(|port| (port.target, port.protocol.number())).collect();
+    for (ipv4, name, kind) in [(true, "targets4", "ipv4_addr"), (false, "targets6", "ipv6_addr")] {
+        let of_family = targets.iter().filter(|(at, _)| at.is_ipv4() == ipv4);
+        let elements: Vec<String> =
+            of_family.map(|(at, protocol)| format!("{} . {protocol} . {}", at.ip(), at.port())).collect();
+        line(text, 1, format_args!("set {name} {{ type {kind} . inet_proto . inet_service;{} }}", list_of(&elements)));
+    }
 }
 
 /// Interfaces that take answers for 127.0.0.0/8 must take nothing else for it. Before tracking an answer still has the
@@ -160,11 +175,15 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
         let own: Vec<String> =
             config.own_prefixes.iter().filter(|p| p.is_ipv4() == ipv4).map(ToString::to_string).collect();
         let own = own.join(", ");
+        let targets = if ipv4 { "@targets4" } else { "@targets6" };
+        line(text, 2, format_args!("{family} daddr . meta l4proto . th dport != {targets} return"));
         if ipv4 {
             line(text, 2, format_args!("ip saddr 127.0.0.0/8 snat ip to {host}"));
         }
         if let Some(service) = of_family(&service_addresses(config)) {
-            let to = format!("{family} daddr {{ {own} }}");
+            let to = format!("{family} daddr {{ {own} }} meta l4proto {{ 6, 17, 132 }}");
+            // The ports below are the translator's.
+            let service = format!("{}-{}", SocketAddr::new(service, TRANSLATOR_PORTS.end), u16::MAX);
             line(text, 2, format_args!("iifgroup {group} oifname \"{tun}\" {to} snat {family} to {service}"));
         }
         line(text, 2, format_args!("oifname \"{tun}\" {family} daddr != {{ {own} }} snat {family} to {host}"));
@@ -250,7 +269,7 @@ mod tests {
             "ip daddr 192.0.2.1 tcp dport 53 counter dnat ip to 10.42.2.4:5353 comment \"cli\"",
             "set closed4 { type ipv4_addr; flags interval; auto-merge; elements = { 10.42.1.192/27 } }",
             "meta nfproto ipv4 ip saddr != @closed4 tcp dport 8081 counter dnat ip to 192.168.8.9:80 comment \"cli\"",
-            "iifgroup 42 oifname \"overlay0\" ip daddr { 10.42.1.0/24 } snat ip to 10.42.1.2",
+            "iifgroup 42 oifname \"overlay0\" ip daddr { 10.42.1.0/24 } meta l4proto { 6, 17, 132 } snat ip to 10.42.1.2:32768-65535",
             "oifname \"overlay0\" ip6 daddr != { fd42:0:0:1::/64 } snat ip6 to fd42:0:0:1::1",
         ] {
             assert!(text.contains(wanted), "{wanted}\nis not in\n{text}");

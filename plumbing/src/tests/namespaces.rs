@@ -21,16 +21,16 @@ use super::*;
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A named namespace, deleted when dropped.
-struct Namespace(String);
+pub(super) struct Namespace(pub(super) String);
 
 impl Namespace {
-    fn new(role: &str) -> Self {
+    pub(super) fn new(role: &str) -> Self {
         let name = format!("hF-{}-{}-{role}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         sh(&format!("ip netns add {name}"));
         Self(name)
     }
 
-    fn sh(&self, command: &str) -> String {
+    pub(super) fn sh(&self, command: &str) -> String {
         sh(&format!("ip netns exec {} {command}", self.0))
     }
 
@@ -70,10 +70,10 @@ fn difference(new: &str, old: &str) -> Vec<String> {
 }
 
 /// What the daemon does with packets between local parties: it writes back what it reads, until the test process ends.
-struct Bounce(Arc<AtomicU32>);
+pub(super) struct Bounce(Arc<AtomicU32>);
 
 impl Bounce {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let device = tun_tap::Iface::without_packet_info("overlay0", tun_tap::Mode::Tun).unwrap();
         let count = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&count);
@@ -101,7 +101,7 @@ fn request(name: &str) -> EndpointRequest {
 }
 
 /// Attaches a namespace as `overlayctl endpoint add` does.
-async fn attach(plumber: &mut Plumber, namespace: &Namespace, name: &str) -> Lease {
+pub(super) async fn attach(plumber: &mut Plumber, namespace: &Namespace, name: &str) -> Lease {
     let lease = plumber.prepare(&request(name)).await.unwrap();
     sh(&format!("ip link set {} netns {}", lease.peer_ifname, namespace.0));
     namespace.sh(&format!("ip link set {} name eth0", lease.peer_ifname));

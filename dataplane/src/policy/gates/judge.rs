@@ -110,27 +110,6 @@ impl Policies {
             };
         }
     }
-
-    /// The first ports of the ranges within which the egress gate of a pod treats all ports of an address alike, ascending. Named
-    /// ports are left out, because only pods have them.
-    #[must_use]
-    pub fn egress_port_edges(&self, subject: &PodClass, protocol: PolicyProtocol) -> Vec<u16> {
-        let list = self.list(Gate::Egress);
-        let rules = subject.0[Gate::Egress as usize].as_subject.iter();
-        let rules = rules.filter_map(|number| self.rule(Gate::Egress, list.rules.get(number as usize)?.origin));
-        let mut edges = vec![0];
-        for ports in rules.flat_map(|rule| &rule.ports) {
-            match *ports {
-                Ports::Numbered { protocol: own, first, last } if own == protocol => {
-                    edges.extend(std::iter::once(first).chain(last.checked_add(1)));
-                }
-                Ports::All | Ports::Numbered { .. } | Ports::Named { .. } => {}
-            }
-        }
-        edges.sort_unstable();
-        edges.dedup();
-        edges
-    }
 }
 
 /// Finds the rules of one gate that match one flow.

@@ -107,7 +107,8 @@ enum Place<'a> {
     AwaitedHere,
     /// An address of this node that nothing has.
     Vacant,
-    /// The service address, with a port that the translator has given to the node itself or to a pod that calls itself.
+    /// The service address. The translator gives it to the node itself, and to a pod that calls itself or may call its node. The kernel
+    /// gives it to a pod that calls a hostPort, and holds both gates for it ([`Crossing`]).
     Masked,
     Elsewhere(Counterpart<'a>),
 }
@@ -143,21 +144,10 @@ impl Gates {
         }
     }
 
-    /// The addresses of this node's pods that some egress rule or isolation applies to, or whose labels are awaited. In no order.
-    pub fn restricted_for_egress(&self) -> impl Iterator<Item = IpAddr> {
-        let is_restricted = |entry: &Entry| match entry {
-            Entry::Pod(_, class) => class.is_subject(Gate::Egress),
-            Entry::Awaited => true,
-            Entry::Other => false,
-        };
-        let own = self.occupants.iter().filter(|(address, _)| self.sites.lookup(**address) == Some(&Site::ThisNode));
-        own.filter(move |(_, entry)| is_restricted(entry)).map(|(address, _)| *address)
-    }
-
     /// Asks this node's gates about a flow. The caller knows when the node itself is the source, and then does not ask.
     #[must_use]
     pub fn judge(&self, tuple: &Tuple, age: FlowAge) -> Passage {
-        let (from, to) = (self.place(tuple.src, tuple.src_port), self.place(tuple.dst, 0));
+        let (from, to) = (self.place(tuple.src), self.place(tuple.dst));
         let flow = Flow { tuple, age, names: self.names.as_deref() };
         let ask = |gate, subject: Place<'_>, other: Place<'_>| match subject {
             Place::Here(class) => Some(self.policies.judge(gate, class, other.as_counterpart(), &flow)),
@@ -171,13 +161,13 @@ impl Gates {
         Passage { egress: ask(Gate::Egress, from, to), ingress: ask(Gate::Ingress, to, from) }
     }
 
-    fn place(&self, address: IpAddr, src_port: u16) -> Place<'_> {
+    fn place(&self, address: IpAddr) -> Place<'_> {
         let Some((prefix, site)) = self.sites.lookup_entry(address) else {
             return Place::Elsewhere(Counterpart::Address);
         };
         let index = address_bits(address) - address_bits(prefix.addr());
         match (site, self.occupants.get(&address)) {
-            (Site::ThisNode, _) if index == 2 && TRANSLATOR_PORTS.contains(&src_port) => Place::Masked,
+            (Site::ThisNode, _) if index == 2 => Place::Masked,
             _ if index < RESERVED_ADDRESSES => Place::Elsewhere(Counterpart::Address),
             (_, Some(Entry::Other)) => Place::Elsewhere(Counterpart::Address),
             (Site::ThisNode, Some(Entry::Pod(_, class))) => Place::Here(class),

@@ -148,7 +148,7 @@ fn only_the_node_and_the_translator_pass_a_closed_gate() {
     let mut from = |src, port| world.out(&mut segment(src, port, DB, 22, SYN, 1000, 0, 0));
     assert_eq!(from("10.42.1.1", 40_000), Verdict::Deliver);
     assert_eq!(from("10.42.1.2", 2000), Verdict::Deliver);
-    assert_eq!(from("10.42.1.2", 40_000), FORBIDDEN, "the kernel has masked somebody else");
+    assert_eq!(from("10.42.1.2", 40_000), Verdict::Deliver, "the kernel has judged the pod that it masks");
     assert_eq!(from("10.42.1.3", 2000), FORBIDDEN, "an outside client");
 }
 
