@@ -141,8 +141,8 @@ problem_codes! {
         "Yes, but new pods on this node do not start, or get another plugin's network."
         "Make the node's `/etc/cni/net.d` writable, or remove the other plugin and the file that is named.";
     KubernetesPolicy "KUBERNETES_POLICY" Host
-        "Yes, also those that a NetworkPolicy forbids."
-        "NetworkPolicy objects are not enforced. Write the restrictions as [rules](policy.md), which can name namespaces and pods.";
+        "Yes, but the policy that is named allows less than it says."
+        "Correct the part that is named. Until then, a rule that would allow matches nothing, and any other rule denies everything.";
     KubernetesProxy "KUBERNETES_PROXY" Host
         "Those of pods do. Those of the node and from outside follow kube-proxy's rules, which may be out of date."
         "Run kube-proxy in iptables or nftables mode, or stop it and run `kube-proxy --cleanup` on the node.";

@@ -62,10 +62,15 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: overlayd }
 rules:
-  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, namespaces, pods], verbs: [list, watch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [networking.k8s.io], resources: [servicecidrs, networkpolicies], verbs: [list, watch] }
+  - { apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch] }
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
+    verbs: [list, watch]
   - { apiGroups: [""], resources: [events], verbs: [create] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -1,4 +1,4 @@
-//! `overlay-kubernetes agent`: joins the node, supplies its overlayd with the cluster's Services, answers the
+//! `overlay-kubernetes agent`: joins the node, supplies its overlayd with the cluster's Services and network policies, answers the
 //! health checks of load balancers, and says what is wrong.
 //!
 //! Once it has started it never gives up. While the API server or overlayd is away, it reports that and keeps trying.
@@ -7,6 +7,7 @@ mod health;
 mod network_list;
 mod node_reports;
 mod object_reports;
+mod policies;
 pub(crate) mod readiness;
 mod sender;
 mod state;
@@ -61,6 +62,7 @@ async fn supply(settings: &Settings, client: &Client, state: &State) -> Infallib
     let events = || Events::start(client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
         never = watches::run(client, settings, state) => never,
+        never = policies::run(client, state) => never,
         never = sender::run(daemon.clone(), state) => never,
         never = object_reports::run(events(), state) => never,
         never = node_reports::run(daemon, events(), state) => never,

@@ -19,14 +19,14 @@ use crate::settings::{self, Settings};
 /// Where the init container leaves the URL that the kubelet uses.
 pub(crate) const SERVER_FILE: &str = "/run/overlay-api/server";
 /// After how many seconds the server is to end a watch. A quiet watch thus shows that the server is still there.
-const WATCH_S: u32 = 45;
+pub(crate) const WATCH_S: u32 = 45;
 /// How long the server may be silent. It is longer than a watch, and shorter than the 5 s more after which kube's watcher
 /// would reconnect without telling us.
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_S as u64 + 4);
 /// How long connecting or sending may take.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many objects one page of a list has. It bounds the memory that listing takes.
-const PAGE_OBJECTS: u32 = 250;
+pub(crate) const PAGE_OBJECTS: u32 = 250;
 
 /// Makes a client. It connects at its first request, so an API server that is away is no error here.
 ///

@@ -15,6 +15,7 @@ mod join;
 mod logging;
 mod migration;
 mod node_files;
+mod policies;
 mod problems;
 mod remove;
 mod settings;

@@ -11,5 +11,6 @@ mod store;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use findings::Findings;
+pub(crate) use findings::{Findings, Kind};
+pub(crate) use flaw::Flaw;
 pub(crate) use store::{HealthCheck, Store, Update};

@@ -16,7 +16,7 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the problems and events about objects up to date.
 pub(super) async fn run(events: Events, state: &State) -> Infallible {
-    let (mut revision, mut findings) = (0, Findings::default());
+    let (mut revision, mut findings) = ([0; 2], Findings::default());
     let mut next_events = Instant::now();
     loop {
         sleep(INTERVAL).await;
@@ -35,7 +35,14 @@ pub(super) async fn run(events: Events, state: &State) -> Infallible {
     }
 }
 
-fn changed_findings(state: &State, seen: &mut u64) -> Option<Findings> {
-    let store = state.store.lock();
-    (store.is_complete() && std::mem::replace(seen, store.revision()) != store.revision()).then(|| store.findings())
+fn changed_findings(state: &State, seen: &mut [u64; 2]) -> Option<Findings> {
+    let (store, policies) = (state.store.lock(), state.policies.borrow());
+    let revisions = [store.revision(), policies.revision()];
+    (store.is_complete() && std::mem::replace(seen, revisions) != revisions).then(|| {
+        // Policies come first, so that many flawed Services cannot hide one.
+        let mut findings = Findings::default();
+        policies.add_findings(&mut findings);
+        store.add_findings(&mut findings);
+        findings
+    })
 }

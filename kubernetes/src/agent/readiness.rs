@@ -31,7 +31,9 @@ pub(super) fn has_tables(answer: &DaemonAnswer, problems: &[Problem]) -> Result<
             ("this node has not joined the overlay yet", ProblemCode::KubernetesJoin)
         }
         Some(Err(error)) => return Err(error.clone()),
-        Some(Ok(_)) | None => ("overlayd does not have the cluster's Services yet", ProblemCode::KubernetesSilent),
+        Some(Ok(_)) | None => {
+            ("overlayd does not have the cluster's Services and policies yet", ProblemCode::KubernetesSilent)
+        }
     };
     let with_code = |code: ProblemCode| problems.iter().find(|problem| problem.code == code.name());
     Err(match with_code(cause).or_else(|| with_code(ProblemCode::KubernetesApi)) {

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use overlay_control::api::{KubeProxyMode, KubernetesRequest, KubernetesStatus, Problem};
 use overlay_control::{ApiError, Code, ProblemCode, Request, Response};
+use overlay_wire::kubernetes::policy::PolicyChanges;
 use overlay_wire::kubernetes::{Position, TableChanges};
 use rand_core::{OsRng, RngCore as _};
 use tokio::time::{Instant, timeout_at};
 
 use super::state::State;
 use crate::daemon::{self, Daemon};
+use crate::policies::{Batch, PolicyStore};
 use crate::tables::pieces;
 
 /// How often the daemon is asked for its position, which is how a restart is noticed.
@@ -112,34 +114,48 @@ impl Sender<'_> {
 
     async fn send_changes(&mut self) -> Result<(), ApiError> {
         if let Some(position) = self.position {
-            let difference = self.state.store.lock().take_difference();
-            let Some(changes) = difference else { return Ok(()) };
-            return self.send_difference(position, changes).await;
+            let services = self.state.store.lock().take_difference().into_iter().flat_map(pieces::split);
+            let policies = policy_pieces(self.state.take_policies(PolicyStore::take_difference));
+            return self.send_difference(position, policies.chain(services)).await;
         }
         // They would pile up for as long as the daemon is away, and the whole tables include them.
         self.state.store.lock().forget_changes();
+        self.state.take_policies(PolicyStore::forget_changes);
         if !matches!(*self.state.daemon.borrow(), Some(Ok(_))) || Instant::now() < self.next_attempt {
+            return Ok(());
+        }
+        // Tables without the policies would end their enforcement, so the daemon had better keep those that it has.
+        if !self.state.policies.borrow().is_complete() {
             return Ok(());
         }
         let whole = self.state.store.lock().take_whole();
         let Some(tables) = whole else { return Ok(()) };
-        self.send_whole(tables).await
+        self.send_whole(tables, self.state.take_policies(PolicyStore::take_whole)).await
     }
 
-    async fn send_difference(&mut self, mut position: Position, changes: TableChanges) -> Result<(), ApiError> {
-        tracing::debug!(services = changes.services.len(), slices = changes.slices.len(), "sending a difference");
-        for changes in pieces::split(changes) {
+    async fn send_difference(
+        &mut self,
+        mut position: Position,
+        pieces: impl Iterator<Item = TableChanges>,
+    ) -> Result<(), ApiError> {
+        for changes in pieces {
+            tracing::debug!(services = changes.services.len(), slices = changes.slices.len(), "sending a difference");
             position.number += 1;
             self.daemon.call(Request::Kubernetes(KubernetesRequest::Difference { position, changes })).await?;
         }
-        (self.position, self.pause) = (Some(position), Duration::ZERO);
+        if self.position.replace(position) != Some(position) {
+            self.pause = Duration::ZERO;
+        }
         Ok(())
     }
 
-    async fn send_whole(&mut self, tables: TableChanges) -> Result<(), ApiError> {
+    async fn send_whole(&mut self, tables: TableChanges, policies: Batch) -> Result<(), ApiError> {
         let (services, slices) = (tables.services.len(), tables.slices.len());
         let session = OsRng.next_u64();
-        let mut pieces = (0..).zip(pieces::split(tables)).peekable();
+        // An empty part for policies tells the daemon to enforce them, even if the cluster has nothing to put into it.
+        let enforcing = |piece| TableChanges { policy: Some(PolicyChanges::default()), ..piece };
+        let pieces = pieces::split(tables).into_iter().map(enforcing).chain(policy_pieces(policies));
+        let mut pieces = (0..).zip(pieces).peekable();
         while let Some((number, changes)) = pieces.next() {
             let (position, is_last) = (Position { session, number }, pieces.peek().is_none());
             self.daemon.call(Request::Kubernetes(KubernetesRequest::Piece { position, changes, is_last })).await?;
@@ -156,7 +172,9 @@ impl Sender<'_> {
         let is_restart = matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember));
         let is_first_conflict = error.code == Code::Conflict.name() && self.pause.is_zero();
         if !is_restart && !is_first_conflict {
-            self.state.problems.set("tables", vec![problem("overlayd does not accept the cluster's Services", &error)]);
+            self.state
+                .problems
+                .set("tables", vec![problem("overlayd does not accept the cluster's Services and policies", &error)]);
         }
         let now = Instant::now();
         (self.position, self.reported, self.next_check) = (None, None, now);
@@ -168,6 +186,10 @@ impl Sender<'_> {
         self.next_attempt = now + self.pause;
         self.pause = (self.pause * 2).clamp(WAIT_INTERVAL, MAX_PAUSE);
     }
+}
+
+fn policy_pieces(batch: Batch) -> impl Iterator<Item = TableChanges> {
+    batch.into_pieces().map(|piece| TableChanges { policy: Some(piece), ..TableChanges::default() })
 }
 
 fn problem(what: &str, error: &ApiError) -> Problem {

@@ -5,6 +5,7 @@ use overlay_control::api::{KubeProxyMode, KubernetesStatus};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use crate::policies::PolicyStore;
 use crate::problems::Problems;
 use crate::tables::Store;
 
@@ -18,7 +19,9 @@ pub(super) struct State {
     pub(super) node_name: String,
     /// The cluster's objects. The watches write it.
     pub(super) store: Mutex<Store>,
-    /// Wakes the sender when the store has changed.
+    /// The policies and what they select. Their watches write it.
+    pub(super) policies: watch::Sender<PolicyStore>,
+    /// Wakes the sender when a store has changed.
     pub(super) changed: Notify,
     /// The sender writes it.
     pub(super) daemon: watch::Sender<DaemonAnswer>,
@@ -33,6 +36,28 @@ impl State {
     pub(super) fn change(&self, change: impl FnOnce(&mut Store)) {
         change(&mut self.store.lock());
         self.changed.notify_one();
+    }
+
+    /// Changes the policy store, and wakes the sender and whoever waits for the store.
+    pub(super) fn change_policies(&self, change: impl FnOnce(&mut PolicyStore)) {
+        self.policies.send_modify(change);
+        self.changed.notify_one();
+    }
+
+    /// Takes something out of the policy store, and wakes nobody.
+    pub(super) fn take_policies<T: Default>(&self, take: impl FnOnce(&mut PolicyStore) -> T) -> T {
+        let mut taken = T::default();
+        self.policies.send_if_modified(|store| {
+            taken = take(store);
+            false
+        });
+        taken
+    }
+
+    /// Waits until the policy store meets a condition.
+    pub(super) async fn until_policies(&self, condition: impl FnMut(&PolicyStore) -> bool) {
+        // It fails only without a sender, and `self` has that.
+        let _ = self.policies.subscribe().wait_for(condition).await;
     }
 
     /// Whether this node writes the events about what all nodes see alike. The gateways do, since there are at most three and

@@ -2,6 +2,7 @@
 
 mod mock_api;
 mod mock_daemon;
+mod policies;
 
 use std::time::{Duration, Instant};
 
@@ -188,27 +189,9 @@ async fn server_without_service_cidrs_gives_single_addresses() {
 }
 
 #[tokio::test]
-async fn network_policy_is_in_every_status_and_gets_an_event_from_a_gateway_only() {
-    let bed = Bed::new().await;
-    bed.api.put("networkpolicies", json!({"metadata": {"namespace": "shop", "name": "deny", "uid": "7"}}));
-    bed.daemon.set_gateway("n2");
-    bed.run(async {
-        bed.until_problem("NetworkPolicy objects are not enforced").await;
-        let checks = bed.daemon.get().checks;
-        bed.until("another check", || bed.daemon.get().checks > checks).await;
-        assert_eq!(bed.api.events().len(), 0);
-        bed.daemon.set_gateway("n1");
-        bed.until("the event", || !bed.api.events().is_empty()).await;
-    })
-    .await;
-    let event = &bed.api.events()[0];
-    assert_eq!((&event["reason"], &event["involvedObject"]["uid"]), (&json!("OverlayKubernetesPolicy"), &json!("7")));
-}
-
-#[tokio::test]
 async fn lasting_problem_gets_events_on_the_node() {
     let bed = Bed::new().await;
-    bed.api.fail("networkpolicies", Some(Fault::Status(403)));
+    bed.api.fail("networkpolicies", Some(Fault::WatchStatus(403)));
     bed.run(async {
         bed.until_endpoint("10.42.0.5").await;
         bed.until("the warning", || bed.api.events().len() == 1).await;

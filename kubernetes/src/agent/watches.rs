@@ -1,4 +1,4 @@
-//! Follows the API server's objects into the store.
+//! Follows Services and what they depend on into the store.
 //!
 //! A list reaches the store only when it is complete, so the store keeps what it has through any failure. After a failure the
 //! objects are listed again, because the server may have come back with an older state than the watch had seen.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client};
 use rand_core::{OsRng, RngCore as _};
@@ -23,13 +23,13 @@ use crate::tables::reduce::{HEADLESS_LABEL, PROXY_NAME_LABEL, Parsed, Reduce};
 use crate::tables::{Store, Update};
 
 /// The pause after a first failure. It doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(200);
 /// The longest pause between attempts.
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// How long a watch must last after its list before a failure counts as over. A role may allow only the list.
-const PROOF: Duration = Duration::from_secs(1);
-/// How often a server without ServiceCIDRs is asked again. It may have been upgraded.
-const ABSENT_PAUSE: Duration = Duration::from_secs(600);
+pub(super) const PROOF: Duration = Duration::from_secs(1);
+/// How often a server that lacks a kind is asked again. It may have been upgraded.
+pub(super) const ABSENT_PAUSE: Duration = Duration::from_secs(600);
 /// How many slices one page of a list has. Each may have a hundred endpoints.
 const PAGE_SLICES: u32 = 100;
 
@@ -58,12 +58,6 @@ pub(super) async fn run(client: &Client, settings: &Settings, state: &State) -> 
         update: Store::update_slices,
         do_without: None,
     };
-    let policies = Watch::<NetworkPolicy> {
-        action: "watch NetworkPolicies",
-        config: api::watch_config(),
-        update: Store::update_policies,
-        do_without: None,
-    };
     let cidrs = Watch::<ServiceCIDR> {
         action: "watch ServiceCIDRs",
         config: api::watch_config(),
@@ -84,7 +78,6 @@ pub(super) async fn run(client: &Client, settings: &Settings, state: &State) -> 
         never = services.run(client, state) => never,
         never = slices.run(client, state) => never,
         never = node.run(client, state) => never,
-        never = policies.run(client, state) => never,
         never = cidrs.run(client, state), if service_ranges.is_empty() => never,
     }
 }
@@ -107,8 +100,7 @@ impl<K: Reduce> Watch<K> {
                 }
                 _ => state.problems.set(self.action, vec![api::watch_problem(self.action, error)]),
             }
-            // Between half of the pause and all of it, so that the nodes do not come back together.
-            sleep(pause.mul_f64(0.5 + f64::from(OsRng.next_u32()) / f64::from(u32::MAX) / 2.0)).await;
+            sleep(spread(pause)).await;
             pause = (pause * 2).min(MAX_PAUSE);
         }
     }
@@ -145,6 +137,11 @@ impl<K: Reduce> Watch<K> {
             }
         }
     }
+}
+
+/// Between half of a pause and all of it, so that the nodes do not come back together.
+pub(super) fn spread(pause: Duration) -> Duration {
+    pause.mul_f64(0.5 + f64::from(OsRng.next_u32()) / f64::from(u32::MAX) / 2.0)
 }
 
 fn status_code(error: &watcher::Error) -> Option<u16> {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_wire::kubernetes::objects;
 
 /// A reason why an object, or a part of it, is not in the tables as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +41,12 @@ pub(crate) enum Flaw {
     TooManyAddresses(usize),
     /// It has a malformed source range.
     SourceRange(String),
+    /// It is a policy with a part that cannot be enforced as it was written.
+    Policy(objects::Flaw),
+    /// It is a policy that does not fit into a request to overlayd.
+    PolicyTooLarge,
+    /// It is a pod, a namespace or a node that does not fit into a request to overlayd.
+    TooManyLabels,
 }
 
 impl Flaw {
@@ -119,7 +126,26 @@ impl Flaw {
                 "it is not a range like 192.0.2.0/24".to_owned(),
                 correct,
             ),
+            Self::Policy(flaw) => {
+                (format!("{} of {object} is not in force as it was written", flaw.part), flaw.to_string(), correct)
+            }
+            Self::PolicyTooLarge => (
+                format!("{object} allows nothing"),
+                "it is too large, so it only isolates its pods, or denies all their traffic in each direction in which \
+                 it has a Deny or a Pass"
+                    .to_owned(),
+                "split it into several objects",
+            ),
+            Self::TooManyLabels => (
+                format!("{object} is left out"),
+                "it has too many labels or ports; a pod gets no traffic without itself and its namespace, and no rule \
+                 selects such a node"
+                    .to_owned(),
+                "remove some of them",
+            ),
         };
-        Problem { code: ProblemCode::KubernetesObject.into(), what, why, next: next.to_owned() }
+        let is_policy = matches!(self, Self::Policy(_) | Self::PolicyTooLarge);
+        let code = if is_policy { ProblemCode::KubernetesPolicy } else { ProblemCode::KubernetesObject };
+        Problem { code: code.into(), what, why, next: next.to_owned() }
     }
 }

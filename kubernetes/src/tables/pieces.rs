@@ -7,9 +7,9 @@ use overlay_wire::kubernetes::TableChanges;
 use serde::Serialize;
 
 /// The size up to which a piece is filled, in bytes of JSON. A larger entry gets a piece of its own.
-const PIECE_BYTES: usize = MAX_REQUEST_BYTES / 4;
+pub(crate) const PIECE_BYTES: usize = MAX_REQUEST_BYTES / 4;
 /// The size of the largest entry, in bytes of JSON.
-pub(super) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
+pub(crate) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
 
 /// Splits changes into at least one piece.
 ///
@@ -53,7 +53,7 @@ impl Pieces {
 }
 
 /// The length of a value as JSON, in bytes.
-pub(super) fn json_bytes(value: &impl Serialize) -> usize {
+pub(crate) fn json_bytes(value: &impl Serialize) -> usize {
     let mut counter = Counter(0);
     // The tables always serialize, and counting cannot fail.
     let _ = serde_json::to_writer(&mut counter, value);

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core_v1;
 use k8s_openapi::api::discovery::v1 as discovery;
-use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use overlay_wire::Prefix;
@@ -40,9 +40,9 @@ const MAX_NODE_ADDRESSES: usize = 256;
 /// The API's default for `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const DEFAULT_AFFINITY_S: u32 = 10_800;
 /// How many flaws are kept of one object. The others show once these are corrected.
-pub(super) const MAX_FLAWS: usize = 3;
+pub(crate) const MAX_FLAWS: usize = 3;
 /// How much of a malformed value is quoted, in bytes.
-const QUOTED_BYTES: usize = 200;
+pub(crate) const QUOTED_BYTES: usize = 200;
 
 /// An object as the API server sent it. Parsing never fails, so one bad object cannot end a list or a watch.
 #[derive(Debug, Clone)]
@@ -313,14 +313,6 @@ impl Reduce for ServiceCIDR {
             parse_ranges(&text).map_err(|why| flaws.push(Flaw::Range(printable(&why, QUOTED_BYTES)))).ok()
         };
         Some(self.spec?.cidrs?.into_iter().filter_map(parse).flatten().collect())
-    }
-}
-
-impl Reduce for NetworkPolicy {
-    type Reduced = ();
-
-    fn reduce(self, _: &str, _: &mut Vec<Flaw>) -> Option<()> {
-        Some(())
     }
 }
 

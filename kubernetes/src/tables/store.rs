@@ -79,7 +79,6 @@ pub(crate) struct Store {
     services: List<ReducedService>,
     slices: List<ReducedSlice>,
     cidrs: List<Vec<Prefix>>,
-    policies: List<()>,
     /// This node's Node as it was last seen; `None` until it has been listed.
     node: Option<ReducedNode>,
     /// The ranges of the setting that replaces the Node's addresses.
@@ -158,11 +157,6 @@ impl Store {
     /// Stops waiting for ServiceCIDRs that cannot be listed. Those that were listed before stay.
     pub(crate) fn do_without_cidrs(&mut self) {
         self.cidrs.is_complete = true;
-    }
-
-    /// Applies news about NetworkPolicies.
-    pub(crate) fn update_policies(&mut self, update: Update<()>) {
-        self.revision += self.policies.apply(update).len() as u64;
     }
 
     /// Applies news about this node's Node. One that is gone keeps its addresses and its zone, since its pods still run.
@@ -296,9 +290,8 @@ impl Store {
         self.has_cluster_changed = false;
     }
 
-    /// What there is to say about the objects.
-    pub(crate) fn findings(&self) -> Findings {
-        let mut findings = Findings::default();
+    /// Adds what there is to say about the objects.
+    pub(crate) fn add_findings(&self, findings: &mut Findings) {
         for (key, record) in &self.cidrs.records {
             findings.add_flaws(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());
         }
@@ -321,10 +314,6 @@ impl Store {
                 findings.add_flaws(("discovery.k8s.io/v1", "EndpointSlice"), key, record, flaws);
             }
         }
-        for (key, record) in &self.policies.records {
-            findings.add_policy(key, record);
-        }
-        findings
     }
 
     fn flaw_of_cluster_ip(&self, key: &str, address: IpAddr) -> Option<Flaw> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Service as ServiceObject};
 use k8s_openapi::api::discovery::v1::EndpointSlice as SliceObject;
-use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_wire::kubernetes::{EndpointState, TableChanges, TrafficPolicy};
 use proptest::prelude::*;
@@ -88,8 +88,14 @@ pub(crate) fn store(services: &[Value], slices: &[Value]) -> Store {
     store
 }
 
+fn findings(store: &Store) -> Findings {
+    let mut findings = Findings::default();
+    store.add_findings(&mut findings);
+    findings
+}
+
 fn whats(store: &Store) -> Vec<String> {
-    store.findings().summary().into_iter().map(|problem| problem.what).collect()
+    findings(store).summary().into_iter().map(|problem| problem.what).collect()
 }
 
 /// The tables as JSON, and what is reported.
@@ -99,7 +105,7 @@ fn outcome(services: &[Value], slices: &[Value]) -> (Value, Vec<String>) {
 }
 
 #[test]
-fn tables_wait_for_every_list_but_that_of_policies() {
+fn tables_wait_for_every_list() {
     let mut store = Store::default();
     store.update_services(all::<ServiceObject>(&[service("web", "10.96.0.5")]));
     store.update_slices(one::<SliceObject>(&slice("web", &[])));
@@ -285,13 +291,8 @@ fn unparsable_or_huge_object_is_reported_and_the_rest_stays() {
 #[test]
 fn many_findings_are_summarised() {
     let services: Vec<_> = (0..300).map(|number| service(&format!("s{number}"), "nonsense")).collect();
-    let mut store = store(&services, &[]);
-    let policy = |name| json!({"metadata": {"namespace": "shop", "name": name}, "spec": 5});
-    store.update_policies(all::<NetworkPolicy>(&["a", "b", "c", "d"].map(policy)));
-    let summary = store.findings().summary();
-    assert_eq!((summary.len(), &*summary[10].why), (12, "there are 300 flaws in all"));
-    assert!(summary[11].why.ends_with("shop/a, shop/b, shop/c and 1 more"), "{}", summary[11].why);
-    assert_eq!(store.findings().by_object().filter(|(_, problem)| problem.code == "KUBERNETES_POLICY").count(), 4);
+    let summary = findings(&store(&services, &[])).summary();
+    assert_eq!((summary.len(), &*summary[10].why), (11, "there are 300 flaws in all"));
 }
 
 #[test]
@@ -369,6 +370,6 @@ proptest! {
         let mut fresh = store(&Vec::from_iter(services.into_values()), &Vec::from_iter(slices.into_values()));
         fresh.update_cidrs(one::<ServiceCIDR>(&cidr(&range)));
         prop_assert_eq!(Some(tables), fresh.take_whole());
-        prop_assert_eq!(running.findings(), fresh.findings());
+        prop_assert_eq!(findings(&running), findings(&fresh));
     }
 }

@@ -29,19 +29,28 @@ pub(super) enum Fault {
 struct Contents {
     /// By resource and name.
     objects: BTreeMap<(String, String), Value>,
-    /// The resource and object of each version, counted from 1.
+    /// The resource and watch event of each version, counted from 1.
     history: Vec<(String, Value)>,
     /// By resource, the version before which watches get 410.
     compacted: BTreeMap<String, usize>,
-    /// By resource; the empty name stands for all.
+    /// By the end of the path, such as a resource; the empty one stands for all.
     faults: BTreeMap<String, Fault>,
+    /// The resource whose watches stay open and say nothing.
+    frozen: Option<String>,
     lists: BTreeMap<String, usize>,
+    requests: BTreeMap<String, usize>,
     events: Vec<Value>,
 }
 
 impl Contents {
-    fn fault(&self, resource: &str) -> Option<Fault> {
-        self.faults.get(resource).or(self.faults.get("")).copied()
+    fn fault(&self, path: &str) -> Option<Fault> {
+        let own = self.faults.iter().find(|(end, _)| path.ends_with(&format!("/{end}"))).map(|(_, fault)| fault);
+        own.or(self.faults.get("")).copied()
+    }
+
+    fn record(&mut self, resource: &str, change: &str, object: &mut Value) {
+        object["metadata"]["resourceVersion"] = json!((self.history.len() + 1).to_string());
+        self.history.push((resource.to_owned(), json!({"type": change, "object": object})));
     }
 }
 
@@ -71,11 +80,26 @@ impl MockApi {
 
     pub(super) fn put(&self, resource: &str, mut object: Value) {
         self.contents.send_modify(|contents| {
-            object["metadata"]["resourceVersion"] = json!((contents.history.len() + 1).to_string());
+            contents.record(resource, "MODIFIED", &mut object);
             let name = object["metadata"]["name"].as_str().unwrap().to_owned();
-            contents.history.push((resource.to_owned(), object.clone()));
             contents.objects.insert((resource.to_owned(), name), object);
         });
+    }
+
+    pub(super) fn remove(&self, resource: &str, name: &str) {
+        self.contents.send_modify(|contents| {
+            let mut object = contents.objects.remove(&(resource.to_owned(), name.to_owned())).unwrap();
+            contents.record(resource, "DELETED", &mut object);
+        });
+    }
+
+    /// Makes the watches of a resource lag until [`Self::thaw`], while its lists are up to date.
+    pub(super) fn freeze(&self, resource: &str) {
+        self.contents.send_modify(|contents| contents.frozen = Some(resource.to_owned()));
+    }
+
+    pub(super) fn thaw(&self) {
+        self.contents.send_modify(|contents| contents.frozen = None);
     }
 
     /// Deletes an object so that only a new list shows it.
@@ -99,6 +123,11 @@ impl MockApi {
         self.contents.borrow().lists.get(resource).copied().unwrap_or(0)
     }
 
+    /// How many requests have come, whatever their outcome.
+    pub(super) fn requests(&self, resource: &str) -> usize {
+        self.contents.borrow().requests.get(resource).copied().unwrap_or(0)
+    }
+
     pub(super) fn events(&self) -> Vec<Value> {
         self.contents.borrow().events.clone()
     }
@@ -112,8 +141,8 @@ async fn serve(mut stream: Stream, contents: Shared) -> io::Result<()> {
     let resource = path.rsplit('/').next().unwrap();
     let number = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.parse::<usize>().ok());
     let (is_watch, page) = (query.contains("watch=true"), number("continue=").unwrap_or(0));
-    let fault =
-        contents.subscribe().wait_for(|it| it.fault(resource) != Some(Fault::Stall)).await.unwrap().fault(resource);
+    contents.send_modify(|contents| *contents.requests.entry(resource.to_owned()).or_default() += 1);
+    let fault = contents.subscribe().wait_for(|it| it.fault(path) != Some(Fault::Stall)).await.unwrap().fault(path);
     match fault {
         Some(Fault::Hangup) => return Ok(()),
         Some(Fault::Status(code)) => return respond(&mut stream, code, &status(code)).await,
@@ -127,7 +156,7 @@ async fn serve(mut stream: Stream, contents: Shared) -> io::Result<()> {
         return respond(&mut stream, 201, &event).await;
     }
     if is_watch {
-        return follow(&mut stream, &contents, resource, number("resourceVersion=").unwrap()).await;
+        return follow(&mut stream, &contents, path, number("resourceVersion=").unwrap()).await;
     }
     contents.send_modify(|contents| *contents.lists.entry(resource.to_owned()).or_default() += usize::from(page == 0));
     let list = list_page(&contents.borrow(), resource, page);
@@ -154,24 +183,27 @@ fn list_page(contents: &Contents, resource: &str, page: usize) -> Value {
     json!({"metadata": {"resourceVersion": contents.history.len().to_string(), "continue": next}, "items": items})
 }
 
-async fn follow(stream: &mut Stream, contents: &Shared, resource: &str, mut version: usize) -> io::Result<()> {
+async fn follow(stream: &mut Stream, contents: &Shared, path: &str, mut version: usize) -> io::Result<()> {
+    let resource = path.rsplit('/').next().unwrap();
     stream.write_all(head(200).as_bytes()).await?;
     let mut changes = contents.subscribe();
-    let fault_at_start = changes.borrow().fault(resource);
+    let fault_at_start = changes.borrow().fault(path);
     loop {
         let mut lines = String::new();
         {
             let contents = changes.borrow_and_update();
-            if contents.fault(resource).is_some_and(|fault| Some(fault) != fault_at_start) {
+            if contents.fault(path).is_some_and(|fault| Some(fault) != fault_at_start) {
                 return Ok(());
             }
             if contents.compacted.get(resource).is_some_and(|oldest| version < *oldest) {
                 lines += &format!("{}\n", json!({"type": "ERROR", "object": status(410)}));
             }
-            for (_, object) in contents.history[version..].iter().filter(|(kind, _)| kind == resource) {
-                lines += &format!("{}\n", json!({"type": "MODIFIED", "object": object}));
+            if contents.frozen.as_deref() != Some(resource) {
+                for (_, event) in contents.history[version..].iter().filter(|(kind, _)| kind == resource) {
+                    lines += &format!("{event}\n");
+                }
+                version = contents.history.len();
             }
-            version = contents.history.len();
         }
         stream.write_all(lines.as_bytes()).await?;
         changes.changed().await.unwrap();

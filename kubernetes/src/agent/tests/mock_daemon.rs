@@ -1,5 +1,6 @@
 //! A daemon that keeps tables as the contract in `overlay_control::api` says.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use overlay_control::frame::{
     self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
 };
 use overlay_control::{ApiError, Code, Request, Response};
+use overlay_wire::kubernetes::policy::PolicyTables;
 use overlay_wire::kubernetes::{Position, TableChanges};
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -20,6 +22,10 @@ use crate::tables::tests::apply;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Contents {
     pub(super) tables: TableChanges,
+    /// Absent while it enforces no policies.
+    pub(super) policies: Option<PolicyTables>,
+    /// For each pod, the policy tables after the difference that brought it.
+    pub(super) arrivals: BTreeMap<String, PolicyTables>,
     pub(super) position: Option<Position>,
     pub(super) problems: Vec<Problem>,
     /// How often it got the whole tables.
@@ -28,6 +34,7 @@ pub(super) struct Contents {
     pub(super) checks: usize,
     gateways: Vec<String>,
     pending: TableChanges,
+    pending_policies: Option<PolicyTables>,
 }
 
 pub(super) struct MockDaemon {
@@ -85,17 +92,27 @@ impl Contents {
         match request {
             KubernetesRequest::Piece { position, changes, is_last } => {
                 if position.number == 0 {
-                    self.pending = TableChanges::default();
+                    (self.pending, self.pending_policies) = Default::default();
+                }
+                if let Some(policy) = changes.policy.clone() {
+                    self.pending_policies.get_or_insert_default().apply(policy);
                 }
                 apply(&mut self.pending, changes);
                 if is_last {
                     (self.tables, self.position) = (std::mem::take(&mut self.pending), Some(position));
+                    self.policies = self.pending_policies.take();
                     self.sessions += 1;
                 }
             }
             KubernetesRequest::Difference { position, changes } => {
                 if self.position != Some(Position { number: position.number - 1, ..position }) {
                     return Err(Code::Conflict);
+                }
+                if let Some((tables, policy)) = self.policies.as_mut().zip(changes.policy.clone()) {
+                    tables.apply(policy);
+                    for uid in tables.pods.keys() {
+                        self.arrivals.entry(uid.clone()).or_insert_with(|| tables.clone());
+                    }
                 }
                 apply(&mut self.tables, changes);
                 self.position = Some(position);

@@ -234,8 +234,13 @@ fn network_policies(facts: &Facts) -> Finding {
     if names.is_empty() {
         return Finding::ok(check, "there are no NetworkPolicy objects");
     }
-    let why = format!("the overlay does not enforce NetworkPolicy, so these have no effect: {}", some_of(&names));
-    Status::Warning.because(check, why, "write what they say as rules for `overlayctl policy apply` (docs/policy.md)")
+    if own_daemon_set(facts).is_some() {
+        return Finding::ok(check, format!("the overlay enforces the NetworkPolicy objects: {}", some_of(&names)));
+    }
+    let why = format!("the overlay will enforce these, even if nothing does today: {}", some_of(&names));
+    let next =
+        "make sure that they allow what your pods need, or annotate them with overlay/audit=true, which only logs";
+    Status::Warning.because(check, why, next)
 }
 
 /// k3s keeps the kubelet's kubeconfig elsewhere than the manifest expects.

@@ -1,0 +1,132 @@
+//! Releases a new pod once the store has its namespace and every policy that is older than the pod.
+//!
+//! Separate watches keep no order among themselves. So after pods have appeared, the server is asked for the versions of the
+//! objects that concern them, and the pods wait until the watches have got that far. Pods that appear meanwhile share the next round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::try_join3;
+use kube::Client;
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+
+use super::Restarts;
+use super::collection::{CLUSTER_POLICY_VERSIONS, Collection};
+use crate::agent::state::State;
+use crate::agent::watches::{FIRST_PAUSE, spread};
+use crate::api;
+use crate::policies::{Census, PolicyStore, Scope, Source, key_of};
+
+/// Completes "cannot …", and names the source of the problems.
+const ACTION: &str = "read the policies of a new pod";
+/// How long a watch may lag before it counts as hanging and lists again. A healthy one lags by milliseconds.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How many times a round waits that long before it gives way to a new one.
+const WAITS: usize = 5;
+/// How long one read may take. On a connection that hangs, the client would wait for most of a minute.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest pause after a failed round. A pod's start waits for the next one.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+/// An object, of which only its key and version are read.
+#[derive(Deserialize)]
+struct Stamped {
+    metadata: Stamp,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Stamp {
+    name: String,
+    namespace: Option<String>,
+    resource_version: String,
+}
+
+/// Releases the pods that wait, one round at a time.
+pub(super) async fn run(client: &Client, state: &State, restarts: &Restarts) -> Infallible {
+    let mut pause = FIRST_PAUSE;
+    loop {
+        if state.policies.borrow().waiting().is_empty() {
+            state.problems.set(ACTION, Vec::new());
+        }
+        state.until_policies(|store| !store.waiting().is_empty()).await;
+        let pods = state.policies.borrow().waiting().clone();
+        match read(client, &pods.values().collect()).await {
+            Ok(censuses) => {
+                state.problems.set(ACTION, Vec::new());
+                pause = FIRST_PAUSE;
+                if catch_up(state, restarts, &censuses).await {
+                    state.change_policies(|store| pods.keys().for_each(|uid| store.release(uid)));
+                }
+            }
+            Err(error) => {
+                state.problems.set(ACTION, vec![api::problem(ACTION, &error)]);
+                sleep(spread(pause)).await;
+                pause = (pause * 2).min(MAX_PAUSE);
+            }
+        }
+    }
+}
+
+/// Waits until the store has what the reads have shown. Returns whether it has.
+async fn catch_up(state: &State, restarts: &Restarts, censuses: &[(Source, Census)]) -> bool {
+    let lagging = |store: &PolicyStore| -> BTreeSet<Source> {
+        censuses
+            .iter()
+            .filter(|(source, census)| !store.has_reached(*source, census))
+            .map(|(source, _)| *source)
+            .collect()
+    };
+    for _ in 0..WAITS {
+        if timeout(PATIENCE, state.until_policies(|store| lagging(store).is_empty())).await.is_ok() {
+            return true;
+        }
+        let sources = lagging(&state.policies.borrow());
+        tracing::warn!(?sources, "new pods wait for a watch that lags; listing again");
+        sources.into_iter().for_each(|source| restarts.of(source).notify_waiters());
+    }
+    false
+}
+
+/// Reads the versions of everything that concerns the pods of these namespaces.
+async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<Vec<(Source, Census)>> {
+    let read_each = async |source, collection: Collection, scope: fn(String) -> Scope| {
+        let mut censuses = Vec::new();
+        for name in namespaces {
+            censuses.push((source, census(client, collection.clone(), scope((*name).clone())).await?));
+        }
+        kube::Result::<_>::Ok(censuses)
+    };
+    let (mut all, policies, cluster_policies) = try_join3(
+        read_each(Source::Namespaces, Collection::namespaces(), Scope::Name),
+        read_each(Source::NetworkPolicies, Collection::network_policies(), Scope::Namespace),
+        read_cluster_policies(client),
+    )
+    .await?;
+    all.extend(policies);
+    all.push((Source::ClusterPolicies, cluster_policies));
+    Ok(all)
+}
+
+async fn read_cluster_policies(client: &Client) -> kube::Result<Census> {
+    for version in CLUSTER_POLICY_VERSIONS {
+        match census(client, Collection::cluster_policies(version), Scope::All).await {
+            Err(error) if api::status_code(&error) == Some(404) => {}
+            outcome => return outcome,
+        }
+    }
+    Ok(Census { scope: Scope::All, versions: BTreeMap::new(), version: String::new() })
+}
+
+async fn census(client: &Client, collection: Collection, scope: Scope) -> kube::Result<Census> {
+    let mut versions = BTreeMap::new();
+    let note = |Stamped { metadata: Stamp { name, namespace, resource_version } }| {
+        versions.insert(key_of(namespace.as_deref(), &name), resource_version);
+    };
+    let listed = timeout(READ_TIMEOUT, collection.metadata_in(&scope).list(client, note)).await;
+    let version = listed.map_err(|elapsed| kube::Error::Service(Box::new(io::Error::from(elapsed))))??;
+    Ok(Census { scope, versions, version })
+}

@@ -1,0 +1,75 @@
+//! Changes to the policy tables, in an order in which they can take effect piece by piece.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyChanges, SelectableNode};
+
+use crate::tables::pieces::{PIECE_BYTES, json_bytes};
+
+/// Keys with their new values. They are shared with the store, and copied only one piece at a time.
+type Changed<T> = Vec<(String, Option<Arc<T>>)>;
+
+/// Changes that were taken from the store together.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub(super) namespaces: Changed<ObjectLabels>,
+    pub(super) nodes: Changed<SelectableNode>,
+    pub(super) policies: Changed<Policy>,
+    pub(super) pods: Changed<Pod>,
+}
+
+enum Change {
+    Namespace(Option<Arc<ObjectLabels>>),
+    Node(Option<Arc<SelectableNode>>),
+    Policy(Option<Arc<Policy>>),
+    Pod(Option<Arc<Pod>>),
+}
+
+impl Batch {
+    /// Splits it into pieces that each fit into a request to overlayd. There are none if nothing has changed.
+    ///
+    /// What a policy selects comes before the policy, and goes after it. A policy comes before those that it overrides, and
+    /// before any is removed. A pod comes after all policies.
+    pub(crate) fn into_pieces(mut self) -> impl Iterator<Item = PolicyChanges> {
+        self.policies
+            .sort_by_key(|(key, policy)| (policy.is_none(), policy.as_ref().map(|it| it.tier), !key.contains('/')));
+        let (namespaces, removed_namespaces) = self.namespaces.into_iter().partition(|(_, labels)| labels.is_some());
+        let (nodes, removed_nodes) = self.nodes.into_iter().partition(|(_, node)| node.is_some());
+        let mut changes = (tagged(namespaces, Change::Namespace).chain(tagged(nodes, Change::Node)))
+            .chain(tagged(self.policies, Change::Policy))
+            .chain(tagged(self.pods, Change::Pod))
+            .chain(tagged(removed_namespaces, Change::Namespace).chain(tagged(removed_nodes, Change::Node)))
+            .peekable();
+        std::iter::from_fn(move || {
+            let (mut piece, mut filled) = (PolicyChanges::default(), 0);
+            while let Some((key, change, bytes)) =
+                changes.next_if(|(.., bytes)| filled == 0 || filled + bytes <= PIECE_BYTES)
+            {
+                filled += bytes;
+                match change {
+                    Change::Namespace(labels) => insert(&mut piece.namespaces, key, labels),
+                    Change::Node(node) => insert(&mut piece.nodes, key, node),
+                    Change::Policy(policy) => insert(&mut piece.policies, key, policy),
+                    Change::Pod(pod) => insert(&mut piece.pods, key, pod),
+                }
+            }
+            (filled > 0).then_some(piece)
+        })
+    }
+}
+
+/// Each change with its key, and its size in bytes of JSON.
+fn tagged<T: serde::Serialize>(
+    changed: Changed<T>,
+    tag: fn(Option<Arc<T>>) -> Change,
+) -> impl Iterator<Item = (String, Change, usize)> {
+    changed.into_iter().map(move |(key, value)| {
+        let bytes = json_bytes(&(&key, value.as_deref()));
+        (key, tag(value), bytes)
+    })
+}
+
+fn insert<T: Clone>(table: &mut BTreeMap<String, Option<T>>, key: String, value: Option<Arc<T>>) {
+    table.insert(key, value.map(Arc::unwrap_or_clone));
+}

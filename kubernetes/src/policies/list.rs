@@ -1,0 +1,123 @@
+//! The objects of one kind as a watch has shown them, and whether the watch has caught up with a later read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::object::Entry;
+
+/// What a watch has to say.
+#[derive(Debug)]
+pub(crate) enum News<T> {
+    /// These are all the objects at this `resourceVersion`.
+    All(BTreeMap<String, Entry<T>>, String),
+    /// One object has changed or is gone, at this `resourceVersion`.
+    One(String, Option<Entry<T>>, String),
+    /// Nothing else has changed up to this `resourceVersion`.
+    Bookmark(String),
+    /// The watch has failed. The server may come back with an older state, in which versions mean something else.
+    Lost,
+}
+
+/// Some of the objects of one kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Scope {
+    All,
+    /// Those in this namespace.
+    Namespace(String),
+    /// The one with this name, of a kind without namespaces.
+    Name(String),
+}
+
+/// What a consistent read has shown.
+#[derive(Debug, Clone)]
+pub(crate) struct Census {
+    pub(crate) scope: Scope,
+    /// The `resourceVersion` of each object, by key.
+    pub(crate) versions: BTreeMap<String, String>,
+    /// The `resourceVersion` of the read; empty if the server does not have the kind.
+    pub(crate) version: String,
+}
+
+/// The objects of one kind, by key.
+#[derive(Debug)]
+pub(super) struct List<T> {
+    pub(super) entries: BTreeMap<String, Entry<T>>,
+    pub(super) is_complete: bool,
+    /// The version up to which the watch has shown every change, if that is known. Within a kind, versions are ascending numbers.
+    position: Option<u128>,
+    /// The keys whose values have changed since they were last taken.
+    pub(super) changed: BTreeSet<String>,
+}
+
+impl<T> Default for List<T> {
+    fn default() -> Self {
+        Self { entries: BTreeMap::new(), is_complete: false, position: None, changed: BTreeSet::new() }
+    }
+}
+
+impl<T: PartialEq> List<T> {
+    /// Applies news. Returns the keys whose values have changed, each with its former value.
+    pub(super) fn apply(&mut self, news: News<T>) -> Vec<(String, Option<Arc<T>>)> {
+        let (mut former, version) = match news {
+            News::All(entries, version) => {
+                self.is_complete = true;
+                let before = std::mem::replace(&mut self.entries, entries);
+                let added = self.entries.keys().filter(|key| !before.contains_key(*key));
+                let mut former: Vec<_> = added.map(|key| (key.clone(), None)).collect();
+                former.extend(before.into_iter().map(|(key, entry)| (key, entry.value)));
+                (former, version)
+            }
+            News::One(key, entry, version) => {
+                let before = match entry {
+                    Some(entry) => self.entries.insert(key.clone(), entry),
+                    None => self.entries.remove(&key),
+                };
+                (vec![(key, before.and_then(|entry| entry.value))], version)
+            }
+            News::Bookmark(version) => (Vec::new(), version),
+            News::Lost => (Vec::new(), String::new()),
+        };
+        self.position = version.parse().ok();
+        former.retain(|(key, value)| self.value(key) != value.as_ref());
+        self.changed.extend(former.iter().map(|(key, _)| key.clone()));
+        former
+    }
+
+    pub(super) fn value(&self, key: &str) -> Option<&Arc<T>> {
+        self.entries.get(key)?.value.as_ref()
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = (&String, &Arc<T>)> {
+        self.entries.iter().filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
+    }
+
+    /// Counts every value as changed, and nothing else.
+    pub(super) fn mark_all(&mut self) {
+        self.changed = self.values().map(|(key, _)| key.clone()).collect();
+    }
+
+    pub(super) fn take_changed(&mut self) -> Vec<(String, Option<Arc<T>>)> {
+        let with_value = |key: String| {
+            let value = self.entries.get(&key).and_then(|entry| entry.value.clone());
+            (key, value)
+        };
+        std::mem::take(&mut self.changed).into_iter().map(with_value).collect()
+    }
+
+    /// Whether the objects in the scope of a census are those that it showed, or later ones.
+    ///
+    /// A watch shows changes in order. So it first comes to exactly the objects of the census, and leaves them only with a change
+    /// whose version is after the census.
+    pub(super) fn has_reached(&self, census: &Census) -> bool {
+        if self.position.zip(census.version.parse::<u128>().ok()).is_some_and(|(own, read)| own >= read) {
+            return true;
+        }
+        let own = match &census.scope {
+            Scope::All => self.entries.range::<String, _>(..),
+            // `0` follows `/` in ASCII.
+            Scope::Namespace(name) => self.entries.range(format!("{name}/")..format!("{name}0")),
+            Scope::Name(name) => self.entries.range(name.clone()..=name.clone()),
+        };
+        self.is_complete && own.map(|(key, entry)| (key, &entry.version)).eq(&census.versions)
+    }
+}

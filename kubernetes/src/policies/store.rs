@@ -1,0 +1,205 @@
+//! The policies of the cluster and what they select, and which of them have changed since they were last taken.
+//!
+//! Nothing is given out while a list that the policies depend on is incomplete. A new pod is not given out until it is released.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_wire::kubernetes::policy::{ObjectLabels, Party, Pod, Policy, SelectableNode};
+
+use super::batch::Batch;
+use super::list::{Census, List, News};
+use super::object::OwnPod;
+use crate::tables::{Findings, Kind};
+
+/// A kind of object that must be up to date before a new pod is released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Source {
+    Namespaces,
+    NetworkPolicies,
+    ClusterPolicies,
+}
+
+/// What is known of the cluster's policies.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyStore {
+    namespaces: List<ObjectLabels>,
+    network_policies: List<Policy>,
+    cluster_policies: List<Policy>,
+    /// The keys of the policies that select nodes.
+    node_selectors: BTreeSet<String>,
+    nodes: List<SelectableNode>,
+    pods: List<OwnPod>,
+    /// The namespaces of the pods that are not released yet, by the pods' UIDs.
+    waiting: BTreeMap<String, String>,
+    /// The pods as last taken, by the UID that the kubelet uses.
+    taken_pods: BTreeMap<String, Arc<Pod>>,
+    may_pods_differ: bool,
+    /// Goes up whenever the findings may have changed.
+    revision: u64,
+}
+
+impl PolicyStore {
+    /// Applies news about namespaces.
+    pub(crate) fn update_namespaces(&mut self, news: News<ObjectLabels>) {
+        self.namespaces.apply(news);
+        self.revision += 1;
+    }
+
+    /// Applies news about NetworkPolicies.
+    pub(crate) fn update_network_policies(&mut self, news: News<Policy>) {
+        self.network_policies.apply(news);
+        self.revision += 1;
+    }
+
+    /// Applies news about ClusterNetworkPolicies.
+    pub(crate) fn update_cluster_policies(&mut self, news: News<Policy>) {
+        for (key, _) in self.cluster_policies.apply(news) {
+            let rules = self.cluster_policies.value(&key).into_iter().flat_map(|policy| policy.egress.iter().flatten());
+            if rules.flat_map(|rule| &rule.parties).any(|party| matches!(party, Party::Nodes(_))) {
+                self.node_selectors.insert(key);
+            } else {
+                self.node_selectors.remove(&key);
+            }
+        }
+        self.revision += 1;
+    }
+
+    /// Whether a rule selects nodes, so that they must be watched.
+    pub(crate) fn selects_nodes(&self) -> bool {
+        !self.node_selectors.is_empty()
+    }
+
+    /// Applies news about all nodes.
+    pub(crate) fn update_nodes(&mut self, news: News<SelectableNode>) {
+        self.nodes.apply(news);
+        self.revision += 1;
+    }
+
+    /// Removes the nodes, which are no longer watched.
+    pub(crate) fn forget_nodes(&mut self) {
+        self.update_nodes(News::All(BTreeMap::new(), String::new()));
+        self.nodes.is_complete = false;
+    }
+
+    /// Applies news about this node's pods. Those of the first list need no release, so the other kinds must be listed after it.
+    pub(crate) fn update_pods(&mut self, news: News<OwnPod>) {
+        let is_first_list = !self.pods.is_complete;
+        for (key, before) in self.pods.apply(news) {
+            self.may_pods_differ = true;
+            let after = self.pods.value(&key);
+            if before.as_ref().map(|it| &it.uid) == after.map(|it| &it.uid) || is_first_list {
+                continue;
+            }
+            if let Some(before) = before {
+                self.waiting.remove(&before.uid);
+            }
+            self.waiting.extend(after.map(|new| (new.uid.clone(), new.pod.namespace.clone())));
+        }
+        self.pods.changed.clear();
+        self.revision += 1;
+    }
+
+    /// Whether this node's pods have been listed once.
+    pub(crate) fn has_pods(&self) -> bool {
+        self.pods.is_complete
+    }
+
+    /// The namespaces of the pods that wait to be released, by the pods' UIDs.
+    pub(crate) fn waiting(&self) -> &BTreeMap<String, String> {
+        &self.waiting
+    }
+
+    /// Whether the store has what a consistent read has shown, or something later.
+    pub(crate) fn has_reached(&self, source: Source, census: &Census) -> bool {
+        match source {
+            Source::Namespaces => self.namespaces.has_reached(census),
+            Source::NetworkPolicies => self.network_policies.has_reached(census),
+            Source::ClusterPolicies => self.cluster_policies.has_reached(census),
+        }
+    }
+
+    /// Lets the pod with this UID into the tables.
+    pub(crate) fn release(&mut self, uid: &str) {
+        self.may_pods_differ |= self.waiting.remove(uid).is_some();
+    }
+
+    /// Whether everything that the policies depend on has been listed.
+    pub(crate) fn is_complete(&self) -> bool {
+        let has_policies = self.network_policies.is_complete && self.cluster_policies.is_complete;
+        let has_nodes = self.nodes.is_complete || !self.selects_nodes();
+        has_policies && has_nodes && self.namespaces.is_complete && self.pods.is_complete
+    }
+
+    /// The whole tables, from which differences then count. The caller has checked [`Self::is_complete`].
+    pub(crate) fn take_whole(&mut self) -> Batch {
+        self.namespaces.mark_all();
+        self.nodes.mark_all();
+        self.network_policies.mark_all();
+        self.cluster_policies.mark_all();
+        self.taken_pods.clear();
+        self.may_pods_differ = true;
+        self.take_difference()
+    }
+
+    /// What has changed since the tables or a difference were last taken.
+    ///
+    /// While a new policy waits for the nodes, so does everything else: the next change may remove the policy that it replaces.
+    pub(crate) fn take_difference(&mut self) -> Batch {
+        if !self.is_complete() {
+            return Batch::default();
+        }
+        let mut policies = self.network_policies.take_changed();
+        policies.extend(self.cluster_policies.take_changed());
+        let (namespaces, nodes) = (self.namespaces.take_changed(), self.nodes.take_changed());
+        Batch { namespaces, nodes, policies, pods: self.take_pods() }
+    }
+
+    /// Forgets what has changed. The next thing to take is then the whole tables.
+    pub(crate) fn forget_changes(&mut self) {
+        self.namespaces.changed.clear();
+        self.nodes.changed.clear();
+        self.network_policies.changed.clear();
+        self.cluster_policies.changed.clear();
+    }
+
+    /// A number that changes whenever the findings may have.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Adds what there is to say about the objects.
+    pub(crate) fn add_findings(&self, findings: &mut Findings) {
+        let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
+        add_flaws(findings, cluster_policy, &self.cluster_policies);
+        add_flaws(findings, ("networking.k8s.io/v1", "NetworkPolicy"), &self.network_policies);
+        add_flaws(findings, ("v1", "Namespace"), &self.namespaces);
+        add_flaws(findings, ("v1", "Node"), &self.nodes);
+        add_flaws(findings, ("v1", "Pod"), &self.pods);
+    }
+
+    fn take_pods(&mut self) -> Vec<(String, Option<Arc<Pod>>)> {
+        if !std::mem::take(&mut self.may_pods_differ) {
+            return Vec::new();
+        }
+        let mut claimants: Vec<_> = self.pods.values().map(|(_, own)| own).collect();
+        // Anybody who can create pods can write a mirror's annotation. It must not give another pod new labels.
+        claimants.sort_by(|a, b| (a.mirrors.is_some(), &a.created).cmp(&(b.mirrors.is_some(), &b.created)));
+        let mut owners = BTreeMap::new();
+        for own in claimants {
+            owners.entry(own.mirrors.as_ref().unwrap_or(&own.uid)).or_insert(own);
+        }
+        let current = owners.into_iter().filter(|(_, own)| !self.waiting.contains_key(&own.uid));
+        let current = current.map(|(uid, own)| (uid.clone(), Arc::clone(&own.pod))).collect();
+        let before = std::mem::replace(&mut self.taken_pods, current);
+        let removed = before.keys().filter(|uid| !self.taken_pods.contains_key(*uid)).map(|uid| (uid.clone(), None));
+        let changed = self.taken_pods.iter().filter(|(uid, pod)| before.get(*uid) != Some(*pod));
+        removed.chain(changed.map(|(uid, pod)| (uid.clone(), Some(Arc::clone(pod))))).collect()
+    }
+}
+
+fn add_flaws<T>(findings: &mut Findings, kind: Kind, list: &List<T>) {
+    for (key, entry) in &list.entries {
+        entry.flaws.iter().for_each(|flaw| findings.add(kind, key, entry.uid.as_deref(), flaw));
+    }
+}
