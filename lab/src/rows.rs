@@ -70,6 +70,8 @@ pub(crate) const KUBERNETES: Set = Set {
         "policy-delay",
         "policy-cost",
         "policy-starts",
+        "upstream-policy",
+        "upstream-cluster-policy",
         "flannel",
     ],
     open: &[],

@@ -43,5 +43,11 @@ pub const ROWS: &[Row] = &[
     Row { name: "policy-delay", about: "a changed policy is soon in force on every node", run: policy::delay::run },
     Row { name: "policy-cost", about: "10,000 policies cost a connection little more than 10", run: policy::cost::run },
     Row { name: "policy-starts", about: "a new pod passes no packet before its policies", run: policy::starts::run },
+    Row { name: "upstream-policy", about: "Kubernetes' own tests of NetworkPolicy pass", run: upstream::run_policy },
+    Row {
+        name: "upstream-cluster-policy",
+        about: "the conformance suite of ClusterNetworkPolicy passes",
+        run: upstream::cluster_policy::run,
+    },
     Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
 ];

@@ -1,4 +1,4 @@
-//! Builds Kubernetes' network tests and their images from the Go module in `tests/upstream`, once, into the build directory.
+//! Builds Kubernetes' network tests and their images from the Go modules in `tests/upstream*`, once, into the build directory.
 //!
 //! The first build takes several minutes. The tests only wait for a cluster, so they are compiled without optimisation.
 
@@ -8,7 +8,7 @@ use overlay_netns_harness::kubernetes::Kubernetes;
 use overlay_netns_harness::packages::{go, install, installed, lock_tool};
 use overlay_netns_harness::{run, target_directory, workspace};
 use std::fs;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -19,11 +19,22 @@ pub(super) const GINKGO: &str = "ginkgo";
 /// The file for `KUBE_TEST_REPO_LIST`, which makes the tests ask for local images.
 pub(super) const REGISTRIES: &str = "registries.yaml";
 
+/// The program with the conformance suite of ClusterNetworkPolicy.
+pub(super) const CLUSTER_POLICY_SUITE: &str = "cluster-policy.test";
+/// The CRD that belongs to that suite, with its experimental fields.
+pub(super) const CLUSTER_POLICY_CRD: &str = "crd.yaml";
+
 /// The files that decide what is built.
 const MODULE: [&str; 3] = [
     include_str!("../../../upstream/go.mod"),
     include_str!("../../../upstream/go.sum"),
     include_str!("../../../upstream/suite_test.go"),
+];
+const CLUSTER_POLICY_MODULE: [&str; 4] = [
+    include_str!("../../../upstream-cluster-policy/go.mod"),
+    include_str!("../../../upstream-cluster-policy/go.sum"),
+    include_str!("../../../upstream-cluster-policy/lab_test.go"),
+    include_str!("../../../upstream-cluster-policy/suite_test.go"),
 ];
 const GO_FLAGS: [&str; 2] = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"];
 /// The Debian packages whose programs the specs call in pods.
@@ -35,8 +46,14 @@ const IMAGES: [(&str, &str, &[&str]); 2] = [
     ("regression", "localhost/regression-issue-74839:1.2", &["/regression-issue-74839"]),
 ];
 /// Further names of the first image. The specs use these images only for a shell, `dig`, or a container that keeps running.
-const ALIASES: [&str; 4] =
-    ["localhost/busybox:1.37.0-1", "localhost/jessie-dnsutils:1.7", "localhost/nginx:1.14-4", "localhost/pause:3.10.1"];
+const ALIASES: [&str; 5] = [
+    "localhost/busybox:1.37.0-1",
+    "localhost/jessie-dnsutils:1.7",
+    "localhost/nginx:1.14-4",
+    "localhost/pause:3.10.1",
+    // The suite of ClusterNetworkPolicy has this name in its manifests.
+    "registry.k8s.io/e2e-test-images/agnhost:2.45",
+];
 
 /// Fills a directory for each image. Arguments: the directory of the module `k8s.io/kubernetes`.
 const TREES: &str = r#"
@@ -63,24 +80,43 @@ echo 'hosts: files dns' >tools/etc/nsswitch.conf
 pub(super) struct Built(PathBuf);
 
 impl Built {
-    /// Builds everything, unless this source has built it before.
+    /// Builds Kubernetes' tests and the images, unless this source has built them before.
     pub(super) fn provide() -> Result<Built> {
-        let mut recipe = DefaultHasher::new();
-        (MODULE, GO_FLAGS, IMAGES, TREES).hash(&mut recipe);
-        let tools = std::path::absolute(target_directory()?)?.join("tools");
-        let directory = tools.join(format!("kubernetes-tests-{:016x}", recipe.finish()));
-        let _lock = lock_tool("kubernetes-tests")?;
-        if !directory.exists() {
+        Built::once("kubernetes-tests", (MODULE, GO_FLAGS, IMAGES, TREES), |stage| {
             println!("building Kubernetes' network tests and their images (once, for several minutes)");
+            compile(stage)?;
+            make_images(stage)
+        })
+    }
+
+    /// Builds the suite of ClusterNetworkPolicy in the same way. It has no images of its own.
+    pub(super) fn provide_cluster_policy() -> Result<Built> {
+        Built::once("cluster-policy-tests", (CLUSTER_POLICY_MODULE, GO_FLAGS), |stage| {
+            println!("building the conformance suite of ClusterNetworkPolicy (once, for a few minutes)");
+            let go = |words: &[&str]| go_in("tests/upstream-cluster-policy", words);
+            run(go(&["test", "-c", "-vet=off"])?.args(GO_FLAGS).arg("-o").arg(stage.join(CLUSTER_POLICY_SUITE)))
+                .context("building the suite, which needs at least the release of Go that its go.mod names")?;
+            let source = run(&mut go(&["list", "-m", "-f", "{{.Dir}}", "sigs.k8s.io/network-policy-api"])?)?;
+            let crd = "config/crd/experimental/policy.networking.k8s.io_clusternetworkpolicies.yaml";
+            Ok(fs::write(stage.join(CLUSTER_POLICY_CRD), fs::read(Path::new(source.trim()).join(crd))?)?)
+        })
+    }
+
+    fn once(name: &str, recipe: impl Hash, build: impl FnOnce(&Path) -> Result<()>) -> Result<Built> {
+        let mut hasher = DefaultHasher::new();
+        recipe.hash(&mut hasher);
+        let tools = std::path::absolute(target_directory()?)?.join("tools");
+        let directory = tools.join(format!("{name}-{:016x}", hasher.finish()));
+        let _lock = lock_tool(name)?;
+        if !directory.exists() {
             let stage = tempfile::tempdir_in(&tools)?;
-            compile(stage.path())?;
-            make_images(stage.path())?;
+            build(stage.path())?;
             fs::rename(stage.keep(), &directory)?;
         }
         Ok(Built(directory))
     }
 
-    /// The path of [`SUITE`], [`GINKGO`] or [`REGISTRIES`].
+    /// The path of one of its files, such as [`SUITE`].
     pub(super) fn path(&self, name: &str) -> String {
         self.0.join(name).to_string_lossy().into_owned()
     }
@@ -96,8 +132,12 @@ impl Built {
 }
 
 fn go_in_module(words: &[&str]) -> Result<Command> {
+    go_in("tests/upstream", words)
+}
+
+fn go_in(module: &str, words: &[&str]) -> Result<Command> {
     let mut command = go()?;
-    command.current_dir(workspace().join("tests/upstream")).args(words);
+    command.current_dir(workspace().join(module)).args(words);
     Ok(command)
 }
 

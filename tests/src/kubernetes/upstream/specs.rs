@@ -1,12 +1,17 @@
 //! Which of Kubernetes' specs are run, and how they ended.
 //!
-//! Every spec of `[sig-network]` is run unless [`LEFT_OUT`] names it.
+//! Every spec of `[sig-network]` is run unless [`LEFT_OUT`] names it, or it needs SCTP sockets and the kernel has none.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use socket2::{Domain, Protocol, Socket, Type};
 
 /// The tag of the specs that every certified cluster must pass.
 pub(super) const CONFORMANCE: &str = "[Conformance]";
+/// The specs of NetworkPolicy, which have a row of their own: words in their names.
+pub(super) const NETWORK_POLICY: &str = "] Netpol ";
+/// The tag of the specs that open SCTP sockets.
+pub(super) const NEEDS_SCTP: &str = "[Feature:SCTPConnectivity]";
 /// The specs that run after all others: words in their names.
 pub(super) const LAST: [&str; 2] = [
     // It adds a ServiceCIDR around another spec's external address, and the agent refuses such addresses inside the cluster's ranges.
@@ -24,9 +29,6 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("[Provider:GCE]", "it needs a cloud"),
     ("] LoadBalancers ", "it needs a cloud's load balancer"),
     ("DNS configMap", "it reconfigures the cluster's DNS server, and asks for names on the Internet"),
-    // They test what the overlay does not offer.
-    ("] Netpol ", "NetworkPolicy is not enforced"),
-    ("SCTP", "SCTP ports of Services are not served"),
     // The overlay behaves differently, and these would fail.
     ("session affinity timeout", "a hash of the client's address picks the same endpoint again after the timeout"),
     (
@@ -39,6 +41,8 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("after restarting kube-proxy", "there is no kube-proxy"),
     ("should recreate its iptables rules", "it deletes kube-proxy's rules, over SSH"),
     ("[Feature:Ingress]", "it tests only the API server, and not Services"),
+    ("creating a basic SCTP service", "it sends no packet, and only lists the nodes' kernel modules"),
+    ("an SCTP HostPort", "it sends no packet, and only lists the nodes' kernel modules"),
     ("should proxy logs on node", "it tests only the kubelet"),
     ("configurable pod resolv.conf", "it tests the kubelet, with a DNS server that our test image lacks"),
     // They need another kind of cluster.
@@ -50,6 +54,20 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("[Feature:PerformanceDNS]", "it is a benchmark with 10,000 Services"),
     ("[Feature:Networking-Performance]", "it is a benchmark; the row `speed` measures throughput"),
 ];
+
+/// Whether programs can open SCTP sockets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sctp {
+    Present,
+    Missing,
+}
+
+impl Sctp {
+    pub(super) fn of_this_kernel() -> Sctp {
+        let protocol = Protocol::from(i32::from(overlay_wire::packet::protocol::SCTP));
+        Socket::new(Domain::IPV4, Type::STREAM, Some(protocol)).map_or(Sctp::Missing, |_| Sctp::Present)
+    }
+}
 
 /// How a spec ended.
 #[derive(Debug, PartialEq)]
