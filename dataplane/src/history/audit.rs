@@ -191,7 +191,7 @@ impl Audit {
 
     fn want_ends(&mut self, gates: &Gates, tuple: &Tuple) {
         for address in [tuple.src, tuple.dst] {
-            let is_unknown = matches!(gates.holder(address, 0), Holder::Unknown);
+            let is_unknown = matches!(gates.holder(address), Holder::Unknown);
             if is_unknown && self.unknown.len() < MAX_UNKNOWN && !self.unknown.contains(&address) {
                 self.unknown.push(address);
             }
@@ -213,7 +213,7 @@ fn findings(gates: &Gates, tuple: &Tuple, age: FlowAge) -> Vec<(Gate, String)> {
 
 /// One end of a flow in words; `None` for a pod that is not known.
 fn end_words(gates: &Gates, address: IpAddr) -> Option<String> {
-    match gates.holder(address, 0) {
+    match gates.holder(address) {
         Holder::OwnPod(pod, _) | Holder::OtherPod(pod, _) => {
             Some(format!("{}/{} ({address})", pod.namespace, pod.name))
         }

@@ -23,10 +23,10 @@ pub(crate) enum Holder<'a> {
 }
 
 impl Gates {
-    /// Who has an address. `src_port` is 0 for a destination.
-    pub(crate) fn holder(&self, address: IpAddr, src_port: u16) -> Holder<'_> {
+    /// Who has an address.
+    pub(crate) fn holder(&self, address: IpAddr) -> Holder<'_> {
         let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
-        match self.place(address, src_port) {
+        match self.place(address) {
             Place::Here(_) => known().map_or(Holder::Unknown, |(pod, labels)| Holder::OwnPod(pod, labels)),
             Place::Elsewhere(Counterpart::Pod(_)) => {
                 known().map_or(Holder::Unknown, |(pod, labels)| Holder::OtherPod(pod, labels))

@@ -132,7 +132,7 @@ impl Gates {
     /// Whether an address is another node's, and that node has not said who has it.
     #[must_use]
     pub fn is_untold(&self, address: IpAddr) -> bool {
-        matches!(self.place(address, 0), Place::Elsewhere(Counterpart::Unknown))
+        matches!(self.place(address), Place::Elsewhere(Counterpart::Unknown))
     }
 
     /// What the selectors say about the pod that has an address, if this node knows it.
