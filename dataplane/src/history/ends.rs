@@ -95,7 +95,7 @@ pub(super) struct Profiles(BTreeMap<u64, Arc<Profile>>);
 
 impl Profiles {
     /// The end of a flow as the first of these gates knows it that knows a pod there. `None` if its flows are exempt from policies.
-    pub(super) fn side(&mut self, gates: [&Gates; 2], address: IpAddr, src_port: u16) -> Option<Side> {
+    pub(super) fn side(&mut self, gates: [&Gates; 2], address: IpAddr) -> Option<Side> {
         let knowing = gates.into_iter().find(|gates| gates.pod(address).is_some()).unwrap_or(gates[0]);
         match knowing.holder(address) {
             Holder::OwnPod(pod, namespace) => Some(Side::OwnPod(self.profile(pod, namespace))),

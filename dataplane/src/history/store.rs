@@ -110,8 +110,8 @@ impl Store {
         count: Count,
         now: Instant,
     ) {
-        let Some(from) = self.profiles.side(gates, tuple.src, tuple.src_port) else { return };
-        let Some(to) = self.profiles.side(gates, tuple.dst, 0) else { return };
+        let Some(from) = self.profiles.side(gates, tuple.src) else { return };
+        let Some(to) = self.profiles.side(gates, tuple.dst) else { return };
         if !from.is_own() && !to.is_own() {
             return;
         }
@@ -144,7 +144,7 @@ impl Store {
         for key in std::mem::take(&mut self.unresolved) {
             let is_recent = |entry: &&Entry| now.saturating_duration_since(entry.last_seen()) < RESOLVE_WITHIN;
             let Some(address) = self.entries.get(&key).filter(is_recent).and_then(|_| key.unknown()) else { continue };
-            let side = self.profiles.side([gates, gates], address, 0).filter(|side| !matches!(side, Side::Unknown(_)));
+            let side = self.profiles.side([gates, gates], address).filter(|side| !matches!(side, Side::Unknown(_)));
             let Some(side) = side else {
                 self.unresolved.insert(key);
                 continue;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::gates::{Gates, TRANSLATOR_PORTS};
+use super::gates::Gates;
 use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
 use crate::end::End;
 
@@ -156,10 +156,9 @@ impl Table {
     }
 }
 
-/// Whether the gates treat two flows alike. Of the source port, they only ask whether it is one of the translator's.
+/// Whether the gates treat two flows alike. They do not look at the source port.
 fn are_alike(one: &Tuple, other: &Tuple) -> bool {
     Tuple { src_port: other.src_port, ..*one } == *other
-        && TRANSLATOR_PORTS.contains(&one.src_port) == TRANSLATOR_PORTS.contains(&other.src_port)
 }
 
 fn fold(address: IpAddr) -> u64 {
