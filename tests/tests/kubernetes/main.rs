@@ -12,6 +12,7 @@ mod step4_domain_names;
 mod step4_explanations;
 mod step4_policy;
 mod step4_policy_try;
+mod step4_policy_ways;
 mod step4_sctp;
 mod step5_outside;
 mod step5_with_kube_proxy;
