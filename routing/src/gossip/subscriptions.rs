@@ -117,6 +117,12 @@ impl Subscriptions {
     /// Tells the subscribers of addresses that have changed or are gone.
     pub(super) fn notify(&mut self, transport: &mut Transport, own: &impl Topic, changed: &[IpAddr], now: Instant) {
         self.version += 1;
+        // A repetition tells what is true by then. A member that has not acknowledged the end of an address will therefore learn of
+        // its next use, and has to be told when that ends too.
+        for (member, it) in &self.unanswered {
+            let reused = changed.iter().filter(|address| it.updates.contains_key(address) && own.has(address));
+            self.subscribers.extend(reused.map(|address| (*address, *member)));
+        }
         let mut by_member: BTreeMap<HostId, Vec<IpAddr>> = BTreeMap::new();
         for address in changed {
             let all = self.subscribers.range((*address, HostId([0; 16]))..=(*address, HostId([0xff; 16])));

@@ -224,6 +224,17 @@ fn update_overtaken_by_a_withdrawal_is_ignored() {
 }
 
 #[test]
+fn pod_that_replaces_a_lost_withdrawal_is_followed_to_its_end() {
+    let mut sim = subscribed(18);
+    assert_eq!(sent_by(&mut sim, OWNER, |sim| drop(publish(sim, &[]))), 1);
+    publish(&mut sim, &[(5, pod("reused"))]);
+    expect(&mut sim, SECOND, &[(5, pod("reused"))]);
+    sim.run_for(SECOND);
+    publish(&mut sim, &[]);
+    expect(&mut sim, AT_ONCE, &[]);
+}
+
+#[test]
 fn restarted_owner_withdraws_nothing_until_it_publishes() {
     let mut sim = subscribed(5);
     // The versions of the first run get far ahead of those of the second.
