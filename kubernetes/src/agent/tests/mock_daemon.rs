@@ -122,6 +122,7 @@ impl Contents {
                 return Ok(self.status());
             }
             KubernetesRequest::Status => return Ok(self.status()),
+            KubernetesRequest::Try(_) => return Err(Code::Unsupported),
         }
         Ok(Response::Done { changed: true, notes: Vec::new() })
     }
