@@ -56,6 +56,10 @@ impl Program {
     fn is_system(&self) -> bool {
         self.home.ends_with(SYSTEM)
     }
+
+    fn runs_alone(&self) -> bool {
+        ALONE.contains(&self.name.as_str())
+    }
 }
 
 /// What one program did.
@@ -129,14 +133,20 @@ impl Built {
         self.in_lanes(programs.collect(), 1, report)
     }
 
-    /// Runs the tests that make clusters: two programs at a time, then one by one those that measure.
-    pub(crate) fn system(&self, mut report: impl FnMut(TestRun)) -> Result<()> {
-        let system = self.programs.iter().filter(|program| program.is_system() || program.name == LAB).cloned();
-        let (alone, mut shared): (Vec<_>, Vec<_>) = system.partition(|program| ALONE.contains(&program.name.as_str()));
-        let rank = |program: &Program| SLOWEST.iter().position(|name| *name == program.name).unwrap_or(SLOWEST.len());
-        shared.sort_by_key(rank);
-        self.in_lanes(shared, LANES, &mut report)?;
-        self.in_lanes(alone, 1, report)
+    /// Runs the tests that make clusters and mostly wait, two programs at a time.
+    pub(crate) fn system(&self, report: impl FnMut(TestRun)) -> Result<()> {
+        let mut shared: Vec<_> = self.with_clusters().filter(|program| !program.runs_alone()).cloned().collect();
+        shared.sort_by_key(|program| SLOWEST.iter().position(|name| *name == program.name).unwrap_or(SLOWEST.len()));
+        self.in_lanes(shared, LANES, report)
+    }
+
+    /// Runs the tests that make clusters and measure, one by one.
+    pub(crate) fn measuring(&self, report: impl FnMut(TestRun)) -> Result<()> {
+        self.in_lanes(self.with_clusters().filter(|program| program.runs_alone()).cloned().collect(), 1, report)
+    }
+
+    fn with_clusters(&self) -> impl Iterator<Item = &Program> {
+        self.programs.iter().filter(|program| program.is_system() || program.name == LAB)
     }
 
     fn in_lanes(&self, programs: Vec<Program>, lanes: usize, mut report: impl FnMut(TestRun)) -> Result<()> {

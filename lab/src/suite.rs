@@ -2,7 +2,8 @@
 
 use anyhow::Result;
 use clap::Args;
-use overlay_netns_harness::clean;
+use overlay_netns_harness::{clean, target_directory, workspace};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
@@ -12,6 +13,20 @@ use crate::{checks, packages, stages};
 
 /// The crates whose code may not reach outside itself.
 const PURE: [&str; 4] = ["overlay-wire", "overlay-routing", "overlay-dataplane", "overlay-services"];
+
+/// The checks that have to compile the source. Each adds its arguments to cargo.
+const LINTS: [(&str, Lint); 3] = [
+    ("clippy", |cargo| cargo.args(["clippy", "--quiet", "--workspace", "--all-targets", "--", "-D", "warnings"])),
+    ("bans in the pure crates", |cargo| {
+        cargo.args(["clippy", "--quiet", "--lib"]).args(PURE.iter().flat_map(|name| ["-p", name]));
+        cargo.args(["--", "-D", "clippy::disallowed_methods", "-D", "clippy::disallowed_types"])
+    }),
+    ("documentation", |cargo| {
+        cargo.args(["doc", "--quiet", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings")
+    }),
+];
+
+type Lint = fn(&mut Command) -> &mut Command;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -103,19 +118,32 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     if !options.no_clusters {
         tally.step("Debian packages", || packages::ensure(packages::TEST));
     }
-    static_checks(&mut tally);
+    quick_checks(&mut tally);
     let mut built = None;
     tally.step("build", || {
         built = Some(programs::build()?);
         Ok(())
     });
-    if let Some(built) = built {
+    if let Some(built) = &built {
         tally.group("unit tests", |report| built.unit(report));
         tally
             .step("examples in the documentation", || quiet(cargo().args(["test", "--quiet", "--workspace", "--doc"])));
-        if !options.no_clusters {
-            tally.group("system tests", |report| built.system(report));
+    }
+    match built.filter(|_| !options.no_clusters) {
+        Some(built) => {
+            // The system tests leave the processors idle most of the time. A build directory of their own keeps the lints from
+            // holding cargo's lock against a test.
+            let directory = std::path::absolute(target_directory()?)?.join("lints");
+            let linted = std::thread::scope(|scope| {
+                let linting =
+                    scope.spawn(|| LINTS.map(|(name, lint)| (name, quiet(lint(&mut idle_cargo(&directory))))));
+                tally.group("system tests", |report| built.system(report));
+                linting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            });
+            linted.into_iter().for_each(|(name, result)| tally.step(name, || result));
+            tally.group("system tests that measure", |report| built.measuring(report));
         }
+        None => lints(&mut tally),
     }
     if !options.no_clusters {
         tally.step("nothing left behind", || {
@@ -132,30 +160,33 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 /// The checks that compile and read the source, without tests.
 pub(crate) fn check() -> Result<ExitCode> {
     let mut tally = Tally::default();
-    static_checks(&mut tally);
+    quick_checks(&mut tally);
+    lints(&mut tally);
     Ok(tally.finish())
 }
 
-fn static_checks(tally: &mut Tally) {
+fn quick_checks(tally: &mut Tally) {
     tally.step("file sizes", checks::file_sizes);
     tally.step("directions between crates", checks::crate_directions);
     tally.step("import cycles", checks::import_cycles);
     tally.step("dependencies of the pure crates", checks::pure_dependencies);
     tally.step("figures on record", checks::figures_on_record);
     tally.step("format", || quiet(cargo().args(["fmt", "--all", "--check"])));
-    tally.step("clippy", || {
-        quiet(cargo().args(["clippy", "--quiet", "--workspace", "--all-targets", "--", "-D", "warnings"]))
-    });
-    tally.step("bans in the pure crates", || {
-        let mut command = cargo();
-        command.args(["clippy", "--quiet", "--lib"]);
-        command.args(PURE.iter().flat_map(|name| ["-p", name]));
-        quiet(command.args(["--", "-D", "clippy::disallowed_methods", "-D", "clippy::disallowed_types"]))
-    });
-    tally.step("documentation", || {
-        quiet(cargo().args(["doc", "--quiet", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"))
-    });
     tally.step("allocations and instructions of the packet stages", stages::check);
+}
+
+fn lints(tally: &mut Tally) {
+    for (name, lint) in LINTS {
+        tally.step(name, || quiet(lint(&mut cargo())));
+    }
+}
+
+/// Cargo with another build directory, running only while a processor has nothing else to do.
+fn idle_cargo(directory: &Path) -> Command {
+    let mut command = Command::new("chrt");
+    command.args(["--idle", "0"]).arg(cargo().get_program());
+    command.current_dir(workspace()).env("CARGO_TARGET_DIR", directory).env("CARGO_BUILD_JOBS", "1");
+    command
 }
 
 fn quiet(command: &mut Command) -> Result<()> {
