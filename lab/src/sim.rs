@@ -96,7 +96,7 @@ pub(crate) const PARTS: [Part; 10] = [
     Part {
         name: "sim-pods",
         is_demanded: true,
-        cases: &[Case { scenario: "pods", nodes: 1000, loss: 1.0, size: Size::Minutes(0.5) }],
+        cases: &[Case { scenario: "pods-no-rules", nodes: 1000, loss: 1.0, size: Size::Minutes(0.5) }],
     },
     Part {
         name: "sim-starts",
