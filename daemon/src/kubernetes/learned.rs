@@ -1,4 +1,4 @@
-//! The daemon's side of the names that pods learn: whom the table believes, its clock, and `names.json` in the state directory.
+//! The daemon's side of the names that pods learn: whom the table believes, its clock, and `domain-names.json` in the state directory.
 //!
 //! The file is a cache. Without it, a restart would end the connections that a policy allows by a domain name. Its times are those
 //! of the boot's clock, so a file of another boot is not used; the pods of that boot are gone anyway.
@@ -25,7 +25,7 @@ use crate::storage::{StateDir, StateError};
 const DNS_SERVICE: &str = "kube-system/kube-dns";
 const DNS_PORT: u16 = 53;
 
-const NAME: &str = "names.json";
+const NAME: &str = "domain-names.json";
 const VERSION: u32 = 1;
 /// The largest file that is read: a full table with the longest names, all of them escaped.
 const MAX_BYTES: u64 = 96 << 20;
@@ -103,7 +103,8 @@ impl LearnedTask {
 
     /// Returns only between two saves.
     async fn keep_saved(&self, table: &Arc<LearnedTable>, stop: &mut watch::Receiver<bool>) {
-        let (mut saved, mut saved_at, mut pause, mut has_failed) = (table.figures(), Instant::now(), TICK, false);
+        let (mut saved, mut saved_at) = (LearnedFigures::default(), Instant::now());
+        let (mut pause, mut has_failed) = (TICK, false);
         while tokio::time::timeout(pause, stop.changed()).await.is_err() {
             let (figures, start) = (table.figures(), Instant::now());
             if figures != saved || figures.entries > 0 && start >= saved_at + RENEW_EVERY {
