@@ -1,6 +1,6 @@
 //! Flows as shown to people, and their removal by selector.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::{PeerIndex, Prefix};
@@ -141,15 +141,6 @@ impl Conntrack {
         let mut shard = self.shards[self.shard_of(hash)].lock();
         let found = shard.find(&key, hash).filter(|(_, direction)| *direction == Direction::Original);
         found.and_then(|(handle, _)| shard.get(handle)).is_some_and(|entry| entry.expires > now)
-    }
-
-    /// Calls `visit` with the original source and destination of every live flow. No lock is held during a call.
-    pub(crate) fn visit_addresses(&self, now: Instant, mut visit: impl FnMut(IpAddr, IpAddr)) {
-        let (now, mut keys) = (self.tick(now), Vec::new());
-        for shard in &self.shards {
-            keys.extend(shard.lock().iter().filter(|(_, entry)| entry.expires > now).map(|(_, entry)| entry.original));
-            keys.drain(..).map(|key| key.tuple()).for_each(|tuple| visit(tuple.src, tuple.dst));
-        }
     }
 
     /// Calls `visit` for every live flow. Each shard is copied in turn, so no lock is held meanwhile.

@@ -200,9 +200,9 @@ impl LearnedTable {
     pub fn sweep(&self, conntrack: &Conntrack, now: Instant) {
         let time = self.advance(now);
         if self.figures().entries > 0 {
-            conntrack.visit_addresses(now, |src, dst| {
-                if let Some(shard) = self.scope.read().by_address.get(&src) {
-                    shard.lock().names.note_flow(dst, time);
+            conntrack.visit_flows(now, |flow| {
+                if let Some(shard) = self.scope.read().by_address.get(&flow.tuple.src) {
+                    shard.lock().names.note_flow(flow.tuple.dst, time);
                 }
             });
         }

@@ -11,7 +11,7 @@ use overlay_tests::kubernetes::client::{Connection, ensure_unanswered, unbound_s
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{POD_PORT, SERVICES, create_service, set_slice};
 use overlay_tests::kubernetes::policy::store;
-use overlay_tests::kubernetes::site::eventually;
+use overlay_tests::kubernetes::site::{eventually, kill_container, overlayd_pod};
 use serde_json::{Value, json};
 
 use crate::shared::in_turn;
@@ -76,10 +76,23 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     let long = resolve_tcp(&first.network, cluster_dns, EXACT, v6)?;
     connect(&first, v6).context("after a long answer over TCP about the other family")?;
     ensure!(long.len() > 1500, "an answer of {} bytes fits one segment", long.len());
-    resolve(&second.network, (coredns.addresses[1], 53).into(), CHILD, v4)?;
+    resolve(&second.network, (coredns.addresses[0], 53).into(), CHILD, v4)?;
     connect(&second, v4).context("after an answer straight from CoreDNS that a wildcard matches")?;
     resolve(&third.network, cluster_dns, ALIAS, v4)?;
     connect(&third, v4).context("after an answer with a CNAME")?;
+
+    let ours = overlayd_pod(&shared.cluster, "n1")?;
+    let file = ours.processes["overlayd"].join("root/var/lib/overlay/domain-names.json");
+    eventually("the names to be saved", || {
+        ensure!(std::fs::read_to_string(&file)?.contains(&v6.to_string()), "the last one is missing");
+        Ok(())
+    })?;
+    kill_container(&shared.cluster, &ours, "overlayd")?;
+    eventually("overlayd to end", || {
+        ensure!(!ours.processes["overlayd"].exists(), "it is running");
+        Ok(())
+    })?;
+    eventually("a connection by a name from before the restart", || connect(&first, v6))?;
 
     // The change has every flow checked again, after the TTL of the first answer.
     std::thread::sleep(AFTER_TTL.saturating_sub(asked_at.elapsed()));
@@ -89,7 +102,7 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     changed["spec"]["egress"].as_array_mut().context("the rules")?.push(denied);
     store::change(&api, &changed)?;
     eventually("the change to be in force", || ensure_denied(&[(&first, neighbour.addresses[0]), (&second, v4)]))?;
-    old.ask().context("the old connection, after the TTL and a change of the policy")?;
+    old.ask().context("the old connection, after a restart, the TTL and a change of the policy")?;
     connect(&first, v4).map(drop).context("a new connection within the grace after the TTL")
 }
 

@@ -9,7 +9,6 @@ use etherparse::PacketBuilder;
 use overlay_dataplane::learned::{LearnedTable, LocalPod, TrustedDns};
 use overlay_dataplane::policy::gates::{FlowAge, LearnedNames};
 use overlay_dataplane::service::{Backend, Frontend, FrontendOptions, ServiceTable};
-use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust};
 use overlay_wire::packet::{Headers, protocol};
 
@@ -116,7 +115,7 @@ fn answer_through_the_cluster_ip_is_judged_by_its_endpoint() {
     worker.inject(&snapshot, &mut answer(LOCAL_DNS, 1), now);
     let mut packet = [0; 128];
     assert_eq!((written(&device), device.recv(&mut packet).is_ok()), (0, true));
-    let source = Headers::parse(&packet[VnetHeader::LEN..]).expect("a valid packet").src;
+    let source = Headers::parse(&packet).expect("a valid packet").src;
     assert_eq!((source, knows(&table, 1)), (CLUSTER_IP.into(), true));
 }
 
