@@ -62,6 +62,8 @@ pub(super) struct Audit {
     is_review_incomplete: bool,
     next_review: Instant,
     unknown: Vec<IpAddr>,
+    /// New flows that have passed before the other pod was known, each with its count and deadline.
+    undecided: Vec<(Tuple, u32, Instant)>,
 }
 
 #[derive(Debug)]
@@ -95,10 +97,20 @@ impl Audit {
             is_review_incomplete: false,
             next_review: now,
             unknown: Vec::new(),
+            undecided: Vec::new(),
         }
     }
 
     pub(super) fn handle_new_flows(&mut self, gates: &Gates, tuple: &Tuple, count: u32, now: Instant) {
+        if is_undecided(gates, tuple, FlowAge::New) && self.undecided.len() < MAX_UNKNOWN {
+            self.undecided.push((*tuple, count, now + NAME_WAIT));
+            self.want_ends(gates, tuple);
+        } else {
+            self.judge_new_flows(gates, tuple, count, now);
+        }
+    }
+
+    fn judge_new_flows(&mut self, gates: &Gates, tuple: &Tuple, count: u32, now: Instant) {
         for (gate, why) in findings(gates, tuple, FlowAge::New) {
             self.counts[gate as usize] += u64::from(count);
             if !self.log(gates, tuple, ("would be dropped", why), now) {
@@ -129,7 +141,7 @@ impl Audit {
 
     /// Logs a live connection for what the gates in force say to it and those before did not.
     pub(super) fn handle_live_flow(&mut self, [gates, before]: [&Gates; 2], tuple: &Tuple, now: Instant) {
-        if let Some((_, Ruling::AwaitsCounterpart(_))) = gates.judge(tuple, FlowAge::Established).obstacle() {
+        if is_undecided(gates, tuple, FlowAge::Established) {
             self.is_review_incomplete = true;
             self.want_ends(gates, tuple);
         }
@@ -147,6 +159,13 @@ impl Audit {
     }
 
     pub(super) fn poll_lines(&mut self, gates: &Gates, now: Instant) -> Vec<AuditLine> {
+        for (tuple, count, deadline) in std::mem::take(&mut self.undecided) {
+            if now < deadline && is_undecided(gates, &tuple, FlowAge::New) {
+                self.undecided.push((tuple, count, deadline));
+            } else {
+                self.judge_new_flows(gates, &tuple, count, now);
+            }
+        }
         self.recent.retain(|_, logged| {
             logged.retain(|line| now.saturating_duration_since(line.at) < REPEAT_AFTER);
             !logged.is_empty()
@@ -220,4 +239,10 @@ fn end_words(gates: &Gates, address: IpAddr) -> Option<String> {
         Holder::Address | Holder::Exempt => Some(address.to_string()),
         Holder::Unknown => None,
     }
+}
+
+/// Whether a gate needs the labels of a pod on another node to say more.
+fn is_undecided(gates: &Gates, tuple: &Tuple, age: FlowAge) -> bool {
+    let needs_labels = |(_, ruling)| matches!(ruling, Ruling::AwaitsCounterpart(_) | Ruling::Undecided(_));
+    gates.judge(tuple, age).rulings().any(needs_labels)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::kubernetes::policy::{Gate, ObjectLabels, Pod, PolicyProtocol, Tier};
+use overlay_wire::kubernetes::policy::{Gate, ObjectLabels, Pod, PolicyProtocol, RuleAction, Tier};
 
 use super::Policies;
 use crate::policy::bits::RuleBits;
@@ -18,6 +18,8 @@ pub(super) struct GateClass {
     pub(super) as_subject: RuleBits,
     /// A NetworkPolicy that isolates it; one on audit only if no other does.
     pub(super) isolation: Option<Isolation>,
+    /// Whether a policy that is not on audit isolates it or has a rule that denies.
+    pub(super) may_drop: bool,
     /// The rules that have it as a party.
     pub(super) as_party: RuleBits,
     /// The rules that name a port of it, ascending by port.
@@ -70,9 +72,15 @@ impl Policies {
             }
             named.retain(|_, rules| !rules.is_empty());
             let naming = sets.iter().flat_map(|set| &set.party_of[gate as usize]).copied();
+            let as_subject = RuleBits::from_unsorted(applying().flat_map(|number| list.rules_of(number)).collect());
+            let isolation = isolation.min();
+            let denies = |number: u32| {
+                list.rules.get(number as usize).is_some_and(|rule| rule.action == RuleAction::Deny && !rule.is_audited)
+            };
             GateClass {
-                as_subject: RuleBits::from_unsorted(applying().flat_map(|number| list.rules_of(number)).collect()),
-                isolation: isolation.min(),
+                may_drop: isolation.is_some_and(|it| !it.is_audited) || as_subject.iter().any(denies),
+                as_subject,
+                isolation,
                 as_party: RuleBits::from_unsorted(naming.collect()),
                 named_ports: named.into_iter().map(|(port, rules)| (port, RuleBits::from_unsorted(rules))).collect(),
             }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use overlay_wire::kubernetes::policy::{Gate, Party, PolicyProtocol, Ports, RuleAction};
+use overlay_wire::kubernetes::policy::{Gate, Party, PolicyProtocol, RuleAction};
 
 use super::class::GateClass;
 use super::rule_list::{PortMatches, RuleList};
@@ -61,13 +61,15 @@ pub enum Ruling {
     AwaitsSubject,
     /// It waits for the labels of the other end, which decide whether this rule matches.
     AwaitsCounterpart(RuleRef),
+    /// The same labels are missing, but it passes, because only policies on audit could deny it.
+    Undecided(RuleRef),
 }
 
 impl Ruling {
     /// Whether the flow passes.
     #[must_use]
     pub fn allows(self) -> bool {
-        matches!(self, Self::Open | Self::Accepted(_) | Self::Audited(_))
+        matches!(self, Self::Open | Self::Accepted(_) | Self::Audited(_) | Self::Undecided(_))
     }
 }
 
@@ -87,7 +89,8 @@ impl Policies {
             // Among NetworkPolicies it does not matter which one allows.
             let before = found.map_or(end, |rule| if tier.contains(&rule) { tier.start } else { rule });
             if let Some(rule) = search.first_possible(from..before).and_then(|it| search.list.rules.get(it as usize)) {
-                return Ruling::AwaitsCounterpart(rule.origin);
+                let ruling = if search.subject.may_drop { Ruling::AwaitsCounterpart } else { Ruling::Undecided };
+                return ruling(rule.origin);
             }
             if let Some(isolation) = isolation.filter(|_| found.is_none_or(|rule| rule >= tier.end)) {
                 if !isolation.is_audited {
@@ -103,7 +106,8 @@ impl Policies {
                 RuleAction::Deny if !rule.is_audited => return Ruling::Denied(Source::Rule(rule.origin)),
                 RuleAction::Deny => {
                     audited.get_or_insert(Source::Rule(rule.origin));
-                    number + 1
+                    // The policy's later rules would not have been reached, so they must not open anything.
+                    search.list.rules_of(rule.origin.policy).end
                 }
                 RuleAction::Pass if number < tier.start => tier.start,
                 RuleAction::Pass => return audited.map_or(Ruling::Open, Ruling::Audited),
@@ -195,13 +199,8 @@ impl<'a> Search<'a> {
     }
 
     fn has_range(&self, number: u32) -> bool {
-        let rule = self.list.rules.get(number as usize).and_then(|it| self.policies.rule(self.gate, it.origin));
-        rule.into_iter().flat_map(|rule| &rule.ports).any(|ports| match *ports {
-            Ports::Numbered { protocol, first, last } => {
-                Some(protocol) == self.protocol && (first..=last).contains(&self.flow.tuple.dst_port)
-            }
-            Ports::All | Ports::Named { .. } => false,
-        })
+        let rule = self.list.rules.get(number as usize).zip(self.protocol);
+        rule.is_some_and(|(rule, protocol)| rule.has_in_range(protocol, self.flow.tuple.dst_port))
     }
 
     /// Whether every `ipBlock` of a rule that holds the address also excepts it.

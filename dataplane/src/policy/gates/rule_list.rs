@@ -17,13 +17,39 @@ use crate::policy::bits::RuleBits;
 static NONE: RuleBits = RuleBits::EMPTY;
 
 /// What the search needs of a rule once it has matched.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Listed {
     pub(super) origin: RuleRef,
     pub(super) action: RuleAction,
     pub(super) is_audited: bool,
     /// Whether it has an `ipBlock` with exceptions. The index of addresses leaves those out.
     pub(super) has_exceptions: bool,
+    /// Its ranges of more than one port, ascending and apart from each other.
+    ranges: Vec<(PolicyProtocol, u16, u16)>,
+}
+
+impl Listed {
+    fn new(origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
+        let has_exceptions =
+            rule.parties.iter().any(|party| matches!(party, Party::Block { except, .. } if !except.is_empty()));
+        let ranges = rule.ports.iter().filter_map(|ports| match *ports {
+            Ports::Numbered { protocol, first, last } => (first < last).then_some((protocol, first, last)),
+            Ports::All | Ports::Named { .. } => None,
+        });
+        let mut ranges: Vec<_> = ranges.collect();
+        ranges.sort_unstable();
+        ranges.dedup_by(|(protocol, first, last), (kept, _, end)| {
+            let overlaps = protocol == kept && first <= end;
+            *end = if overlaps { (*end).max(*last) } else { *end };
+            overlaps
+        });
+        Self { origin, action: rule.action, is_audited: policy.audit, has_exceptions, ranges }
+    }
+
+    pub(super) fn has_in_range(&self, protocol: PolicyProtocol, port: u16) -> bool {
+        let at = self.ranges.partition_point(|(own, _, last)| (*own, *last) < (protocol, port));
+        self.ranges.get(at).is_some_and(|(own, first, _)| *own == protocol && *first <= port)
+    }
 }
 
 /// The rules of one gate.
@@ -109,10 +135,7 @@ impl RuleList {
         let (mut next, mut namespace_tier) = (0, 0..0);
         for (number, (_, policy)) in (0u32..).zip(policies) {
             for (place, rule) in (0u32..).zip(policy.rules(gate).unwrap_or_default()) {
-                let has_exceptions =
-                    rule.parties.iter().any(|party| matches!(party, Party::Block { except, .. } if !except.is_empty()));
-                let origin = RuleRef { policy: number, place };
-                rules.push(Listed { origin, action: rule.action, is_audited: policy.audit, has_exceptions });
+                rules.push(Listed::new(RuleRef { policy: number, place }, policy, rule));
                 draft.insert(next, rule);
                 next += 1;
             }

@@ -168,6 +168,19 @@ fn audit_replaces_only_the_drops_of_its_own_policy() {
 }
 
 #[test]
+fn audited_denial_does_not_let_the_rest_of_its_policy_open_a_gate() {
+    let rules = [RuleAction::Deny, RuleAction::Accept].map(|action| rule(action, Party::Anyone, 22)).to_vec();
+    let audited = Policy { audit: true, ..into_db(Tier::Admin(1), rules) };
+    assert_eq!(node_with("", vec![audited, web_to_db()]).out(&mut syn(WEB, DB, 22)), FORBIDDEN);
+}
+
+#[test]
+fn policy_on_audit_never_holds_a_packet_back() {
+    let mut world = node_with("", vec![Policy { audit: true, ..web_to_db() }]);
+    assert_eq!(world.from(H2, &mut syn(UNKNOWN, DB, 5432)), Verdict::Deliver);
+}
+
+#[test]
 fn explanation_names_the_policy_and_the_rule() {
     let ssh = PolicyRule { name: "no-ssh".to_owned(), ..rule(RuleAction::Deny, Party::Anyone, 22) };
     let world = node_with("", vec![web_to_db(), into_db(Tier::Admin(7), vec![ssh])]);

@@ -39,6 +39,10 @@ impl Policies {
             Ruling::Denied(source) => self.denial_words(gate, source),
             Ruling::Vacant => "this node knows no pod with that address".to_owned(),
             Ruling::AwaitsSubject => format!("the pod's labels are not known here; {wait}"),
+            Ruling::Undecided(rule) => {
+                let rule = self.rule_words(gate, rule);
+                format!("{rule} needs the labels of the other pod; it passes, because no enforced policy can deny it")
+            }
             Ruling::AwaitsCounterpart(rule) => {
                 format!(
                     "{} needs the labels of the other pod, which are not known here; {wait}",

@@ -223,13 +223,17 @@ fn judge_tier(
     destination: Option<&Pod>,
     is_audited: &mut bool,
 ) -> Option<bool> {
+    // A policy on audit that would have denied the connection has no further say.
+    let mut silenced = None;
     for (rule, policy) in rules {
-        if rule.protocols.as_ref().is_some_and(|all| !all.iter().any(|it| is_protocol(it, traffic, destination))) {
+        if silenced == Some(&policy.name)
+            || rule.protocols.as_ref().is_some_and(|all| !all.iter().any(|it| is_protocol(it, traffic, destination)))
+        {
             continue;
         }
         match rule.action {
             Action::Accept => return Some(true),
-            Action::Deny if is_on_audit(policy) => *is_audited = true,
+            Action::Deny if is_on_audit(policy) => (*is_audited, silenced) = (true, Some(&policy.name)),
             Action::Deny => return Some(false),
             Action::Pass => return None,
         }
