@@ -392,7 +392,14 @@ impl Conntrack {
             }
             Message::Sctp(sctp) if sctp.is_init() => Track::Sctp(SctpTrack::new(SctpState::Opening)),
             Message::Sctp(sctp) => {
-                if !sctp::is_associated(sctp) || now >= self.pickup_until.load(Ordering::Relaxed) {
+                let is_open = |key: FlowKey, direction| ask(packet, &key.tuple(), direction, FlowAge::New).allows();
+                let is_further_path = || {
+                    sctp.chunk == overlay_wire::packet::Sctp::HEARTBEAT
+                        && is_open(*key, Direction::Original)
+                        && is_open(key.reversed(), Direction::Reply)
+                };
+                if !sctp::is_associated(sctp) || now >= self.pickup_until.load(Ordering::Relaxed) && !is_further_path()
+                {
                     return Admission::Drop(DropReason::SctpNoFlow);
                 }
                 match pick_up(recorder, key, packet, DropReason::SctpNoFlow) {

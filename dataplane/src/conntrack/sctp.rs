@@ -1,7 +1,7 @@
 //! Follows an SCTP association by the first chunk of each packet (RFC 9260, sections 5, 8.5 and 9).
 //!
-//! Only an INIT begins one. A second path of a multi-homed association begins with a HEARTBEAT, and so gets no flow: if it did, the
-//! far end of an association that a policy has cut could open it again in the other direction.
+//! An INIT begins one. A further path of a multi-homed association begins with a HEARTBEAT, and gets a flow only if the filter allows
+//! both directions. Otherwise the far end of an association that a policy has cut could open it again.
 
 use overlay_wire::packet::Sctp;
 

@@ -113,6 +113,14 @@ fn association_that_a_policy_cut_is_not_reopened_by_the_far_end() {
 }
 
 #[test]
+fn further_path_opens_only_where_both_directions_are_allowed() {
+    let mut world = World::new("default members");
+    assert_eq!(from_b(&mut world, Sctp::DATA), NO_FLOW);
+    assert_eq!((from_b(&mut world, Sctp::HEARTBEAT), from_a(&mut world, Sctp::DATA)), (Verdict::Deliver, SENT));
+    assert_eq!(from_b(&mut World::new(IN), Sctp::HEARTBEAT), NO_FLOW);
+}
+
+#[test]
 fn init_against_an_association_needs_its_own_permission() {
     let mut world = associated(World::new(OUT));
     assert_eq!(from_b(&mut world, Sctp::INIT), Verdict::Drop(DropReason::PolicyDefault));

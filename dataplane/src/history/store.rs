@@ -320,6 +320,7 @@ fn learned_names(gates: &Gates, tuple: &Tuple, count: Count) -> Vec<String> {
     }
     names.sort_unstable();
     names.dedup();
+    names.sort_by_cached_key(|name| !gates.policies().names_domain(name));
     names.truncate(MAX_NAMES);
     names.shrink_to_fit();
     names

@@ -219,7 +219,7 @@ fn masked_flow_is_exempt_and_an_outside_client_is_not() {
 }
 
 #[test]
-fn ended_pod_counts_as_it_was_although_its_address_and_namespace_have_changed() {
+fn ended_pod_counts_as_it_was_and_its_namespace_as_it_is() {
     let mut node = Node::new("default members");
     node.send(SCANNER, DB, 5432);
     // It ends before the worker hands over its sightings.
@@ -231,11 +231,11 @@ fn ended_pod_counts_as_it_was_although_its_address_and_namespace_have_changed() 
     node.rebuild();
     let team =
         |name| Party::Pods(PodSet { namespaces: Namespaces::Selected(selector("team", name)), ..app("scanner") });
-    assert_eq!(node.tried("shop/db", Some(ingress("db", vec![team("red")]))), [""; 0]);
-    assert_eq!(
-        node.tried("shop/db", Some(ingress("db", vec![team("blue")]))),
-        ["Forbidden shop/scanner shop/db 5432 x1"]
-    );
+    let forbidden = |node: &mut Node, name| node.tried("shop/db", Some(ingress("db", vec![team(name)])));
+    assert_eq!(forbidden(&mut node, "blue"), [""; 0]);
+    assert_eq!(forbidden(&mut node, "red"), ["Forbidden shop/scanner shop/db 5432 x1"]);
+    node.tables.namespaces.remove("shop");
+    assert_eq!(forbidden(&mut node, "red"), [""; 0], "a namespace that is gone counts as it was");
 }
 
 #[test]

@@ -159,7 +159,9 @@ impl Judge {
 
     fn judge(&mut self, remembered: &Remembered, names: &Names) -> Passage {
         for profile in [&remembered.from, &remembered.to].into_iter().filter_map(Side::profile) {
-            let classify = || self.policies.classify_in(&profile.pod, &profile.namespace_labels);
+            // A namespace is often labelled just before a policy selects it, so its labels count as they are now.
+            let now = || self.policies.namespace_labels(&profile.pod.namespace);
+            let classify = || self.policies.classify_in(&profile.pod, now().unwrap_or(&profile.namespace_labels));
             self.classes.entry(profile.id).or_insert_with(classify);
         }
         let [from, to] = [&remembered.from, &remembered.to].map(|side| match side {

@@ -190,9 +190,7 @@ impl<'a> Search<'a> {
         }
         if let Some(names) = self.flow.names.filter(|_| !self.list.domains.is_empty()) {
             names.visit(self.flow.tuple.src, self.address, self.flow.age, &mut |name| {
-                let wildcards = name.match_indices('.').filter_map(|(at, _)| name.get(at..));
-                let patterns = wildcards.chain([name]).filter_map(|pattern| self.list.domains.get(pattern));
-                patterns.for_each(|rules| look_in(rules, &|_| true));
+                self.list.domains_of(name).for_each(|rules| look_in(rules, &|_| true));
             });
         }
         (end < within.end).then_some(end)

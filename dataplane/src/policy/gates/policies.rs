@@ -101,8 +101,12 @@ impl Policies {
     /// Whether some rule names a domain, exactly or by a wildcard. The name is in lower case and has no final dot.
     #[must_use]
     pub fn names_domain(&self, name: &str) -> bool {
-        let wildcards = name.match_indices('.').filter_map(|(at, _)| name.get(at..));
-        wildcards.chain([name]).any(|pattern| self.list(Gate::Egress).domains.contains_key(pattern))
+        self.list(Gate::Egress).domains_of(name).next().is_some()
+    }
+
+    /// The labels of a namespace that exists.
+    pub(crate) fn namespace_labels(&self, name: &str) -> Option<&Arc<ObjectLabels>> {
+        self.namespaces.get(name)
     }
 
     pub(super) fn list(&self, gate: Gate) -> &RuleList {

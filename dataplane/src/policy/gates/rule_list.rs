@@ -67,6 +67,8 @@ pub(super) struct RuleList {
     block_of: Fib<u32>,
     /// By pattern; a wildcard is stored without its `*`.
     pub(super) domains: HashMap<String, RuleBits>,
+    /// The length of the longest of them.
+    longest_domain: usize,
     all_ports: RuleBits,
     /// For each [`PolicyProtocol`].
     ports: [PortTable; 3],
@@ -157,6 +159,7 @@ impl RuleList {
             for_pods: RuleBits::from_sorted(&draft.for_pods),
             blocks,
             block_of,
+            longest_domain: draft.domains.keys().map(String::len).max().unwrap_or(0),
             domains: draft.domains.into_iter().map(|(name, rules)| (name, RuleBits::from_sorted(&rules))).collect(),
             all_ports: RuleBits::from_sorted(&draft.all_ports),
             ports,
@@ -182,6 +185,13 @@ impl RuleList {
         let block = |number: Option<u32>| self.blocks.get(number? as usize);
         let narrowest = block(self.block_of.lookup(address).copied());
         std::iter::successors(narrowest, move |inner| block(inner.parent)).map(|block| &block.rules)
+    }
+
+    /// The rules of each pattern that matches a name. A pod chooses its names, so the work depends on the patterns alone.
+    pub(super) fn domains_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a RuleBits> {
+        let wildcards = name.rmatch_indices('.').filter_map(|(at, _)| name.get(at..));
+        let patterns = wildcards.chain([name]).take_while(|pattern| pattern.len() <= self.longest_domain);
+        patterns.filter_map(|pattern| self.domains.get(pattern))
     }
 
     pub(super) fn ports_of(&self, protocol: Option<PolicyProtocol>, port: u16) -> PortMatches<'_> {
