@@ -134,14 +134,20 @@ fn restricted_pod_reaches_only_the_allowed_ports_of_its_own_node() {
     in_turn(|shared| {
         let ([client], api, underlay) = (shared.pods("app=one")?, shared.cluster.api(), shared.underlay("n2")?);
         create_service(&api, "own-node", node_port_spec(NODE_PORT + 1, json!({ "selector": { "app": "who" } })))?;
-        let ways = [("hostNetwork", HOST_NETWORK_PORT), ("hostPort", HOST_PORT), ("NodePort", NODE_PORT + 1)];
-        let ways = ways.map(|(word, port)| Way { word, client: &client.network, addresses: &underlay, port });
+        // A UDP server that listens on all addresses answers a pod from these.
+        let overlay = overlay_addresses(shared, "n2")?;
+        let ways = [
+            ("hostNetwork", &overlay[..], HOST_NETWORK_PORT),
+            ("hostPort", &underlay, HOST_PORT),
+            ("NodePort", &underlay, NODE_PORT + 1),
+        ];
+        let ways = ways.map(|(word, addresses, port)| Way { word, client: &client.network, addresses, port });
         let everything = ways.each_ref().map(|way| way.word);
         wait_until_open(&ways, &everything)?;
         let mut live = Connection::open(&client.network, (underlay[0], HOST_PORT))?;
 
         let policy = |port| {
-            let egress = json!([{ "to": blocks(&underlay), "ports": both_protocols(port) }]);
+            let egress = json!([{ "to": blocks(&[&underlay, &overlay[..]].concat()), "ports": both_protocols(port) }]);
             let selector = json!({ "matchLabels": { "app": "one" } });
             network_policy(
                 "default",
@@ -155,6 +161,8 @@ fn restricted_pod_reaches_only_the_allowed_ports_of_its_own_node() {
             change(&api, &policy(NODE_PORT + 1))?;
             wait_until_open(&ways, &["NodePort"])?;
             ensure!(live.ask().is_err(), "a connection that is no longer allowed still works");
+            change(&api, &policy(HOST_NETWORK_PORT))?;
+            wait_until_open(&ways, &["hostNetwork"])?;
             ensure_answers(shared.network("n2")?, &client.addresses, POD_PORT, |_| true)
         });
         delete(&api, &policy(HOST_PORT))?;
