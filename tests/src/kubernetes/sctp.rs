@@ -99,6 +99,8 @@ impl Association {
         let number = OPENED.fetch_add(1, Ordering::Relaxed);
         let (port, tag) = (FIRST_CLIENT_PORT + (number % 20_000) as u16, 0x1000_0000 + number);
         let socket = raw_socket(Domain::for_address(to))?;
+        // In IPv6 a raw socket learns the path MTU only if it is connected.
+        socket.connect((to.ip(), 0)).with_context(|| format!("finding a route to {to}"))?;
         let mut own = Association { socket, to, port, tag, timeout, seen_as: None };
         let accepted = own.exchange(Sctp::INIT, &fixed_part(tag), Sctp::INIT_ACK)?;
         let cookie = accepted.get(FIXED_LEN + 4..).context("an INIT ACK without a cookie")?;
