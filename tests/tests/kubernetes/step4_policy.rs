@@ -6,7 +6,7 @@ use overlay_netns_harness::{netns, workspace};
 use overlay_tests::figures::Figure;
 use overlay_tests::kubernetes::checks::{self, ensure_passed};
 use overlay_tests::kubernetes::client::Connection;
-use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture, HOST_NETWORK_PORT, LOCAL_PORT, ways};
+use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture, LOCAL_PORT, ways};
 use overlay_tests::kubernetes::load::Way;
 use overlay_tests::kubernetes::objects::{POD_PORT, PODS, SERVICE_PORT, cluster_ips, pod};
 use overlay_tests::kubernetes::policy::probe::{Servers, probes, wait_for_policies};
@@ -154,20 +154,25 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
     with_policies(|shared, scene| {
         let ([first, second, third], one) = (&scene.who, &scene.one);
         let from_one = |addresses: &[IpAddr], port| ways("one", &one.network, addresses, port);
-        let own_node = from_one(&shared.underlay("n2")?, HOST_NETWORK_PORT);
+        // On a node, `who` would answer a pod's datagram from another address than the one that was asked.
+        let (mut servers, node) = (Servers::default(), shared.underlay("n2")?);
+        servers.listen(shared.network("n2")?, &node, &[POD_PORT])?;
+        let own_node = from_one(&node, POD_PORT);
         let closed =
             [scene.to_one(second), scene.to_service(third), from_one(&first.addresses, POD_PORT), own_node].concat();
-        wait_for_policies(&closed, &[])?;
+        let check =
+            |open: &[Way], closed: &[Way]| ensure_none(&servers.differences(&probes(open, closed), SILENCE * 5)?);
+        check(&closed, &[]).context("without a policy")?;
         label(shared, &path(first), json!("client"))?;
         let mut policy = admit(&[role("client")]);
         policy["spec"]["policyTypes"] = json!(["Ingress", "Egress"]);
         store::create(&shared.cluster.api(), &policy)?;
         let open = [scene.to_one(first), scene.to_service(first)].concat();
-        wait_for_policies(&open, &closed)?;
+        eventually("the policy to be in force", || check(&open, &closed))?;
         let connect = |way: &Way| netns::within(&way.network, || Connection::open_here(way.to, SILENCE * 10));
         let mut kept = open.iter().map(connect).collect::<Result<Vec<_>>>()?;
         kept.iter_mut().try_for_each(|connection| connection.ask().map(drop))?;
-        let (old, forbidden) = (overlayd_pod(&shared.cluster, "n2")?, probes(&[], &closed));
+        let old = overlayd_pod(&shared.cluster, "n2")?;
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| {
                 kill_container(&shared.cluster, &old, "overlayd")?;
@@ -178,12 +183,12 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
                 wait_for_policies(&open, &[])
             });
             while !restart.is_finished() {
-                ensure_none(&Servers::default().differences(&forbidden, SILENCE)?).context("during the restart")?;
+                check(&[], &closed).context("during the restart")?;
             }
             restart.join().unwrap()
         })?;
         kept.iter_mut().try_for_each(|connection| connection.ask().map(drop)).context("an allowed connection")?;
-        ensure_none(&Servers::default().differences(&probes(&open, &closed), SILENCE * 5)?)?;
+        check(&open, &closed)?;
         wait_healthy(&shared.cluster)
     });
 }
@@ -222,7 +227,7 @@ fn trace_names_the_policy_and_its_rule() {
         wait_for_policies(&scene.to_one(second), &scene.to_one(first))?;
         for (client, words) in [(second, "default/one, ingress rule 2 allows"), (first, "default/one isolates")] {
             let from = format!("default/{}", client.name);
-            let output = shared.cluster.lab().ctl("n2", &["trace", &from, "default/one", "--dport", "8080"])?;
+            let output = shared.cluster.lab().ctl("n2", &["trace", &from, "pod/default/one", "--dport", "8080"])?;
             ensure!(String::from_utf8_lossy(&output.stdout).contains(&format!("NetworkPolicy {words}")), "{output:?}");
         }
         Ok(())
