@@ -40,6 +40,8 @@ pub(crate) struct Restored {
     pub(crate) tables: Tables,
     /// Whether the agent had said that this node is not to enforce network policies.
     pub(crate) is_policy_off: bool,
+    /// Whether a file was read that a release without network policies wrote. A lost or damaged file is no such file.
+    pub(crate) is_upgrade: bool,
 }
 
 /// Tables in the format of [`TableChanges`]. A copy of them and its text would take more memory than the tables themselves.
@@ -104,6 +106,7 @@ impl TableFile {
             return Err(LoadError::Version(content.version));
         }
         if content.host == self.host {
+            restored.is_upgrade = content.tables.policy.is_none() && !content.is_policy_off;
             restored.tables.apply(content.tables);
             restored.is_policy_off = content.is_policy_off;
         }
@@ -138,9 +141,9 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let directory = Arc::new(StateDir::open(place.path()).unwrap());
         directory.replace(NAME, include_bytes!("../../../tests/fixtures/c55004a/kubernetes.json")).unwrap();
-        let Restored { tables, is_policy_off } =
+        let Restored { tables, is_policy_off, is_upgrade } =
             TableFile::new(&directory, "96eeafcb2460e22e56d013d620073768".parse().unwrap()).load().unwrap();
-        assert!(tables.policy().is_none() && !is_policy_off);
+        assert!(tables.policy().is_none() && !is_policy_off && is_upgrade);
         assert_eq!((tables.service_ranges().len(), tables.keys().len(), tables.endpoint_count()), (2, 7, 13));
         assert_eq!(tables.service("default/sticky").unwrap().affinity_s, Some(10_800));
         assert!(tables.service("default/one").unwrap().external.is_none() && tables.node_port_ranges().is_empty());
@@ -161,13 +164,13 @@ mod tests {
             ..Default::default()
         });
         file.save(&tables).unwrap();
-        assert_eq!(file.load().unwrap(), Restored { tables: tables.clone(), is_policy_off: true });
+        assert_eq!(file.load().unwrap(), Restored { tables: tables.clone(), is_policy_off: true, is_upgrade: false });
         let policy = r#"{"policy":{
             "policies":{"a/b":{"tier":"namespace","subject":{"namespaces":{"named":"a"},"pods":[]},"ingress":[]}},
             "namespaces":{"a":{}},"nodes":{"n":{"labels":{},"addresses":[]}},"pods":{"1":{"namespace":"a","name":"p"}}}}"#;
         tables.apply(serde_json::from_str(policy).unwrap());
         file.save(&tables).unwrap();
-        assert_eq!(file.load().unwrap(), Restored { tables, is_policy_off: false });
+        assert_eq!(file.load().unwrap(), Restored { tables, is_policy_off: false, is_upgrade: false });
         assert_eq!(other.load().unwrap(), Restored::default());
 
         let text = std::fs::read_to_string(place.path().join(NAME)).unwrap();

@@ -62,8 +62,11 @@ impl Roster {
             };
             let is_awaited = match &known {
                 Some((_, pod)) => !policies.can_judge(pod),
-                // A lease without a UID is from a release that enforced nothing, so an upgrade does not cut it off.
-                None => !policies.compiled.is_empty() || !policies.is_current && claim.uid.is_some(),
+                // A lease without a UID is from a release that enforced nothing, so the upgrade itself does not cut it off.
+                None => {
+                    !policies.compiled.is_empty()
+                        || !policies.is_current && (claim.uid.is_some() || !policies.is_upgrade)
+                }
             };
             if is_awaited {
                 own.awaited.extend(addresses);

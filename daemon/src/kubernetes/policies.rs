@@ -17,6 +17,8 @@ pub(crate) struct NodePolicies {
     /// Whether the agent has sent tables in this run, or had switched policies off before. Until then there may be policies that this
     /// node does not know.
     pub(crate) is_current: bool,
+    /// Whether this run began with the file of a release that did not know policies.
+    pub(crate) is_upgrade: bool,
 }
 
 impl NodePolicies {
@@ -30,7 +32,7 @@ impl NodePolicies {
             }
             (_, new) => Arc::new(new.map(Policies::compile).unwrap_or_default()),
         };
-        Self { tables, compiled, is_current: self.is_current }
+        Self { tables, compiled, ..*self }
     }
 
     /// The pod that an endpoint is for, with its UID. An endpoint that has a UID never gets another pod of the same name.
@@ -54,8 +56,8 @@ impl NodePolicies {
         self.is_current && self.tables.is_none()
     }
 
-    /// Whether a pod can be attached now.
+    /// Whether a pod can be attached now. Restored tables do not do: policies may have changed while the node was down.
     pub(crate) fn admits(&self, claim: &PodClaim) -> bool {
-        self.are_off() || self.find(claim).is_some_and(|(_, pod)| self.can_judge(pod))
+        self.are_off() || self.is_current && self.find(claim).is_some_and(|(_, pod)| self.can_judge(pod))
     }
 }

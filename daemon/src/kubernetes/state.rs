@@ -60,8 +60,8 @@ pub(super) struct Report {
 
 impl KubernetesState {
     /// Starts with the tables of the last run.
-    pub(crate) fn new(Restored { tables, is_policy_off }: Restored, now: Instant) -> Self {
-        let policies = NodePolicies { is_current: is_policy_off, ..NodePolicies::default() };
+    pub(crate) fn new(Restored { tables, is_policy_off, is_upgrade }: Restored, now: Instant) -> Self {
+        let policies = NodePolicies { is_current: is_policy_off, is_upgrade, ..NodePolicies::default() };
         Self {
             policies: watch::Sender::new(policies.with_tables(tables.shared_policy())),
             compiling: Mutex::new(()),
@@ -122,7 +122,7 @@ impl KubernetesState {
 pub(super) fn silent() -> Problem {
     Problem {
         code: ProblemCode::KubernetesSilent.into(),
-        what: "this node does not follow changes to Services and network policies, and new pods cannot start on it unless policies are switched off".to_owned(),
+        what: "this node does not follow changes to Services and network policies, and new pods cannot start on it".to_owned(),
         why: format!(
             "overlay-kubernetes has not reported for {} s; the Services, endpoints and policies that it last sent stay in force",
             SILENT_AFTER.as_secs()

@@ -93,8 +93,8 @@ fn lost_or_stale_file_cuts_off_unknown_pods_until_the_agent_is_heard() {
     let leases = leases(&[claim(Some("1"), "web"), claim(Some("2"), "new"), claim(None, "old")]);
     let join = |policies| joined(&mut Roster::default(), &leases, &policies);
     let known = || Some(tables(&[("1", "web", "a")]));
-    assert_eq!(join(restored(None)), "other awaited awaited unknown");
-    assert_eq!(join(restored(known())), "other a awaited unknown");
+    assert_eq!(join(restored(None)), "other awaited awaited awaited");
+    assert_eq!(join(restored(known())), "other a awaited awaited");
     assert_eq!(join(sent(known())), "other a unknown unknown");
     assert_eq!(join(sent(None)), "no gates");
     assert_eq!(
@@ -105,14 +105,17 @@ fn lost_or_stale_file_cuts_off_unknown_pods_until_the_agent_is_heard() {
 
 #[test]
 fn upgrade_cuts_off_no_pod() {
-    assert_eq!(joined(&mut Roster::default(), &leases(&[claim(None, "old")]), &restored(None)), "no gates");
+    let upgraded = NodePolicies { is_upgrade: true, ..NodePolicies::default() }.with_tables(None);
+    assert_eq!(joined(&mut Roster::default(), &leases(&[claim(None, "old")]), &upgraded), "no gates");
+    assert_eq!(joined(&mut Roster::default(), &leases(&[claim(Some("1"), "new")]), &upgraded), "other awaited");
 }
 
 #[test]
 fn pod_is_admitted_once_it_can_be_judged_or_policies_are_off() {
     let (web, known) = (claim(Some("1"), "web"), with_policy(tables(&[("1", "web", "a")])));
     let homeless = sent(Some(PolicyTables { namespaces: BTreeMap::new(), ..known.clone() }));
-    assert!(restored(Some(known)).admits(&web) && sent(None).admits(&web));
+    assert!(!restored(Some(known.clone())).admits(&web), "its policies may be stale");
+    assert!(sent(Some(known)).admits(&web) && sent(None).admits(&web));
     assert!(!restored(None).admits(&web) && !sent(Some(tables(&[]))).admits(&web) && !homeless.admits(&web));
     assert_eq!(joined(&mut Roster::default(), &leases(&[web]), &homeless), "other awaited");
 }
