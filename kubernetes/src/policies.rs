@@ -4,6 +4,7 @@
 //! [`Object`] judges one object by itself. [`PolicyStore`] holds the results, and holds a new pod back until it is released.
 
 mod batch;
+mod budget;
 mod list;
 mod object;
 mod store;
@@ -11,6 +12,7 @@ mod store;
 pub(crate) mod tests;
 
 pub(crate) use batch::Batch;
+pub(crate) use budget::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES};
 pub(crate) use list::{Census, News, Scope};
-pub(crate) use object::{Object, Reduce, key_of};
+pub(crate) use object::{MAX_RULE_PORTS, Object, Reduce, key_of};
 pub(crate) use store::{PolicyStore, Source};

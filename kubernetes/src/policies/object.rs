@@ -17,6 +17,8 @@ use crate::tables::reduce::{MAX_FLAWS, QUOTED_BYTES};
 
 /// The annotation of a mirror pod. Its value is the UID under which the kubelet runs the static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+/// The most ports and port ranges of one rule.
+pub(crate) const MAX_RULE_PORTS: usize = 1024;
 
 /// An object as the API server sent it, reduced. Parsing never fails, so one bad object cannot end a list or a watch.
 #[derive(Debug, Clone)]
@@ -104,6 +106,9 @@ impl Reduce for Policy {
         if json_bytes(&policy) > MAX_ENTRY_BYTES {
             close(&mut policy);
             flaws.push(Flaw::PolicyTooLarge);
+        } else if policy.egress.iter().chain(&policy.ingress).flatten().any(|rule| rule.ports.len() > MAX_RULE_PORTS) {
+            close(&mut policy);
+            flaws.push(Flaw::TooManyRulePorts);
         }
         flaws.extend(found.into_iter().map(Flaw::Policy));
         Ok(Some(policy))
@@ -111,7 +116,7 @@ impl Reduce for Policy {
 }
 
 /// Makes a policy small. It then allows nothing, and forbids at least what it forbade.
-fn close(policy: &mut Policy) {
+pub(super) fn close(policy: &mut Policy) {
     for rules in [&mut policy.egress, &mut policy.ingress].into_iter().flatten() {
         let denies = policy.tier != Tier::Namespace && rules.iter().any(|rule| rule.action != RuleAction::Accept);
         *rules = Vec::from_iter(denies.then(|| PolicyRule::denying_all(String::new())));

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use overlay_wire::kubernetes::policy::{ObjectLabels, Party, Pod, Policy, SelectableNode};
 
 use super::batch::Batch;
+use super::budget::Budget;
 use super::list::{Census, List, News};
 use super::object::OwnPod;
-use crate::tables::{Findings, Kind};
+use crate::tables::{Findings, Flaw, Kind};
 
 /// A kind of object that must be up to date before a new pod is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +26,8 @@ pub(crate) enum Source {
 pub(crate) struct PolicyStore {
     namespaces: List<ObjectLabels>,
     network_policies: List<Policy>,
+    /// Which NetworkPolicies are beyond their budget. It is settled once for all changes that are taken together.
+    budget: Budget,
     cluster_policies: List<Policy>,
     /// The keys of the policies that select nodes.
     node_selectors: BTreeSet<String>,
@@ -48,7 +51,9 @@ impl PolicyStore {
 
     /// Applies news about NetworkPolicies.
     pub(crate) fn update_network_policies(&mut self, news: News<Policy>) {
-        self.network_policies.apply(news);
+        for (key, before) in self.network_policies.apply(news) {
+            self.budget.count(&key, before.as_ref(), self.network_policies.value(&key));
+        }
         self.revision += 1;
     }
 
@@ -133,6 +138,7 @@ impl PolicyStore {
 
     /// The whole tables, from which differences then count. The caller has checked [`Self::is_complete`].
     pub(crate) fn take_whole(&mut self) -> Batch {
+        self.settle_budget();
         self.namespaces.mark_all();
         self.nodes.mark_all();
         self.network_policies.mark_all();
@@ -149,7 +155,11 @@ impl PolicyStore {
         if !self.is_complete() {
             return Batch::default();
         }
+        self.settle_budget();
         let mut policies = self.network_policies.take_changed();
+        for (key, policy) in &mut policies {
+            *policy = policy.take().and_then(|policy| self.budget.limit(key, policy));
+        }
         policies.extend(self.cluster_policies.take_changed());
         let (namespaces, nodes) = (self.namespaces.take_changed(), self.nodes.take_changed());
         Batch { namespaces, nodes, policies, pods: self.take_pods() }
@@ -157,6 +167,7 @@ impl PolicyStore {
 
     /// Forgets what has changed. The next thing to take is then the whole tables.
     pub(crate) fn forget_changes(&mut self) {
+        self.settle_budget();
         self.namespaces.changed.clear();
         self.nodes.changed.clear();
         self.network_policies.changed.clear();
@@ -172,10 +183,20 @@ impl PolicyStore {
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
         add_flaws(findings, cluster_policy, &self.cluster_policies);
-        add_flaws(findings, ("networking.k8s.io/v1", "NetworkPolicy"), &self.network_policies);
+        let network_policy = ("networking.k8s.io/v1", "NetworkPolicy");
+        for (key, isolates_namespace) in self.budget.cut_policies() {
+            if let Some(entry) = self.network_policies.entries.get(key) {
+                findings.add(network_policy, key, entry.uid.as_deref(), &Flaw::OverBudget { isolates_namespace });
+            }
+        }
+        add_flaws(findings, network_policy, &self.network_policies);
         add_flaws(findings, ("v1", "Namespace"), &self.namespaces);
         add_flaws(findings, ("v1", "Node"), &self.nodes);
         add_flaws(findings, ("v1", "Pod"), &self.pods);
+    }
+
+    fn settle_budget(&mut self) {
+        self.revision += u64::from(self.budget.settle(&mut self.network_policies));
     }
 
     fn take_pods(&mut self) -> Vec<(String, Option<Arc<Pod>>)> {

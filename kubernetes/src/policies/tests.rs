@@ -1,5 +1,6 @@
 //! From objects, as JSON, to policy tables and problems.
 
+mod budget;
 mod objects;
 
 use overlay_control::frame::MAX_REQUEST_BYTES;

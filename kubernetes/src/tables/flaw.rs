@@ -6,6 +6,8 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::kubernetes::objects;
 
+use crate::policies::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_RULE_PORTS};
+
 /// A reason why an object, or a part of it, is not in the tables as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Flaw {
@@ -45,6 +47,10 @@ pub(crate) enum Flaw {
     Policy(objects::Flaw),
     /// It is a policy that does not fit into a request to overlayd.
     PolicyTooLarge,
+    /// It is a policy with a rule that has too many ports.
+    TooManyRulePorts,
+    /// It is a NetworkPolicy beyond the budget of its namespace, or of all namespaces.
+    OverBudget { isolates_namespace: bool },
     /// It is a pod, a namespace or a node that does not fit into a request to overlayd.
     TooManyLabels,
 }
@@ -136,6 +142,24 @@ impl Flaw {
                     .to_owned(),
                 "split it into several objects",
             ),
+            Self::TooManyRulePorts => (
+                format!("{object} allows nothing"),
+                format!(
+                    "one of its rules has more than {MAX_RULE_PORTS} ports and ranges, so it only isolates its pods, or \
+                     denies all their traffic in each direction in which it has a Deny or a Pass"
+                ),
+                "join the ports into ranges, or split the rule",
+            ),
+            Self::OverBudget { isolates_namespace } => (
+                format!("{object} allows nothing"),
+                format!(
+                    "the NetworkPolicies of its namespace have too many rules, peers, ports and selector values (at most \
+                     {MAX_NAMESPACE_ENTRIES}, and fewer for the largest namespaces once all together have \
+                     {MAX_CLUSTER_ENTRIES}), so it only isolates {}",
+                    if *isolates_namespace { "all pods of the namespace" } else { "its pods" }
+                ),
+                "delete or shorten NetworkPolicies of this namespace, the largest first; it comes back into force by itself",
+            ),
             Self::TooManyLabels => (
                 format!("{object} is left out"),
                 "it has too many labels or ports; a pod gets no traffic without itself and its namespace, and no rule \
@@ -144,7 +168,8 @@ impl Flaw {
                 "remove some of them",
             ),
         };
-        let is_policy = matches!(self, Self::Policy(_) | Self::PolicyTooLarge);
+        let is_policy =
+            matches!(self, Self::Policy(_) | Self::PolicyTooLarge | Self::TooManyRulePorts | Self::OverBudget { .. });
         let code = if is_policy { ProblemCode::KubernetesPolicy } else { ProblemCode::KubernetesObject };
         Problem { code: code.into(), what, why, next: next.to_owned() }
     }

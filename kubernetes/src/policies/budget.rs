@@ -1,0 +1,187 @@
+//! Limits how much of overlayd's tables NetworkPolicies take, so that one namespace cannot make it refuse them all.
+//!
+//! Which policies give way depends only on the policies that exist, so all nodes agree. Namespaces within their allowance cost
+//! one sum per change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_wire::kubernetes::policy::{LabelSelector, Namespaces, Party, PodSet, Policy, PolicyRule, Ports};
+
+use super::list::List;
+use super::object::close;
+
+/// The most entries that the NetworkPolicies of one namespace take. An ordinary policy has about ten.
+pub(crate) const MAX_NAMESPACE_ENTRIES: usize = 200_000;
+/// The most entries that all NetworkPolicies take. overlayd holds a million, with Services and their endpoints.
+pub(crate) const MAX_CLUSTER_ENTRIES: usize = 400_000;
+/// The most entries of a pod selector that a closed policy keeps.
+const MAX_KEPT_SELECTOR: usize = 64;
+
+/// What becomes of a policy beyond the budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cut {
+    /// It isolates its pods and allows nothing.
+    Closed,
+    /// It isolates all pods of its namespace and allows nothing.
+    Widened,
+    /// It is not in the tables. A widened policy isolates its pods.
+    Omitted,
+}
+
+/// What the namespaces ask for, and which of their policies are cut.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    /// The entries of each namespace's policies, as they were written.
+    demands: BTreeMap<String, usize>,
+    /// The sum of `demands`.
+    total: usize,
+    /// The namespaces whose policies have changed since they were last settled.
+    unsettled: BTreeSet<String>,
+    /// The most entries that a namespace got when they were last settled.
+    allowance: usize,
+    /// By namespace and key.
+    cuts: BTreeMap<String, BTreeMap<String, Cut>>,
+}
+
+impl Budget {
+    /// Counts the change of one policy.
+    pub(super) fn count(&mut self, key: &str, before: Option<&Arc<Policy>>, after: Option<&Arc<Policy>>) {
+        let [removed, added] = [before, after].map(|policy| policy.map_or(0, |policy| policy_entries(policy)));
+        let namespace = namespace_of(key);
+        let demand = self.demands.remove(namespace).unwrap_or(0) + added - removed;
+        self.demands.extend((demand > 0).then(|| (namespace.to_owned(), demand)));
+        self.total = self.total + added - removed;
+        if demand > 0 || self.cuts.contains_key(namespace) {
+            self.unsettled.insert(namespace.to_owned());
+        } else {
+            self.unsettled.remove(namespace);
+        }
+    }
+
+    /// Decides which policies are cut, and marks those as changed for which that differs. Returns whether there are any.
+    pub(super) fn settle(&mut self, list: &mut List<Policy>) -> bool {
+        let allowance = self.fair_allowance();
+        let before = std::mem::replace(&mut self.allowance, allowance);
+        if before != allowance {
+            let affected = self.demands.iter().filter(|(_, demand)| **demand > allowance.min(before));
+            self.unsettled.extend(affected.map(|(namespace, _)| namespace.clone()));
+        }
+        let mut changed = Vec::new();
+        for namespace in std::mem::take(&mut self.unsettled) {
+            let is_over = self.demands.get(&namespace).is_some_and(|demand| *demand > allowance);
+            let new = if is_over { choose_cuts(list, &namespace, allowance) } else { BTreeMap::new() };
+            let old = self.cuts.remove(&namespace).unwrap_or_default();
+            changed.extend(old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).cloned());
+            self.cuts.extend(is_over.then_some((namespace, new)));
+        }
+        let has_changed = !changed.is_empty();
+        list.changed.extend(changed);
+        has_changed
+    }
+
+    /// The policy as it goes into the tables.
+    pub(super) fn limit(&self, key: &str, policy: Arc<Policy>) -> Option<Arc<Policy>> {
+        let Some(cut) = self.cuts.get(namespace_of(key)).and_then(|cuts| cuts.get(key)) else { return Some(policy) };
+        (*cut != Cut::Omitted).then(|| {
+            let mut policy = Arc::unwrap_or_clone(policy);
+            if *cut == Cut::Widened {
+                policy.subject.pods = LabelSelector::default();
+            }
+            close(&mut policy);
+            Arc::new(policy)
+        })
+    }
+
+    /// The keys of the policies that are cut, each with whether all pods of its namespace are isolated for it.
+    pub(super) fn cut_policies(&self) -> impl Iterator<Item = (&String, bool)> {
+        self.cuts.values().flatten().map(|(key, cut)| (key, *cut != Cut::Closed))
+    }
+
+    /// The largest allowance with which all namespaces fit together. Those that need less leave the rest to the others.
+    fn fair_allowance(&self) -> usize {
+        if self.total <= MAX_CLUSTER_ENTRIES {
+            return MAX_NAMESPACE_ENTRIES;
+        }
+        let mut demands: Vec<usize> = self.demands.values().copied().collect();
+        demands.sort_unstable();
+        let mut left = MAX_CLUSTER_ENTRIES;
+        for (served, demand) in demands.iter().enumerate() {
+            let share = left / (demands.len() - served);
+            if *demand > share {
+                // Coarse steps, so that a small change elsewhere seldom makes the large namespaces be settled again.
+                let step = (share / 32).next_power_of_two();
+                return if share >= MAX_NAMESPACE_ENTRIES { MAX_NAMESPACE_ENTRIES } else { share - share % step };
+            }
+            left -= demand;
+        }
+        MAX_NAMESPACE_ENTRIES
+    }
+}
+
+/// Cuts the policies of a namespace that save most, until the rest fits. A closed policy takes entries too.
+fn choose_cuts(list: &List<Policy>, namespace: &str, allowance: usize) -> BTreeMap<String, Cut> {
+    // `0` follows `/` in ASCII.
+    let entries = list.entries.range(format!("{namespace}/")..format!("{namespace}0"));
+    let policies = entries.filter_map(|(key, entry)| Some((key, entry.value.as_deref()?)));
+    let (mut used, mut savings) = (0, Vec::new());
+    for (key, policy) in policies.clone() {
+        let (whole, selector) = (policy_entries(policy), set_entries(&policy.subject));
+        let (cut, kept) = if selector > MAX_KEPT_SELECTOR { (Cut::Widened, 1) } else { (Cut::Closed, 1 + selector) };
+        used += whole;
+        savings.push((whole - kept, key, cut));
+    }
+    savings.sort_unstable_by_key(|(saved, key, _)| (*saved, *key));
+    let mut cuts = BTreeMap::new();
+    while used > allowance {
+        let Some((saved, key, cut)) = savings.pop() else {
+            // Even closed they are too many. One policy of each sort isolates the namespace for all of them.
+            let mut sorts = BTreeSet::new();
+            let merge = |(key, policy): (&String, &Policy)| {
+                let is_first = sorts.insert((policy.egress.is_some(), policy.ingress.is_some(), policy.audit));
+                (key.clone(), if is_first { Cut::Widened } else { Cut::Omitted })
+            };
+            return policies.map(merge).collect();
+        };
+        used -= saved;
+        cuts.insert(key.clone(), cut);
+    }
+    cuts
+}
+
+fn namespace_of(key: &str) -> &str {
+    key.split_once('/').map_or(key, |(namespace, _)| namespace)
+}
+
+/// At least what overlayd counts for the policy.
+pub(super) fn policy_entries(policy: &Policy) -> usize {
+    let rules = policy.egress.iter().chain(&policy.ingress).flatten();
+    1 + set_entries(&policy.subject) + rules.map(rule_entries).sum::<usize>()
+}
+
+fn rule_entries(rule: &PolicyRule) -> usize {
+    let of_party = |party: &Party| match party {
+        Party::Anyone | Party::Domain(_) => 1,
+        Party::Pods(set) => 1 + set_entries(set),
+        Party::Block { except, .. } => 1 + except.len(),
+        Party::Nodes(selector) => 1 + selector_entries(selector),
+    };
+    // overlayd's index has a place for each page of 256 ports that a range touches.
+    let of_ports = |ports: &Ports| match ports {
+        Ports::Numbered { first, last, .. } => 1 + usize::from((last / 256).saturating_sub(first / 256) + 1) / 16,
+        Ports::All | Ports::Named { .. } => 1,
+    };
+    1 + rule.parties.iter().map(of_party).sum::<usize>() + rule.ports.iter().map(of_ports).sum::<usize>()
+}
+
+fn set_entries(set: &PodSet) -> usize {
+    let namespaces = match &set.namespaces {
+        Namespaces::Named(_) => 0,
+        Namespaces::Selected(selector) => selector_entries(selector),
+    };
+    namespaces + selector_entries(&set.pods)
+}
+
+fn selector_entries(selector: &LabelSelector) -> usize {
+    selector.0.iter().map(|requirement| requirement.values.len().max(1)).sum()
+}
