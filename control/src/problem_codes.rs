@@ -130,7 +130,7 @@ problem_codes! {
         "The problem says why. `kubectl -n overlay-system logs deployment/overlay-issuer` has the issuer's side.";
     KubernetesLabels "KUBERNETES_LABELS" Host
         "No, not those of the pods that are named, wherever a network policy may apply."
-        "The problem says whether the agent has not sent the pods' labels, or they are too large.";
+        "The problem says whether the agent has not sent the pods' labels, or they are too many or too large.";
     KubernetesMigration "KUBERNETES_MIGRATION" Host
         "Yes, but unencrypted to and from the nodes that are still on flannel."
         "Finish the move as [kubernetes-from-flannel.md](kubernetes-from-flannel.md) shows.";

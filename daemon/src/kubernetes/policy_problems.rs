@@ -27,7 +27,8 @@ pub(crate) fn pod_problems(census: &Census, now: Instant) -> Vec<Problem> {
     let too_large = listed(census.too_large.iter()).map(|pods| Problem {
         code: ProblemCode::KubernetesLabels.into(),
         what: format!("other nodes drop the flows of these pods wherever a network policy needs their labels: {pods}"),
-        why: "the labels and named ports of each take more than the 16 KiB that one node tells another".to_owned(),
+        why: "each has more labels and named ports than one node tells another: 200 together, in at most 16 KiB"
+            .to_owned(),
         next: "give the pods fewer or shorter labels".to_owned(),
     });
     missing.into_iter().chain(too_large).collect()

@@ -11,7 +11,8 @@ use crate::gossip::Gossip;
 
 impl Gossip {
     /// Replaces the occupants of this node's addresses, and tells their subscribers. No request is answered before the first call,
-    /// so that call must be complete. Returns the addresses whose pods do not fit a record; they stay unknown to other nodes.
+    /// so that call must be complete. Returns the addresses whose pods do not fit a record, or have more than 200 labels and
+    /// named ports; they stay unknown to other nodes.
     pub fn publish_pods(&mut self, own: &BTreeMap<IpAddr, Occupant>, now: Instant) -> Vec<IpAddr> {
         self.pods.publish(&mut self.transport, own, now)
     }

@@ -20,6 +20,8 @@ use crate::gossip::transport::Transport;
 const MAX_WITHDRAWALS: usize = 1024;
 /// What a piece is charged besides its bytes, so that a member's budget also covers the heads.
 const PIECE_CHARGE: usize = 32;
+/// The most labels and named ports of a pod that is published. Receivers pay for each, however short, out of this node's share.
+const MAX_LABELS_AND_PORTS: usize = 200;
 
 /// What this node says about its addresses.
 pub(super) struct OwnPods {
@@ -51,7 +53,7 @@ impl OwnPods {
         let different = occupants.iter().filter(|(address, occupant)| before.get(address) != Some(occupant));
         let changed: Vec<IpAddr> = gone.chain(different.map(|(address, _)| address)).copied().collect();
         for address in &changed {
-            if let Some(body) = occupants.get(address).and_then(|occupant| encode_occupant(occupant).ok()) {
+            if let Some(body) = occupants.get(address).and_then(body_of) {
                 self.records.insert(*address, self.sign(*address, body));
                 self.withdrawals.remove(address);
             } else if self.records.remove(address).is_some() {
@@ -101,6 +103,14 @@ impl OwnPods {
         let head = PodRecordHead { owner: *host, address, boot_epoch: *boot_epoch, version: self.version };
         body.extend(identity.sign(&head.signed_bytes(cluster, &body)));
         Piece::cut(address, self.version, &body)
+    }
+}
+
+/// The body of an occupant's record, unless it is too large.
+fn body_of(occupant: &Occupant) -> Option<Vec<u8>> {
+    match occupant {
+        Occupant::Pod(pod) if pod.labels.len() + pod.ports.len() > MAX_LABELS_AND_PORTS => None,
+        _ => encode_occupant(occupant).ok(),
     }
 }
 

@@ -74,8 +74,8 @@ fn pod(name: &str) -> Occupant {
 
 /// A pod whose body has exactly `bytes`, and whose every piece depends on `letter`.
 fn large(letter: &str, bytes: usize) -> Occupant {
-    let (count, rest) = ((bytes - 7) / 70, (bytes - 7) % 70);
-    let labels = (0..count).map(|at| (format!("{at:03}"), letter.repeat(63))).collect();
+    let (count, rest) = ((bytes - 7) / 90, (bytes - 7) % 90);
+    let labels = (0..count).map(|at| (format!("{at:023}"), letter.repeat(63))).collect();
     Occupant::Pod(Arc::new(Pod { name: letter.repeat(rest), labels, ..Pod::default() }))
 }
 
@@ -323,6 +323,19 @@ fn largest_pods_arrive_whole_under_loss_and_a_larger_one_not_at_all() {
     sim.run_for(SECOND * 5);
     assert!(known(&sim, ASKER).is_empty());
     assert_eq!(sim.nodes[ASKER].gossip.counters().records_refused, 0);
+}
+
+#[test]
+fn pod_with_more_than_200_labels_and_ports_is_left_out() {
+    let with_labels = |count: usize| {
+        let labels = (0..count).map(|at| (at.to_string(), String::new())).collect();
+        let ports = vec![NamedPort { name: "web".into(), protocol: PolicyProtocol::Tcp, port: 80 }];
+        Occupant::Pod(Arc::new(Pod { labels, ports, ..Pod::default() }))
+    };
+    let mut sim = cluster(10);
+    assert_eq!(publish(&mut sim, &[(5, with_labels(199)), (6, with_labels(200))]), [ip(6)]);
+    ask(&mut sim, ASKER, &[5, 6]);
+    expect(&mut sim, SECOND * 5, &[(5, with_labels(199))]);
 }
 
 #[test]
