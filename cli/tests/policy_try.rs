@@ -202,7 +202,8 @@ fn file_that_cannot_be_tried_is_refused_with_its_reason_before_any_node_is_asked
         ("create.error", "error: no objects passed to create".to_owned(), 2, "policy.yaml holds no object"),
         ("create", calico.to_string(), 2, "NetworkPolicy x (projectcalico.org/v3)"),
         ("create.error", no_crd.to_owned(), 4, "install the CRD"),
-        ("apply.error", invalid.to_owned(), 2, "spec.ingress[0]: first"),
+        ("apply.error", invalid.to_owned(), 2, "is invalid: spec.ingress[0]: first; spec.ingress[1]"),
+        ("apply.error", "error when retrieving current configuration of: no name".to_owned(), 2, "correct the file"),
         ("apply.error", "Error from server (Forbidden): no".to_owned(), 6, "administrator"),
         ("apply", huge.to_string(), 2, "too large"),
     ] {

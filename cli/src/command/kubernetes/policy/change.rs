@@ -152,7 +152,13 @@ fn refusal(source: &str, said: &str) -> ApiError {
         (Code::Permission, "use an administrator's kubeconfig, with --kubeconfig FILE or --context NAME")
     } else if has(&["(NotFound)"]) {
         (Code::NotFound, "check the name and the namespace; --namespace sets it for policies that have none")
-    } else if has(&["connection to the server", "Unable to connect", "dial tcp", "no answer within", "onfiguration"]) {
+    } else if has(&[
+        "connection to the server",
+        "Unable to connect",
+        "dial tcp",
+        "no answer within",
+        "in configuration",
+    ]) {
         (Code::Io, "check that `kubectl get nodes` works; --kubeconfig and --context choose the cluster")
     } else {
         (Code::Invalid, "correct the file; `kubectl apply` would refuse it too")
@@ -160,7 +166,8 @@ fn refusal(source: &str, said: &str) -> ApiError {
     // Lines of its log begin like `E0131 `.
     let is_log = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
     let lines = said.lines().filter(|line| !is_log(line) && !line.starts_with("Warning:")).take(MAX_QUOTED_LINES);
-    let why = lines.collect::<Vec<_>>().join("; ").replace("STDIN", source);
+    let why = lines.map(|line| line.trim().trim_start_matches("* ")).collect::<Vec<_>>().join("; ");
+    let why = why.replace(":; ", ": ").replace("STDIN", source);
     ApiError::new(code, format!("the policies in {source} cannot be tried"), why, next)
 }
 
