@@ -3,9 +3,9 @@
 #
 #   kubectl apply -f examples/kubernetes/web.yaml -f examples/kubernetes/policy.yaml
 #   kubectl -n shop run visitor --image=busybox:stable -- sleep 3600
-#   kubectl -n shop exec visitor -- wget -T 2 -qO- http://web    # times out
+#   kubectl -n shop exec visitor -- timeout 2 wget -qO- http://web    # times out
 #   kubectl -n shop label pod visitor role=client
-#   kubectl -n shop exec visitor -- wget -T 2 -qO- http://web    # answers
+#   kubectl -n shop exec visitor -- timeout 2 wget -qO- http://web    # answers
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
