@@ -162,7 +162,8 @@ fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<Poli
     let name = if name == "icmp" && from.is_ipv6() { "icmpv6" } else { name };
     let protocol = flow::protocol(name)?;
     let has_ports = overlay_wire::packet::protocol::has_ports(protocol);
-    if has_ports != port.is_some() {
+    // SCTP by its number has never needed a port.
+    if has_ports != port.is_some() && name != "132" {
         return Err(usage(format!("`{text}` {}", if has_ports { "has no port" } else { "cannot have a port" })));
     }
     Ok(PolicyTest { from, to, protocol, port, source_port: has_ports.then_some(source_port) })
@@ -203,6 +204,13 @@ fn test(context: &mut Context<'_>, test: PolicyTest) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sctp_by_its_number_needs_no_port() {
+        let address = IpAddr::from([10, 42, 0, 4]);
+        let is_taken = |text| packet(address, address, text, 1000).is_ok();
+        assert_eq!(["132", "132/9", "sctp/9", "sctp"].map(is_taken), [true, true, true, false]);
+    }
 
     #[test]
     fn empty_file_changes_nothing_and_says_what_to_write() {

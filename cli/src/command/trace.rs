@@ -17,7 +17,8 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
         Some(name) => Some(flow::protocol(name)?),
     };
     let has_ports = protocol.is_some_and(overlay_wire::packet::protocol::has_ports);
-    if has_ports != words.dport.is_some() {
+    // SCTP by its number has never needed a port.
+    if has_ports != words.dport.is_some() && words.protocol.as_deref() != Some("132") {
         let (what, next) = if has_ports {
             ("tcp, udp and sctp need a port", "add --dport PORT")
         } else {

@@ -73,7 +73,10 @@ fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex) -> Flow {
         protocol: match tuple.protocol {
             protocol::ICMP => "icmp".to_owned(),
             protocol::ICMPV6 => "icmpv6".to_owned(),
-            other => protocol::name(other).map_or_else(|| other.to_string(), str::to_owned),
+            protocol::TCP => "tcp".to_owned(),
+            protocol::UDP => "udp".to_owned(),
+            // Programs know SCTP by its number here.
+            other => other.to_string(),
         },
         source: end(tuple.src, tuple.src_port),
         destination: end(tuple.dst, tuple.dst_port),
