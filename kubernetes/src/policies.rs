@@ -12,7 +12,6 @@ mod store;
 pub(crate) mod tests;
 
 pub(crate) use batch::Batch;
-pub(crate) use budget::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES};
 pub(crate) use list::{Census, News, Scope};
-pub(crate) use object::{MAX_RULE_PORTS, Object, Reduce, key_of};
+pub(crate) use object::{Object, Reduce, key_of};
 pub(crate) use store::{PolicyStore, Source};

@@ -5,6 +5,7 @@
 mod entrances;
 mod findings;
 mod flaw;
+pub(crate) mod limits;
 pub(crate) mod pieces;
 pub(crate) mod reduce;
 mod store;

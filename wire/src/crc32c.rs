@@ -2,8 +2,8 @@
 //!
 //! A `u32` here is a polynomial over GF(2) whose highest bit is the constant term. The checksum is stored little endian.
 
-use crate::packet::Sctp;
-
+/// The length of the common header, which ends with the checksum.
+const HEADER_LEN: usize = 12;
 /// Castagnoli's polynomial, without its highest term.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
@@ -28,21 +28,21 @@ static STEPS: [[u32; 256]; 2] = {
 /// Writes the checksum of a whole SCTP packet, which begins with its common header. Returns false if that header is cut off.
 pub fn fill(sctp: &mut [u8]) -> bool {
     let Some(value) = of_packet(sctp) else { return false };
-    sctp[FIELD..Sctp::HEADER_LEN].copy_from_slice(&value.to_le_bytes());
+    sctp[FIELD..HEADER_LEN].copy_from_slice(&value.to_le_bytes());
     true
 }
 
 /// Whether the checksum of a whole SCTP packet is right.
 #[must_use]
 pub fn verify(sctp: &[u8]) -> bool {
-    of_packet(sctp).is_some_and(|value| sctp[FIELD..Sctp::HEADER_LEN] == value.to_le_bytes())
+    of_packet(sctp).is_some_and(|value| sctp[FIELD..HEADER_LEN] == value.to_le_bytes())
 }
 
 /// Updates the checksum of an SCTP packet of `len` bytes whose ports were `before`. A wrong checksum stays wrong.
 ///
 /// `sctp` need only hold the common header, so it may be a quote or a first fragment. Nothing happens if it holds less.
 pub fn update_ports(sctp: &mut [u8], before: (u16, u16), len: u16) {
-    let Some([a, b, c, d, _, _, _, _, field @ ..]) = sctp.first_chunk_mut::<{ Sctp::HEADER_LEN }>() else { return };
+    let Some([a, b, c, d, _, _, _, _, field @ ..]) = sctp.first_chunk_mut::<HEADER_LEN>() else { return };
     let ([e, f], [g, h]) = (before.0.to_be_bytes(), before.1.to_be_bytes());
     // The checksum is linear: it changes by the remainder of a packet that holds only the changed bits.
     let changed = u32::from_le_bytes([*a ^ e, *b ^ f, *c ^ g, *d ^ h]);
@@ -53,7 +53,7 @@ pub fn update_ports(sctp: &mut [u8], before: (u16, u16), len: u16) {
 
 /// The checksum of a packet whose checksum field counts as zero.
 fn of_packet(sctp: &[u8]) -> Option<u32> {
-    let (header, chunks) = sctp.split_at_checked(Sctp::HEADER_LEN)?;
+    let (header, chunks) = sctp.split_at_checked(HEADER_LEN)?;
     Some(![&header[..FIELD], &[0; 4], chunks].into_iter().fold(u32::MAX, append))
 }
 

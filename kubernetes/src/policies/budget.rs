@@ -10,11 +10,8 @@ use overlay_wire::kubernetes::policy::{LabelSelector, Namespaces, Party, PodSet,
 
 use super::list::List;
 use super::object::close;
+use crate::tables::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES};
 
-/// The most entries that the NetworkPolicies of one namespace take. An ordinary policy has about ten.
-pub(crate) const MAX_NAMESPACE_ENTRIES: usize = 200_000;
-/// The most entries that all NetworkPolicies take. overlayd holds a million, with Services and their endpoints.
-pub(crate) const MAX_CLUSTER_ENTRIES: usize = 400_000;
 /// The most entries of a pod selector that a closed policy keeps.
 const MAX_KEPT_SELECTOR: usize = 64;
 

@@ -12,13 +12,12 @@ use serde_json::Value;
 
 use crate::problems::printable;
 use crate::tables::Flaw;
+use crate::tables::limits::MAX_RULE_PORTS;
 use crate::tables::pieces::{MAX_ENTRY_BYTES, json_bytes};
 use crate::tables::reduce::{MAX_FLAWS, QUOTED_BYTES};
 
 /// The annotation of a mirror pod. Its value is the UID under which the kubelet runs the static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
-/// The most ports and port ranges of one rule.
-pub(crate) const MAX_RULE_PORTS: usize = 1024;
 
 /// An object as the API server sent it, reduced. Parsing never fails, so one bad object cannot end a list or a watch.
 #[derive(Debug, Clone)]

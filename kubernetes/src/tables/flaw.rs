@@ -6,7 +6,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::kubernetes::objects;
 
-use crate::policies::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_RULE_PORTS};
+use super::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_RULE_PORTS};
 
 /// A reason why an object, or a part of it, is not in the tables as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! The budgets of NetworkPolicies.
 
-use super::super::budget::{MAX_CLUSTER_ENTRIES, policy_entries};
+use super::super::budget::policy_entries;
 use super::*;
+use crate::tables::limits::MAX_CLUSTER_ENTRIES;
 
 fn named(key: &str, spec: Value) -> Value {
     let (namespace, name) = key.split_once('/').unwrap();
