@@ -76,8 +76,10 @@ fn page_has_every_metric_and_its_figures_are_true() {
     overlay.lab.ctl_ok("h1", &["service", "add", "web", "-p", "80:8080"]).unwrap();
     services::register(&overlay.lab, "h1", instance).unwrap();
     let service = services::address(&overlay.lab, "h1", "web", 1).unwrap();
-    let met = services::ask(overlay.lab.host("h1").unwrap().view().namespace(), service, 1).unwrap();
-    assert!(met.errors.is_empty(), "{met:?}");
+    // The route to the first service comes a moment after its address.
+    let host = overlay.lab.host("h1").unwrap().view().namespace();
+    let answer = || services::ask(host, service, 1).ok().filter(|met| met.errors.is_empty());
+    wait_for("an answer of the service", LIMIT, answer).unwrap();
     let mut page = String::new();
     let missing = || {
         page = get(&overlay.lab, "h1", OWN, "/metrics").ok()?;
