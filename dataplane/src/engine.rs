@@ -13,7 +13,7 @@ use crate::fragment::{Fragments, Later};
 use crate::limiter::ReplyLimiter;
 use crate::note::{Notes, Recorder, Rehearsal, Silent, SizeNote, Stage};
 use crate::path::{Exit, Path, PathCache};
-use crate::policy::{RuleEvent, RuleLog, SightingBatch};
+use crate::policy::{RuleEvent, RuleLog, SightingBatch, Tuple};
 use crate::rate::Load;
 use crate::reason::{Counters, DropReason};
 use crate::reply::{self, Answer};
@@ -407,6 +407,18 @@ impl Engine {
     /// Takes the local containers that opened flows to peers since the last call. Empty unless the policy uses labels.
     pub fn take_introductions(&mut self) -> Vec<(IpAddr, PeerIndex)> {
         if self.log.introductions.is_empty() { Vec::new() } else { self.log.introductions.take() }
+    }
+
+    /// Whether [`Engine::take_offers`] has something.
+    #[inline]
+    #[must_use]
+    pub fn has_offers(&self) -> bool {
+        !self.log.offers.is_empty()
+    }
+
+    /// Takes the flows that the kernel's fast path could carry from now on.
+    pub fn take_offers(&mut self) -> impl Iterator<Item = Tuple> + '_ {
+        self.log.offers.drain(..)
     }
 
     /// Takes the new flows that a node with gates has seen, once they are due.

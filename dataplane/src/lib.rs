@@ -33,6 +33,7 @@ mod rate;
 mod reason;
 mod reply;
 pub mod service;
+pub mod slots;
 mod step;
 mod tables;
 pub mod trace;

@@ -283,6 +283,13 @@ impl RateTable {
         Ok(Duration::from_nanos(longest))
     }
 
+    /// Whether any limit counts for packets between these ends, in either direction.
+    pub(crate) fn concerns(&self, addresses: (IpAddr, IpAddr), peers: (Option<PeerIndex>, Option<PeerIndex>)) -> bool {
+        [self.at(addresses.0), self.at(addresses.1), self.of_peer(peers.0), self.of_peer(peers.1)]
+            .iter()
+            .any(Option::is_some)
+    }
+
     /// Charges every limit for a packet that passes regardless of them.
     pub(crate) fn charge(
         &self,

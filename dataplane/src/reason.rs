@@ -127,6 +127,12 @@ impl Traffic {
         self.packets += u64::from(packets);
         self.bytes += bytes as u64;
     }
+
+    /// Adds other traffic.
+    pub fn merge(&mut self, other: Self) {
+        self.packets += other.packets;
+        self.bytes += other.bytes;
+    }
 }
 
 /// What one engine did, in totals since it was made.
@@ -171,10 +177,8 @@ impl Counters {
         for (own, theirs) in self.dropped.iter_mut().zip(other.dropped) {
             *own += theirs;
         }
-        for (own, theirs) in [(&mut self.outbound, other.outbound), (&mut self.inbound, other.inbound)] {
-            own.packets += theirs.packets;
-            own.bytes += theirs.bytes;
-        }
+        self.outbound.merge(other.outbound);
+        self.inbound.merge(other.inbound);
         self.replies += other.replies;
     }
 

@@ -119,6 +119,12 @@ impl Tables {
             && !self.is_on_flannel(address)
     }
 
+    /// Whether packets to an address go no further than a container of this host. Those to a gateway address leave it again.
+    #[must_use]
+    pub fn ends_in_container(&self, address: IpAddr) -> bool {
+        self.is_own_container(address) && !self.is_gateway_address(address)
+    }
+
     /// Whether an address belongs to a Kubernetes node that has not moved over from flannel yet.
     #[must_use]
     pub fn is_on_flannel(&self, address: IpAddr) -> bool {

@@ -66,6 +66,10 @@ pub(crate) struct Entry {
     pub(crate) expires: Tick,
     /// The peer at the far end; `u32::MAX` where both ends are local.
     pub(crate) peer: u32,
+    /// Its slot in the kernel's fast path, or [`NOWHERE`].
+    pub(super) slot: u32,
+    /// It is not offered to the fast path before then.
+    pub(super) offer_at: Tick,
     icmp_second: Tick,
     icmp_errors: u8,
     /// A packet came back.
@@ -95,6 +99,8 @@ impl Entry {
             created: now,
             expires: 0,
             peer,
+            slot: NOWHERE,
+            offer_at: 0,
             icmp_second: 0,
             icmp_errors: 0,
             replied: false,

@@ -7,6 +7,7 @@
 //! changes, every flow is checked against the filter again at its next packet.
 
 mod entry;
+mod handover;
 mod key;
 mod saved;
 pub(crate) mod sctp;
@@ -30,6 +31,7 @@ use overlay_wire::packet::{Headers, Sctp, Transport};
 use overlay_wire::policy::Action;
 use parking_lot::Mutex;
 
+pub use handover::{FlowOrigins, Handover, Renewal, kernel_may_carry};
 pub use saved::{Cursor, FLOW_BYTES, Pass, Restored, SavedWhile};
 pub use snapshot::{FlowSelector, FlowSnapshot};
 
@@ -42,9 +44,10 @@ use crate::path::{Exit, Path};
 use crate::policy::gates::FlowAge;
 use crate::policy::{Decision, RuleLog, Tuple};
 use crate::reason::DropReason;
+use crate::slots::Slots;
 use crate::tables::Tables;
 pub(crate) use entry::Entry;
-use entry::{MOMENT, TICKS_PER_SECOND, Tick, Track};
+use entry::{MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
 pub(crate) use key::FlowKey;
 use sctp::{SctpState, SctpTrack};
 use shard::{Handle, Shard};
@@ -76,6 +79,10 @@ pub struct Conntrack {
     /// Until then a mid-stream segment may create a flow.
     pickup_until: AtomicU32,
     sweep: AtomicUsize,
+    /// The memory of the kernel's fast path, if there is one.
+    slots: Option<Slots>,
+    /// A flow with this many packets is offered to the fast path.
+    offer_after: u64,
 }
 
 /// One packet that passed the source checks, with all the table needs to know of it.
@@ -146,6 +153,8 @@ impl Conntrack {
             start,
             pickup_until: AtomicU32::new(PICKUP_TICKS),
             sweep: AtomicUsize::new(0),
+            slots: None,
+            offer_after: u64::MAX,
         }
     }
 
@@ -229,7 +238,7 @@ impl Conntrack {
             if shard.get(cached.handle).is_some() {
                 return match self.continue_flow(
                     &mut shard,
-                    recorder,
+                    (log, recorder),
                     (cached.handle, cached.direction),
                     &message,
                     packet,
@@ -249,7 +258,7 @@ impl Conntrack {
         if let Some((handle, direction)) = shard.find(&key, hash) {
             cache.0[slot] = Cached { key, shard: at as u32, handle, direction };
             if let Some(admission) =
-                self.continue_flow(&mut shard, recorder, (handle, direction), &message, packet, now)
+                self.continue_flow(&mut shard, (log, recorder), (handle, direction), &message, packet, now)
             {
                 return admission;
             }
@@ -262,7 +271,7 @@ impl Conntrack {
     fn continue_flow<R: Recorder>(
         &self,
         shard: &mut Shard,
-        recorder: &mut R,
+        (log, recorder): (&mut RuleLog, &mut R),
         (handle, direction): (Handle, Direction),
         message: &Message<'_>,
         packet: &Packet<'_>,
@@ -289,6 +298,9 @@ impl Conntrack {
                 notes.decision = Some(ask(packet, &entry.original.tuple(), direction, FlowAge::Established));
             }
         });
+        if let Some(slot) = self.slot_of(entry) {
+            entry.load_windows(slot);
+        }
         let was_assured = entry.assured;
         let mut assured = was_assured;
         match (&mut entry.track, message) {
@@ -341,6 +353,10 @@ impl Conntrack {
             }
         }
         entry.count(direction, packet.segments, packet.headers.total_len.into());
+        let packets = entry.traffic[0].packets + entry.traffic[1].packets;
+        if entry.offer_at <= now && (packets >= self.offer_after || entry.slot != NOWHERE) {
+            self.follow_up(entry, log, packet, now);
+        }
         if assured && !was_assured {
             shard.assure(handle);
         }
@@ -508,6 +524,9 @@ impl Conntrack {
                     return admission;
                 }
             }
+        }
+        if let Some(slot) = self.slot_of(entry) {
+            entry.load_windows(slot);
         }
         let sent = direction == Direction::Original || entry.replied;
         let plausible = match (&entry.track, quoted_seq) {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::packet::protocol;
 
 use super::Conntrack;
-use super::entry::{Entry, MOMENT, TICKS_PER_SECOND, Tick, Track};
+use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
 use super::key::{FlowKey, KEY_BYTES};
 use super::sctp::{SctpState, SctpTrack};
 use super::tcp::{TCP_BYTES, TcpState, TcpTrack};
@@ -153,6 +153,12 @@ fn emit(entry: &Entry, now: Tick, out: &mut Vec<u8>) {
         out.extend_from_slice(&traffic.bytes.to_be_bytes());
     }
     match &entry.track {
+        // The kernel may carry it on, and the windows will move.
+        Track::Tcp(track) if entry.slot != NOWHERE => {
+            let mut track = *track;
+            track.forget_windows();
+            track.emit(out);
+        }
         Track::Tcp(track) => track.emit(out),
         Track::Sctp(track) => out.extend_from_slice(&track.emit()),
         Track::Udp | Track::Echo | Track::Other => out.extend_from_slice(&[0; TCP_BYTES]),

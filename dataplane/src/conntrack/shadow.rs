@@ -34,7 +34,10 @@ impl Conntrack {
                 let room = usize::from(has_room);
                 drop(real);
                 let mut shard = Shard::new(room + usize::from(found.is_some()));
-                if let Some(entry) = found {
+                if let Some(mut entry) = found {
+                    if let Some(slot) = self.slot_of(&entry) {
+                        entry.load_windows(slot);
+                    }
                     shard.insert(entry, hash, now, &shares);
                 }
                 shard
@@ -47,6 +50,8 @@ impl Conntrack {
             start: self.start,
             pickup_until: AtomicU32::new(self.pickup_until.load(Ordering::Relaxed)),
             sweep: AtomicUsize::new(0),
+            slots: None,
+            offer_after: u64::MAX,
         }
     }
 }

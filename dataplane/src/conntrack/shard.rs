@@ -7,6 +7,7 @@ use super::entry::{Entry, NOWHERE, Tick};
 use super::key::FlowKey;
 use super::share::Shares;
 use super::tcp::Direction;
+use crate::slots::Slots;
 
 /// Names a flow in a shard; finds nothing once the flow is gone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,6 +36,8 @@ pub(crate) struct Shard {
     /// packet.
     restless: Option<([u64; 2], Tick)>,
     capacity: usize,
+    /// Where flows that the kernel carries are stopped when they are removed.
+    kernel_slots: Option<Slots>,
 }
 
 impl Shard {
@@ -49,7 +52,12 @@ impl Shard {
             sweep: 0,
             restless: None,
             capacity,
+            kernel_slots: None,
         }
+    }
+
+    pub(super) fn share(&mut self, slots: Slots) {
+        self.kernel_slots = Some(slots);
     }
 
     pub(super) fn live(&self) -> usize {
@@ -183,6 +191,9 @@ impl Shard {
     pub(super) fn remove(&mut self, slot: u32, shares: &Shares) {
         let Some(entry) = self.entries.get_mut(slot as usize).filter(|entry| entry.live) else { return };
         entry.live = false;
+        if let Some(carried) = self.kernel_slots.as_ref().and_then(|slots| slots.get(entry.slot)) {
+            carried.stop();
+        }
         entry.generation = entry.generation.wrapping_add(1);
         let (hash, assured, source) = (entry.hash, entry.assured, entry.original.source());
         shares.remove(source);

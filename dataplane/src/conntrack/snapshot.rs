@@ -12,6 +12,7 @@ use super::{Conntrack, Direction, FlowKey, selected};
 use crate::flow_state::FlowState;
 use crate::policy::Tuple;
 use crate::reason::Traffic;
+use crate::slots::Slot;
 
 /// One flow at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,6 +35,8 @@ pub struct FlowSnapshot {
     pub timeout: Duration,
     /// The peer at the far end; `None` where both ends are on this host or beyond the overlay.
     pub peer: Option<PeerIndex>,
+    /// Whether the kernel's fast path carries it, in one direction at least.
+    pub is_in_kernel: bool,
 }
 
 /// Chooses flows; fields that are `None` match everything.
@@ -93,7 +96,7 @@ pub(super) fn state_of(entry: &Entry) -> FlowState {
     }
 }
 
-fn snapshot(entry: &Entry, now: Tick) -> FlowSnapshot {
+fn snapshot(entry: &Entry, slot: Option<&Slot>, now: Tick) -> FlowSnapshot {
     let state = state_of(entry);
     FlowSnapshot {
         tuple: entry.original.tuple(),
@@ -105,6 +108,7 @@ fn snapshot(entry: &Entry, now: Tick) -> FlowSnapshot {
         idle: entry.timeout().saturating_sub(span(now, entry.expires)),
         timeout: span(now, entry.expires),
         peer: peer_of(entry),
+        is_in_kernel: slot.is_some_and(Slot::is_started),
     }
 }
 
@@ -121,7 +125,7 @@ impl Conntrack {
                 .filter(|(_, entry)| entry.expires > now)
                 .filter(|(_, entry)| selector.matches(&entry.original.tuple(), peer_of(entry)))
                 .take(limit - flows.len())
-                .map(|(_, entry)| snapshot(entry, now));
+                .map(|(_, entry)| snapshot(entry, self.slot_of(entry), now));
             flows.extend(chosen);
             if flows.len() >= limit {
                 break;
@@ -148,7 +152,9 @@ impl Conntrack {
         let (now, mut flows) = (self.tick(now), Vec::new());
         for shard in &self.shards {
             let is_live = |(_, entry): &(u32, &Entry)| entry.expires > now;
-            flows.extend(shard.lock().iter().filter(is_live).map(|(_, entry)| snapshot(entry, now)));
+            flows.extend(
+                shard.lock().iter().filter(is_live).map(|(_, entry)| snapshot(entry, self.slot_of(entry), now)),
+            );
             flows.drain(..).for_each(|flow| visit(&flow));
         }
     }

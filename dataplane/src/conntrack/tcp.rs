@@ -6,6 +6,7 @@
 //! the payload of all.
 
 mod saved;
+mod shared;
 
 use overlay_wire::packet::{Tcp, TcpFlags};
 

@@ -158,8 +158,15 @@ impl LearnedTable {
     #[must_use]
     pub fn may_be_answer(&self, headers: &Headers) -> bool {
         let Some((src_port, _)) = headers.ports() else { return headers.is_later_fragment() };
+        self.may_be_server_port(src_port)
+    }
+
+    /// Whether the cluster's DNS may answer from this port.
+    #[inline]
+    #[must_use]
+    pub fn may_be_server_port(&self, port: u16) -> bool {
         let ports = self.ports.load(Relaxed);
-        (ports >> 16..=ports & 0xffff).contains(&u32::from(src_port))
+        (ports >> 16..=ports & 0xffff).contains(&u32::from(port))
     }
 
     /// Learns from a packet if it completes an answer of the cluster's DNS to a pod.

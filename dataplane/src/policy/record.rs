@@ -11,6 +11,8 @@ use crate::introductions::Introductions;
 
 /// Events kept until they are taken.
 const MAX_EVENTS: usize = 64;
+/// Flows offered to the fast path until they are taken: more than one turn of a worker usually finds.
+const MAX_OFFERS: usize = 256;
 
 /// How many lists of rules were counted so far.
 static LISTS: AtomicU64 = AtomicU64::new(0);
@@ -64,6 +66,8 @@ pub(crate) struct RuleLog {
     suppressed: u64,
     pub(crate) introductions: Introductions,
     pub(crate) sightings: Sightings,
+    /// Flows that the kernel could carry.
+    pub(crate) offers: Vec<Tuple>,
 }
 
 impl RuleLog {
@@ -73,6 +77,14 @@ impl RuleLog {
             suppressed: 0,
             introductions: Introductions::new(),
             sightings: Sightings::default(),
+            offers: Vec::with_capacity(MAX_OFFERS),
+        }
+    }
+
+    /// Notes a flow for the fast path. One that does not fit is offered again later.
+    pub(crate) fn offer(&mut self, tuple: Tuple) {
+        if self.offers.len() < MAX_OFFERS {
+            self.offers.push(tuple);
         }
     }
 

@@ -17,6 +17,7 @@ use super::log::{EndedFlow, Outcome};
 use super::recent::Entry;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
 use super::translator::SavedFlow;
+use crate::slots::Slots;
 use overlay_wire::packet::protocol;
 
 pub(crate) const SHARDS: usize = 16;
@@ -126,11 +127,52 @@ pub(crate) struct Flow {
     pub(crate) unacknowledged: Option<u32>,
     /// Its place among the recent connections.
     pub(crate) recent: Option<Entry>,
+    /// Its slot, while the kernel carries it.
+    pub(crate) slot: Option<Box<SlotReader>>,
     began_ms: u64,
     used_ms: u64,
 }
 
+/// A flow's view of its slot in the kernel's fast path.
+#[derive(Debug)]
+pub(crate) struct SlotReader {
+    slots: Slots,
+    pub(crate) number: u32,
+    /// Which side of the slot is the client's.
+    client: usize,
+    /// The bytes from the client and from the backend that the flow has counted.
+    counted: [u64; 2],
+}
+
+impl SlotReader {
+    pub(crate) fn new(slots: &Slots, number: u32, client: usize) -> Self {
+        let traffic = slots.get(number).map(|slot| slot.traffic()).unwrap_or_default();
+        let counted = [client, 1 - client].map(|side| traffic[side].bytes);
+        Self { slots: slots.clone(), number, client, counted }
+    }
+}
+
 impl Flow {
+    /// Takes in what the kernel has carried since the last call, and returns whether there was anything.
+    pub(crate) fn read_slot(&mut self) -> bool {
+        let Some(SlotReader { slots, number, client, counted }) = self.slot.as_deref_mut() else { return false };
+        let Some(slot) = slots.get(*number) else { return false };
+        let mut has_moved = false;
+        for (from, side) in [*client, 1 - *client].map(|side| &slot.0[side]).into_iter().enumerate() {
+            let total = side.bytes.load(Ordering::Relaxed);
+            let more = total.saturating_sub(std::mem::replace(&mut counted[from], total));
+            if more > 0 {
+                has_moved = true;
+                self.bytes[from] += more;
+                self.frontend.counts.bytes[from].fetch_add(more, Ordering::Relaxed);
+                if self.protocol == protocol::TCP {
+                    self.expects[from] = side.max_ack.load(Ordering::Relaxed);
+                }
+            }
+        }
+        has_moved
+    }
+
     /// A flow that begins.
     pub(crate) fn new(
         name: &Name,
@@ -161,6 +203,7 @@ impl Flow {
             is_outside: frontend.clients.are_outside(),
             unacknowledged: None,
             recent: None,
+            slot: None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -209,6 +252,7 @@ impl Flow {
             is_outside: false,
             unacknowledged: None,
             recent: None,
+            slot: None,
             began_ms: 0,
             used_ms: 0,
         }
@@ -239,6 +283,7 @@ impl Flow {
     pub(crate) fn enter(&mut self, phase: Phase) {
         if phase == Phase::Closing && self.phase != Phase::Closing {
             self.leave_recent();
+            self.read_slot();
             let outcome = match self.phase {
                 Phase::Opening => Outcome::Unanswered,
                 _ if self.fins == 0 && is_connection(self.protocol) => Outcome::Reset,
@@ -485,6 +530,11 @@ impl Shard {
     pub(crate) fn remove(&mut self, at: u32) -> Option<Flow> {
         let mut flow = self.flows.get_mut(at as usize)?.take()?;
         flow.leave_recent();
+        flow.read_slot();
+        // The kernel must not go on translating it.
+        if let Some(slot) = flow.slot.as_ref().and_then(|reader| reader.slots.get(reader.number)) {
+            slot.stop();
+        }
         self.all.fetch_sub(1, Ordering::Relaxed);
         self.outside -= usize::from(flow.is_outside);
         self.free.push(at);

@@ -8,6 +8,7 @@
 mod balance;
 mod flows;
 mod fragmented;
+mod handover;
 mod log;
 mod maglev;
 mod opening;
@@ -21,6 +22,7 @@ mod tests;
 
 use crate::conntrack::Conntrack;
 use crate::tables::Tables;
+pub use handover::Translation;
 pub use log::{EndedFlow, FlowLog, Outcome};
 pub use overlay_wire::service::Algorithm;
 pub use recent::{LastingMemory, RECENT_WORDS, RecentFlows};

@@ -63,7 +63,7 @@ pub enum Back {
 /// The flows through virtual addresses, shared by all workers.
 #[derive(Debug)]
 pub struct Translator {
-    flows: Flows,
+    pub(super) flows: Flows,
     fragmented: Mutex<Fragmented>,
     /// How many flows that go to no virtual address were given another port, since the start.
     detours: AtomicU64,
@@ -552,7 +552,7 @@ fn forward_ends(flow: &Flow) -> Ends {
 }
 
 /// Whether a flow may go on using its backend.
-fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
+pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
     if flow.is_detour() {
         return true;
     }

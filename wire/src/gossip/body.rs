@@ -40,6 +40,8 @@ pub const FEATURE_ON_FAIL: u64 = 64;
 pub const FEATURE_LABEL_REQUESTS: u64 = 128;
 /// Feature bit: the host knows pod messages.
 pub const FEATURE_PODS: u64 = 256;
+/// Feature bit: the host accepts UDP in GRE and IPIP whose checksum a virtual underlay has left unfinished.
+pub const FEATURE_UNFINISHED_UDP: u64 = 512;
 
 /// What a host says about itself in its HOST record.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,0 +1,188 @@
+//! Hands flows over to the kernel's fast path, and takes them back.
+//!
+//! A flow stays in the table while the kernel carries it. Whatever removes it from the table, or ends its connection, stops its slot
+//! in the same step. A slot is started only under the flow's lock, so it never outlives the decision that allowed it.
+
+use std::sync::atomic::Ordering::Release;
+use std::time::Instant;
+
+use overlay_wire::PeerIndex;
+
+use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
+use super::{Conntrack, FlowKey, Packet};
+use crate::path;
+use crate::policy::gates::FlowAge;
+use crate::policy::{DecidedBy, RuleLog, Tuple};
+use crate::reason::Traffic;
+use crate::slots::{Slot, Slots};
+use crate::tables::{Route, Tables};
+use crate::verdict::Origin;
+
+/// How long after an offer that led to nothing a flow is offered again.
+const OFFER_EVERY: Tick = TICKS_PER_SECOND;
+
+/// How the table works with the fast path.
+#[derive(Clone, Debug)]
+pub struct Handover {
+    /// The memory that is shared with the programs.
+    pub slots: Slots,
+    /// A flow is offered once it has had this many packets.
+    pub after_packets: u64,
+}
+
+/// The two ends of a flow that the kernel may carry: the original source, then the original destination.
+pub type FlowOrigins = [Origin; 2];
+
+/// What a review does with a flow's slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Renewal {
+    /// The slot.
+    pub slot: u32,
+    /// What the kernel has carried in each direction since the last review.
+    pub carried: [Traffic; 2],
+    /// The generation for each direction; 0 leaves it to the daemon.
+    pub generations: [u32; 2],
+}
+
+/// Says where the packets of each direction come from, if the tables allow a flow and nothing has to see its packets one by one.
+#[must_use]
+pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
+    let origin = |address| match tables.owner(address) {
+        Some(Route::Peer(peer)) => Origin::Peer(peer),
+        Some(Route::Local) | None => Origin::Tun,
+    };
+    let origins = [origin(tuple.src), origin(tuple.dst)];
+    let forth = path::find(tables, origins[0], tuple.src, tuple.dst).ok()?;
+    path::find(tables, origins[1], tuple.dst, tuple.src).ok()?;
+    let decision = tables.policy.decide_aged(tuple, (forth.from, forth.to), forth.labels, FlowAge::Established);
+    let is_logged = match decision.by {
+        DecidedBy::Rule(rule) => {
+            tables.policy.rules().get(rule as usize).is_some_and(|rule| rule.options.log || rule.options.audit)
+        }
+        _ => false,
+    };
+    let peer = |origin| if let Origin::Peer(peer) = origin { Some(peer) } else { None::<PeerIndex> };
+    let is_limited = tables.rates.concerns((tuple.src, tuple.dst), (peer(origins[0]), peer(origins[1])));
+    (decision.allows() && decision.missing().is_none() && !is_logged && !is_limited).then_some(origins)
+}
+
+impl Entry {
+    /// Whether the programs can follow it.
+    fn is_steady(&self) -> bool {
+        match &self.track {
+            Track::Tcp(track) => track.is_steady(),
+            Track::Udp => self.replied,
+            Track::Echo | Track::Other | Track::Sctp(_) => false,
+        }
+    }
+
+    /// Takes in what the kernel has seen of the windows.
+    pub(super) fn load_windows(&mut self, slot: &Slot) {
+        if let Track::Tcp(track) = &mut self.track {
+            track.load(slot);
+        }
+    }
+}
+
+impl Conntrack {
+    /// Lets the table offer flows to the fast path.
+    #[must_use]
+    pub fn with_handover(mut self, handover: Handover) -> Self {
+        self.shards.iter_mut().for_each(|shard| shard.get_mut().share(handover.slots.clone()));
+        self.offer_after = handover.after_packets;
+        self.slots = Some(handover.slots);
+        self
+    }
+
+    #[inline]
+    pub(super) fn slot_of(&self, entry: &Entry) -> Option<&Slot> {
+        if entry.slot == NOWHERE { None } else { self.slots.as_ref()?.get(entry.slot) }
+    }
+
+    /// Follows up on a packet that has passed: tells the flow's slot about it, or offers the flow.
+    #[cold]
+    pub(super) fn follow_up(&self, entry: &mut Entry, log: &mut RuleLog, packet: &Packet<'_>, now: Tick) {
+        let Some(slot) = self.slot_of(entry) else {
+            if entry.is_steady() {
+                entry.offer_at = now + OFFER_EVERY;
+                let is_encrypted = |peer| packet.tables.peer(peer).is_some_and(|peer| peer.authenticated);
+                if !packet.peer.is_some_and(is_encrypted) {
+                    log.offer(entry.original.tuple());
+                }
+            }
+            return;
+        };
+        let Track::Tcp(track) = &entry.track else { return };
+        if !track.is_steady() {
+            slot.stop();
+        }
+        // The slot keeps the windows even when it is stopped, because a program may still be at work on a packet.
+        if track.is_opening() {
+            entry.slot = NOWHERE;
+        } else {
+            track.store(slot);
+        }
+    }
+
+    /// Gives a flow a cleared slot, which stays stopped until [`Self::renew`]. Returns false if the flow is no longer eligible.
+    pub fn hand_over(&self, tuple: &Tuple, number: u32, now: Instant) -> bool {
+        let Some(slot) = self.slots.as_ref().and_then(|slots| slots.get(number)) else { return false };
+        let handed = self.with_entry(tuple, now, |entry, _| {
+            (entry.slot == NOWHERE && entry.is_steady()).then(|| {
+                if let Track::Tcp(track) = &entry.track {
+                    track.share(slot);
+                }
+                (entry.slot, entry.offer_at) = (number, 0);
+            })
+        });
+        handed.is_some()
+    }
+
+    /// Counts what the kernel has carried, and sets the slot's generations. Returns the packets that the flow has had in each
+    /// direction, or `None` if it has ended or the kernel can no longer follow it.
+    pub fn renew(&self, tuple: &Tuple, renewal: &Renewal, now: Instant) -> Option<[u64; 2]> {
+        self.with_entry(tuple, now, |entry, now| {
+            let slot = self.slot_of(entry).filter(|_| entry.slot == renewal.slot)?;
+            for (total, carried) in entry.traffic.iter_mut().zip(renewal.carried) {
+                total.merge(carried);
+            }
+            if renewal.carried.iter().any(|carried| carried.packets > 0) {
+                entry.lasts |= now.wrapping_sub(entry.created) > MOMENT;
+                entry.refresh(now);
+            }
+            entry.is_steady().then(|| {
+                for (side, generation) in slot.0.iter().zip(renewal.generations) {
+                    side.generation.store(generation, Release);
+                }
+                entry.traffic.map(|traffic| traffic.packets)
+            })
+        })
+    }
+
+    /// Separates a flow from its stopped slot. The flow is not offered again before `offer_at`.
+    pub fn take_back(&self, tuple: &Tuple, number: u32, offer_at: Instant, now: Instant) {
+        self.with_entry(tuple, now, |entry, _| {
+            let slot = self.slot_of(entry).filter(|_| entry.slot == number)?;
+            entry.load_windows(slot);
+            (entry.slot, entry.offer_at) = (NOWHERE, self.tick(offer_at));
+            Some(())
+        });
+    }
+
+    fn with_entry<T>(
+        &self,
+        tuple: &Tuple,
+        now: Instant,
+        work: impl FnOnce(&mut Entry, Tick) -> Option<T>,
+    ) -> Option<T> {
+        let key = FlowKey::new(tuple.src, tuple.dst, tuple.protocol, tuple.src_port, tuple.dst_port);
+        let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
+        let mut shard = self.shards[self.shard_of(hash)].lock();
+        let (handle, _) = shard.find(&key, hash)?;
+        // A flow with the same ends that the other side has opened is another flow.
+        work(shard.get(handle).filter(|entry| entry.original == key && entry.expires > now)?, now)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,61 @@
+//! The windows of a connection that the kernel's fast path tracks too.
+
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::{Side, TcpState, TcpTrack, after};
+use crate::slots::{Slot, SlotSide};
+
+impl TcpTrack {
+    /// Whether the connection is in mid-stream and both sides are known, which is all that the programs understand.
+    pub(crate) fn is_steady(&self) -> bool {
+        let is_known = |side: &Side| side.max_window != 0 && side.has(Side::ACKED);
+        self.state == TcpState::Established && !self.uncertain && self.sides.iter().all(is_known)
+    }
+
+    /// Whether a handshake is under way, so that the numbers have nothing to do with earlier ones.
+    pub(crate) fn is_opening(&self) -> bool {
+        matches!(self.state, TcpState::SynSent | TcpState::SynReceived)
+    }
+
+    /// Writes the windows to a slot that the programs do not use yet.
+    pub(crate) fn share(&self, slot: &Slot) {
+        for (side, shared) in self.sides.iter().zip(&slot.0) {
+            shared.end.store(side.end, Relaxed);
+            shared.max_end.store(side.max_end, Relaxed);
+            shared.max_window.store(side.max_window, Relaxed);
+            shared.max_ack.store(side.max_ack, Relaxed);
+            shared.scale.store(self.shared_scale(side), Relaxed);
+        }
+    }
+
+    /// Takes the windows from the slot.
+    pub(crate) fn load(&mut self, slot: &Slot) {
+        for (side, shared) in self.sides.iter_mut().zip(&slot.0) {
+            side.end = shared.end.load(Relaxed);
+            side.max_end = shared.max_end.load(Relaxed);
+            side.max_window = shared.max_window.load(Relaxed);
+            side.max_ack = shared.max_ack.load(Relaxed);
+        }
+    }
+
+    /// Writes back what a segment has changed since [`Self::load`]. The programs may have gone further meanwhile.
+    pub(crate) fn store(&self, slot: &Slot) {
+        let advance = |shared: &AtomicU32, own: u32| {
+            if after(own, shared.load(Relaxed)) {
+                shared.store(own, Relaxed);
+            }
+        };
+        for (side, shared) in self.sides.iter().zip(&slot.0) {
+            advance(&shared.end, side.end);
+            advance(&shared.max_end, side.max_end);
+            advance(&shared.max_ack, side.max_ack);
+            shared.max_window.fetch_max(side.max_window, Relaxed);
+            shared.scale.store(self.shared_scale(side), Relaxed);
+        }
+    }
+
+    fn shared_scale(&self, side: &Side) -> u32 {
+        u32::from(side.scale) | if self.liberal { SlotSide::IS_LIBERAL } else { 0 }
+    }
+}
