@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkMessage, NetlinkPayload,
+};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::sys::protocols::{NETLINK_ROUTE, NETLINK_SOCK_DIAG, NETLINK_XFRM};
 use rtnetlink::sys::{Socket, SocketAddr};
@@ -26,12 +28,7 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// # Errors
 /// When the kernel refuses, or is not understood.
 pub fn ask(question: RouteNetlinkMessage, flags: u16) -> io::Result<Option<RouteNetlinkMessage>> {
-    let mut message = NetlinkMessage::from(question);
-    message.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    let answer = exchange(NETLINK_ROUTE, &bytes)?;
+    let answer = exchange(NETLINK_ROUTE, &emit(question, NLM_F_ACK | flags))?;
     let unclear = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     match NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer).map_err(unclear)?.payload {
         NetlinkPayload::InnerMessage(answer) => Ok(Some(answer)),
@@ -40,10 +37,51 @@ pub fn ask(question: RouteNetlinkMessage, flags: u16) -> io::Result<Option<Route
     }
 }
 
+/// Asks for a list. Returns each of its messages without the netlink header.
+///
+/// # Errors
+/// When the kernel refuses, or is not understood.
+pub(crate) fn dump(question: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
+    const HEADER: usize = 16;
+    let socket = send(NETLINK_ROUTE, &emit(question, NLM_F_DUMP))?;
+    let mut messages = Vec::new();
+    loop {
+        let answer = receive(&socket)?;
+        let mut rest = answer.as_slice();
+        while let Some([a, b, c, d, e, f]) = rest.first_chunk().copied() {
+            let len = u32::from_ne_bytes([a, b, c, d]) as usize;
+            let body = rest.get(HEADER..len).ok_or(io::ErrorKind::InvalidData)?;
+            if matches!(u16::from_ne_bytes([e, f]), NLMSG_DONE | NLMSG_ERROR) {
+                let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+                return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(messages) };
+            }
+            messages.push(body.to_vec());
+            rest = rest.get(len.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+fn emit(question: RouteNetlinkMessage, flags: u16) -> Vec<u8> {
+    let mut message = NetlinkMessage::from(question);
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    bytes
+}
+
 fn exchange(protocol: isize, question: &[u8]) -> io::Result<Vec<u8>> {
+    receive(&send(protocol, question)?)
+}
+
+fn send(protocol: isize, question: &[u8]) -> io::Result<Socket> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(question, 0)?;
+    Ok(socket)
+}
+
+fn receive(socket: &Socket) -> io::Result<Vec<u8>> {
     let mut answer = Vec::with_capacity(ANSWER);
     socket.recv(&mut answer, 0)?;
     Ok(answer)

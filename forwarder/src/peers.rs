@@ -196,6 +196,8 @@ pub struct PeerCounters {
     pub rx_bytes: AtomicU64,
     /// Milliseconds since the daemon's start when a packet last came from the peer; zero for never.
     pub last_rx_ms: AtomicU64,
+    /// The same for a plain packet that a worker received, and that has therefore passed the host's firewall.
+    pub last_plain_ms: AtomicU64,
 }
 
 impl PeerCounters {

@@ -154,6 +154,8 @@ pub struct Shared {
     pub lock_waits: LockWaits,
     /// The new flows of a Kubernetes node.
     pub sightings: crate::sightings::SightingQueue,
+    /// Flows for the kernel's fast path.
+    pub offers: crate::offers::Offers,
     /// Pings under way.
     pub pings: crate::ping::Pings,
     /// Captures of packets.
@@ -197,6 +199,7 @@ impl Shared {
             waits_for_labels: AtomicU32::new(0),
             lock_waits: LockWaits::default(),
             sightings: Default::default(),
+            offers: Default::default(),
             pings: crate::ping::Pings::default(),
             captures: Arc::new(crate::capture::Captures::new(std::time::Duration::ZERO)),
             handshakes,

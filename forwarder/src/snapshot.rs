@@ -46,6 +46,8 @@ pub struct PathPeer {
     pub plain: Option<Destination>,
     /// The interface by which they leave, where the kernel can be given them whole.
     pub interface: Option<u32>,
+    /// Whether it finishes the checksum of UDP in plain packets, which a virtual underlay leaves to the receiver.
+    pub takes_unfinished_udp: bool,
     /// How GRE looks.
     pub gre: GreOptions,
     /// How WireGuard datagrams leave.
@@ -63,6 +65,7 @@ impl PathPeer {
             accepts_plain: None,
             plain: None,
             interface: None,
+            takes_unfinished_udp: false,
             gre: GreOptions::default(),
             sending: Sending::InRuns,
             probed: None,

@@ -5,6 +5,7 @@ mod checks;
 mod demo;
 mod dist;
 mod image;
+mod instructions;
 mod kubernetes;
 mod machine;
 mod manage;
@@ -64,6 +65,8 @@ enum Action {
     Check,
     /// Count the instructions of each packet stage and compare them with those on record.
     Stages(stages::Options),
+    /// Compile the fast path's programs and compare their instructions with those on record.
+    Programs(instructions::Options),
     /// Measure against wireguard-go, boringtun-cli, nebula, the kernel's VXLAN and a plain veth.
     Bench(bench::Options),
     /// Write the tarball and the Debian package.
@@ -142,6 +145,7 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Test(options) => suite::run(&options),
         Action::Check => suite::check(),
         Action::Stages(options) => stages::run(&options).map(success),
+        Action::Programs(options) => instructions::run(&options).map(success),
         Action::Bench(options) => bench::run_bench(&options),
         Action::Dist(options) => dist::run(&options).map(success),
         Action::Image(options) => image::run(&options).map(success),

@@ -21,6 +21,7 @@ pub(crate) const TEST: &[Need] = &[
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),
     ("valgrind", "valgrind"),
+    ("clang-14", "clang-14"),
     ("curl", "curl"),
     ("dockerd", "docker.io"),
     ("docker-compose", "docker-compose"),

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use crate::machine::in_ci;
 use crate::programs::{self, TestRun, cargo};
-use crate::{checks, packages, stages};
+use crate::{checks, instructions, packages, stages};
 
 /// The crates whose code may not reach outside itself.
 const PURE: [&str; 4] = ["overlay-wire", "overlay-routing", "overlay-dataplane", "overlay-services"];
@@ -172,6 +172,7 @@ fn quick_checks(tally: &mut Tally) {
     tally.step("dependencies of the pure crates", checks::pure_dependencies);
     tally.step("figures on record", checks::figures_on_record);
     tally.step("format", || quiet(cargo().args(["fmt", "--all", "--check"])));
+    tally.step("instructions of the fast path", instructions::check);
     tally.step("allocations and instructions of the packet stages", stages::check);
 }
 

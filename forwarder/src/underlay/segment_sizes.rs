@@ -33,6 +33,8 @@ const KEPT: usize = 4 * READ_AHEAD;
 const MAX_READS: usize = 4096;
 /// A note that is this much older than the packet in hand has lost its own packet.
 const STALE: Duration = Duration::from_millis(100);
+/// Notes are lost only while their socket is full, and it is read well within this time.
+const RECENT: Duration = Duration::from_secs(1);
 /// No packet waits this long, so a note that is further ahead was made before the clock was set back.
 const FUTURE: Duration = Duration::from_secs(10);
 
@@ -81,6 +83,8 @@ pub struct SegmentSizes {
     notes: VecDeque<Note>,
     /// The socket was found empty since the packets in hand were received.
     is_drained: bool,
+    /// When the newest note arrived.
+    newest: Option<Duration>,
 }
 
 impl SegmentSizes {
@@ -88,7 +92,7 @@ impl SegmentSizes {
     #[must_use]
     pub fn new(socket: Arc<OwnedFd>) -> Self {
         let batch = ReceiveBatch::new(8, usize::from(u16::MAX));
-        Self { socket, batch, notes: VecDeque::with_capacity(KEPT), is_drained: false }
+        Self { socket, batch, notes: VecDeque::with_capacity(KEPT), is_drained: false, newest: None }
     }
 
     /// Says that more packets were received, whose notes may not have been read yet.
@@ -101,6 +105,13 @@ impl SegmentSizes {
     #[inline]
     pub fn find(&mut self, packet: &Received<'_>) -> Option<usize> {
         if self.is_drained && self.notes.is_empty() { None } else { self.search(packet) }
+    }
+
+    /// Whether the kernel has joined packets at about the time of this one. Only then can its own note have been lost.
+    #[inline]
+    #[must_use]
+    pub fn has_recent_note(&self, packet: &Received<'_>) -> bool {
+        self.newest.is_some_and(|newest| packet.arrived.is_none_or(|arrived| newest.abs_diff(arrived) < RECENT))
     }
 
     fn search(&mut self, packet: &Received<'_>) -> Option<usize> {
@@ -126,6 +137,7 @@ impl SegmentSizes {
             if self.notes.len() == KEPT {
                 self.notes.pop_front();
             }
+            self.newest = Some(note.arrived);
             self.notes.push_back(note);
         }
     }

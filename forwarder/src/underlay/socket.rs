@@ -258,7 +258,7 @@ pub fn open_raw(family: Family, protocol: RawProtocol, mark: u32) -> Result<Owne
 ///
 /// # Errors
 /// When CAP_NET_RAW is missing, or the interface is.
-pub(super) fn open_packet(interface: u32, mark: u32) -> io::Result<OwnedFd> {
+pub(crate) fn open_packet(interface: u32, mark: u32) -> io::Result<OwnedFd> {
     const PACKET_VNET_HDR: libc::c_int = 15;
     // Protocol zero receives nothing.
     let socket = Socket::new(Domain::PACKET, Type::RAW.cloexec(), None)?;

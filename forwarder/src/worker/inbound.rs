@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use overlay_dataplane::{EvenShares, Place, QueueDelay, Verdict};
@@ -80,6 +81,8 @@ enum Joined {
     From(usize),
     /// Nothing: either it was not joined, or it is TCP, whose checksum field shows that.
     NoNote,
+    /// Nothing, and it has joined nothing lately, so no note can have been lost.
+    Never,
     /// It cannot be asked.
     Unknown,
 }
@@ -258,10 +261,16 @@ impl Inbound {
         let packet = &mut self.arena[start..self.used];
         let is_oversized = packet.len() > self.mtu;
         let segment = match (headers.transport, joined) {
-            (Transport::Tcp(_), Joined::NoNote | Joined::Unknown) if !joined_by_kernel(packet, headers) => return None,
+            (Transport::Tcp(_), Joined::NoNote | Joined::Never | Joined::Unknown)
+                if !joined_by_kernel(packet, headers) =>
+            {
+                return None;
+            }
             // TCP can be segmented at any boundary.
             (Transport::Tcp(_), _) => self.mtu.saturating_sub(headers.payload_offset()),
             (Transport::Udp(_), Joined::From(segment)) => segment,
+            // The sender's fast path left the checksum to a network card, and a virtual underlay has none.
+            (Transport::Udp(_), Joined::Never) if !is_oversized && joined_by_kernel(packet, headers) => usize::MAX,
             (Transport::Udp(_), _)
                 if (is_oversized || joined_by_kernel(packet, headers)) && is_damaged(packet, headers) =>
             {
@@ -345,7 +354,9 @@ impl Inbound {
         let packets = self.take_inner(start, inner.len(), index, tos, joining, Carrier::Raw(joined));
         // A packet that was taken counts without its padding.
         let len = if self.used > start { self.used - start } else { inner.len() };
-        locked.path.peer.counters.received(packets.into(), len as u64, self.shared.millis(now));
+        let (counters, now_ms) = (&locked.path.peer.counters, self.shared.millis(now));
+        counters.received(packets.into(), len as u64, now_ms);
+        counters.last_plain_ms.store(now_ms.max(1), Ordering::Relaxed);
     }
 }
 
@@ -419,8 +430,11 @@ impl Worker {
                 self.inbound.raw[i].1.iter_mut().for_each(SegmentSizes::expect_more);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
                     let sizes = self.inbound.raw[i].1.as_mut();
-                    let joined = sizes
-                        .map_or(Joined::Unknown, |sizes| sizes.find(&message).map_or(Joined::NoNote, Joined::From));
+                    let joined = sizes.map_or(Joined::Unknown, |sizes| match sizes.find(&message) {
+                        Some(segment) => Joined::From(segment),
+                        None if sizes.has_recent_note(&message) => Joined::NoNote,
+                        None => Joined::Never,
+                    });
                     self.inbound.take_raw(&mut turn, &message, joined, kind, joining);
                 }
                 turn.unlock_peer();

@@ -281,6 +281,9 @@ impl Worker {
         if let Some(batch) = self.engine.take_sightings(now) {
             self.shared.sightings.push(batch);
         }
+        if self.engine.has_offers() {
+            self.shared.offers.push(self.engine.take_offers());
+        }
         work
     }
 

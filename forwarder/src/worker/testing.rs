@@ -89,3 +89,15 @@ pub(super) fn written(device: &UnixDatagram) -> u8 {
     let len = device.recv(&mut packet).expect("a packet");
     packet[len - 1]
 }
+
+impl Worker {
+    /// Turns until nothing is left to read.
+    pub(crate) fn drain(&mut self, now: Instant) {
+        loop {
+            (self.inbound.ready, self.has_read_all) = (Ready::ALL, false);
+            if self.turn(now) == 0 {
+                return;
+            }
+        }
+    }
+}

@@ -13,24 +13,19 @@ mod batch;
 mod program;
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute, LinkFlags, LinkMessage};
-use rtnetlink::packet_route::tc::{
-    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
-};
 
 pub use batch::EncapsulatorBatch;
 
 use super::socket::open_packet;
+use crate::traffic_control::{Filter, Hook};
 use crate::{netlink, tuntap};
 
 /// Largest packet that the device takes whole: none is refused for its size here.
 const MTU: u32 = 65_521;
-/// All protocols, as a classifier is told (`ETH_P_ALL`).
-const ALL_PROTOCOLS: u16 = 3;
 
 /// The device, with the program at its exit.
 #[derive(Debug)]
@@ -67,25 +62,7 @@ impl Encapsulator {
         link.header.index = index;
         (link.header.flags, link.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
         netlink::ask(RouteNetlinkMessage::SetLink(link), 0)?;
-        let mut queue = TcMessage::with_index(index as i32);
-        queue.header.parent = TcHandle::CLSACT;
-        queue.header.handle = TcHandle { major: TcHandle::CLSACT.major, minor: 0 };
-        queue.attributes = vec![TcAttribute::Kind("clsact".to_owned())];
-        netlink::ask(RouteNetlinkMessage::NewQueueDiscipline(queue), NLM_F_CREATE | NLM_F_EXCL)?;
-        let mut filter = TcMessage::with_index(index as i32);
-        filter.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: TcHandle::MIN_EGRESS };
-        // The priority, and the protocol in network byte order.
-        filter.header.info = 1 << 16 | u32::from(ALL_PROTOCOLS.to_be());
-        let options = [
-            TcFilterBpfOption::ProgFd(program.as_fd().as_raw_fd() as u32),
-            TcFilterBpfOption::ProgName(program::NAME.to_owned()),
-            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
-        ];
-        filter.attributes = vec![
-            TcAttribute::Kind(TcFilterBpf::KIND.to_owned()),
-            TcAttribute::Options(options.into_iter().map(TcOption::Bpf).collect()),
-        ];
-        netlink::ask(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_CREATE | NLM_F_EXCL)?;
+        Filter { device: index, hook: Hook::Exit, priority: 1, handle: 1 }.attach(program.as_fd(), program::NAME)?;
         Ok(Self { _device: tap, index, mark })
     }
 

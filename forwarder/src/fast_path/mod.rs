@@ -1,0 +1,215 @@
+//! The fast path: the kernel carries the packets of flows that the daemon has allowed.
+//!
+//! A worker offers a flow once it is established. The thread `offload` gives it a slot and two entries in the programs' table, and
+//! reviews it four times a second. Whoever changes what flows are decided by calls [`FastPath::revise`] before it answers anybody.
+//! `docs/adr/0022-allowed-flows-run-in-the-kernel.md` gives the reasons.
+
+mod hooks;
+#[rustfmt::skip]
+mod instructions;
+mod programs;
+mod silence;
+mod table;
+#[cfg(test)]
+mod tests;
+mod way;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::{Conntrack, Counters, Tuple};
+use overlay_wire::Mtu;
+use parking_lot::Mutex;
+
+use crate::shared::SharedRef;
+use hooks::Hooks;
+pub use hooks::remove_programs;
+pub use programs::Programs;
+use table::{Table, VALID_FOR};
+
+/// How often flows are reviewed, unless that would take more than a twentieth of a processor.
+const REVIEW_EVERY: Duration = Duration::from_millis(250);
+const PAUSE_FACTOR: u32 = 19;
+/// The longest pause between two reviews.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// How often the filters are looked for while flows need them.
+const REPAIR_EVERY: Duration = Duration::from_secs(2);
+/// Up to this many flows are reviewed by whoever changes the tables, in about a millisecond. Those that stay allowed then never
+/// leave the kernel.
+const REVIEWED_AT_ONCE: usize = 512;
+/// How long the programs of the last run stay after a restart. Peers have agreed on their encapsulation again by then.
+const OVERLAP: Duration = Duration::from_secs(2);
+/// The longest sleep while there is nothing to do.
+const SLEEP: Duration = Duration::from_secs(3600);
+
+/// The overlay's device, as the fast path needs to know it.
+#[derive(Clone, Debug)]
+pub struct Device {
+    /// The name of the TUN.
+    pub interface: String,
+    /// Its MTU.
+    pub mtu: Mtu,
+    /// The mark of outer packets.
+    pub mark: u32,
+}
+
+/// What the fast path does at one moment.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Figures {
+    /// Flows in the kernel.
+    pub flows: u64,
+    /// Flows in the kernel at most.
+    pub limit: u64,
+    /// What the kernel has carried since the start.
+    pub counters: Counters,
+    /// Why the kernel carries nothing.
+    pub failure: Option<String>,
+    /// Why it does not carry flows to some peers.
+    pub underlay_failure: Option<String>,
+}
+
+/// Whose programs are attached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// Nobody has looked yet.
+    Starting,
+    /// Those of the last run, until then.
+    Overlapping(Instant),
+    /// Ours, as of then.
+    Attached(Instant),
+}
+
+#[derive(Debug)]
+struct State {
+    table: Table,
+    phase: Phase,
+    review_at: Instant,
+}
+
+/// The fast path of one daemon.
+#[derive(Debug)]
+pub struct FastPath {
+    programs: Arc<Programs>,
+    shared: SharedRef,
+    interface: String,
+    state: Mutex<State>,
+    is_stopped: AtomicBool,
+}
+
+impl FastPath {
+    /// Puts the parts together; nothing is attached yet. `conntrack` must have the slots of `programs`.
+    #[must_use]
+    pub fn new(programs: Programs, device: Device, shared: SharedRef, conntrack: Arc<Conntrack>) -> Self {
+        programs.settings().mark.store(device.mark, SeqCst);
+        let programs = Arc::new(programs);
+        let hooks = Hooks::new(Arc::clone(&programs), &device.interface);
+        let table = Table::new(hooks, shared.clone(), conntrack, device.mtu);
+        let state = Mutex::new(State { table, phase: Phase::Starting, review_at: shared.start });
+        Self { programs, shared, interface: device.interface, state, is_stopped: AtomicBool::new(false) }
+    }
+
+    /// The body of the thread `offload`. It ends after [`Self::stop`], and the kernel then carries on for 10 s.
+    pub fn run(&self) {
+        let mut offers = Vec::new();
+        while !self.is_stopped.load(SeqCst) {
+            let sleep = self.turn(&offers, Instant::now());
+            offers.clear();
+            self.shared.offers.take(sleep, &mut offers);
+        }
+        self.refresh();
+    }
+
+    /// Does what is due, and returns how long until something is due again.
+    fn turn(&self, offers: &[Tuple], now: Instant) -> Duration {
+        let state = &mut *self.state.lock();
+        match state.phase {
+            Phase::Starting => return SLEEP,
+            Phase::Overlapping(until) if now < until => return until - now,
+            Phase::Overlapping(_) => self.attach(state, now),
+            Phase::Attached(at) if now >= at + REPAIR_EVERY && (state.table.len() > 0 || !offers.is_empty()) => {
+                state.table.hooks.repair();
+                state.phase = Phase::Attached(now);
+            }
+            Phase::Attached(_) => {}
+        }
+        if now >= state.review_at || state.table.is_outdated() {
+            state.table.review(now);
+            state.review_at = now + (now.elapsed() * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
+        }
+        if !offers.is_empty() {
+            state.table.insert(offers, now);
+        }
+        if state.table.len() == 0 { SLEEP } else { state.review_at.saturating_duration_since(now) }
+    }
+
+    /// Ends the thread.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, SeqCst);
+        self.shared.offers.wake();
+    }
+
+    /// Says which configuration and policy are in force. The first call decides about the programs of the last run: they carry
+    /// their flows for two more seconds if that run had the same fingerprint, and are removed at once otherwise.
+    pub fn set_fingerprint(&self, fingerprint: u64) {
+        if self.programs.fingerprint.swap(fingerprint, SeqCst) == fingerprint {
+            return;
+        }
+        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        match state.phase {
+            Phase::Starting if state.table.hooks.finds_own_name() => state.phase = Phase::Overlapping(now + OVERLAP),
+            Phase::Starting | Phase::Overlapping(_) => self.attach(state, now),
+            Phase::Attached(_) => state.table.hooks.repair(),
+        }
+        self.shared.offers.wake();
+    }
+
+    /// Removes the programs of the last run, if they are still there. Nothing can stop their flows one by one.
+    pub fn take_over(&self) {
+        if self.shared.start.elapsed() < VALID_FOR {
+            let state = &mut *self.state.lock();
+            if let Phase::Overlapping(_) = state.phase {
+                self.attach(state, Instant::now());
+            }
+        }
+    }
+
+    fn attach(&self, state: &mut State, now: Instant) {
+        if let Err(error) = remove_programs(Some(&self.interface)) {
+            tracing::warn!(cause = %error, "the fast path of the last run stays attached; it ends within 10 s");
+        }
+        state.table.hooks.repair();
+        state.phase = Phase::Attached(now);
+    }
+
+    /// Makes sure that the kernel carries only what the current snapshot, services and captures allow.
+    pub fn revise(&self) {
+        match self.state.try_lock().filter(|state| state.table.len() <= REVIEWED_AT_ONCE) {
+            Some(mut state) => state.table.review(Instant::now()),
+            None => {
+                self.programs.next_generation();
+                self.shared.offers.wake();
+            }
+        }
+    }
+
+    /// Leaves packets from peers to the host's firewall, until one of each peer has passed it again.
+    pub fn handle_firewall_change(&self) {
+        self.programs.firewall_changed_ms.store(self.shared.millis(Instant::now()).max(1), SeqCst);
+        self.revise();
+    }
+
+    /// Brings the counters of flows, peers and services up to date, and says what the fast path does.
+    pub fn refresh(&self) -> Figures {
+        let table = &mut self.state.lock().table;
+        table.review(Instant::now());
+        Figures {
+            flows: table.running() as u64,
+            limit: self.programs.capacity.into(),
+            counters: table.counters.clone(),
+            failure: table.hooks.failure().cloned(),
+            underlay_failure: table.hooks.underlay_failure().cloned(),
+        }
+    }
+}

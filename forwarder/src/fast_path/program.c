@@ -1,0 +1,410 @@
+// The two programs of the fast path. They carry packets of flows that the daemon has allowed, and leave all others to it.
+//
+//   outbound  at the exit of the TUN: sends the packet to a peer, or back in at the TUN's entry
+//   inbound   at the entry of an underlay device: takes the outer header off and sends the packet in at the TUN's entry
+//
+// A packet is either left exactly as it came, or leaves with the bytes that a worker would have given it.
+//
+// After a change, run `cargo lab programs --write`. The file includes no headers, so that its instructions depend on the
+// compiler alone. Layouts are shared with `way.rs`, `maps.rs` and `dataplane/src/slots.rs`; numbers of helpers and flags are
+// those of bpf-helpers(7). It must load with CAP_BPF alone, so it compares no pointers and initialises every buffer.
+
+typedef unsigned char u8;
+typedef unsigned short u16;
+typedef unsigned int u32;
+typedef unsigned long long u64;
+
+#define INLINE static inline __attribute__((always_inline))
+#define PROGRAM(name) __attribute__((section(name), used))
+#define BIG16(value) __builtin_bswap16(value)
+#define BIG32(value) __builtin_bswap32(value)
+// Keeps the compiler from dropping a bound that the verifier needs to see.
+#define OPAQUE(value) asm volatile("" : "+r"(value))
+// The loader replaces this constant by the descriptor of the map with that number.
+#define MAP(number) ({ void *map; asm volatile("%0 = %1 ll" : "=r"(map) : "i"(0x4f564d4100000000 + number)); map; })
+
+enum { SETTINGS, WAYS, SLOTS };
+// TC_ACT_UNSPEC lets other filters and then the daemon have the packet; TC_ACT_SHOT drops it.
+enum { TO_DAEMON = -1, DROP = 2 };
+enum { ETHERNET = 14, ETHER_IPV4 = 0x0800, ETHER_IPV6 = 0x86dd };
+enum { IPIP = 4, TCP = 6, UDP = 17, IPV6 = 41, GRE = 47 };
+enum { PSH = 0x08, ACK = 0x10, ECE = 0x40, CWR = 0x80 };
+// As in `wire::offload` and `conntrack::tcp`.
+enum { MAX_SEGMENTS = 2048, MIN_ACK_WINDOW = 66000 };
+
+// The fields of `struct __sk_buff` that are used.
+struct context {
+	u32 len, pkt_type, mark, queue_mapping, protocol, vlan_present, unused[4], ifindex, more_unused[33], gso_size;
+};
+_Static_assert(__builtin_offsetof(struct context, gso_size) == 176, "as in linux/bpf.h");
+
+static void *(*const lookup)(void *map, const void *key) = (void *)1;
+static long (*const store_bytes)(struct context *, u32 at, const void *from, u32 len, u64 flags) = (void *)9;
+static long (*const l3_csum_replace)(struct context *, u32 at, u64 from, u64 to, u64 size) = (void *)10;
+static long (*const l4_csum_replace)(struct context *, u32 at, u64 from, u64 to, u64 flags) = (void *)11;
+static long (*const redirect)(u32 device, u64 flags) = (void *)23;
+static long (*const load_bytes)(struct context *, u32 at, void *to, u32 len) = (void *)26;
+static long (*const csum_diff)(const u32 *from, u32 from_len, const u32 *to, u32 to_len, u32 seed) = (void *)28;
+static long (*const change_tail)(struct context *, u32 len, u64 flags) = (void *)38;
+static long (*const change_head)(struct context *, u32 len, u64 flags) = (void *)43;
+static long (*const adjust_room)(struct context *, int difference, u32 mode, u64 flags) = (void *)50;
+static u64 (*const boot_ns)(void) = (void *)125;
+static long (*const redirect_neigh)(u32 device, void *neighbour, int len, u64 flags) = (void *)152;
+
+enum { RECOMPUTE_CSUM = 1, PSEUDO_HEADER = 1 << 4, MANGLED_ZERO = 1 << 5, AT_ENTRY = 1, BEHIND_LINK = 1, EINVAL = 22 };
+enum { FIXED_GSO = 1, ENCAP_IPV4 = 1 << 1, ENCAP_IPV6 = 1 << 2, ENCAP_GRE = 1 << 3, INNER_IPV4 = 1 << 7, INNER_IPV6 = 1 << 8 };
+enum { DECAP_GRE = 1 << 9, DECAP_IN_IPV4 = 1 << 11, DECAP_IN_IPV6 = 1 << 12 };
+
+struct settings {
+	u64 valid_until_ns;
+	u32 generation, mark, tun;
+};
+
+// An IPv4 address is in the first word, and the others are zero.
+struct ends {
+	u32 source[4], destination[4], ports;
+};
+
+struct key {
+	struct ends ends;
+	u32 kind; // the protocol, and `IS_IPV6`
+	u32 device; // the underlay device, or 0 for the TUN
+};
+enum { IS_IPV6 = 1 << 8 };
+
+// What becomes of the packets of one direction.
+struct way {
+	u32 slot, flags, device, largest;
+	struct ends translated;
+	u32 outer_len;
+	u32 outer[12]; // the outer headers, without lengths, ECN and checksum
+};
+enum { IS_REPLY = 1, TRANSLATES = 2, ENDS_HERE = 4 };
+
+// What the daemon and the programs both know of one direction.
+struct side {
+	u64 packets, bytes;
+	u32 generation, end, max_end, max_window, max_ack, scale;
+};
+enum { IS_LIBERAL = 1 << 8 };
+
+struct packet {
+	struct key key;
+	u32 transport[5];
+	u32 length, transport_at, payload, longest, segments, ecn;
+};
+
+INLINE int is_tcp(const struct packet *packet) { return (packet->key.kind & 0xff) == TCP; }
+INLINE u32 checksum_at(const struct packet *packet) { return packet->transport_at + (is_tcp(packet) ? 16 : 6); }
+INLINE u16 checksum_of(const struct packet *packet) { return is_tcp(packet) ? packet->transport[4] : packet->transport[1] >> 16; }
+INLINE int is_before(u32 a, u32 b) { return (int)(a - b) < 0; }
+
+INLINE u16 fold(u64 sum)
+{
+	sum = (sum & 0xffffffff) + (sum >> 32);
+	sum = (sum & 0xffff) + (sum >> 16);
+	sum = (sum & 0xffff) + (sum >> 16);
+	return sum + (sum >> 16);
+}
+
+INLINE u16 ipv4_sum(const u32 *header) { return fold((u64)header[0] + header[1] + header[2] + header[3] + header[4]); }
+
+// The settings, if any flow is in the kernel and the daemon has confirmed that lately.
+INLINE struct settings *live_settings(void)
+{
+	u32 first = 0;
+	struct settings *settings = lookup(MAP(SETTINGS), &first);
+	return settings && settings->valid_until_ns && boot_ns() < settings->valid_until_ns ? settings : 0;
+}
+
+// Reads the packet at an offset. Only the ordinary is accepted: a TCP segment in mid-stream or one UDP datagram, which fills
+// the buffer, is no fragment, and has no IP options.
+INLINE int parse(struct context *skb, u32 at, int is_ipv6, struct packet *packet)
+{
+	struct ends *ends = &packet->key.ends;
+	u32 ip[10] = {}, ip_len, protocol, header_len;
+	if (is_ipv6) {
+		if (load_bytes(skb, at, ip, 40) || (ip[0] & 0xf0) != 0x60)
+			return 0;
+		ip_len = 40, protocol = ip[1] >> 16 & 0xff;
+		packet->length = BIG16(ip[1]) + 40;
+		packet->ecn = ip[0] >> 12 & 3;
+		__builtin_memcpy(ends, ip + 2, 32);
+	} else {
+		if (load_bytes(skb, at, ip, 20) || (ip[0] & 0xff) != 0x45 || ip[1] >> 16 & BIG16(0xbfff))
+			return 0;
+		ip_len = 20, protocol = ip[2] >> 8 & 0xff;
+		packet->length = BIG16(ip[0] >> 16);
+		packet->ecn = ip[0] >> 8 & 3;
+		ends->source[0] = ip[3], ends->destination[0] = ip[4];
+	}
+	if (packet->length != skb->len - at)
+		return 0;
+	packet->transport_at = ip_len;
+	u32 *transport = packet->transport, segment = skb->gso_size;
+	if (protocol == TCP) {
+		if (load_bytes(skb, at + ip_len, transport, 20) || (transport[3] >> 8 & 0xff & ~(PSH | ECE | CWR)) != ACK)
+			return 0;
+		header_len = (transport[3] >> 4 & 15) * 4;
+		if (header_len < 20 || ip_len + header_len > packet->length)
+			return 0;
+	} else if (protocol == UDP) {
+		// The other host could not tell where the datagrams of a super-packet end.
+		if (segment || load_bytes(skb, at + ip_len, transport, 8))
+			return 0;
+		header_len = 8;
+		if (BIG16(transport[1]) != packet->length - ip_len || !(transport[1] >> 16))
+			return 0;
+	} else {
+		return 0;
+	}
+	ends->ports = transport[0];
+	packet->key.kind = protocol | (is_ipv6 ? IS_IPV6 : 0);
+	packet->payload = packet->length - ip_len - header_len;
+	packet->segments = segment ? (packet->payload + segment - 1) / segment : 1;
+	packet->longest = segment ? ip_len + header_len + segment : packet->length;
+	return !segment || (packet->segments > 1 && packet->segments <= MAX_SEGMENTS);
+}
+
+struct flow {
+	struct way *way;
+	struct side *sender, *receiver;
+};
+
+// Finds the flow of a packet, if the daemon allows it now and the packet fits its way.
+INLINE int find(const struct settings *settings, struct packet *packet, struct flow *flow)
+{
+	struct way *way = flow->way = lookup(MAP(WAYS), &packet->key);
+	if (!way || packet->longest > way->largest)
+		return 0;
+	u32 slot = way->slot;
+	struct side *sides = lookup(MAP(SLOTS), &slot);
+	if (!sides)
+		return 0;
+	flow->sender = sides, flow->receiver = sides + 1;
+	if (way->flags & IS_REPLY) {
+		flow->sender = sides + 1, flow->receiver = sides;
+		// A branch, because the verifier refuses computed offsets without CAP_PERFMON.
+		asm volatile("");
+	}
+	return flow->sender->generation == settings->generation;
+}
+
+// Checks a segment against the windows and moves them, as `TcpTrack::segment` does.
+INLINE int tracks(const struct packet *packet, const struct flow *flow)
+{
+	if (!is_tcp(packet))
+		return 1;
+	volatile struct side *sender = flow->sender, *receiver = flow->receiver;
+	u32 seq = BIG32(packet->transport[1]), ack = BIG32(packet->transport[2]), end = seq + packet->payload;
+	u32 scale = sender->scale, sent = sender->end, max_window = sender->max_window;
+	u32 window = (u32)BIG16(packet->transport[3] >> 16) << (scale & 15);
+	if (!(scale & IS_LIBERAL)) {
+		u32 received = receiver->end, slack = max_window > MIN_ACK_WINDOW ? max_window : MIN_ACK_WINDOW;
+		if (sender->max_end - end > 1u << 30 || !is_before(sent - receiver->max_window - 1, end) || received - ack > slack)
+			return 0;
+	}
+	if (window > max_window)
+		sender->max_window = window;
+	if (is_before(sent, end))
+		sender->end = end;
+	if (is_before(sender->max_ack, ack))
+		sender->max_ack = ack;
+	u32 allowed = ack + (window ? window : 1);
+	if (is_before(receiver->max_end, allowed))
+		receiver->max_end = allowed;
+	return 1;
+}
+
+INLINE void count(const struct packet *packet, const struct flow *flow)
+{
+	__sync_fetch_and_add(&flow->sender->packets, packet->segments);
+	__sync_fetch_and_add(&flow->sender->bytes, packet->length);
+}
+
+// Whether the finished checksum of a packet from the TUN is right. Long ones are left to the daemon.
+INLINE int has_right_checksum(struct context *skb, const struct packet *packet)
+{
+	u32 piece[16], at = packet->transport_at;
+	u32 sum = csum_diff(0, 0, packet->key.ends.source, 32, BIG16(packet->length - at) + BIG16(packet->key.kind & 0xff));
+#pragma nounroll
+	for (int pieces = 0; pieces < 24 && at < packet->length; pieces++, at += sizeof piece) {
+		u64 len = packet->length - at;
+		__builtin_memset(piece, 0, sizeof piece);
+		OPAQUE(len);
+		if (len > sizeof piece)
+			len = sizeof piece;
+		OPAQUE(len);
+		if (len < 1 || load_bytes(skb, at, piece, len))
+			return 0;
+		sum = csum_diff(0, 0, piece, sizeof piece, sum);
+	}
+	return at >= packet->length && fold(sum) == 0xffff;
+}
+
+enum checksum { SOUND, DOUBTFUL, FORGED };
+
+// A container can ask for a checksum to be filled in anywhere, for example over a port that was checked here. A program cannot
+// read that request, but two helpers betray it: one leaves an unfinished checksum alone, and the other refuses to cut off the
+// place where it will be written.
+INLINE enum checksum check_checksum(struct context *skb, const struct packet *packet)
+{
+	u32 at = checksum_at(packet);
+	u16 before = checksum_of(packet), after = 0;
+	if (l4_csum_replace(skb, at, 0, 1, 2) || load_bytes(skb, at, &after, 2))
+		return DOUBTFUL;
+	if (after != before) {
+		if (store_bytes(skb, at, &before, 2, 0))
+			return FORGED;
+		return !skb->gso_size && has_right_checksum(skb, packet) ? SOUND : DOUBTFUL;
+	}
+	return change_tail(skb, at + 1, 0) == -EINVAL ? SOUND : FORGED;
+}
+
+// Gives the packet at an offset the ends of its way. Returns whether that failed.
+INLINE int translate(struct context *skb, u32 at, const struct packet *packet, const struct way *way)
+{
+	if (!(way->flags & TRANSLATES))
+		return 0;
+	const struct ends *from = &packet->key.ends, *to = &way->translated;
+	u32 field = at + checksum_at(packet), zero = is_tcp(packet) ? 0 : MANGLED_ZERO;
+	u32 difference = csum_diff(from->source, 32, to->source, 32, 0);
+	if (packet->key.kind & IS_IPV6) {
+		if (store_bytes(skb, at + 8, to->source, 32, RECOMPUTE_CSUM))
+			return 1;
+	} else {
+		u32 addresses[2] = { to->source[0], to->destination[0] };
+		if (store_bytes(skb, at + 12, addresses, 8, 0) || l3_csum_replace(skb, at + 10, 0, difference, 0))
+			return 1;
+	}
+	return l4_csum_replace(skb, field, 0, difference, PSEUDO_HEADER | zero)
+	       || l4_csum_replace(skb, field, from->ports, to->ports, zero | 4)
+	       || store_bytes(skb, at + packet->transport_at, &to->ports, 4, 0);
+}
+
+// Sends the packet in at the TUN, as a worker's write does.
+INLINE int deliver(struct context *skb, const struct settings *settings)
+{
+	skb->mark = 0;
+	return redirect(settings->tun, AT_ENTRY);
+}
+
+INLINE int encapsulate(struct context *skb, const struct settings *settings, const struct packet *packet, const struct flow *flow)
+{
+	const struct way *way = flow->way;
+	u64 outer_len = way->outer_len;
+	u32 outer[12];
+	OPAQUE(outer_len);
+	if (outer_len < 20 || outer_len > sizeof outer || packet->length + outer_len > 0xffff)
+		return TO_DAEMON;
+	__builtin_memcpy(outer, way->outer, sizeof outer);
+	u64 flags = FIXED_GSO;
+	if (outer_len >= 40) {
+		flags |= outer_len > 40 ? ENCAP_IPV6 | ENCAP_GRE : ENCAP_IPV6;
+		outer[0] |= packet->ecn << 12;
+		outer[1] |= BIG16(packet->length + outer_len - 40);
+	} else {
+		flags |= outer_len > 20 ? ENCAP_IPV4 | ENCAP_GRE : ENCAP_IPV4;
+		outer[0] |= packet->ecn << 8 | BIG16(packet->length + outer_len) << 16;
+		outer[2] |= (u16)~ipv4_sum(outer) << 16;
+	}
+	// This changes nothing if it fails, as it does for a packet that is itself a tunnel.
+	if (adjust_room(skb, outer_len, BEHIND_LINK, flags))
+		return TO_DAEMON;
+	// The kernel expects a link header, which it replaces.
+	if (store_bytes(skb, 0, outer, outer_len, RECOMPUTE_CSUM) || translate(skb, outer_len, packet, way) || change_head(skb, ETHERNET, 0))
+		return DROP;
+	count(packet, flow);
+	skb->mark = settings->mark;
+	return redirect_neigh(way->device, 0, 0, 0);
+}
+
+PROGRAM("outbound") int at_tun_exit(struct context *skb)
+{
+	int is_ipv6 = skb->protocol == BIG16(ETHER_IPV6);
+	struct settings *settings = live_settings();
+	if (!settings || skb->vlan_present || (!is_ipv6 && skb->protocol != BIG16(ETHER_IPV4)))
+		return TO_DAEMON;
+	struct packet packet = {};
+	struct flow flow;
+	if (!parse(skb, 0, is_ipv6, &packet) || !find(settings, &packet, &flow))
+		return TO_DAEMON;
+	enum checksum checksum = check_checksum(skb, &packet);
+	if (checksum == FORGED)
+		return DROP;
+	if (checksum == DOUBTFUL || !tracks(&packet, &flow))
+		return TO_DAEMON;
+	if (flow.way->device)
+		return encapsulate(skb, settings, &packet, &flow);
+	if (translate(skb, 0, &packet, flow.way))
+		return DROP;
+	count(&packet, &flow);
+	return deliver(skb, settings);
+}
+
+// Whether outer headers of this length are those that the way's peer sends.
+INLINE int is_from_peer(const u32 *outer, u32 outer_len, const struct way *way)
+{
+	const u32 *wanted = way->outer;
+	u32 differences = outer_len ^ way->outer_len;
+	if (outer_len >= 40) {
+#pragma unroll
+		for (int word = 2; word < 10; word++)
+			differences |= outer[word] ^ wanted[word];
+		return !differences && (outer_len < 48 || outer[11] == wanted[11]);
+	}
+	differences |= (outer[3] ^ wanted[3]) | (outer[4] ^ wanted[4]);
+	return !differences && (outer_len < 28 || outer[6] == wanted[6]);
+}
+
+PROGRAM("inbound") int at_underlay_entry(struct context *skb)
+{
+	u32 outer[12] = {}, outer_len, protocol, ecn, gre, length;
+	int is_in_ipv6 = skb->protocol == BIG16(ETHER_IPV6);
+	if (skb->pkt_type || skb->vlan_present || (!is_in_ipv6 && skb->protocol != BIG16(ETHER_IPV4)))
+		return TO_DAEMON;
+	if (load_bytes(skb, ETHERNET, outer, sizeof outer))
+		return TO_DAEMON;
+	if (is_in_ipv6) {
+		if ((outer[0] & 0xf0) != 0x60)
+			return TO_DAEMON;
+		outer_len = 40, protocol = outer[1] >> 16 & 0xff, ecn = outer[0] >> 12 & 3, gre = outer[10];
+		length = BIG16(outer[1]) + 40;
+	} else {
+		if ((outer[0] & 0xff) != 0x45 || outer[1] >> 16 & BIG16(0xbfff) || ipv4_sum(outer) != 0xffff)
+			return TO_DAEMON;
+		outer_len = 20, protocol = outer[2] >> 8 & 0xff, ecn = outer[0] >> 8 & 3, gre = outer[5];
+		length = BIG16(outer[0] >> 16);
+	}
+	int is_ipv6 = protocol == IPV6;
+	if (protocol == GRE) {
+		is_ipv6 = gre >> 16 == BIG16(ETHER_IPV6);
+		// No flag but that of a key.
+		if (gre & 0xffff & ~BIG16(0x2000) || (!is_ipv6 && gre >> 16 != BIG16(ETHER_IPV4)))
+			return TO_DAEMON;
+		outer_len += gre & 0xffff ? 8 : 4;
+	} else if (protocol != IPIP && protocol != IPV6) {
+		return TO_DAEMON;
+	}
+	struct settings *settings = live_settings();
+	struct packet packet = { .key.device = skb->ifindex };
+	struct flow flow;
+	if (!settings || length != skb->len - ETHERNET || !parse(skb, ETHERNET + outer_len, is_ipv6, &packet))
+		return TO_DAEMON;
+	// A mark from the way is merged by the daemon (RFC 6040).
+	if (ecn && ecn != packet.ecn)
+		return TO_DAEMON;
+	if (!find(settings, &packet, &flow) || !is_from_peer(outer, outer_len, flow.way) || !tracks(&packet, &flow))
+		return TO_DAEMON;
+	u64 flags = is_ipv6 == is_in_ipv6 ? FIXED_GSO : FIXED_GSO | (is_ipv6 ? INNER_IPV6 : INNER_IPV4);
+	u64 tunnel = protocol == GRE ? DECAP_GRE : is_in_ipv6 ? DECAP_IN_IPV6 : DECAP_IN_IPV4;
+	// Older kernels cannot forget that a super-packet was in a tunnel. That misleads a network card, and harms no container.
+	if (!skb->gso_size || adjust_room(skb, -outer_len, BEHIND_LINK, flags | tunnel)) {
+		if ((skb->gso_size && !(flow.way->flags & ENDS_HERE)) || adjust_room(skb, -outer_len, BEHIND_LINK, flags))
+			return TO_DAEMON;
+	}
+	if (translate(skb, ETHERNET, &packet, flow.way))
+		return DROP;
+	count(&packet, &flow);
+	return deliver(skb, settings);
+}

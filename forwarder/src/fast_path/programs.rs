@@ -1,0 +1,112 @@
+//! Loads the two programs and makes their maps.
+
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use overlay_dataplane::slots::{Slot, SlotMemory, Slots};
+
+use super::instructions::{INBOUND, OUTBOUND};
+use super::way::{KEY_BYTES, WAY_BYTES};
+use crate::ebpf::{self, Atomics, HashTable, Kind, SharedArray};
+
+/// The opcode that loads a constant of 64 bits, in two instructions.
+const LOAD_WIDE: u64 = 0x18;
+/// The upper half of the constants that stand for maps (`MAP` in `program.c`).
+const MAP_MAGIC: u64 = 0x4f56_4d41;
+/// In the source register: the constant is the descriptor of a map (`BPF_PSEUDO_MAP_FD`).
+const IS_DESCRIPTOR: u64 = 1 << 12;
+
+/// What holds for all flows: `struct settings` in `program.c`.
+#[derive(Debug)]
+#[repr(C)]
+pub(super) struct Settings {
+    /// The programs do nothing from this moment of the boot's clock on.
+    pub(super) valid_until_ns: AtomicU64,
+    /// A direction is carried only while its slot has this generation.
+    pub(super) generation: AtomicU32,
+    /// The mark of outer packets.
+    pub(super) mark: AtomicU32,
+    /// The index of the TUN.
+    pub(super) tun: AtomicU32,
+    _padding: AtomicU32,
+}
+
+// SAFETY: atomic integers only, 24 bytes.
+unsafe impl Atomics for Settings {}
+
+impl SlotMemory for SharedArray<Slot> {
+    fn slots(&self) -> &[Slot] {
+        self.entries()
+    }
+}
+
+/// The loaded programs, with empty maps and attached nowhere.
+#[derive(Debug)]
+pub struct Programs {
+    settings: SharedArray<Settings>,
+    pub(super) ways: HashTable<KEY_BYTES, WAY_BYTES>,
+    pub(super) slots: Slots,
+    pub(super) capacity: u32,
+    pub(super) outbound: OwnedFd,
+    pub(super) inbound: OwnedFd,
+    /// Stands for the configuration and the policy in force; 0 until they are known.
+    pub(super) fingerprint: AtomicU64,
+    /// When somebody else last changed the host's firewall, in milliseconds since the start; 0 for never.
+    pub(super) firewall_changed_ms: AtomicU64,
+}
+
+impl Programs {
+    /// Loads the programs, with room for so many flows.
+    ///
+    /// # Errors
+    /// When the kernel lacks something that they need (before Linux 5.10), or does not permit them.
+    pub fn load(capacity: u32) -> io::Result<Self> {
+        if cfg!(target_endian = "big") {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "they are made for little-endian processors"));
+        }
+        let settings = SharedArray::<Settings>::new(1)?;
+        let ways = HashTable::new(2 * capacity)?;
+        let slots = SharedArray::<Slot>::new(capacity)?;
+        let maps = [settings.as_fd(), ways.as_fd(), slots.as_fd()];
+        let outbound = ebpf::load(Kind::Classifier, "overlay_out", &with_maps(OUTBOUND, &maps))?;
+        let inbound = ebpf::load(Kind::Classifier, "overlay_in", &with_maps(INBOUND, &maps))?;
+        let (slots, fingerprint, firewall_changed_ms) = (Slots::new(Arc::new(slots)), 0.into(), 0.into());
+        let programs = Self { settings, ways, slots, capacity, outbound, inbound, fingerprint, firewall_changed_ms };
+        programs.next_generation();
+        Ok(programs)
+    }
+
+    /// The memory that the table of flows shares with the programs.
+    #[must_use]
+    pub fn slots(&self) -> Slots {
+        self.slots.clone()
+    }
+
+    pub(super) fn settings(&self) -> &Settings {
+        &self.settings.entries()[0]
+    }
+
+    /// Stops every flow at once, until each is renewed. Generations are odd, so that none is the 0 of a stopped slot.
+    pub(super) fn next_generation(&self) {
+        let next = |generation: u32| Some(generation.wrapping_add(2) | 1);
+        let _ = self.settings().generation.fetch_update(Ordering::SeqCst, Ordering::SeqCst, next);
+    }
+}
+
+/// Puts the descriptors of the maps in place of their numbers.
+fn with_maps(instructions: &[u64], maps: &[BorrowedFd<'_>]) -> Vec<u64> {
+    let mut all = instructions.to_vec();
+    for at in 1..all.len() {
+        let (first, second) = (all[at - 1], all[at]);
+        let is_map = first & 0xff == LOAD_WIDE && second == MAP_MAGIC << 32;
+        if let Some(map) = maps.get((first >> 32) as usize).filter(|_| is_map) {
+            all[at - 1] = first & 0xffff_ffff | IS_DESCRIPTOR | (map.as_raw_fd() as u64) << 32;
+            all[at] = 0;
+        }
+    }
+    all
+}

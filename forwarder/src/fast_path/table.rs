@@ -1,0 +1,274 @@
+//! The flows that are in the kernel: takes new ones in, and reviews each against the tables in force.
+//!
+//! A review decides anew whether the kernel may carry a flow, with the functions that workers use. Only a review starts a slot.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::conntrack::{FlowOrigins, Renewal, kernel_may_carry};
+use overlay_dataplane::service::{Scene, ServiceTable};
+use overlay_dataplane::{Conntrack, Counters, Origin, Traffic, Tuple};
+use overlay_wire::Mtu;
+
+use super::hooks::Hooks;
+use super::programs::Programs;
+use super::silence::Silence;
+use super::way::{Allowed, Way};
+use crate::clock::since_boot;
+use crate::peers::PeerKind;
+use crate::shared::SharedRef;
+use crate::snapshot::Snapshot;
+
+/// How long the kernel carries flows without hearing from the daemon.
+pub(super) const VALID_FOR: Duration = Duration::from_secs(10);
+/// A flow without packets gives its slot up after this long.
+const IDLE_FOR: Duration = Duration::from_secs(20);
+/// How long a flow that got no answers stays with the daemon.
+const SUSPECTED_FOR: Duration = Duration::from_secs(60);
+/// A stopped slot is kept this long, because a program may still be at work on it.
+const COOLDOWN: Duration = Duration::from_millis(100);
+/// A packet that a worker takes this many milliseconds after a change of the firewall has arrived after it.
+const QUEUED_MS: u64 = 100;
+/// How many milliseconds a packet that has passed the host's firewall vouches for its peer. Members send a probe each second.
+/// Legacy iptables tells nobody when it changes, so this is how its rules are noticed.
+const VOUCHES_MS: u64 = 3_000;
+const VOUCHES_FOR_FOREIGN_MS: u64 = 30_000;
+
+/// One flow with a slot.
+#[derive(Debug)]
+struct Carried {
+    tuple: Tuple,
+    slot: u32,
+    origins: FlowOrigins,
+    /// What the programs' table holds for each direction.
+    ways: [Option<Way>; 2],
+    /// What has been added to the daemon's counters.
+    counted: [Traffic; 2],
+    silence: Silence,
+    /// When it was stopped, and when it may be offered again.
+    stopped: Option<(Instant, Instant)>,
+}
+
+/// What a review goes by. The generation is read first, so that a change after that makes the review's result invalid.
+struct Basis {
+    generation: u32,
+    firewall_changed_ms: u64,
+    snapshot: Arc<Snapshot>,
+    services: Arc<ServiceTable>,
+    is_captured: bool,
+    now: Instant,
+}
+
+/// The flows in the kernel.
+#[derive(Debug)]
+pub(super) struct Table {
+    programs: Arc<Programs>,
+    shared: SharedRef,
+    conntrack: Arc<Conntrack>,
+    tun_mtu: Mtu,
+    pub(super) hooks: Hooks,
+    flows: Vec<Carried>,
+    /// Slots that were used before; those from `unused` on never were.
+    free: Vec<u32>,
+    unused: u32,
+    /// What the kernel has carried.
+    pub(super) counters: Counters,
+    /// The generation at the last review of all flows.
+    reviewed: u32,
+}
+
+impl Table {
+    pub(super) fn new(hooks: Hooks, shared: SharedRef, conntrack: Arc<Conntrack>, tun_mtu: Mtu) -> Self {
+        Self {
+            programs: hooks.programs(),
+            shared,
+            conntrack,
+            tun_mtu,
+            hooks,
+            flows: Vec::new(),
+            free: Vec::new(),
+            unused: 0,
+            counters: Counters::default(),
+            reviewed: 0,
+        }
+    }
+
+    /// The slots in use, stopped ones included.
+    pub(super) fn len(&self) -> usize {
+        self.flows.len()
+    }
+
+    /// The flows that the kernel carries.
+    pub(super) fn running(&self) -> usize {
+        self.flows.iter().filter(|flow| flow.stopped.is_none()).count()
+    }
+
+    /// Whether flows are waiting to be renewed.
+    pub(super) fn is_outdated(&self) -> bool {
+        !self.flows.is_empty() && self.reviewed != self.programs.settings().generation.load(SeqCst)
+    }
+
+    /// Gives the kernel those of the flows that are eligible and find room.
+    pub(super) fn insert(&mut self, offers: &[Tuple], now: Instant) {
+        let basis = self.basis(now);
+        if self.flows.is_empty() {
+            self.reviewed = basis.generation;
+        }
+        for tuple in offers {
+            let fresh = (self.unused < self.programs.capacity).then_some(self.unused);
+            let Some(slot) = self.free.last().copied().or(fresh) else { break };
+            let Some(mut flow) = self.admit(*tuple, slot, &basis) else {
+                self.shared.translator.take_back(tuple, slot, now);
+                continue;
+            };
+            if self.free.pop().is_none() {
+                self.unused += 1;
+            }
+            self.review_one(&mut flow, &basis);
+            self.flows.push(flow);
+        }
+        self.confirm();
+    }
+
+    fn admit(&mut self, tuple: Tuple, slot: u32, basis: &Basis) -> Option<Carried> {
+        self.programs.slots.get(slot)?.clear();
+        // This comes first, because it refuses a flow that has a slot already.
+        if !self.conntrack.hand_over(&tuple, slot, basis.now) {
+            return None;
+        }
+        let planned = self.plan(&tuple, slot, basis);
+        let Some((origins, ways)) = planned.filter(|(_, ways)| self.insert_ways(ways)) else {
+            self.conntrack.take_back(&tuple, slot, basis.now + Duration::from_secs(1), basis.now);
+            return None;
+        };
+        let (counted, silence) = ([Traffic::default(); 2], Silence::new(basis.now));
+        Some(Carried { tuple, slot, origins, ways, counted, silence, stopped: None })
+    }
+
+    /// Inserts both ways, or neither.
+    fn insert_ways(&self, ways: &[Option<Way>; 2]) -> bool {
+        let (table, all) = (&self.programs.ways, || ways.iter().flatten());
+        let inserted = all().take_while(|way| table.insert(&way.key, &way.value).is_ok()).count();
+        if inserted < all().count() {
+            all().take(inserted).for_each(|way| table.remove(&way.key));
+            return false;
+        }
+        true
+    }
+
+    /// Counts what the kernel has carried, renews the flows that are still allowed, and stops the others.
+    pub(super) fn review(&mut self, now: Instant) {
+        let basis = self.basis(now);
+        let mut flows = std::mem::take(&mut self.flows);
+        flows.retain_mut(|flow| {
+            self.review_one(flow, &basis);
+            let Some((_, offer_at)) = flow.stopped.filter(|(at, _)| now >= *at + COOLDOWN) else { return true };
+            self.shared.translator.take_back(&flow.tuple, flow.slot, now);
+            self.conntrack.take_back(&flow.tuple, flow.slot, offer_at, now);
+            self.free.push(flow.slot);
+            false
+        });
+        (self.flows, self.reviewed) = (flows, basis.generation);
+        self.confirm();
+    }
+
+    fn review_one(&mut self, flow: &mut Carried, basis: &Basis) {
+        let now = basis.now;
+        let is_unchanged = |(origins, ways)| flow.origins == origins && flow.ways == ways;
+        let is_allowed = flow.stopped.is_none() && self.plan(&flow.tuple, flow.slot, basis).is_some_and(is_unchanged);
+        let generations = [0, 1].map(|side| {
+            let runs = is_allowed && flow.ways[side].is_some() && self.passes_firewall(flow.origins[side], basis);
+            if runs { basis.generation } else { 0 }
+        });
+        let carried = self.count(flow, basis);
+        let packets = self.conntrack.renew(&flow.tuple, &Renewal { slot: flow.slot, carried, generations }, now);
+        if flow.stopped.is_some() {
+            return;
+        }
+        let is_unanswered = packets.is_some_and(|packets| flow.silence.handle_counts(packets, now));
+        if is_unanswered && flow.origins != [Origin::Tun; 2] {
+            self.stop(flow, now, now + SUSPECTED_FOR);
+        } else if !is_allowed || packets.is_none() || flow.silence.idle(now) >= IDLE_FOR {
+            self.stop(flow, now, now);
+        }
+    }
+
+    fn stop(&self, flow: &mut Carried, now: Instant, offer_at: Instant) {
+        if let Some(slot) = self.programs.slots.get(flow.slot) {
+            slot.stop();
+        }
+        flow.ways.iter().flatten().for_each(|way| self.programs.ways.remove(&way.key));
+        flow.stopped = Some((now, offer_at));
+    }
+
+    /// The ways that a flow may have now; `None` if it may have none.
+    fn plan(&mut self, tuple: &Tuple, slot: u32, basis: &Basis) -> Option<(FlowOrigins, [Option<Way>; 2])> {
+        let (tables, learned) = (&basis.snapshot.tables, &self.shared.learned);
+        // Network policies learn addresses from the answers of the cluster's DNS.
+        let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
+        if basis.is_captured || tables.policy.gates().is_some() && may_teach() {
+            return None;
+        }
+        let origins = kernel_may_carry(tables, tuple)?;
+        let scene = Scene { tables, services: &basis.services, conntrack: &self.conntrack };
+        let translation = self.shared.translator.hand_over(scene, tuple, (&self.programs.slots, slot), basis.now)?;
+        let allowed = Allowed { tuple: *tuple, origins, translation, slot };
+        let ways = [0, 1].map(|direction| {
+            let way = allowed.way(direction, &basis.snapshot, self.tun_mtu);
+            way.filter(|way| self.hooks.serve(way.arrives_at.or(way.leaves_by)))
+        });
+        ways.iter().any(Option::is_some).then_some((origins, ways))
+    }
+
+    /// Whether the host's firewall admits outer packets from here. The programs run before it, so a packet that a worker has
+    /// received since its last change must show that.
+    fn passes_firewall(&self, from: Origin, basis: &Basis) -> bool {
+        let Origin::Peer(peer) = from else { return true };
+        let Some(peer) = basis.snapshot.peer(peer).map(|path| &path.peer) else { return false };
+        let heard = peer.counters.last_plain_ms.load(Relaxed);
+        let vouches = if matches!(peer.kind, PeerKind::Member(_)) { VOUCHES_MS } else { VOUCHES_FOR_FOREIGN_MS };
+        let is_since_change = basis.firewall_changed_ms == 0 || heard > basis.firewall_changed_ms + QUEUED_MS;
+        heard > 0 && is_since_change && heard + vouches > self.shared.millis(basis.now)
+    }
+
+    /// Adds what the kernel has carried since the last time to the counters of the host and the peer, and returns it.
+    fn count(&mut self, flow: &mut Carried, basis: &Basis) -> [Traffic; 2] {
+        let totals = self.programs.slots.get(flow.slot).map_or(flow.counted, |slot| slot.traffic());
+        let before = std::mem::replace(&mut flow.counted, totals);
+        let peer = |origin| if let Origin::Peer(peer) = origin { basis.snapshot.peer(peer) } else { None };
+        [0, 1].map(|side| {
+            let packets = totals[side].packets.saturating_sub(before[side].packets);
+            let bytes = totals[side].bytes.saturating_sub(before[side].bytes);
+            if let Some(to) = peer(flow.origins[1 - side]) {
+                to.peer.counters.sent(packets, bytes);
+            }
+            if let Some(from) = peer(flow.origins[side]).filter(|_| packets + bytes > 0) {
+                from.peer.counters.received(packets, bytes, self.shared.millis(basis.now));
+            }
+            let carried = Traffic { packets, bytes };
+            match flow.origins[side] {
+                Origin::Tun => self.counters.outbound.merge(carried),
+                Origin::Peer(_) => self.counters.inbound.merge(carried),
+            }
+            carried
+        })
+    }
+
+    /// Tells the programs that the daemon is alive, or that they need not look at packets.
+    fn confirm(&self) {
+        let until = if self.flows.is_empty() { Duration::ZERO } else { since_boot() + VALID_FOR };
+        self.programs.settings().valid_until_ns.store(until.as_nanos() as u64, SeqCst);
+    }
+
+    fn basis(&self, now: Instant) -> Basis {
+        Basis {
+            generation: self.programs.settings().generation.load(SeqCst),
+            firewall_changed_ms: self.programs.firewall_changed_ms.load(SeqCst),
+            snapshot: self.shared.snapshot.load_full(),
+            services: self.shared.services.load_full(),
+            is_captured: self.shared.captures.is_active(),
+            now,
+        }
+    }
+}

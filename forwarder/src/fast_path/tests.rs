@@ -1,0 +1,172 @@
+//! Two hosts get the same packets, and only one has the fast path. What leaves them must be the same, byte for byte.
+
+mod host;
+mod traffic;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::{FlowSelector, Traffic};
+
+use super::{FastPath, Programs, REVIEWED_AT_ONCE};
+use host::{Host, Output, PEERS};
+use traffic::{Arrival, Conversation, Dice, Kind};
+
+/// No packet is odd.
+const NEVER: usize = usize::MAX;
+
+struct Twins {
+    slow: Host,
+    fast: Host,
+    now: Instant,
+    dice: Dice,
+}
+
+impl Twins {
+    /// Runs a test on a thread of its own, which moves between namespaces.
+    fn test(seed: u64, test: impl FnOnce(&mut Self) + Send + 'static) {
+        let thread = std::thread::spawn(move || {
+            let now = Instant::now();
+            let Some(slow) = Host::new(None, now) else { return };
+            let programs = Programs::load(1024).expect("the kernel takes the programs");
+            let fast = Host::new(Some(programs), now).expect("a second namespace");
+            test(&mut Self { slow, fast, now, dice: Dice::new(seed) });
+        });
+        thread.join().expect("the test ends");
+    }
+
+    fn fast_path(&self) -> &FastPath {
+        self.fast.fast_path.as_ref().expect("it has one")
+    }
+
+    /// Packets that the programs have carried, of the flows that have a slot.
+    fn in_kernel(&self) -> u64 {
+        let slots = &self.fast_path().programs.slots;
+        (0..1024).filter_map(|number| slots.get(number)).flat_map(|slot| slot.traffic()).map(|it| it.packets).sum()
+    }
+
+    /// Gives both hosts a packet. Returns what left them, and whether the kernel carried it.
+    fn give(&mut self, arrival: &Arrival) -> (Output, bool) {
+        self.now += Duration::from_millis(1);
+        let (before, now) = (self.in_kernel(), self.now);
+        let [slow, fast] = [&mut self.slow, &mut self.fast].map(|host| match arrival {
+            Arrival::Tun(vnet, packet) => host.send(vnet, packet, now),
+            Arrival::Underlay(is_ipv4, packet) => host.receive(*is_ipv4, packet, now),
+        });
+        let is_by_kernel = self.in_kernel() > before;
+        assert!(slow == fast, "by the kernel: {is_by_kernel}\n{arrival:02x?}\nslow {slow:02x?}\nfast {fast:02x?}");
+        (fast, is_by_kernel)
+    }
+
+    fn step(&mut self, conversation: &mut Conversation) -> (bool, bool) {
+        let (arrival, _) = conversation.next(&mut self.dice, NEVER);
+        let ((delivered, sent), is_by_kernel) = self.give(&arrival);
+        (!delivered.is_empty() || !sent.is_empty(), is_by_kernel)
+    }
+
+    /// A TCP connection to a peer that the kernel carries.
+    fn established(&mut self, place: u8, port: u16) -> Conversation {
+        let kind = Kind { place, is_ipv4: true, is_tcp: true, is_by_vip: false };
+        let mut conversation = Conversation::new(kind, port, &mut self.dice);
+        assert!((0..20).any(|_| self.step(&mut conversation).1), "the kernel takes it over");
+        conversation
+    }
+}
+
+fn kinds() -> Vec<Kind> {
+    let kind = |number: u8| Kind {
+        place: number >> 3,
+        is_ipv4: number & 1 == 0,
+        is_tcp: number & 2 == 0,
+        is_by_vip: number & 4 == 0,
+    };
+    (0..(PEERS + 1) << 3).map(kind).collect()
+}
+
+#[test]
+fn random_packets_leave_as_the_daemon_would_send_them() {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let (seed, packets) = (number("OVERLAY_SEED", 1), number("OVERLAY_PACKETS", 10_000));
+    Twins::test(seed, move |twins| {
+        let (kinds, mut ports) = (kinds(), 10_000..);
+        let mut begin = |dice: &mut Dice| {
+            let port = ports.next().expect("a port is left");
+            Conversation::new(kinds[usize::from(port) % kinds.len()], port, dice)
+        };
+        let mut open: Vec<Conversation> = (0..8).map(|_| begin(&mut twins.dice)).collect();
+        let (mut carried, mut by_kernel, mut dropped) = (BTreeSet::new(), 0, 0);
+        for _ in 0..packets {
+            let conversation = &mut open[twins.dice.below(8)];
+            let (arrival, is_reply) = conversation.next(&mut twins.dice, 4);
+            let (output, is_by_kernel) = twins.give(&arrival);
+            dropped += u64::from(output == Output::default());
+            if is_by_kernel {
+                by_kernel += 1;
+                carried.insert((conversation.kind, is_reply));
+            }
+            if conversation.packets > 50 {
+                *conversation = begin(&mut twins.dice);
+            }
+        }
+        println!("{packets} packets: {by_kernel} by the kernel, {dropped} dropped");
+        assert!(by_kernel > packets / 2 && dropped > packets / 20, "{by_kernel} by the kernel, {dropped} dropped");
+        // Before Linux 6.3 a program cannot take off an outer header of the other family.
+        let is_mixed = |kind: Kind| kind.place < PEERS && kind.is_ipv4 != (kind.place < 3);
+        for (kind, is_reply) in kinds.iter().flat_map(|kind| [(*kind, false), (*kind, true)]) {
+            let is_old = || crate::kernel::Release::running() < crate::kernel::Release::parse("6.3");
+            assert!(
+                carried.contains(&(kind, is_reply)) || is_reply && is_mixed(kind) && is_old(),
+                "{kind:?} {is_reply}"
+            );
+        }
+
+        twins.fast_path().state.lock().table.review(twins.now);
+        let [slow, fast] = [&twins.slow, &twins.fast].map(|host| {
+            let flows = host.conntrack.flows(&FlowSelector::default(), usize::MAX, twins.now);
+            let recent = flows.into_iter().filter(|flow| flow.age < Duration::from_secs(5));
+            recent
+                .map(|flow| (flow.tuple, flow.state, [flow.original, flow.reply]))
+                .collect::<Vec<(_, _, [Traffic; 2])>>()
+        });
+        assert!(slow.len() > 50);
+        assert_eq!(slow, fast, "the flows have the same states and counters");
+    });
+}
+
+#[test]
+fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
+    Twins::test(2, |twins| {
+        let mut kept = twins.established(0, 1000);
+        for (place, others) in [(1, 0), (2, REVIEWED_AT_ONCE as u16)] {
+            (0..others).for_each(|other| drop(twins.established(0, 3000 + other)));
+            let mut forbidden = twins.established(place, 2000);
+            for host in [&twins.slow, &twins.fast] {
+                host.set_policy(&format!("default open\ndeny tcp from any to 10.42.{place}.0/24"));
+            }
+            twins.fast_path().revise();
+            assert_eq!(twins.step(&mut forbidden), (false, false));
+            assert!((0..5).any(|_| twins.step(&mut kept) == (true, true)));
+        }
+    });
+}
+
+#[test]
+fn killed_flow_passes_the_kernel_no_more() {
+    Twins::test(3, |twins| {
+        let mut conversation = twins.established(0, 1000);
+        assert_eq!([&twins.slow, &twins.fast].map(|host| host.conntrack.kill(&FlowSelector::default())), [1, 1]);
+        assert!(!twins.step(&mut conversation).1);
+    });
+}
+
+#[test]
+fn without_word_from_the_daemon_the_programs_carry_nothing() {
+    Twins::test(4, |twins| {
+        let mut conversation = twins.established(0, 1000);
+        let left = &twins.fast_path().programs.settings().valid_until_ns;
+        let ahead = Duration::from_nanos(left.load(super::SeqCst)) - crate::clock::since_boot();
+        assert!(ahead <= Duration::from_secs(10), "{ahead:?}");
+        left.fetch_sub(ahead.as_nanos() as u64, super::SeqCst);
+        assert_eq!(twins.step(&mut conversation), (true, false));
+    });
+}

@@ -1,0 +1,156 @@
+//! What the programs are told about one direction of a flow. The layouts are `struct key` and `struct way` in `program.c`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_dataplane::conntrack::FlowOrigins;
+use overlay_dataplane::service::Translation;
+use overlay_dataplane::{Origin, Tuple};
+use overlay_wire::gre::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, GreHeader};
+use overlay_wire::ipip::{OUTER_TTL, Outer};
+use overlay_wire::packet::{IPV4_HEADER_LEN, protocol};
+use overlay_wire::{Encapsulation, Mtu, PeerIndex};
+
+use crate::snapshot::Snapshot;
+
+pub(super) const KEY_BYTES: usize = ENDS_BYTES + 8;
+pub(super) const WAY_BYTES: usize = 16 + ENDS_BYTES + 4 + OUTER_BYTES;
+const ENDS_BYTES: usize = 36;
+/// The longest outer headers: IPv6, and GRE with a key.
+const OUTER_BYTES: usize = 48;
+
+/// In a key's kind.
+const IS_IPV6: u32 = 1 << 8;
+/// Flags of a way.
+const IS_REPLY: u32 = 1;
+const TRANSLATES: u32 = 2;
+const ENDS_HERE: u32 = 4;
+
+/// A source and a destination.
+type Ends = (SocketAddr, SocketAddr);
+
+/// A flow that the tables and the translator allow in the kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Allowed {
+    pub(super) tuple: Tuple,
+    pub(super) origins: FlowOrigins,
+    pub(super) translation: Translation,
+    pub(super) slot: u32,
+}
+
+/// One entry of the programs' table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Way {
+    pub(super) key: [u8; KEY_BYTES],
+    pub(super) value: [u8; WAY_BYTES],
+    /// The underlay device at which its packets arrive; `None` for the TUN.
+    pub(super) arrives_at: Option<u32>,
+    /// The underlay device by which they leave; `None` for the TUN.
+    pub(super) leaves_by: Option<u32>,
+}
+
+/// The outer headers between this host and a peer, and the device that they pass.
+struct Tunnel {
+    device: u32,
+    headers: [u8; OUTER_BYTES],
+    len: usize,
+}
+
+impl Allowed {
+    /// The way of one direction: 0 is the original one. `None` if the daemon has to carry it.
+    pub(super) fn way(&self, direction: usize, snapshot: &Snapshot, tun_mtu: Mtu) -> Option<Way> {
+        let Self { tuple, origins, translation, slot } = *self;
+        let ends = [SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port)];
+        let tracked = (ends[direction], ends[1 - direction]);
+        let (arriving, leaving) = match translation {
+            Translation::None => (tracked, tracked),
+            Translation::Client { end, client, vip } if end == direction => ((client, vip), tracked),
+            Translation::Client { client, vip, .. } => (tracked, (vip, client)),
+        };
+        if arriving.0.is_ipv4() != leaving.0.is_ipv4() {
+            return None;
+        }
+        let (from, to) = (origins[direction], origins[1 - direction]);
+        let (tunnel, largest) = match (from, to) {
+            (Origin::Tun, Origin::Tun) => (None, tun_mtu),
+            (Origin::Peer(_), Origin::Peer(_)) => return None,
+            (Origin::Peer(peer), _) => (Some(self.tunnel(snapshot, peer, from)?), tun_mtu),
+            (_, Origin::Peer(peer)) => {
+                (Some(self.tunnel(snapshot, peer, from)?), snapshot.tables.peer(peer)?.inner_mtu)
+            }
+        };
+        let device = |end: Origin| tunnel.as_ref().filter(|_| end != Origin::Tun).map(|tunnel| tunnel.device);
+        let (arrives_at, leaves_by) = (device(from), device(to));
+        let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
+        let flags = flag(direction == 1, IS_REPLY)
+            | flag(arriving != leaving, TRANSLATES)
+            | flag(snapshot.tables.ends_in_container(leaving.1.ip()), ENDS_HERE);
+
+        let mut key = [0; KEY_BYTES];
+        let kind = u32::from(tuple.protocol) | flag(tuple.src.is_ipv6(), IS_IPV6);
+        emit_ends(arriving, &mut key[..ENDS_BYTES]);
+        emit_words(&[kind, arrives_at.unwrap_or(0)], &mut key[ENDS_BYTES..]);
+        let mut value = [0; WAY_BYTES];
+        emit_words(&[slot, flags, leaves_by.unwrap_or(0), largest.get().into()], &mut value);
+        emit_ends(leaving, &mut value[16..]);
+        if let Some(tunnel) = tunnel {
+            emit_words(&[tunnel.len as u32], &mut value[16 + ENDS_BYTES..]);
+            value[WAY_BYTES - OUTER_BYTES..].copy_from_slice(&tunnel.headers);
+        }
+        Some(Way { key, value, arrives_at, leaves_by })
+    }
+
+    /// The tunnel of packets that come `from` this host or the peer.
+    fn tunnel(&self, snapshot: &Snapshot, peer: PeerIndex, from: Origin) -> Option<Tunnel> {
+        let path = snapshot.peer(peer)?;
+        let (plain, device, kind) = (path.plain?, path.interface?, path.encapsulation);
+        let (local, remote) = (plain.source?, plain.to.ip());
+        let (src, dst) = if from == Origin::Tun {
+            (self.tuple.protocol == protocol::TCP || path.takes_unfinished_udp).then_some((local, remote))?
+        } else {
+            let is_accepted =
+                path.accepts_plain == Some(kind) && snapshot.by_source.get(&(remote, kind)) == Some(&peer);
+            is_accepted.then_some((remote, local))?
+        };
+        let is_ipv4 = self.tuple.src.is_ipv4();
+        let (protocol, gre) = match kind {
+            Encapsulation::Wireguard => return None,
+            Encapsulation::Gre if path.gre.checksum || path.gre.sequence => return None,
+            Encapsulation::Gre => {
+                let inside = if is_ipv4 { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };
+                (
+                    protocol::GRE,
+                    Some(GreHeader { protocol: inside, key: path.gre.key, sequence: None, checksum: false }),
+                )
+            }
+            Encapsulation::Ipip => (if is_ipv4 { protocol::IPV4 } else { protocol::IPV6 }, None),
+        };
+        let mut headers = [0; OUTER_BYTES];
+        let mut len = Outer { src, dst, protocol, tos: 0, ttl: OUTER_TTL, payload_len: 0 }.emit(&mut headers)?;
+        if len == IPV4_HEADER_LEN {
+            // The program fills in length and checksum.
+            headers[2..4].fill(0);
+            headers[10..12].fill(0);
+        }
+        if let Some(gre) = gre {
+            gre.emit(&mut headers[len..len + gre.buffer_len()]);
+            len += gre.buffer_len();
+        }
+        Some(Tunnel { device, headers, len })
+    }
+}
+
+fn emit_words(words: &[u32], out: &mut [u8]) {
+    for (word, place) in words.iter().zip(out.chunks_exact_mut(4)) {
+        place.copy_from_slice(&word.to_ne_bytes());
+    }
+}
+
+fn emit_ends((source, destination): Ends, out: &mut [u8]) {
+    for (at, end) in [source, destination].into_iter().enumerate() {
+        match end.ip() {
+            IpAddr::V4(ip) => out[16 * at..][..4].copy_from_slice(&ip.octets()),
+            IpAddr::V6(ip) => out[16 * at..][..16].copy_from_slice(&ip.octets()),
+        }
+        out[32 + 2 * at..][..2].copy_from_slice(&end.port().to_be_bytes());
+    }
+}

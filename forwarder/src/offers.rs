@@ -1,0 +1,50 @@
+//! The way from the workers to the fast path's thread.
+
+use std::time::Duration;
+
+use overlay_dataplane::Tuple;
+use parking_lot::{Condvar, Mutex};
+
+/// Flows that may wait. One that finds no room is offered again a second later.
+const MAX_OFFERS: usize = 4096;
+
+/// Flows that the kernel could carry, and nobody has looked at yet.
+#[derive(Debug)]
+pub struct Offers {
+    /// The flows, and whether the thread has been woken for another reason.
+    waiting: Mutex<(Vec<Tuple>, bool)>,
+    arrival: Condvar,
+}
+
+impl Default for Offers {
+    fn default() -> Self {
+        Self { waiting: Mutex::new((Vec::with_capacity(MAX_OFFERS), false)), arrival: Condvar::new() }
+    }
+}
+
+impl Offers {
+    #[cold]
+    pub(crate) fn push(&self, flows: impl Iterator<Item = Tuple>) {
+        let mut waiting = self.waiting.lock();
+        let room = MAX_OFFERS - waiting.0.len();
+        waiting.0.extend(flows.take(room));
+        drop(waiting);
+        self.arrival.notify_one();
+    }
+
+    /// Ends the thread's current or next wait.
+    pub(crate) fn wake(&self) {
+        self.waiting.lock().1 = true;
+        self.arrival.notify_one();
+    }
+
+    /// Waits for flows or a wake-up, for `longest` at most, and moves the flows to `out`.
+    pub(crate) fn take(&self, longest: Duration, out: &mut Vec<Tuple>) {
+        let mut waiting = self.waiting.lock();
+        if waiting.0.is_empty() && !waiting.1 {
+            self.arrival.wait_for(&mut waiting, longest);
+        }
+        waiting.1 = false;
+        out.append(&mut waiting.0);
+    }
+}

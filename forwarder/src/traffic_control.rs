@@ -1,0 +1,153 @@
+//! Programs at the entry or exit of a device, as filters of its `clsact` queue (tc-bpf(8)).
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
+
+use crate::netlink;
+
+/// All protocols, as a classifier is told (`ETH_P_ALL`).
+const ALL_PROTOCOLS: u16 = 3;
+const QUEUE: &str = "clsact";
+/// The length of `struct tcmsg`, and the attributes `TCA_KIND`, `TCA_OPTIONS` and `TCA_BPF_NAME`.
+const HEADER: usize = 20;
+const KIND: u16 = 1;
+const OPTIONS: u16 = 2;
+const NAME: u16 = 7;
+
+/// Where a device runs a program.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Hook {
+    Entry,
+    Exit,
+}
+
+/// The place of one filter.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Filter {
+    pub(crate) device: u32,
+    pub(crate) hook: Hook,
+    /// Lower numbers run first.
+    pub(crate) priority: u16,
+    /// Tells filters of one priority apart.
+    pub(crate) handle: u32,
+}
+
+impl Filter {
+    /// Puts a program there, in place of the one that was there. The device gets its queue if it has none.
+    ///
+    /// # Errors
+    /// When the kernel lacks `clsact` or `cls_bpf`, or refuses.
+    pub(crate) fn attach(self, program: BorrowedFd<'_>, name: &str) -> io::Result<()> {
+        let queue = RouteNetlinkMessage::NewQueueDiscipline(queue(self.device));
+        match netlink::ask(queue, NLM_F_CREATE | NLM_F_EXCL) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            // The older queue `ingress` has the same place, and would run a filter for the exit at the entry.
+            Err(error) if self.hook == Hook::Exit && !devices_with_queue()?.contains(&(self.device, true)) => {
+                return Err(error);
+            }
+            _ => {}
+        }
+        let options = [
+            TcFilterBpfOption::ProgFd(program.as_raw_fd() as u32),
+            TcFilterBpfOption::ProgName(name.to_owned()),
+            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        ];
+        let mut filter = self.message();
+        filter.attributes.push(TcAttribute::Options(options.into_iter().map(TcOption::Bpf).collect()));
+        netlink::ask(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_CREATE | NLM_F_REPLACE).map(drop)
+    }
+
+    /// Removes the filter, and the device's `clsact` queue if no other is left in it.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub(crate) fn detach(self) -> io::Result<()> {
+        netlink::ask(RouteNetlinkMessage::DelTrafficFilter(self.message()), 0)?;
+        let is_empty = filters(self.device, Hook::Entry)?.is_empty() && filters(self.device, Hook::Exit)?.is_empty();
+        if is_empty && devices_with_queue()?.contains(&(self.device, true)) {
+            netlink::ask(RouteNetlinkMessage::DelQueueDiscipline(queue(self.device)), 0)?;
+        }
+        Ok(())
+    }
+
+    fn message(self) -> TcMessage {
+        let mut filter = at_hook(self.device, self.hook);
+        filter.header.handle = TcHandle::from(self.handle);
+        filter.header.info = u32::from(self.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
+        filter.attributes = vec![TcAttribute::Kind(TcFilterBpf::KIND.to_owned())];
+        filter
+    }
+}
+
+/// Everybody's filters at a hook, each with the name of its program if it has one.
+///
+/// # Errors
+/// When the kernel refuses.
+pub(crate) fn filters(device: u32, hook: Hook) -> io::Result<Vec<(Filter, Option<String>)>> {
+    let answers = netlink::dump(RouteNetlinkMessage::GetTrafficFilter(at_hook(device, hook)))?;
+    let read = |answer: &Vec<u8>| {
+        let filter = Filter { device, hook, priority: (word(answer, 16)? >> 16) as u16, handle: word(answer, 8)? };
+        let attributes = answer.get(HEADER..)?;
+        let is_program = text(attributes, KIND).is_some_and(|kind| kind == TcFilterBpf::KIND);
+        let name = attribute(attributes, OPTIONS).filter(|_| is_program).and_then(|options| text(options, NAME));
+        Some((filter, name))
+    };
+    Ok(answers.iter().filter_map(read).collect())
+}
+
+/// The devices that can have filters at their entry, and whether each can have them at its exit too.
+///
+/// # Errors
+/// When the kernel refuses.
+pub(crate) fn devices_with_queue() -> io::Result<Vec<(u32, bool)>> {
+    let answers = netlink::dump(RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default()))?;
+    let read = |answer: &Vec<u8>| {
+        (word(answer, 12)? == u32::from(TcHandle::CLSACT)).then_some(())?;
+        Some((word(answer, 4)?, text(answer.get(HEADER..)?, KIND)? == QUEUE))
+    };
+    Ok(answers.iter().filter_map(read).collect())
+}
+
+fn queue(device: u32) -> TcMessage {
+    let mut queue = TcMessage::with_index(device as i32);
+    queue.header.parent = TcHandle::CLSACT;
+    queue.header.handle = TcHandle { major: TcHandle::CLSACT.major, minor: 0 };
+    queue.attributes = vec![TcAttribute::Kind(QUEUE.to_owned())];
+    queue
+}
+
+fn at_hook(device: u32, hook: Hook) -> TcMessage {
+    let mut message = TcMessage::with_index(device as i32);
+    let minor = if hook == Hook::Entry { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
+    message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
+    message
+}
+
+// Answers are read by hand: the library refuses a whole message for one attribute of somebody else's filter that it does not know.
+
+fn word(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let [a, b, c, d] = *attributes.first_chunk()?;
+        let len = usize::from(u16::from_ne_bytes([a, b]));
+        let value = attributes.get(4..len)?;
+        if u16::from_ne_bytes([c, d]) & 0x3fff == wanted {
+            return Some(value);
+        }
+        attributes = attributes.get(len.next_multiple_of(4)..)?;
+    }
+}
+
+fn text(attributes: &[u8], wanted: u16) -> Option<String> {
+    let value = attribute(attributes, wanted)?;
+    Some(String::from_utf8_lossy(value.split(|byte| *byte == 0).next()?).into_owned())
+}
