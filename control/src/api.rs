@@ -58,6 +58,8 @@ pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,
     ServiceResponse,
 };
-pub use status::{ControlState, DataState, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo};
+pub use status::{
+    ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
+};
 pub use trace::{Trace, TraceOutcome, TraceRequest, TraceStep};
 pub use trial::{PolicyTrial, TrialEffect, TrialRequest, TriedFlow};

@@ -466,10 +466,9 @@ impl Director {
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
         }
-        parts.packet_path.shared.snapshot.store(Arc::new(rebuilt.snapshot));
-        if parts.packet_path.shared.waits_for_labels.load(Relaxed) != 0 {
-            parts.packet_path.workers.notify_tables_changed();
-        }
+        parts.packet_path.apply(rebuilt.snapshot);
+        let policy = parts.policy_state.in_force(&parts.settings);
+        parts.packet_path.offloader.set_rules(&parts.settings.file_text.lock(), &policy);
         let announced = announced_in_use(&rib);
         parts.gossip_view.view.store(Arc::new(View {
             verdicts: self.gossip.announced_verdicts(),

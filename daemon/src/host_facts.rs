@@ -63,6 +63,8 @@ pub(crate) fn plumbing_config(config: &Config, mtu: Mtu) -> PlumbingConfig {
 /// What does not change while this host is a member.
 #[derive(Debug)]
 pub struct HostFacts {
+    /// Whether the raw sockets tell joined UDP from single datagrams.
+    pub(crate) tells_joined_udp: bool,
     /// Our host id.
     pub(crate) id: HostId,
     /// Our identity.

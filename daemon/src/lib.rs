@@ -10,6 +10,7 @@ pub mod director;
 pub mod director_handle;
 pub mod discovery;
 mod errors;
+mod fast_path;
 mod gossip_sockets;
 pub mod gossip_view;
 pub mod health;

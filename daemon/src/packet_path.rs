@@ -5,8 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::Conntrack;
+use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::shared::SharedRef;
+use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::worker::Workers;
+
+use crate::fast_path::Offloader;
 
 /// The handles to the threads that carry packets, and to their tables.
 #[derive(Debug)]
@@ -17,11 +21,29 @@ pub struct PacketPath {
     pub(crate) workers: Workers,
     /// The flow table.
     pub(crate) conntrack: Arc<Conntrack>,
+    /// The kernel's fast path.
+    pub(crate) offloader: Offloader,
     /// The revision of the tables in force.
     pub(crate) revision: AtomicU64,
 }
 
 impl PacketPath {
+    /// Puts a snapshot in force, for the workers and for the flows in the kernel.
+    pub(crate) fn apply(&self, snapshot: Snapshot) {
+        self.shared.snapshot.store(Arc::new(snapshot));
+        self.offloader.revise();
+        if self.shared.waits_for_labels.load(Ordering::Relaxed) != 0 {
+            self.workers.notify_tables_changed();
+        }
+    }
+
+    /// Puts the table of services in force, in the same way.
+    pub(crate) fn apply_services(&self, services: ServiceTable) {
+        self.shared.services.store(Arc::new(services));
+        self.offloader.revise();
+        self.workers.notify_tables_changed();
+    }
+
     /// The next revision of the packet path's tables.
     pub(crate) fn next_revision(&self) -> u64 {
         self.revision.fetch_add(1, Ordering::Relaxed) + 1

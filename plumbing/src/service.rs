@@ -94,6 +94,7 @@ pub struct PlumbingHandle {
     labels: watched::Receiver<OwnLabels>,
     residents: watched::Receiver<Residents>,
     internal_addresses: watched::Receiver<BTreeSet<IpAddr>>,
+    firewall: watched::Receiver<()>,
     own_networks: OwnNetworks,
 }
 
@@ -105,6 +106,7 @@ struct Outputs {
     labels: watched::Sender<OwnLabels>,
     residents: watched::Sender<Residents>,
     internal_addresses: watched::Sender<BTreeSet<IpAddr>>,
+    firewall: watched::Sender<()>,
 }
 
 /// Starts the plumbing thread in this thread's network namespace and reconciles once, with this policy between containers
@@ -124,6 +126,7 @@ pub async fn start(
     let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
     let (send_labels, labels) = watched::channel(OwnLabels::default());
     let (send_residents, residents) = watched::channel(Residents::default());
+    let (send_firewall, firewall) = watched::channel(());
     let outputs = Outputs {
         problems: Arc::clone(&problems),
         openings: send_openings,
@@ -131,6 +134,7 @@ pub async fn start(
         labels: send_labels,
         residents: send_residents,
         internal_addresses: send_internal_addresses,
+        firewall: send_firewall,
     };
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -142,8 +146,17 @@ pub async fn start(
     let thread =
         std::thread::Builder::new().name("plumbing".into()).spawn(body).map_err(PlumbingError::NetlinkSocket)?;
     let (first, own_networks) = opened.await.map_err(|_| PlumbingError::Stopped)??;
-    let handle =
-        PlumbingHandle { commands, problems, openings, names, labels, residents, internal_addresses, own_networks };
+    let handle = PlumbingHandle {
+        commands,
+        problems,
+        openings,
+        names,
+        labels,
+        residents,
+        internal_addresses,
+        firewall,
+        own_networks,
+    };
     Ok((handle, first, thread))
 }
 
@@ -232,6 +245,12 @@ impl PlumbingHandle {
         self.openings.clone()
     }
 
+    /// Marked whenever somebody else changes the host's nft tables.
+    #[must_use]
+    pub fn firewall_changes(&self) -> watched::Receiver<()> {
+        self.firewall.clone()
+    }
+
     /// The names of this host's containers; told anew when they change.
     #[must_use]
     pub fn names(&self) -> watched::Receiver<ContainerNames> {
@@ -292,10 +311,11 @@ async fn serve(
 ) {
     // One slot per kind of change is enough: a waiting change says everything that a second one would.
     let (changes, mut changed) = mpsc::channel(4);
-    let mut plumber = match watch::start(&config, changes).and_then(|()| Plumber::open(config)) {
-        Ok(plumber) => plumber,
-        Err(error) => return drop(ready.send(Err(error))),
-    };
+    let mut plumber =
+        match watch::start(&config, changes, outputs.firewall.clone()).and_then(|()| Plumber::open(config)) {
+            Ok(plumber) => plumber,
+            Err(error) => return drop(ready.send(Err(error))),
+        };
     plumber.set_host_policy(policy);
     plumber.adopt_routes().await;
     let first = reconcile(&mut plumber, Scope::Everything, outputs).await;

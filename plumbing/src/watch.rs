@@ -12,7 +12,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{PlumbingConfig, PlumbingError, Tables, external_ports, host_policy, nft, ports};
 
@@ -42,7 +42,12 @@ pub(super) enum Change {
 }
 
 /// Starts watching; must run inside a tokio runtime. A full channel is fine: a change is pending already.
-pub(super) fn start(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> Result<(), PlumbingError> {
+/// `firewall` is marked at every change that somebody else makes to nft.
+pub(super) fn start(
+    config: &PlumbingConfig,
+    changes: mpsc::Sender<Change>,
+    firewall: watch::Sender<()>,
+) -> Result<(), PlumbingError> {
     watch_routing(config.tables, changes.clone()).map_err(PlumbingError::NetlinkSocket)?;
     let tables = [
         config.nft_table.clone(),
@@ -50,7 +55,7 @@ pub(super) fn start(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> R
         ports::table::table(config),
         external_ports::table(config),
     ];
-    watch_nft(tables, changes).map_err(PlumbingError::NetlinkSocket)
+    watch_nft(tables, changes, firewall).map_err(PlumbingError::NetlinkSocket)
 }
 
 fn watch_routing(tables: Tables, changes: mpsc::Sender<Change>) -> io::Result<()> {
@@ -130,13 +135,17 @@ fn route_table(route: &RouteMessage) -> u32 {
     attribute.unwrap_or(u32::from(route.header.table))
 }
 
-fn watch_nft(tables: [String; 4], changes: mpsc::Sender<Change>) -> io::Result<()> {
+fn watch_nft(tables: [String; 4], changes: mpsc::Sender<Change>, firewall: watch::Sender<()>) -> io::Result<()> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
     socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;
     tokio::spawn(async move {
         loop {
-            let change = match socket.recv_from_full().await {
+            let received = socket.recv_from_full().await;
+            if !received.as_ref().is_ok_and(|(bytes, _)| of_others(bytes).next().is_none()) {
+                firewall.send_replace(());
+            }
+            let change = match received {
                 Ok((bytes, _)) if tables.iter().any(|table| mentions_table(&bytes, table)) => Change::Nft,
                 // A busy firewall must not fill the channel with changes that may be ignored.
                 Ok((bytes, _)) if changes_rules(&bytes) && changes.capacity() == changes.max_capacity() => {

@@ -48,7 +48,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
 }
 
 fn table(flows: &[Flow]) -> Table {
-    let mut header = vec!["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE"];
+    let mut header = vec!["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE", "PATH"];
     if flows.iter().any(|flow| flow.names != KubernetesNames::default()) {
         header.extend(["FROM-POD", "TO-POD", "SERVICE"]);
     }
@@ -63,6 +63,7 @@ fn table(flows: &[Flow]) -> Table {
             units::bytes(flow.bytes),
             units::bytes(flow.reply_bytes),
             units::age(flow.idle_ms),
+            if flow.in_kernel { "kernel" } else { "daemon" }.to_owned(),
             flow.names.source_pod.clone().unwrap_or_default(),
             flow.names.destination_pod.clone().unwrap_or_default(),
             flow.names.service.clone().unwrap_or_default(),

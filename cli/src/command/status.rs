@@ -1,6 +1,8 @@
 //! `overlayctl status`.
 
-use overlay_control::api::{ControlState, DataState, Health, PeerStatus, Problem, Request, Response, Status};
+use overlay_control::api::{
+    ControlState, DataState, FastPathStatus, Health, PeerStatus, Problem, Request, Response, Status,
+};
 use overlay_control::codes::exit;
 
 use super::Context;
@@ -69,11 +71,23 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     ] {
         output.line(&format!("  {name:<11} {value}"))?;
     }
+    if let Some(fast_path) = &status.fast_path {
+        output.line(&format!("  {:<11} {}", "fast path", fast_path_summary(fast_path)))?;
+    }
     if let Some(traffic) = &status.service_traffic {
         output.line(&format!("  {:<11} {}", "services", super::kubernetes::traffic_summary(traffic)))?;
     }
     output.line("")?;
     peers(output, &status.peers)
+}
+
+fn fast_path_summary(fast_path: &FastPathStatus) -> String {
+    let flows = format!("{} {} in the kernel", fast_path.flows, if fast_path.flows == 1 { "flow" } else { "flows" });
+    match (&fast_path.reason, fast_path.enabled) {
+        (Some(reason), false) => format!("off: {reason}"),
+        (Some(reason), true) => format!("{flows}; {reason}"),
+        (None, _) => flows,
+    }
 }
 
 /// The three most frequent reasons.

@@ -140,6 +140,13 @@ fn status() -> Status {
         },
         peers: peers(),
         flows: FlowUse { count: 12, limit: 262_144 },
+        fast_path: Some(overlay_control::api::FastPathStatus {
+            enabled: true,
+            reason: None,
+            flows: 3,
+            limit: 16_384,
+            packets: 48_211,
+        }),
         drops: [("no_route", 4), ("policy", 20), ("ttl", 0)].map(|(why, count)| (why.to_owned(), count)).into(),
         problems: vec![Problem {
             code: "CLOCK".into(),
@@ -317,6 +324,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
                 bytes: 4096,
                 reply_bytes: 900,
                 idle_ms: 1500,
+                in_kernel: true,
                 names: Default::default(),
             }],
             more: true,

@@ -172,6 +172,23 @@ section! {
             manual: "Hand WireGuard datagrams to the kernel in runs. Where runs to a member are lost, the daemon stops \
                 by itself; turn it off if they are lost to a foreign peer. See [offloads.md](offloads.md).",
         }
+        /// Whether the kernel carries flows that the daemon has allowed.
+        fast_path: bool {
+            format: Boolean,
+            default: true, // such flows are two to three times faster; the daemon falls back by itself
+            applies: Restart,
+            manual: "Let the kernel carry TCP and UDP flows once the daemon has allowed them: within this host, and to \
+                peers over IPIP or GRE. They then go on for up to 10 s while the daemon is down. See \
+                [fast-path.md](fast-path.md).",
+        }
+        /// How many packets of a flow the daemon carries itself first.
+        fast_path_after_packets: u32 {
+            format: Integer(0..=1_000_000),
+            default: 16, // most short connections are over by then, and would gain less than the handover costs
+            range: "0–1,000,000",
+            applies: Restart,
+            manual: "A flow goes to the kernel once it has had this many packets, and both ends have answered.",
+        }
         /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
         workers: Option<u16> {
             format: AutoOr("an integer from 1 to 32, or \"auto\"", |count| (1..=32).contains(&count).then_some(count)),

@@ -174,6 +174,9 @@ pub struct Flow {
     pub reply_bytes: u64,
     /// The time since the last packet, in milliseconds.
     pub idle_ms: u64,
+    /// Whether the kernel's fast path carries it.
+    #[serde(default)]
+    pub in_kernel: bool,
     /// The pods and the Service at its ends.
     #[serde(flatten)]
     pub names: KubernetesNames,

@@ -152,6 +152,21 @@ pub struct FlowUse {
     pub limit: u64,
 }
 
+/// The fast path: flows that the kernel carries after the daemon has allowed them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FastPathStatus {
+    /// Whether the kernel is given flows.
+    pub enabled: bool,
+    /// Why it is not, or why some flows are left out that it would usually get.
+    pub reason: Option<String>,
+    /// Flows in the kernel now.
+    pub flows: u64,
+    /// Flows in the kernel at most.
+    pub limit: u64,
+    /// Packets that the kernel has carried since the start.
+    pub packets: u64,
+}
+
 /// What runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionInfo {
@@ -180,6 +195,9 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
     /// How full the flow table is.
     pub flows: FlowUse,
+    /// The fast path; absent if the daemon is older than it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_path: Option<FastPathStatus>,
     /// Packets dropped since the start, by reason.
     pub drops: BTreeMap<String, u64>,
     /// What is wrong with this host.

@@ -6,7 +6,6 @@
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::Config;
@@ -203,10 +202,7 @@ impl Director {
         if difference == Difference::Decisions {
             snapshot.tables.revision = path.next_revision();
         }
-        path.shared.snapshot.store(Arc::new(snapshot));
-        if path.shared.waits_for_labels.load(Relaxed) != 0 {
-            path.workers.notify_tables_changed();
-        }
+        path.apply(snapshot);
         // Without a desired state, the plumbing was behind and a rebuild is on its way.
         if let Some(desired) = self.desired.as_ref().filter(|_| self.gates.kernel.gated.is_none()) {
             let routes = desired.routes.clone();

@@ -191,6 +191,7 @@ impl Director {
     pub(super) fn cut(&self, host: HostId) {
         if let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(host)) {
             let selector = FlowSelector { peer: Some(peer.index), ..FlowSelector::default() };
+            self.parts.packet_path.offloader.take_over();
             let cut = self.parts.packet_path.conntrack.kill(&selector);
             tracing::info!(peer = %peer.name, flows = cut, "flows cut");
         }

@@ -27,6 +27,7 @@ use overlay_routing::ownership::Owner;
 use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::{LocalClaims, Rib, RibInput};
 use overlay_services::Catalogue;
+use overlay_wire::gossip::body::FEATURE_UNFINISHED_UDP;
 use overlay_wire::gossip::{NetworkEntry, PlainStatus};
 use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
@@ -189,7 +190,9 @@ impl Builder<'_> {
         };
         let theirs_mtu = view.host_record.as_ref().map(|record| record.mtu);
         self.owners.insert(Owner::Member(view.host), peer.index);
-        let path = PathPeer { encapsulation, accepts_plain, plain, gre, ..PathPeer::of(peer) };
+        let takes_unfinished_udp =
+            view.host_record.as_ref().is_some_and(|record| record.features & FEATURE_UNFINISHED_UDP != 0);
+        let path = PathPeer { encapsulation, accepts_plain, plain, takes_unfinished_udp, gre, ..PathPeer::of(peer) };
         self.add(path, &view.name, endpoint.map(|to| (to.ip(), route)), theirs_mtu);
     }
 

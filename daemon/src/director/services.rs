@@ -298,8 +298,7 @@ impl Director {
         let (path, kubernetes) = (&self.parts.packet_path, &self.kubernetes.frontends);
         let revision = path.shared.services.load().revision + 1;
         let table = self.services.table.joined(kubernetes.ranges(), kubernetes.all(), revision);
-        path.shared.services.store(Arc::new(table.on_node(self.node_addresses())));
-        path.workers.notify_tables_changed();
+        path.apply_services(table.on_node(self.node_addresses()));
     }
 }
 

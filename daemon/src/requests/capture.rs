@@ -119,6 +119,8 @@ impl CaptureRequests {
                 "end one of them and try again",
             )
         })?;
+        self.packet_path.offloader.take_over();
+        self.packet_path.offloader.revise();
         let index = Directory::current(&self.gossip_view, &self.packet_path).index();
         Ok(Reading {
             director: self.director.clone(),

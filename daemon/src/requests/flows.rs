@@ -87,6 +87,7 @@ fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex) -> Flow {
         bytes: flow.original.bytes,
         reply_bytes: flow.reply.bytes,
         idle_ms: flow.idle.as_millis() as u64,
+        in_kernel: flow.is_in_kernel,
         names: index.names(tuple),
     }
 }

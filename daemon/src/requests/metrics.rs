@@ -74,8 +74,15 @@ pub(crate) struct MetricsPage {
 impl Source for MetricsPage {
     async fn page(&self) -> Option<String> {
         // Without the worker's answer half of the page would be zeros, which a collector takes for a restart.
-        let report = self.packet_path.workers.report().await?;
+        let mut report = self.packet_path.workers.report().await?;
+        let in_kernel = self.packet_path.offloader.refresh();
+        report.engine.merge(&in_kernel.counters);
         let mut page = Page::default();
+        let fast_path = crate::fast_path::status(&in_kernel, &self.packet_path.shared);
+        page.count(Metric::FastPathEnabled, &[], fast_path.enabled.into());
+        page.count(Metric::FastPathFlows, &[], fast_path.flows);
+        page.count(Metric::FastPathLimit, &[], fast_path.limit);
+        page.count(Metric::FastPathPackets, &[], fast_path.packets);
         self.put_daemon(&mut page);
         self.put_network_policies(&mut page);
         self.put_peers(&mut page);

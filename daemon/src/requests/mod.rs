@@ -135,6 +135,12 @@ impl Backend for Api {
         if request.is_change() && !is_routine {
             tracing::info!(?caller, request = request_name(&request), "change asked for");
         }
+        if request.is_change() {
+            self.packet_path.offloader.take_over();
+        }
+        if matches!(request, Request::PeerList | Request::PeerShow { .. } | Request::FlowList { .. }) {
+            self.packet_path.offloader.refresh();
+        }
         match request {
             Request::Status => Ok(Response::Status(Box::new(self.status_report.status().await))),
             Request::PeerList => Ok(Response::Peers(self.peer_report.peers())),

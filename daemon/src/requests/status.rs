@@ -214,6 +214,7 @@ impl StatusReport {
     pub(super) async fn status(&self) -> Status {
         let config = self.settings.config.load();
         let counters = self.packet_path.workers.report().await.unwrap_or_default().engine;
+        let in_kernel = self.packet_path.offloader.refresh();
         let peers = self.peer_report.peers();
         let problems = self.all_problems();
         let down = peers.iter().filter(|peer| peer.data == DataState::Down).count();
@@ -250,6 +251,7 @@ impl StatusReport {
                 count: self.packet_path.conntrack.len() as u64,
                 limit: u64::from(config.limits.conntrack_entries),
             },
+            fast_path: Some(crate::fast_path::status(&in_kernel, &self.packet_path.shared)),
             drops: self.drops(&counters),
             peers,
             problems,

@@ -49,6 +49,7 @@ use crate::director::{GateDriver, WaysIn, behind_gates, first_gates};
 use crate::director_handle::Change;
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::errors::{device_error, internal, plumbing_error};
+use crate::fast_path::{self, Offloader};
 use crate::health::events::EventLog;
 use crate::host_facts::{host_addresses, plumbing_config};
 use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
@@ -172,7 +173,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         ServiceFlowFile::new(process.store.directory(), &config.paths.runtime_dir, &config.overlay.interface);
     let (shared, Inboxes { handshake_messages, datagrams, worker_events }) =
         shared_state(&config, &queues[0], &service_flows, (start, found));
-    let (packet_path, worker_inboxes) = packet_path(&config, shared, queues.len())?;
+    let (packet_path, worker_inboxes) = packet_path(&config, mtu, shared, queues.len())?;
     let limits = Limits::open(process.store.directory()).map_err(|error| error.to_api())?;
     let ingredients = Ingredients {
         packet_path,
@@ -181,6 +182,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         mtu,
         kernel_tunnels,
         offload: queues[0].offload(),
+        tells_joined_udp: sockets.tells_joined_udp(),
         work: work.clone(),
         leave,
         policy,
@@ -241,6 +243,9 @@ impl Running {
         parts.packet_path.workers.stop(leaves);
         threads.finish(&parts.packet_path).await;
         learned_file(parts).finish(&parts.packet_path.shared.learned, &parts.events).await;
+        if *end == End::Left {
+            fast_path::remove(&parts.settings.config.load().overlay.interface);
+        }
         if leaves {
             learned_file(parts).remove();
             // A file that stays does no harm: it names the identity that wrote it.
@@ -292,16 +297,21 @@ async fn check_kernel_tunnels(
 /// Creates the flow table and a command channel for each worker.
 fn packet_path(
     config: &Config,
+    mtu: Mtu,
     shared: Arc<Shared>,
     workers: usize,
 ) -> Result<(PacketPath, Vec<WorkerInbox>), ApiError> {
     let mut seed = [0; 16];
     OsRng.fill_bytes(&mut seed);
-    let conntrack = Arc::new(Conntrack::new(config.limits.conntrack_entries as usize, seed, shared.start));
+    let conntrack = Conntrack::new(config.limits.conntrack_entries as usize, seed, shared.start);
+    let (offloader, conntrack) = Offloader::start(config, mtu, &shared, conntrack);
     let channels =
         (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
     let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
-    Ok((PacketPath { shared, workers: Workers::new(handles), conntrack, revision: Default::default() }, inboxes))
+    Ok((
+        PacketPath { shared, workers: Workers::new(handles), conntrack, offloader, revision: Default::default() },
+        inboxes,
+    ))
 }
 
 /// Opens the service registry and applies the services of the configuration file.
@@ -428,6 +438,7 @@ fn shared_state(
         waits_for_labels: AtomicU32::new(0),
         lock_waits: LockWaits::default(),
         sightings: Default::default(),
+        offers: Default::default(),
         pings: overlay_forwarder::ping::Pings::default(),
         captures: Arc::new(Captures::new(Duration::from_secs(config.limits.capture_back_seconds.into()))),
         handshakes,
@@ -689,6 +700,7 @@ async fn supervise(
     threads: &Threads,
 ) -> End {
     let mut check = tokio::time::interval(Duration::from_secs(1));
+    let mut firewall = parts.plumbing.firewall_changes();
     loop {
         tokio::select! {
             asked = signals.next() => match asked {
@@ -705,6 +717,9 @@ async fn supervise(
             },
             // The sender lives in the parts, which outlive this.
             Ok(_) = left.wait_for(|left| *left) => return End::Left,
+            Ok(()) = firewall.changed() => {
+                parts.packet_path.offloader.get().inspect(|fast_path| fast_path.handle_firewall_change());
+            }
             _ = check.tick() => {
                 if let Some(cause) = threads.failure() {
                     return End::Failed(cause.to_owned());

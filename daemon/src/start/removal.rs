@@ -56,14 +56,18 @@ pub fn remove_plumbing(config_path: &Path) -> Result<bool, ApiError> {
         .enable_all()
         .build()
         .map_err(|error| internal("the task runtime cannot start", error))?;
-    runtime.block_on(Plumber::clear(&state_dir, otherwise.as_ref())).map_err(|errors| {
+    let left = |errors: &dyn std::fmt::Display| {
         ApiError::new(
             Code::Plumbing,
             "something is left on the host",
             errors.to_string(),
             "run it as root, and again; docs/host-plumbing.md has the commands to remove everything by hand",
         )
-    })
+    };
+    let cleared = runtime.block_on(Plumber::clear(&state_dir, otherwise.as_ref()));
+    // The TUN is gone by now, whatever its name was.
+    let detached = overlay_forwarder::fast_path::remove_programs(None);
+    Ok(cleared.map_err(|errors| left(&errors))? | detached.map_err(|error| left(&error))?)
 }
 
 /// What the configuration in force would make, if there is one for a member.

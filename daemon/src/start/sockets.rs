@@ -74,6 +74,11 @@ impl Sockets {
         self.udp.truncate(1);
     }
 
+    /// Whether the raw sockets tell joined UDP from single datagrams.
+    pub(super) fn tells_joined_udp(&self) -> bool {
+        !self.raw.is_empty() && self.raw.iter().all(|raw| raw.notes.is_some())
+    }
+
     /// For those who send now and then.
     pub(super) fn first(&self) -> [Option<Arc<OwnedFd>>; 2] {
         self.udp[0].clone()

@@ -1,4 +1,4 @@
-//! The threads of the packet path: the workers, the handshake thread and the thread that saves flows.
+//! The threads of the packet path: the workers, and one each for handshakes, for the fast path and for saving flows.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -41,11 +41,12 @@ pub(super) struct ThreadInputs {
 pub(super) struct Threads {
     workers: Vec<JoinHandle<()>>,
     handshakes: JoinHandle<()>,
+    offload: Option<JoinHandle<()>>,
     saver: FlowSaver,
 }
 
 impl Threads {
-    /// Starts the workers, then the handshake thread, then the flow saver.
+    /// Starts the workers, then the threads for handshakes and the fast path, then the flow saver.
     pub(super) fn start(
         parts: &Parts,
         device: &DeviceConfig,
@@ -75,6 +76,10 @@ impl Threads {
         let handshakes = std::thread::Builder::new().name("handshakes".into()).spawn(move || thread.run());
         let handshakes = handshakes.map_err(|error| internal("the handshake thread cannot start", error))?;
 
+        let thread = std::thread::Builder::new().name("offload".into());
+        let offload = parts.packet_path.offloader.get().cloned().map(|fast_path| thread.spawn(move || fast_path.run()));
+        let offload = offload.transpose().map_err(|error| internal("the fast path's thread cannot start", error))?;
+
         let saver = FlowSaver::start(SaverParts {
             store: flows,
             state_dir: parts.settings.config.load().paths.state_dir.clone(),
@@ -84,13 +89,16 @@ impl Threads {
             problem_board: Arc::clone(&parts.problem_board),
         });
         let saver = saver.map_err(|error| internal("the thread that saves flows cannot start", error))?;
-        Ok(Self { workers, handshakes, saver })
+        Ok(Self { workers, handshakes, offload, saver })
     }
 
-    /// Says which thread has ended on its own, if a worker or the handshake thread has.
+    /// Says which thread has ended on its own, if one that packets depend on has.
     pub(super) fn failure(&self) -> Option<&'static str> {
         if self.workers.iter().any(JoinHandle::is_finished) {
             return Some("a worker thread ended");
+        }
+        if self.offload.as_ref().is_some_and(JoinHandle::is_finished) {
+            return Some("the fast path's thread ended");
         }
         self.handshakes.is_finished().then_some("the handshake thread ended")
     }
@@ -98,8 +106,10 @@ impl Threads {
     /// Waits for the workers, which the caller has asked to stop, saves the flows one last time, and stops the handshake
     /// thread.
     pub(super) async fn finish(self, packet_path: &PacketPath) {
-        let Self { workers, handshakes, saver } = self;
+        let Self { workers, handshakes, offload, saver } = self;
+        packet_path.offloader.get().inspect(|fast_path| fast_path.stop());
         let ending = move || {
+            let _ = offload.map(JoinHandle::join);
             let ended: Vec<_> = workers.into_iter().map(JoinHandle::join).collect();
             let saved = if ended.iter().all(Result::is_ok) { SavedWhile::Stopped } else { SavedWhile::Running };
             saver.finish(saved);

@@ -207,6 +207,14 @@ metrics! {
             "Flows in the last saved file.";
         ConntrackSaveTime = Gauge "overlay_conntrack_save_duration" "seconds" []
             "How long the last save took.";
+        FastPathEnabled = Gauge "overlay_fast_path_enabled" "" []
+            "1 if the kernel carries flows that the daemon has allowed, else 0.";
+        FastPathFlows = Gauge "overlay_fast_path_flows" "" []
+            "Flows that the kernel carries.";
+        FastPathLimit = Gauge "overlay_fast_path_limit_flows" "" []
+            "Flows that the kernel carries at most.";
+        FastPathPackets = Counter "overlay_fast_path_packets" "" []
+            "Packets that the kernel has carried. The other counters of packets include them.";
     }
     "Names and ports" {
         DnsQueries = Counter "overlay_dns_queries" "" ["outcome"]
