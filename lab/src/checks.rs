@@ -125,6 +125,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
     for (name, gaps) in [
         ("scaling", crate::bench::scaling_gaps(&read("scaling"))),
         ("workers", crate::bench::workers_gaps(&read("workers"))),
+        ("fast-path", crate::bench::fast_path_gaps(&read("fast-path"))),
     ] {
         if !gaps.is_empty() {
             let gaps = gaps.join(", ");
@@ -133,7 +134,8 @@ pub(crate) fn figures_on_record() -> Result<()> {
             ));
         }
     }
-    for name in SOAKS.into_iter().chain(["bench", "scaling", "workers"]).chain(simulated().map(|part| part.name)) {
+    let benches = ["bench", "scaling", "workers", "fast-path"];
+    for name in SOAKS.into_iter().chain(benches).chain(simulated().map(|part| part.name)) {
         if !read(name)["machine"]["commit"].is_string() {
             missing.push(format!("docs/results/{name}.json names no commit"));
         }

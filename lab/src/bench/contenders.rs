@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result, bail};
 use ed25519_dalek::SigningKey;
-use overlay_netns_harness::{Binaries, Cluster, Container, Host, HostSpec, Lab, Topology, ip, packages, wait_for};
+use overlay_netns_harness::{
+    Binaries, Cluster, Container, Host, HostSpec, Lab, Topology, ip, packages, ping, wait_for,
+};
 use rand_core::OsRng;
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
@@ -16,6 +18,8 @@ use crate::packages::Need;
 
 /// The inner MTU of every tunnel that is compared.
 const TUNNEL_MTU: u32 = 1420;
+/// The line of the `[overlay]` section that leaves every packet to the daemon.
+pub(super) const NO_FAST_PATH: &str = "fast_path = false\n";
 const WIREGUARD_PORT: u16 = 51820;
 /// The Go module of wireguard-go and the version that is measured. Debian 12's is from 2022 and lacks the segmentation offloads.
 const WIREGUARD_GO: (&str, &str) = ("golang.zx2c4.com/wireguard", "v0.0.0-20261024220952-b3bc704ef0ee");
@@ -64,6 +68,11 @@ impl Contender {
         matches!(self, Contender::Ours(_))
     }
 
+    /// Whether its programs carry a stream themselves. Over GRE and IPIP our daemon hands it to the kernel.
+    pub(crate) fn is_in_user_space(self) -> bool {
+        self == Contender::Ours("wireguard") || self.is_peer()
+    }
+
     /// Its program and the Debian package that has it, if it comes from Debian.
     pub(crate) fn package(self) -> Option<Need> {
         (self == Contender::Nebula).then_some(("nebula", "nebula"))
@@ -90,8 +99,7 @@ pub(crate) struct Rig {
 impl Rig {
     /// Sets a contender up; `tag` makes the name of its lab.
     pub(crate) fn build(contender: Contender, tag: &str, binaries: &Binaries) -> Result<Rig> {
-        let name = format!("b{}{tag}", std::process::id());
-        let lab = Lab::create(&name, Topology::Direct, &HostSpec::numbered(2), binaries.clone())?;
+        let lab = two_hosts(tag, binaries)?;
         let mut children = Vec::new();
         let (from, to) = match contender {
             Contender::Ours(encapsulation) => {
@@ -99,11 +107,7 @@ impl Rig {
                 // For the measurement between the hosts themselves.
                 let [h1, h2] = [0, 1].map(|at| lab.hosts()[at].overlay_v4());
                 cluster.rules = vec![format!("allow any from {h1} to {h2}"), format!("allow any from {h2} to {h1}")];
-                cluster.write(&lab)?;
-                lab.start_daemons()?;
-                let containers = (lab.add_container("h1", "c")?, lab.add_container("h2", "c")?);
-                lab.wait_ready(Duration::from_secs(20))?;
-                containers
+                start(&lab, &cluster, "h2")?
             }
             Contender::Veth => {
                 let containers = plain(&lab, 1500)?;
@@ -133,15 +137,35 @@ impl Rig {
                 containers
             }
             Contender::Vxlan => {
-                let containers = plain(&lab, 1450)?;
-                programs::vxlan(&lab, 1450)?;
+                let containers = plain(&lab, TUNNEL_MTU)?;
+                // It could carry 1,450 bytes, which would be 2% fewer segments than ours.
+                programs::vxlan(&lab, TUNNEL_MTU)?;
                 containers
             }
         };
         Ok(Rig { contender, lab, from, to, idle_mib: None, children })
     }
 
-    /// The programs that carry its packets; none where the kernel does.
+    /// Sets our daemons up with a configuration of the caller's. The second container is attached to `far_host`.
+    pub(super) fn configured(cluster: &Cluster, far_host: &str, tag: &str, binaries: &Binaries) -> Result<Rig> {
+        let is_it = |contender: &Contender| contender.is_ours() && contender.name() == cluster.encapsulation;
+        let contender = Contender::ALL.into_iter().find(is_it).context("no such encapsulation")?;
+        let lab = two_hosts(tag, binaries)?;
+        let (from, to) = start(&lab, cluster, far_host)?;
+        Ok(Rig { contender, lab, from, to, idle_mib: None, children: Vec::new() })
+    }
+
+    /// Waits until the containers reach each other.
+    pub(super) fn wait_for_ping(&self) -> Result<()> {
+        // Two that begin at the same moment may refuse each other and try again some seconds later.
+        wait_for("a ping between the containers", Duration::from_secs(45), || {
+            let report = ping(&self.from.view, "-c 1 -W 0.2", &self.to.v4.to_string()).ok()?;
+            report.is_lossless().then_some(())
+        })?;
+        Ok(())
+    }
+
+    /// Its programs; none if it is a part of the kernel.
     pub(crate) fn processes(&self) -> Vec<i32> {
         match self.contender {
             Contender::Ours(_) => ["h1", "h2"].iter().filter_map(|host| self.lab.daemon_pid(host).ok()).collect(),
@@ -171,6 +195,20 @@ impl Drop for Rig {
             let _ = child.wait();
         }
     }
+}
+
+fn two_hosts(tag: &str, binaries: &Binaries) -> Result<Lab> {
+    let name = format!("b{}{tag}", std::process::id());
+    Lab::create(&name, Topology::Direct, &HostSpec::numbered(2), binaries.clone())
+}
+
+/// Starts our daemons, and attaches one container to h1 and one to `far_host`.
+fn start(lab: &Lab, cluster: &Cluster, far_host: &str) -> Result<(Container, Container)> {
+    cluster.write(lab)?;
+    lab.start_daemons()?;
+    let containers = (lab.add_container("h1", "c")?, lab.add_container(far_host, "d")?);
+    lab.wait_ready(Duration::from_secs(20))?;
+    Ok(containers)
 }
 
 fn plain(lab: &Lab, mtu: u32) -> Result<(Container, Container)> {

@@ -48,9 +48,25 @@ pub(super) fn cpu_seconds(pid: i32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|word| word.parse::<f64>().ok()).unwrap_or(0.0);
+    Ok((ticks(11) + ticks(12)) / ticks_per_second())
+}
+
+/// Processor time so far of the whole machine: all programs, the kernel and its interrupts.
+pub(super) fn machine_cpu_seconds() -> Result<f64> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    Ok(busy_ticks(&stat).context("the kernel reports no processor time")? / ticks_per_second())
+}
+
+/// The sum of user, nice, system, irq and softirq in the first line (proc_stat(5)).
+fn busy_ticks(stat: &str) -> Option<f64> {
+    let fields: Vec<&str> = stat.lines().next()?.split_whitespace().collect();
+    [1, 2, 3, 6, 7].into_iter().map(|index| fields.get(index)?.parse::<f64>().ok()).sum()
+}
+
+fn ticks_per_second() -> f64 {
     // SAFETY: sysconf has no preconditions.
-    let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
-    Ok((ticks(11) + ticks(12)) / per_second)
+    let ticks = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
+    ticks as f64
 }
 
 /// The memory of the largest of these programs; none if there are no programs.
@@ -80,4 +96,15 @@ fn memory_mib(pid: i32, field: &str) -> Result<f64> {
     let line = status.lines().find(|line| line.starts_with(field)).context("the kernel reports no memory")?;
     let kib = line.split_whitespace().nth(1).and_then(|word| word.parse::<f64>().ok());
     Ok(kib.context("the kernel reports no memory")? / 1024.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_waiting_and_stolen_time_is_not_busy() {
+        assert_eq!(busy_ticks("cpu  1 2 4 1000 2000 8 16 4000 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"), Some(31.0));
+        assert_eq!(busy_ticks("cpu  1 2\n"), None);
+    }
 }

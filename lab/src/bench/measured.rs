@@ -44,6 +44,12 @@ impl Spread {
     }
 }
 
+impl FromIterator<f64> for Spread {
+    fn from_iter<I: IntoIterator<Item = f64>>(values: I) -> Self {
+        Self(values.into_iter().collect())
+    }
+}
+
 impl Serialize for Spread {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (min, max) = self.ends();
@@ -88,9 +94,11 @@ pub(super) struct Measured {
     pub(super) idle_us: Latency,
     #[serde(skip_serializing_if = "Latency::is_empty")]
     pub(super) loaded_us: Latency,
-    /// Of the programs on both hosts, for one stream.
+    /// Of the programs on both hosts, for one stream; none where the kernel carries it.
     #[serde(skip_serializing_if = "Spread::is_empty")]
     pub(super) cpu_s_per_gb: Spread,
+    /// Of the whole machine, with the kernel and the load generator, for one stream.
+    pub(super) machine_cpu_s_per_gb: Spread,
     /// Memory of the larger program before the first load of all; none where the kernel carries the packets.
     pub(super) idle_mib: Option<f64>,
     /// The most it had under any load over this underlay.
@@ -109,6 +117,7 @@ impl Measured {
             idle_us: Latency::default(),
             loaded_us: Latency::default(),
             cpu_s_per_gb: Spread::default(),
+            machine_cpu_s_per_gb: Spread::default(),
             idle_mib: None,
             peak_mib: None,
             is_peer: contender.is_peer(),
@@ -117,8 +126,9 @@ impl Measured {
 
     pub(super) fn add(&mut self, load: Load, result: &StreamResult) {
         self.mbit_per_s.entry(load.name()).or_default().push(result.mbit_per_s);
-        if let Some(cost) = result.cpu_s_per_gb.filter(|_| load == Load::One) {
-            self.cpu_s_per_gb.push(cost);
+        if load == Load::One {
+            self.cpu_s_per_gb.0.extend(result.cpu_s_per_gb);
+            self.machine_cpu_s_per_gb.push(result.machine_cpu_s_per_gb);
         }
     }
 

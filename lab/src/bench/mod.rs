@@ -5,6 +5,7 @@
 
 mod absent;
 mod contenders;
+mod fast_path;
 mod idle;
 mod measured;
 mod placement;
@@ -20,10 +21,9 @@ mod workers;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use overlay_netns_harness::{Binaries, Profile, ping, wait_for};
+use overlay_netns_harness::{Binaries, Profile};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use crate::machine::Machine;
 use crate::{packages, record, signals};
@@ -32,13 +32,14 @@ use contenders::{Contender, Rig};
 use report::Report;
 use underlay::Underlay;
 
+pub(crate) use fast_path::gaps as fast_path_gaps;
 pub(crate) use report::FIGURES;
 pub(crate) use scaling::gaps as scaling_gaps;
 pub(crate) use workers::gaps as workers_gaps;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// One short round over one kind of underlay; of `--scaling` two sizes, up to 10,000.
+    /// One short round over one kind of underlay; of `--scaling` two sizes, up to 10,000; of `--fast-path` one turn.
     #[arg(long)]
     quick: bool,
     /// Measure what a packet costs as peers, routes, rules and flows grow.
@@ -47,6 +48,12 @@ pub(crate) struct Options {
     /// Measure what a second worker gains and costs.
     #[arg(long, conflicts_with_all = ["peers", "scaling"])]
     workers: bool,
+    /// Measure the flows that the kernel carries against their targets.
+    #[arg(long, conflicts_with_all = ["peers", "scaling", "workers"])]
+    fast_path: bool,
+    /// Only these rows of `--fast-path`, separated by commas.
+    #[arg(long, value_delimiter = ',', value_name = "ROW", requires = "fast_path")]
+    only: Vec<fast_path::Row>,
     /// Write the result to this file, and a plot beside it.
     #[arg(long)]
     json: Option<PathBuf>,
@@ -57,7 +64,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Seconds of one stream.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=600))]
+    #[arg(long, conflicts_with = "fast_path", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=600))]
     seconds: u32,
 }
 
@@ -67,6 +74,9 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
     }
     if options.workers {
         return workers::run(options);
+    }
+    if options.fast_path {
+        return fast_path::run(options);
     }
     packages::ensure(packages::BENCH)?;
     signals::clean_on_interrupt();
@@ -121,11 +131,7 @@ pub(crate) fn run_bench(options: &Options) -> Result<ExitCode> {
 fn set_up(contender: Contender, index: usize, binaries: &Binaries) -> Result<Rig> {
     packages::provide(contender.package().as_slice())?;
     let rig = Rig::build(contender, &format!("x{index}"), binaries)?;
-    // Two that begin at the same moment may refuse each other and try again some seconds later.
-    wait_for("a ping between the containers", Duration::from_secs(45), || {
-        let report = ping(&rig.from.view, "-c 1 -W 0.2", &rig.to.v4.to_string()).ok()?;
-        report.is_lossless().then_some(())
-    })?;
+    rig.wait_for_ping()?;
     Ok(rig)
 }
 

@@ -24,7 +24,7 @@ pub(super) fn bars(report: &Report) -> String {
         let mut all = report.measured.iter().filter(|one| one.name == name && one.underlay == underlay);
         all.next().map(|one| one.rate(Load::One))
     };
-    let programs = report.measured.iter().filter(|one| !one.cpu_s_per_gb.is_empty());
+    let programs = report.measured.iter().filter(|one| one.peak_mib.is_some());
     let scale = programs.map(|one| one.rate(Load::One)).fold(1.0, f64::max) * 1.15;
     let row = 2.0 * BAR + GAP;
     let (width, height) = (LEFT + WIDTH + 80.0, HEAD + 4.0 + row * names.len() as f64);

@@ -1,4 +1,7 @@
 //! Small datagrams between two containers: how many arrive in a second, and how long an answer takes.
+//!
+//! While a rate is offered, the receiver answers ten times a second, with every contender. Our fast path carries only flows that
+//! get answers.
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::netns;
@@ -25,6 +28,8 @@ const WARM_UP: f64 = 0.2;
 const BATCH: usize = 32;
 /// How long a silence means that nothing more will arrive.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(60);
+/// How often the receiver of an offer answers. The fast path gives a flow up after 2 s without an answer.
+const ANSWER_EVERY: Duration = Duration::from_millis(100);
 const RECEIVE_BUFFER: libc::c_int = 32 << 20;
 /// How long an answer is waited for.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -159,7 +164,7 @@ fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64>
     for (message, part) in messages.iter_mut().zip(&mut parts) {
         (message.msg_hdr.msg_iov, message.msg_hdr.msg_iovlen) = (part, 1);
     }
-    let mut arrived = 0;
+    let (mut arrived, mut answer_at) = (0, offer.start);
     loop {
         // SAFETY: every header describes one part with room of its own, which lives as long.
         let got = unsafe {
@@ -167,6 +172,12 @@ fn count(socket: &UdpSocket, offer: &Offer, is_sent: &AtomicBool) -> Result<u64>
             libc::recvmmsg(socket.as_raw_fd(), headers, BATCH as u32, libc::MSG_WAITFORONE, std::ptr::null_mut())
         };
         if got > 0 {
+            let now = Instant::now();
+            if now >= answer_at {
+                // Nobody reads the answers, so one that is lost does no harm.
+                let _ = socket.send(&[0]);
+                answer_at = now + ANSWER_EVERY;
+            }
             if offer.counts() {
                 // Those of the offer before this one come late.
                 let is_of_it = |bytes: &&[u8; PAYLOAD]| bytes[..4] == offer.mark.to_be_bytes();
@@ -287,6 +298,16 @@ mod tests {
             sent > 2500 && arrived * 10 > sent * 9
         });
         assert!(is_counted, "sent and arrived: {offers:?}");
+    }
+
+    #[test]
+    fn receiver_of_an_offer_answers() {
+        let pair = Pair { near: bind(), far: bind() };
+        pair.near.connect(pair.far.local_addr().expect("bound")).expect("a way");
+        pair.far.connect(pair.near.local_addr().expect("bound")).expect("a way");
+        pair.offer(1000.0, 1, TIME).expect("an offer");
+        pair.near.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
+        assert!(pair.near.recv(&mut [0; PAYLOAD]).is_ok());
     }
 
     #[test]

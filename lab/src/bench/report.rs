@@ -32,13 +32,24 @@ pub(crate) const FIGURES: &[&str] = &[
     "start to first packet, seconds",
 ];
 
+/// How many times as fast as wireguard-go one stream over our WireGuard must be.
+pub(super) const WIREGUARD_GO_LEAD: f64 = 2.0;
+
 /// A figure, compared with its target if it has one.
 #[derive(Debug, Serialize)]
-struct Figure {
-    what: String,
-    value: f64,
+pub(super) struct Figure {
+    pub(super) what: String,
+    pub(super) value: f64,
     target: Option<String>,
-    held: Option<bool>,
+    pub(super) held: Option<bool>,
+}
+
+impl Figure {
+    /// Its name, value, target and result, for a table.
+    pub(super) fn cells(&self) -> [String; 4] {
+        let result = self.held.map_or("", |held| if held { "held" } else { "MISSED" });
+        [self.what.clone(), format!("{:.2}", self.value), self.target.clone().unwrap_or_default(), result.to_owned()]
+    }
 }
 
 /// The whole result.
@@ -58,7 +69,7 @@ pub(super) struct Report {
 
 /// What a ratio must be.
 #[derive(Debug, Clone, Copy)]
-enum Target {
+pub(super) enum Target {
     AtLeast(f64),
     AtMost(f64),
     /// Nothing is promised.
@@ -78,7 +89,7 @@ impl Report {
         for underlay in Underlay::ALL {
             let field = Field(measured.iter().filter(|one| one.underlay == underlay).collect());
             let named = |figure: Figure| Figure { what: figure.what + underlay.suffix(), ..figure };
-            figures.extend(field.figures().into_iter().map(named));
+            figures.extend(field.figures(underlay).into_iter().map(named));
         }
         if let Some(pairs) = &containers_by_hosts {
             figures.push(figure("containers / hosts, 1 stream", pairs.ratio(), Target::AtLeast(0.9)));
@@ -109,7 +120,7 @@ impl Report {
     }
 }
 
-fn figure(what: &str, value: f64, target: Target) -> Figure {
+pub(super) fn figure(what: &str, value: f64, target: Target) -> Figure {
     let (held, target) = match target {
         Target::AtLeast(least) => (Some(value >= least), Some(format!("at least {least}"))),
         Target::AtMost(most) => (Some(value <= most), Some(format!("at most {most}"))),
@@ -138,7 +149,7 @@ impl Field<'_> {
     }
 
     /// Ours against the others, as far as they were measured.
-    fn figures(&self) -> Vec<Figure> {
+    fn figures(&self, underlay: Underlay) -> Vec<Figure> {
         use Target::{AtLeast, AtMost, Free};
         let one = |it: &Measured| it.rate(Load::One);
         let datagrams = |it: &Measured| it.packets_per_s.median();
@@ -146,9 +157,12 @@ impl Field<'_> {
         let loaded = |it: &Measured| it.loaded_us.p99.median();
         let cost = |it: &Measured| it.cpu_s_per_gb.median();
         let [ours, back, four, four_back] = Load::ALL.map(|load| self.of("wireguard", |it| it.rate(load)));
+        let machine_cost = |it: &Measured| it.machine_cpu_s_per_gb.median();
+        // The current wireguard-go uses segmentation offloads too. A lead is promised only over the veth as it is.
+        let lead = if underlay == Underlay::Offloads { AtLeast(WIREGUARD_GO_LEAD) } else { Free };
         let mut found = vec![
             figure("wireguard / boringtun-cli, 1 stream", self.against("boringtun-cli", one), AtLeast(5.0)),
-            figure("wireguard / wireguard-go, 1 stream", self.against("wireguard-go", one), AtLeast(5.0)),
+            figure("wireguard / wireguard-go, 1 stream", self.against("wireguard-go", one), lead),
             figure("wireguard / nebula, 1 stream", self.against("nebula", one), AtLeast(3.0)),
             figure("wireguard, 4 streams / 1", four / ours, AtLeast(1.0)),
             figure("wireguard, 4 back / 1 back", four_back / back, Free),
@@ -177,6 +191,14 @@ impl Field<'_> {
                 figure(&format!("wireguard / plain veth, {name}"), self.against("plain veth", rate), Free),
             ]);
         }
+        // The targets for these are those of `--fast-path`, which compares neighbouring turns.
+        for kind in ["ipip", "gre"] {
+            let [rate, cost] = [one, machine_cost].map(|value| self.of(kind, value) / self.of("kernel vxlan", value));
+            found.extend([
+                figure(&format!("{kind} / kernel vxlan, 1 stream"), rate, Free),
+                figure(&format!("{kind} / kernel vxlan, machine's processor time per GB"), cost, Free),
+            ]);
+        }
         found.retain(|figure| !figure.value.is_nan());
         found
     }
@@ -194,7 +216,8 @@ impl fmt::Display for Report {
                 "us idle",
                 "us beside a stream",
                 "p99",
-                "CPU s/GB",
+                "CPU s/GB, programs",
+                "machine",
                 "MiB before",
                 "MiB most",
             ]);
@@ -212,6 +235,7 @@ impl fmt::Display for Report {
                     one.loaded_us.p50.cell(1.0, 0),
                     one.loaded_us.p99.cell(1.0, 0),
                     one.cpu_s_per_gb.cell(1.0, 1),
+                    one.machine_cpu_s_per_gb.cell(1.0, 1),
                     memory(one.idle_mib),
                     memory(one.peak_mib),
                 ]);
@@ -222,9 +246,7 @@ impl fmt::Display for Report {
         }
         let mut table = Table::new(&["figure", "value", "target", "result"]);
         for figure in &self.figures {
-            let result = figure.held.map_or("", |held| if held { "held" } else { "MISSED" });
-            let target = figure.target.clone().unwrap_or_default();
-            table.row([figure.what.clone(), format!("{:.2}", figure.value), target, result.to_owned()]);
+            table.row(figure.cells());
         }
         write!(f, "{table}{}", self.absent)?;
         let Machine { processor, processors, kernel, commit, .. } = &self.machine;
@@ -241,7 +263,7 @@ mod tests {
     fn measured(contender: Contender, underlay: Underlay, rate: f64, us: f64) -> Measured {
         let mut one = Measured { peak_mib: Some(20.0), ..Measured::new(contender, underlay) };
         for load in Load::ALL {
-            one.add(load, &StreamResult { mbit_per_s: rate, cpu_s_per_gb: Some(us / 100.0) });
+            one.add(load, &StreamResult { mbit_per_s: rate, cpu_s_per_gb: Some(us / 100.0), machine_cpu_s_per_gb: us });
         }
         if underlay.is_full() {
             one.packets_per_s.push(rate * 10.0);

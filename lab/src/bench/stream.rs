@@ -2,17 +2,20 @@
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{netns, wait_for};
+use overlay_netns_harness::{Container, netns, wait_for};
 use serde::Serialize;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Stdio;
 use std::time::Duration;
 
 use super::contenders::Rig;
-use super::idle::cpu_seconds;
+use super::idle::{cpu_seconds, machine_cpu_seconds};
 use super::measured::Spread;
 use super::placement::{FAR, NEAR};
 use super::underlay::Underlay;
+
+/// The port that iperf3 uses by default.
+pub(super) const IPERF_PORT: u16 = 5201;
 
 /// How many streams, and which way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,51 +54,82 @@ pub(super) struct StreamResult {
     pub(super) mbit_per_s: f64,
     /// Of the programs on both hosts; none where the kernel carries the packets.
     pub(super) cpu_s_per_gb: Option<f64>,
+    /// Of the whole machine, with the kernel and the load generator.
+    pub(super) machine_cpu_s_per_gb: f64,
 }
 
-/// Megabits a second and seconds of one run between two addresses, each in the place that has it. Both ends are pinned.
-pub(super) fn iperf(from: (&View, Ipv4Addr), to: (&View, Ipv4Addr), load: Load, seconds: u32) -> Result<(f64, f64)> {
-    let [source, address] = [from.1, to.1].map(|address| address.to_string());
-    let [near, far] = [NEAR, FAR].map(|processor| processor.to_string());
-    let server = ["taskset", "-c", &far, "iperf3", "--server", "--bind", &address];
-    let mut server = netns::command(to.0, &server)?.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-    let limit = 10 + 2 * u64::from(seconds);
-    let (timeout, seconds) = (limit.to_string(), seconds.to_string());
-    // A client whose tunnel has died would wait for a quarter of an hour.
-    let limited = ["timeout", "--signal=KILL", &timeout, "taskset", "-c", &near];
-    let client = ["iperf3", "--client", &address, "--bind", &source, "--time", &seconds, "--omit", "1"];
-    let client = [&limited[..], &client, &["--congestion", "cubic", "--json"], load.words()].concat();
-    // The server prints nothing useful when it starts listening, so the client retries until it connects.
-    let mut last = String::new();
-    let result = wait_for("an iperf3 run", Duration::from_secs(limit), || {
-        let output = netns::command(from.0, &client).ok()?.stdin(Stdio::null()).output().ok()?;
-        let report: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
-        last = report["error"].as_str().unwrap_or_default().to_owned();
-        let sum = &report["end"]["sum_received"];
-        Some((sum["bits_per_second"].as_f64()? / 1e6, sum["seconds"].as_f64()?))
-    });
-    let _ = server.kill();
-    let _ = server.wait();
-    let (measured, _) = result.with_context(|| format!("iperf3 said last: {last}"))?;
-    Ok(measured)
+/// Both ends of a stream, each an address in the place that has it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ends<'a> {
+    from: (&'a View, Ipv4Addr),
+    to: (&'a View, Ipv4Addr),
+    /// The address that the client connects to.
+    dialled: Ipv4Addr,
+}
+
+impl<'a> Ends<'a> {
+    pub(super) fn between(from: &'a Container, to: &'a Container) -> Self {
+        Self { from: (&from.view, from.v4), to: (&to.view, to.v4), dialled: to.v4 }
+    }
+
+    /// The same ends, with the client connecting to the address of a service.
+    pub(super) fn through(self, dialled: Ipv4Addr) -> Self {
+        Self { dialled, ..self }
+    }
+
+    /// Megabits a second and seconds of one run. Both ends are pinned.
+    pub(super) fn iperf(self, load: Load, seconds: u32) -> Result<(f64, f64)> {
+        let [source, bound, dialled] = [self.from.1, self.to.1, self.dialled].map(|address| address.to_string());
+        let [near, far] = [NEAR, FAR].map(|processor| processor.to_string());
+        let server = ["taskset", "-c", &far, "iperf3", "--server", "--bind", &bound];
+        let mut server = netns::command(self.to.0, &server)?.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
+        let limit = 10 + 2 * u64::from(seconds);
+        let (timeout, seconds) = (limit.to_string(), seconds.to_string());
+        // A client whose tunnel has died would wait for a quarter of an hour.
+        let limited = ["timeout", "--signal=KILL", &timeout, "taskset", "-c", &near];
+        let client = ["iperf3", "--client", &dialled, "--bind", &source, "--time", &seconds, "--omit", "1"];
+        let client = [&limited[..], &client, &["--congestion", "cubic", "--json"], load.words()].concat();
+        // The server prints nothing useful when it starts listening, and a refused connect would count against a service's instance.
+        let _ = wait_for("iperf3 to listen", Duration::from_secs(5), || is_listening(self.to.0).then_some(()));
+        let mut last = String::new();
+        let result = wait_for("an iperf3 run", Duration::from_secs(limit), || {
+            let output = netns::command(self.from.0, &client).ok()?.stdin(Stdio::null()).output().ok()?;
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+            last = report["error"].as_str().unwrap_or_default().to_owned();
+            let sum = &report["end"]["sum_received"];
+            Some((sum["bits_per_second"].as_f64()? / 1e6, sum["seconds"].as_f64()?))
+        });
+        let _ = server.kill();
+        let _ = server.wait();
+        let (measured, _) = result.with_context(|| format!("iperf3 said last: {last}"))?;
+        Ok(measured)
+    }
+}
+
+/// Whether a socket listens on the port of iperf3 there.
+fn is_listening(view: &View) -> bool {
+    let sockets = netns::within(view.namespace(), || Ok(std::fs::read_to_string("/proc/thread-self/net/tcp")?));
+    sockets.is_ok_and(|sockets| sockets.contains(&format!(":{IPERF_PORT:04X} 00000000:0000 0A")))
 }
 
 /// One run between the two containers.
 pub(super) fn containers(rig: &Rig, load: Load, seconds: u32) -> Result<StreamResult> {
     let processes = rig.processes();
     let cpu = || processes.iter().map(|pid| cpu_seconds(*pid)).sum::<Result<f64>>();
-    let before = cpu()?;
+    let (before, machine_before) = (cpu()?, machine_cpu_seconds()?);
     let (mbit_per_s, time) = rig.stream(load, seconds)?;
-    let spent = cpu()? - before;
+    let (spent, machine_spent) = (cpu()? - before, machine_cpu_seconds()? - machine_before);
     // The second that iperf3 omits from its figures also costs processor time.
     let gigabytes = mbit_per_s * (time + 1.0) / 8000.0;
-    Ok(StreamResult { mbit_per_s, cpu_s_per_gb: (!processes.is_empty()).then(|| spent / gigabytes) })
+    let cpu_s_per_gb = rig.contender.is_in_user_space().then(|| spent / gigabytes);
+    Ok(StreamResult { mbit_per_s, cpu_s_per_gb, machine_cpu_s_per_gb: machine_spent / gigabytes })
 }
 
 /// The rate of one stream between the hosts' own addresses on the overlay: the tunnel alone, without the containers' links.
 pub(super) fn hosts(rig: &Rig, seconds: u32) -> Result<f64> {
     let (from, to) = (rig.lab.host("h1")?, rig.lab.host("h2")?);
-    Ok(iperf((from.view(), from.overlay_v4()), (to.view(), to.overlay_v4()), Load::One, seconds)?.0)
+    let [from, to] = [from, to].map(|host| (host.view(), host.overlay_v4()));
+    Ok(Ends { from, to, dialled: to.1 }.iperf(Load::One, seconds)?.0)
 }
 
 /// Rates of one stream between containers and between hosts, measured in turns: what the containers' links cost.
@@ -136,8 +170,8 @@ pub(super) fn while_loaded<T: Send>(rig: &Rig, work: impl FnOnce() -> Result<T> 
 
 impl Rig {
     /// One run between its containers.
-    fn stream(&self, load: Load, seconds: u32) -> Result<(f64, f64)> {
-        iperf((&self.from.view, self.from.v4), (&self.to.view, self.to.v4), load, seconds)
+    pub(super) fn stream(&self, load: Load, seconds: u32) -> Result<(f64, f64)> {
+        Ends::between(&self.from, &self.to).iperf(load, seconds)
     }
 
     /// The namespace and address of the container that asks.

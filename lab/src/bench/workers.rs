@@ -1,7 +1,7 @@
 //! What a second worker gains and costs: one host sends four streams, to one other host or to four.
 //!
 //! All clusters run at the same time and are measured in turns. Workers contend for a peer's lock, and the daemons
-//! count how long they wait.
+//! count how long they wait. The fast path is off, so the workers carry every packet.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, http_get, ping, wait_for};
@@ -10,9 +10,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use super::Options;
+use super::contenders::NO_FAST_PATH;
 use super::idle::cpu_seconds;
 use super::measured::median;
-use super::stream::{Load, iperf};
+use super::stream::{Ends, Load};
 use crate::machine::Machine;
 use crate::table::Table;
 use crate::{packages, record, signals};
@@ -98,7 +99,7 @@ impl Site {
         let name = format!("w{}{workers}{peers}", std::process::id());
         let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(peers + 1), binaries.clone())?;
         let mut cluster = Cluster::new(peers + 1, "wireguard");
-        cluster.overlay = format!("workers = {workers}\n");
+        cluster.overlay = format!("workers = {workers}\n{NO_FAST_PATH}");
         cluster.write(&lab)?;
         lab.start_daemons()?;
         lab.wait_ready(Duration::from_secs(20))?;
@@ -128,11 +129,8 @@ impl Site {
         let load = if self.to.len() == 1 { Load::Four } else { Load::One };
         let (cpu, waited, start) = (self.cpu()?, self.waited()?, Instant::now());
         let ran = std::thread::scope(|scope| {
-            let runs: Vec<_> = self
-                .to
-                .iter()
-                .map(|to| scope.spawn(|| iperf((&self.from.view, self.from.v4), (&to.view, to.v4), load, seconds)))
-                .collect();
+            let runs: Vec<_> =
+                self.to.iter().map(|to| scope.spawn(|| Ends::between(&self.from, to).iperf(load, seconds))).collect();
             let finish = |run: std::thread::ScopedJoinHandle<'_, Result<(f64, f64)>>| {
                 run.join().map_err(|_| anyhow::anyhow!("a load panicked"))?
             };

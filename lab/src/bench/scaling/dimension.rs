@@ -6,6 +6,7 @@ use overlay_netns_harness::Cluster;
 use std::fmt::Write as _;
 
 use super::traffic::Flows;
+use crate::bench::contenders::NO_FAST_PATH;
 
 /// The number of flows when another dimension grows.
 const FLOWS: u32 = 1_000;
@@ -61,10 +62,10 @@ impl Dimension {
         }
     }
 
-    /// The configuration of both hosts.
+    /// The configuration of both hosts. The fast path is off, because the daemon's own cost is what is measured.
     pub(super) fn cluster(self, size: u32) -> Cluster {
         let mut cluster = Cluster::new(2, "wireguard");
-        cluster.overlay = format!("private_key_file = \"{KEY_FILE}\"\n");
+        cluster.overlay = format!("private_key_file = \"{KEY_FILE}\"\n{NO_FAST_PATH}");
         let mut extra = LIMITS.to_owned();
         match self {
             Dimension::Peers => (1..size).for_each(|peer| add_peer(&mut extra, peer, peer..peer + 1)),

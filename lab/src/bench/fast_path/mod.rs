@@ -1,0 +1,46 @@
+//! The targets of the kernel's fast path, one row for each.
+//!
+//! A row sets its own contenders up and measures them in turns. A ratio is the median of each turn against its neighbour, so that a
+//! change in the machine's speed affects both alike. A row that fails does not stop the others.
+
+mod carried;
+mod connections;
+mod report;
+mod restart;
+mod rows;
+mod sides;
+
+use anyhow::Result;
+use clap::ValueEnum;
+use overlay_netns_harness::{Binaries, Profile};
+use std::process::ExitCode;
+use std::time::Instant;
+
+use super::Options;
+use crate::{packages, record, signals};
+use report::{Form, Outcome, Report};
+use rows::Bench;
+
+pub(crate) use report::gaps;
+pub(super) use rows::Row;
+
+pub(super) fn run(options: &Options) -> Result<ExitCode> {
+    packages::ensure(packages::BENCH)?;
+    signals::clean_on_interrupt();
+    println!("building overlayd and overlayctl (release)");
+    let form = if options.quick { Form::Quick } else { Form::Full };
+    let bench = Bench::new(Binaries::build(Profile::Release)?, form, options.rounds);
+    let wanted = Row::value_variants().iter().filter(|row| options.only.is_empty() || options.only.contains(row));
+    let outcomes = wanted.map(|row| {
+        println!("row {}", row.name());
+        let start = Instant::now();
+        let lines = bench.measure(*row).inspect_err(|error| println!("not measured: {error:#}"));
+        Outcome::new(row.name(), lines, start.elapsed())
+    });
+    let report = Report::new(form, outcomes.collect());
+    println!("\n{report}");
+    if let Some(path) = &options.json {
+        record::write(path, &report)?;
+    }
+    Ok(if report.held { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
