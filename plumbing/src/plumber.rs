@@ -326,6 +326,12 @@ impl Plumber {
         self.routing.depends_on_host_routes()
     }
 
+    /// Says whether containers' packets have to pass the host's IP stack.
+    #[must_use]
+    pub fn lacks_shortcut(&self) -> bool {
+        self.shortcut.is_ruled_out()
+    }
+
     /// Says whether there is a problem that a change to another firewall's rules could end.
     #[must_use]
     pub fn has_firewall_problems(&self) -> bool {

@@ -229,6 +229,10 @@ impl StatusReport {
             Health::Healthy
         };
         let endpoints = self.plumbing.read(|plumber| plumber.endpoints()).await.map_or(0, |leases| leases.len() as u32);
+        let mut fast_path = crate::fast_path::status(&in_kernel, &self.packet_path.shared);
+        if fast_path.reason.is_none() && self.plumbing.read(|plumber| plumber.lacks_shortcut()).await.unwrap_or(false) {
+            fast_path.reason = Some(crate::fast_path::NO_SHORTCUT.to_owned());
+        }
         Status {
             health,
             ready: self.missing().is_empty(),
@@ -251,7 +255,7 @@ impl StatusReport {
                 count: self.packet_path.conntrack.len() as u64,
                 limit: u64::from(config.limits.conntrack_entries),
             },
-            fast_path: Some(crate::fast_path::status(&in_kernel, &self.packet_path.shared)),
+            fast_path: Some(fast_path),
             drops: self.drops(&counters),
             peers,
             problems,

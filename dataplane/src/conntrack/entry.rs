@@ -80,6 +80,8 @@ pub(crate) struct Entry {
     pub(super) restored: bool,
     /// Its datagrams came over more than a [`MOMENT`].
     pub(super) lasts: bool,
+    /// A program here has sent super-packets of datagrams, which the fast path would let single ones overtake.
+    pub(super) has_bursts: bool,
     pub(super) live: bool,
     /// Changes when the slot is reused, so that a stale handle finds nothing.
     pub(super) generation: u32,
@@ -107,6 +109,7 @@ impl Entry {
             assured: false,
             restored: false,
             lasts: false,
+            has_bursts: false,
             live: true,
             generation: 0,
             hash: 0,

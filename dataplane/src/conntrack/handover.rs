@@ -10,7 +10,7 @@ use overlay_wire::PeerIndex;
 
 use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
 use super::{Conntrack, FlowKey, Packet};
-use crate::path;
+use crate::path::{self, Exit};
 use crate::policy::gates::FlowAge;
 use crate::policy::{DecidedBy, RuleLog, Tuple};
 use crate::reason::Traffic;
@@ -71,7 +71,7 @@ impl Entry {
     fn is_steady(&self) -> bool {
         match &self.track {
             Track::Tcp(track) => track.is_steady(),
-            Track::Udp => self.replied,
+            Track::Udp => self.replied && !self.has_bursts,
             Track::Echo | Track::Other | Track::Sctp(_) => false,
         }
     }
@@ -102,6 +102,8 @@ impl Conntrack {
     /// Follows up on a packet that has passed: tells the flow's slot about it, or offers the flow.
     #[cold]
     pub(super) fn follow_up(&self, entry: &mut Entry, log: &mut RuleLog, packet: &Packet<'_>, now: Tick) {
+        let is_inbound = packet.peer.is_some() && packet.path.exit == Exit::Tun;
+        entry.has_bursts |= packet.segments > 1 && !is_inbound;
         let Some(slot) = self.slot_of(entry) else {
             if entry.is_steady() {
                 entry.offer_at = now + OFFER_EVERY;
@@ -112,10 +114,10 @@ impl Conntrack {
             }
             return;
         };
-        let Track::Tcp(track) = &entry.track else { return };
-        if !track.is_steady() {
+        if !entry.is_steady() {
             slot.stop();
         }
+        let Track::Tcp(track) = &entry.track else { return };
         // The slot keeps the windows even when it is stopped, because a program may still be at work on a packet.
         if track.is_opening() {
             entry.slot = NOWHERE;

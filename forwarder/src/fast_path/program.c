@@ -28,13 +28,19 @@ enum { SETTINGS, WAYS, SLOTS };
 enum { TO_DAEMON = -1, DROP = 2 };
 enum { ETHERNET = 14, ETHER_IPV4 = 0x0800, ETHER_IPV6 = 0x86dd };
 enum { IPIP = 4, TCP = 6, UDP = 17, IPV6 = 41, GRE = 47 };
+enum { AF_INET = 2, AF_INET6 = 10, AF_PACKET = 17 };
 enum { PSH = 0x08, ACK = 0x10, ECE = 0x40, CWR = 0x80 };
 // As in `wire::offload` and `conntrack::tcp`.
 enum { MAX_SEGMENTS = 2048, MIN_ACK_WINDOW = 66000 };
 
-// The fields of `struct __sk_buff` that are used.
+// The fields of `struct bpf_sock` and `struct __sk_buff` that are used.
+struct socket {
+	u32 device, family, type, protocol;
+};
 struct context {
-	u32 len, pkt_type, mark, queue_mapping, protocol, vlan_present, unused[4], ifindex, more_unused[33], gso_size;
+	u32 len, pkt_type, mark, queue_mapping, protocol, vlan_present, unused[4], ifindex, more_unused[31];
+	struct socket *socket;
+	u32 gso_size;
 };
 _Static_assert(__builtin_offsetof(struct context, gso_size) == 176, "as in linux/bpf.h");
 
@@ -45,19 +51,19 @@ static long (*const l4_csum_replace)(struct context *, u32 at, u64 from, u64 to,
 static long (*const redirect)(u32 device, u64 flags) = (void *)23;
 static long (*const load_bytes)(struct context *, u32 at, void *to, u32 len) = (void *)26;
 static long (*const csum_diff)(const u32 *from, u32 from_len, const u32 *to, u32 to_len, u32 seed) = (void *)28;
-static long (*const change_tail)(struct context *, u32 len, u64 flags) = (void *)38;
 static long (*const change_head)(struct context *, u32 len, u64 flags) = (void *)43;
 static long (*const adjust_room)(struct context *, int difference, u32 mode, u64 flags) = (void *)50;
+static struct socket *(*const full_socket)(struct socket *) = (void *)95;
 static u64 (*const boot_ns)(void) = (void *)125;
 static long (*const redirect_neigh)(u32 device, void *neighbour, int len, u64 flags) = (void *)152;
 
-enum { RECOMPUTE_CSUM = 1, PSEUDO_HEADER = 1 << 4, MANGLED_ZERO = 1 << 5, AT_ENTRY = 1, BEHIND_LINK = 1, EINVAL = 22 };
+enum { RECOMPUTE_CSUM = 1, PSEUDO_HEADER = 1 << 4, MANGLED_ZERO = 1 << 5, AT_ENTRY = 1, BEHIND_LINK = 1 };
 enum { FIXED_GSO = 1, ENCAP_IPV4 = 1 << 1, ENCAP_IPV6 = 1 << 2, ENCAP_GRE = 1 << 3, INNER_IPV4 = 1 << 7, INNER_IPV6 = 1 << 8 };
 enum { DECAP_GRE = 1 << 9, DECAP_IN_IPV4 = 1 << 11, DECAP_IN_IPV6 = 1 << 12 };
 
 struct settings {
 	u64 valid_until_ns;
-	u32 generation, mark, tun;
+	u32 generation, mark, tun, trusts_packet_sockets;
 };
 
 // An IPv4 address is in the first word, and the others are zero.
@@ -96,7 +102,6 @@ struct packet {
 
 INLINE int is_tcp(const struct packet *packet) { return (packet->key.kind & 0xff) == TCP; }
 INLINE u32 checksum_at(const struct packet *packet) { return packet->transport_at + (is_tcp(packet) ? 16 : 6); }
-INLINE u16 checksum_of(const struct packet *packet) { return is_tcp(packet) ? packet->transport[4] : packet->transport[1] >> 16; }
 INLINE int is_before(u32 a, u32 b) { return (int)(a - b) < 0; }
 
 INLINE u16 fold(u64 sum)
@@ -222,43 +227,16 @@ INLINE void count(const struct packet *packet, const struct flow *flow)
 	__sync_fetch_and_add(&flow->sender->bytes, packet->length);
 }
 
-// Whether the finished checksum of a packet from the TUN is right. Long ones are left to the daemon.
-INLINE int has_right_checksum(struct context *skb, const struct packet *packet)
+// Whether the kernel's own TCP or UDP made the packet. Anybody else can ask for a checksum to be filled in at any place, for
+// example over an address that was checked here. A program cannot read that request, so the daemon has to.
+INLINE int is_from_socket(struct context *skb, const struct settings *settings, const struct packet *packet)
 {
-	u32 piece[16], at = packet->transport_at;
-	u32 sum = csum_diff(0, 0, packet->key.ends.source, 32, BIG16(packet->length - at) + BIG16(packet->key.kind & 0xff));
-#pragma nounroll
-	for (int pieces = 0; pieces < 24 && at < packet->length; pieces++, at += sizeof piece) {
-		u64 len = packet->length - at;
-		__builtin_memset(piece, 0, sizeof piece);
-		OPAQUE(len);
-		if (len > sizeof piece)
-			len = sizeof piece;
-		OPAQUE(len);
-		if (len < 1 || load_bytes(skb, at, piece, len))
-			return 0;
-		sum = csum_diff(0, 0, piece, sizeof piece, sum);
-	}
-	return at >= packet->length && fold(sum) == 0xffff;
-}
-
-enum checksum { SOUND, DOUBTFUL, FORGED };
-
-// A container can ask for a checksum to be filled in anywhere, for example over a port that was checked here. A program cannot
-// read that request, but two helpers betray it: one leaves an unfinished checksum alone, and the other refuses to cut off the
-// place where it will be written.
-INLINE enum checksum check_checksum(struct context *skb, const struct packet *packet)
-{
-	u32 at = checksum_at(packet);
-	u16 before = checksum_of(packet), after = 0;
-	if (l4_csum_replace(skb, at, 0, 1, 2) || load_bytes(skb, at, &after, 2))
-		return DOUBTFUL;
-	if (after != before) {
-		if (store_bytes(skb, at, &before, 2, 0))
-			return FORGED;
-		return !skb->gso_size && has_right_checksum(skb, packet) ? SOUND : DOUBTFUL;
-	}
-	return change_tail(skb, at + 1, 0) == -EINVAL ? SOUND : FORGED;
+	struct socket *socket = skb->socket;
+	if (!socket || !(socket = full_socket(socket)))
+		return 0;
+	if (socket->family == AF_PACKET)
+		return settings->trusts_packet_sockets;
+	return (socket->family == AF_INET || socket->family == AF_INET6) && socket->protocol == (packet->key.kind & 0xff);
 }
 
 // Gives the packet at an offset the ends of its way. Returns whether that failed.
@@ -327,12 +305,9 @@ PROGRAM("outbound") int at_tun_exit(struct context *skb)
 		return TO_DAEMON;
 	struct packet packet = {};
 	struct flow flow;
-	if (!parse(skb, 0, is_ipv6, &packet) || !find(settings, &packet, &flow))
+	if (!parse(skb, 0, is_ipv6, &packet) || !find(settings, &packet, &flow) || !is_from_socket(skb, settings, &packet))
 		return TO_DAEMON;
-	enum checksum checksum = check_checksum(skb, &packet);
-	if (checksum == FORGED)
-		return DROP;
-	if (checksum == DOUBTFUL || !tracks(&packet, &flow))
+	if (!tracks(&packet, &flow))
 		return TO_DAEMON;
 	if (flow.way->device)
 		return encapsulate(skb, settings, &packet, &flow);

@@ -32,7 +32,9 @@ pub(super) struct Settings {
     pub(super) mark: AtomicU32,
     /// The index of the TUN.
     pub(super) tun: AtomicU32,
-    _padding: AtomicU32,
+    /// Set by tests only, which make super-packets with a packet socket.
+    #[cfg_attr(not(test), expect(dead_code, reason = "the programs read it"))]
+    pub(super) trusts_packet_sockets: AtomicU32,
 }
 
 // SAFETY: atomic integers only, 24 bytes.

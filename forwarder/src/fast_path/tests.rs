@@ -48,9 +48,11 @@ impl Twins {
     /// Gives both hosts a packet. Returns what left them, and whether the kernel carried it.
     fn give(&mut self, arrival: &Arrival) -> (Output, bool) {
         self.now += Duration::from_millis(1);
+        let is_trusted = matches!(arrival, Arrival::Tun(.., true));
+        self.fast_path().programs.settings().trusts_packet_sockets.store(is_trusted.into(), super::SeqCst);
         let (before, now) = (self.in_kernel(), self.now);
         let [slow, fast] = [&mut self.slow, &mut self.fast].map(|host| match arrival {
-            Arrival::Tun(vnet, packet) => host.send(vnet, packet, now),
+            Arrival::Tun(vnet, packet, _) => host.send(vnet, packet, now),
             Arrival::Underlay(is_ipv4, packet) => host.receive(*is_ipv4, packet, now),
         });
         let is_by_kernel = self.in_kernel() > before;

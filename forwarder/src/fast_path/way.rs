@@ -70,20 +70,24 @@ impl Allowed {
             return None;
         }
         let (from, to) = (origins[direction], origins[1 - direction]);
+        // Packets that come from the outside or go there pass the host's IP stack, which parts them from their socket.
+        let (tables, source) = (&snapshot.tables, arriving.0.ip());
+        let has_socket = tables.ends_in_container(source) || tables.local.host.contains(&source);
+        if from == Origin::Tun && !(has_socket && tables.owner(tracked.1.ip()).is_some()) {
+            return None;
+        }
         let (tunnel, largest) = match (from, to) {
             (Origin::Tun, Origin::Tun) => (None, tun_mtu),
             (Origin::Peer(_), Origin::Peer(_)) => return None,
             (Origin::Peer(peer), _) => (Some(self.tunnel(snapshot, peer, from)?), tun_mtu),
-            (_, Origin::Peer(peer)) => {
-                (Some(self.tunnel(snapshot, peer, from)?), snapshot.tables.peer(peer)?.inner_mtu)
-            }
+            (_, Origin::Peer(peer)) => (Some(self.tunnel(snapshot, peer, from)?), tables.peer(peer)?.inner_mtu),
         };
         let device = |end: Origin| tunnel.as_ref().filter(|_| end != Origin::Tun).map(|tunnel| tunnel.device);
         let (arrives_at, leaves_by) = (device(from), device(to));
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         let flags = flag(direction == 1, IS_REPLY)
             | flag(arriving != leaving, TRANSLATES)
-            | flag(snapshot.tables.ends_in_container(leaving.1.ip()), ENDS_HERE);
+            | flag(tables.ends_in_container(leaving.1.ip()), ENDS_HERE);
 
         let mut key = [0; KEY_BYTES];
         let kind = u32::from(tuple.protocol) | flag(tuple.src.is_ipv6(), IS_IPV6);

@@ -51,6 +51,11 @@ impl Shortcut {
         self.due.is_some()
     }
 
+    /// Says whether containers' packets have to pass the host's IP stack.
+    pub(super) fn is_ruled_out(&self) -> bool {
+        !self.config.shortcut || self.is_blocked || self.failure.is_some()
+    }
+
     /// Notes whether another firewall must see the overlay's packets. If so, the table is removed at once.
     pub(super) fn set_blocked(&mut self, is_blocked: bool) {
         self.is_blocked = is_blocked || firewall::legacy::may_have_filter() || firewall::saved::forbids_netdev();

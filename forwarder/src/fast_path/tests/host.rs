@@ -75,6 +75,7 @@ pub(super) struct Host {
     from_tun: File,
     underlay: File,
     underlay_index: u32,
+    _encapsulator: Arc<Encapsulator>,
 }
 
 impl Host {
@@ -105,8 +106,8 @@ impl Host {
         });
         fast_path.iter().for_each(|fast_path| fast_path.set_fingerprint(1));
         let mut receive = ReceiveSockets::default();
-        let encapsulator = Some(Arc::new(Encapsulator::new("tun0-out", 0).expect("a device")));
-        let mut send = SendSockets { encapsulator, ..SendSockets::default() };
+        let encapsulator = Arc::new(Encapsulator::new("tun0-out", 0).expect("a device"));
+        let mut send = SendSockets { encapsulator: Some(encapsulator.clone()), ..SendSockets::default() };
         for family in [Family::V4, Family::V6] {
             for protocol in RawProtocol::ALL {
                 let fd = Arc::new(open_raw(family, protocol, 0).expect("a raw socket"));
@@ -127,6 +128,7 @@ impl Host {
             from_tun: listen(tun_index),
             underlay: tap.into(),
             underlay_index,
+            _encapsulator: encapsulator,
         };
         host.shared.services.store(Arc::new(services()));
         host.set_policy("default open");

@@ -42,7 +42,8 @@ impl Dice {
 /// One packet, and where it enters the host.
 #[derive(Debug)]
 pub(super) enum Arrival {
-    Tun(VnetHeader, Vec<u8>),
+    /// With whether a container's own TCP or UDP could have made it.
+    Tun(VnetHeader, Vec<u8>, bool),
     /// With whether the frame says IPv4.
     Underlay(bool, Vec<u8>),
 }
@@ -80,7 +81,7 @@ impl Conversation {
         let side = if number < 3 { number % 2 } else { dice.below(2) };
         let oddity = (number >= 3 && dice.one_in(odd_one_in)).then(|| dice.below(12));
         let is_local = side == 0 || self.kind.place == PEERS;
-        let is_joined = number >= 3 && is_local && dice.one_in(5);
+        let is_joined = number >= 3 && is_local && dice.one_in(if is_tcp { 5 } else { 100 });
         let len = match dice.below(8) {
             _ if number < 3 && is_tcp => 0,
             _ if is_joined => 1300 + dice.below(6000),
@@ -103,7 +104,11 @@ impl Conversation {
         ecn::set_tos(&mut packet, &mut headers, dice.below(256) as u8);
         let mut vnet = VnetHeader::default();
         if is_joined || is_local && dice.one_in(2) {
-            vnet = unfinish(&mut packet, &headers, is_joined.then(|| 1000 + dice.below(300) as u16));
+            vnet = unfinish(
+                &mut packet,
+                &headers,
+                is_joined.then(|| 1000 + dice.below(if oddity == Some(0) { 300 } else { 200 }) as u16),
+            );
         }
         match oddity {
             Some(4) => dice.flip(&mut packet[..headers.l4_offset.into()]),
@@ -115,14 +120,12 @@ impl Conversation {
                 }
             }
             Some(7) if !is_joined => packet.resize(packet.len() + dice.below(9) - 4, 0),
-            // The checksum is to be written over the ports, or over another field in front of its own.
-            Some(8) if vnet.needs_checksum => {
-                vnet.csum_offset = 2 * dice.below(usize::from(vnet.csum_offset / 2)) as u16
-            }
+            // The checksum is to be written over another field.
+            Some(8) if vnet.needs_checksum => vnet.csum_offset = 2 * dice.below(12) as u16,
             _ => {}
         }
         if is_local {
-            return (Arrival::Tun(vnet, packet), side == 1);
+            return (Arrival::Tun(vnet, packet, !matches!(oddity, Some(4 | 5 | 8))), side == 1);
         }
         let peer = if oddity == Some(9) { dice.below(PEERS.into()) as u8 } else { self.kind.place };
         let outer_tos = if oddity == Some(10) { dice.below(256) as u8 } else { ecn::encapsulate(headers.tos) };
@@ -158,7 +161,7 @@ impl Conversation {
             ip.udp(src.port(), dst.port()).write(&mut packet, &payload).expect("memory");
             return packet;
         }
-        let mut tcp = TcpHeader::new(src.port(), dst.port(), seq, 4000 + dice.below(8000) as u16);
+        let mut tcp = TcpHeader::new(src.port(), dst.port(), seq, 16_000 + dice.below(16_000) as u16);
         let has = |bit: u8| flags >> bit & 1 == 1;
         (tcp.fin, tcp.syn, tcp.rst, tcp.psh) = (has(0), has(1), has(2), has(3));
         (tcp.ack, tcp.urg, tcp.ece, tcp.cwr) = (has(4), has(5), has(6), has(7));
