@@ -8,6 +8,7 @@ use std::process::{Child, ExitStatus, Output, Stdio};
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use crate::cluster::with_switches;
 use crate::lab::{Host, Lab, tail};
 use crate::{netns, wait_for};
 
@@ -32,6 +33,11 @@ impl Lab {
         let mut daemon = host.daemon.lock().unwrap_or_else(PoisonError::into_inner);
         if daemon.is_some() {
             bail!("the daemon of {} runs already", host.name());
+        }
+        // A member by certificate has no file, unless a switch needs one.
+        let (file, switches) = (host.path(CONFIG_PATH), with_switches(""));
+        if !switches.is_empty() && !file.exists() {
+            fs::write(file, switches)?;
         }
         let log = fs::OpenOptions::new().create(true).append(true).open(host.log_path())?;
         let overlayd = self.program(host, "overlayd");

@@ -41,7 +41,7 @@ pub mod way_in;
 pub mod wire;
 
 pub use binaries::{Binaries, Profile, target_directory, workspace};
-pub use cluster::{Cluster, Family, Identity};
+pub use cluster::{Cluster, Family, Identity, with_switches};
 pub use command::{ip, ip_batch, nft, run, run_in};
 pub use daemon::{CONFIG_PATH, SOCKET_PATH};
 pub use errors::only_print_logged_errors;

@@ -2,7 +2,9 @@
 
 use anyhow::{Result, anyhow, bail};
 use overlay_control::api::{PeerStatus, Request, Response, Status};
-use overlay_netns_harness::{Binaries, CONFIG_PATH, Container, HostSpec, Identity, Lab, Topology, ping, run_in};
+use overlay_netns_harness::{
+    Binaries, CONFIG_PATH, Container, HostSpec, Identity, Lab, Topology, ping, run_in, with_switches,
+};
 use std::net::IpAddr;
 
 /// The inner addresses of the foreign peer.
@@ -59,7 +61,7 @@ impl Foreign {
         let lab = Lab::create(name, Topology::Routed, hosts, binaries)?;
         let host = lab.host("h1")?;
         Identity::generate().write(&host.path("/var/lib/overlay/identity.key"))?;
-        std::fs::write(host.path(CONFIG_PATH), HEAD)?;
+        std::fs::write(host.path(CONFIG_PATH), with_switches(HEAD))?;
         let public_key = make_key(&lab, "h1", "/run/overlay/wireguard.key")?;
         lab.start_daemon("h1")?;
         let container = lab.add_container("h1", "c1")?;
@@ -80,7 +82,7 @@ impl Foreign {
     }
 
     fn write(&self, peers: &str) -> Result<()> {
-        Ok(std::fs::write(self.lab.host("h1")?.path(CONFIG_PATH), format!("{HEAD}\n{peers}"))?)
+        Ok(std::fs::write(self.lab.host("h1")?.path(CONFIG_PATH), with_switches(&format!("{HEAD}\n{peers}")))?)
     }
 
     /// The status of `h1`.
