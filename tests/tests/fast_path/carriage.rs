@@ -85,3 +85,16 @@ fn host_without_the_fast_path_talks_to_one_with_it() {
     assert_eq!(site.metric("h3", "overlay_fast_path_enabled"), 0);
     assert!(!site.filters("h3").contains("clsact"));
 }
+
+#[test]
+fn flow_in_the_kernel_follows_the_route_to_another_interface() {
+    let Some(site) = site::own("fastmove", "ipip", Family::V4) else { return };
+    let pair = site.carried_pair(Protocol::Tcp);
+    let link = format!("ip link add h1b type veth peer name eth1 netns {}", site.namespace("h1"));
+    site.sh("sw", &format!("{link} && ip address add 192.0.2.254/32 dev h1b && ip link set h1b up"));
+    site.sh("h1", "ip link set eth1 up && ip route add 192.0.2.2/32 via 192.0.2.254 dev eth1 onlink src 192.0.2.1");
+    site.sh("sw", "ip route replace 192.0.2.1/32 dev h1b");
+    assert_carried(&site, BOTH, &pair);
+    let sent: usize = site.sh("h1", "cat /sys/class/net/eth1/statistics/tx_bytes").trim().parse().unwrap();
+    assert!(sent > STREAM, "only {sent} bytes left by the new interface");
+}
