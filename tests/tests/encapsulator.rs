@@ -5,7 +5,7 @@
 
 use overlay_control::api::DataState;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::{HostSpec, wait_for};
+use overlay_netns_harness::{Cluster, HostSpec, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, lab_name};
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -61,7 +61,9 @@ fn whole_over_both_families(encapsulation: &str) {
     }
     let binaries = overlay_netns_harness::Binaries::for_tests().unwrap();
     let name = lab_name(&format!("en{encapsulation}"));
-    let overlay = Overlay::start(&name, binaries, &HostSpec::numbered(2), 1, encapsulation, |_| {}).unwrap();
+    // The fast path would send these streams past the daemon and its device.
+    let by_daemon = |cluster: &mut Cluster| cluster.overlay = "fast_path = false\n".to_owned();
+    let overlay = Overlay::start(&name, binaries, &HostSpec::numbered(2), 1, encapsulation, by_daemon).unwrap();
     let _logs = overlay.lab.logs_on_failure();
     wait_for_plain(&overlay, encapsulation, true);
     let assert_whole = |device: &str| {

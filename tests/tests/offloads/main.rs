@@ -19,12 +19,16 @@ const LIMIT: Duration = Duration::from_secs(45);
 /// A frame longer than this is several packets in one.
 const FRAME: usize = 1514;
 
-/// Two hosts with a container each.
+/// Two hosts with a container each. They have no fast path, because these tests are about what the daemon does with packets.
 fn start(subject: &str, encapsulation: &str, edit: impl FnOnce(&mut Cluster)) -> Option<Overlay> {
     let needed = [("command -v ethtool", "ethtool")];
     can_use(subject, &needed).then(|| {
         let binaries = Binaries::for_tests().unwrap();
-        let overlay = Overlay::start(&lab_name(subject), binaries, &HostSpec::numbered(2), 1, encapsulation, edit);
+        let overlay =
+            Overlay::start(&lab_name(subject), binaries, &HostSpec::numbered(2), 1, encapsulation, |cluster| {
+                cluster.overlay = "fast_path = false\n".to_owned();
+                edit(cluster);
+            });
         let overlay = overlay.unwrap();
         await_encapsulation(&overlay, encapsulation);
         overlay

@@ -62,7 +62,7 @@ fn spoiled_runs_are_given_up_over_ipv6() {
 fn setting_turns_runs_off_at_a_reload() {
     let Some(mut overlay) = start("runsoff", "wireguard", |_| {}) else { return };
     assert!(sends_runs(&overlay, "h1", "h2"), "the control");
-    overlay.cluster.overlay = "udp_segmentation = false".to_owned();
+    overlay.cluster.overlay += "udp_segmentation = false";
     let _logs = overlay.lab.logs_on_failure();
     let host = overlay.lab.host("h1").unwrap();
     overlay.cluster.write_config(&overlay.lab, host).unwrap();
