@@ -6,7 +6,7 @@ use overlay_tests::kubernetes::checks::{self, ensure_passed};
 use overlay_tests::kubernetes::client::{Connection, ask, ask_udp, unbound_socket};
 use overlay_tests::kubernetes::objects::Condition::{Ready, Stopped, Terminating};
 use overlay_tests::kubernetes::objects::{SERVICE_PORT, create_service, set_endpoints};
-use overlay_tests::kubernetes::site::{answering_nodes, eventually, service_addresses};
+use overlay_tests::kubernetes::site::{answering_nodes, eventually, service_addresses, status};
 use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
 
@@ -68,7 +68,24 @@ fn internal_traffic_policy_local_stays_on_the_node() {
         set_endpoints(&api, "near", &[(&two, Ready), (&three, Ready)])?;
         wait_answered_by(&two.network, &addresses, &["n2"])?;
         wait_answered_by(shared.network("n3")?, &addresses, &["n3"])?;
-        wait_refused(&one.network, &addresses)
+        wait_refused(&one.network, &addresses)?;
+        // Within a node the kernel takes a connection over, and repeats its translation in both directions.
+        let [neighbour] = shared.pods("app=one")?;
+        let carried = || anyhow::Ok(status(&shared.cluster, "n2")?.fast_path.map_or(0, |fast_path| fast_path.packets));
+        for address in &addresses {
+            let mut connection = Connection::open(&neighbour.network, (*address, SERVICE_PORT))?;
+            eventually(&format!("the kernel to carry a connection to {address}"), || {
+                let before = carried()?;
+                for _ in 0..20 {
+                    ensure!(connection.ask()?.pod == two.name);
+                }
+                let flows = shared.overlayctl("n2", "flow list")?;
+                ensure!(flows.lines().any(|line| line.contains("default/near") && line.contains("kernel")), "{flows}");
+                ensure!(carried()? >= before + 40, "the kernel carries only a part");
+                Ok(())
+            })?;
+        }
+        Ok(())
     });
 }
 
