@@ -26,8 +26,25 @@ const LIMIT: Duration = Duration::from_secs(240);
 const MARK: &str = "@@@ ";
 /// The modules the guest loads, with those they need.
 const MODULES: [&str; 6] = ["virtio_pci", "virtio_net", "ipip", "sit", "ip_gre", "wireguard"];
+/// The modules that overlayd needs. The guest loads them when it is told to: `load_modules daemon`.
+const DAEMON_MODULES: [&str; 14] = [
+    "crc32c_generic",
+    "tun",
+    "sch_ingress",
+    "cls_bpf",
+    "nf_tables",
+    "nft_ct",
+    "nft_chain_nat",
+    "nft_nat",
+    "nft_masq",
+    "nft_fib_inet",
+    "nft_reject_inet",
+    "nft_fwd_netdev",
+    "nft_limit",
+    "nft_log",
+];
 /// The programs of this machine that the guest gets.
-const PROGRAMS: [&str; 3] = ["ip", "wg", "ping"];
+const PROGRAMS: [&str; 5] = ["ip", "wg", "ping", "nft", "setpriv"];
 
 const INIT: &str = r#"#!/bin/busybox sh
 /bin/busybox mkdir -p /proc /sys /dev /tmp /run
@@ -39,7 +56,8 @@ mount -t devtmpfs devtmpfs /dev
 # The shell would prefer its own.
 ip() { /usr/bin/ip "$@"; }
 ping() { /usr/bin/ping "$@"; }
-while read -r module; do insmod "/modules/$module"; done < /modules/order
+load_modules() { while read -r module; do insmod "/modules/$module"; done < "/modules/$1"; }
+load_modules boot
 ip link set lo up
 ip link set eth0 up
 stty -F /dev/ttyS1 raw -echo
@@ -93,17 +111,33 @@ impl Image {
         fs::rename(packed, &image.initramfs)?;
         Ok(image)
     }
+
+    /// The same image with more programs in `/usr/bin`, without their debugging symbols. Its files are made in `directory`, and
+    /// are needed until the guest has booted.
+    pub fn with_programs(&self, programs: &[String], directory: &Path) -> Result<Image> {
+        let (root, initramfs) = (directory.join("root"), directory.join("initramfs"));
+        fs::create_dir_all(root.join("usr/bin"))?;
+        for program in programs {
+            let name = Path::new(program).file_name().ok_or_else(|| anyhow!("no name in {program}"))?;
+            run(Command::new("strip").arg("-o").arg(root.join("usr/bin").join(name)).arg(program))?;
+            copy_libraries(&root, program)?;
+        }
+        // The kernel unpacks one archive after the other. One that is not compressed has to come first, or be aligned.
+        let script = r#"{ find . | busybox cpio -o -H newc 2>/dev/null; cat "$0"; } > "$1""#;
+        run(Command::new("sh").args(["-c", script]).arg(&self.initramfs).arg(&initramfs).current_dir(&root))?;
+        Ok(Image { kernel: self.kernel.clone(), initramfs })
+    }
 }
 
 /// A number that changes with what the initramfs is made of.
 fn recipe() -> u64 {
     let mut hasher = DefaultHasher::new();
-    (INIT, MODULES, PROGRAMS).hash(&mut hasher);
+    (INIT, MODULES, DAEMON_MODULES, PROGRAMS).hash(&mut hasher);
     hasher.finish()
 }
 
 fn install_emulator() -> Result<()> {
-    let mut missing = vec!["qemu-system-x86", "busybox-static", "kmod", "iputils-ping", "wireguard-tools"];
+    let mut missing = vec!["qemu-system-x86", "busybox-static", "kmod", "iputils-ping", "wireguard-tools", "nftables"];
     missing.retain(|package| !packages::installed(package));
     if missing.is_empty() {
         return Ok(());
@@ -136,35 +170,39 @@ fn fill(root: &Path, modules: &Path) -> Result<()> {
     fs::copy("/bin/busybox", root.join("bin/busybox"))?;
     fs::write(root.join("init"), INIT)?;
     run(Command::new("chmod").arg("755").arg(root.join("init")))?;
-    let mut libraries = BTreeSet::new();
     for program in PROGRAMS {
         let found = run(Command::new("sh").args(["-c", &format!("readlink -f $(command -v {program})")]))?;
         fs::copy(found.trim(), root.join("usr/bin").join(program))?;
-        let linked = run(Command::new("ldd").arg(found.trim()))?;
-        libraries.extend(linked.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned));
+        copy_libraries(root, found.trim())?;
     }
-    for library in &libraries {
+    let dependencies = fs::read_to_string(modules.join("modules.dep")).context("depmod wrote no modules.dep")?;
+    let mut known = BTreeSet::new();
+    for (list, wanted) in [("boot", &MODULES[..]), ("daemon", &DAEMON_MODULES[..])] {
+        let mut order = String::new();
+        for module in wanted {
+            let suffix = format!("/{module}.ko");
+            let mut lines = dependencies.lines().filter_map(|line| line.split_once(':'));
+            // What is built in has no line.
+            let Some((path, needed)) = lines.find(|(path, _)| path.ends_with(&suffix)) else { continue };
+            // Dependencies are listed in reverse load order.
+            for file in needed.split_whitespace().rev().chain([path]).filter(|file| known.insert(*file)) {
+                let name = Path::new(file).file_name().ok_or_else(|| anyhow!("no name in {file}"))?;
+                fs::copy(modules.join(file), root.join("modules").join(name))?;
+                order += &format!("{}\n", name.to_string_lossy());
+            }
+        }
+        fs::write(root.join("modules").join(list), order)?;
+    }
+    Ok(())
+}
+
+/// Copies the shared libraries of a program into a root.
+fn copy_libraries(root: &Path, program: &str) -> Result<()> {
+    for library in run(Command::new("ldd").arg(program))?.split_whitespace().filter(|word| word.starts_with('/')) {
         let to = root.join(library.trim_start_matches('/'));
         fs::create_dir_all(to.parent().ok_or_else(|| anyhow!("{library} has no directory"))?)?;
         fs::copy(library, to)?;
     }
-    let dependencies = fs::read_to_string(modules.join("modules.dep")).context("depmod wrote no modules.dep")?;
-    let mut order: Vec<String> = Vec::new();
-    for module in MODULES {
-        let suffix = format!("/{module}.ko");
-        let line = dependencies.lines().find(|line| line.split(':').next().is_some_and(|it| it.ends_with(&suffix)));
-        // What is built in has no line.
-        let Some((path, needed)) = line.and_then(|line| line.split_once(':')) else { continue };
-        // Dependencies are listed in reverse load order.
-        for file in needed.split_whitespace().rev().chain([path]) {
-            let name = Path::new(file).file_name().ok_or_else(|| anyhow!("no name in {file}"))?.to_string_lossy();
-            if !order.iter().any(|known| *known == name) {
-                fs::copy(modules.join(file), root.join("modules").join(&*name))?;
-                order.push(name.into_owned());
-            }
-        }
-    }
-    fs::write(root.join("modules/order"), order.join("\n") + "\n")?;
     Ok(())
 }
 

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 mod cookie;
+mod fast_path;
 mod plain;
 mod timers;
 mod wireguard;
@@ -43,7 +44,10 @@ fn kernel(test: &str) -> Option<MutexGuard<'static, Kernel>> {
     LAB.lease(
         "kernel",
         |name, binaries| {
+            let programs = ["overlayd", "overlayctl"].map(|program| binaries.path(program));
             let foreign = Foreign::start(name, binaries)?;
+            let directory = tempfile::tempdir()?;
+            let image = image.with_programs(&programs, directory.path())?;
             let mut guest = Guest::boot(&foreign.lab, "h2", &image)?;
             guest.run(&format!("nc -ll -p {ECHO_PORT} -e cat > /dev/null 2>&1 &"))?;
             Ok(Kernel { guest: RefCell::new(guest), foreign })
