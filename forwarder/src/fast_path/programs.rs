@@ -33,7 +33,6 @@ pub(super) struct Settings {
     /// The index of the TUN.
     pub(super) tun: AtomicU32,
     /// Set by tests only, which make super-packets with a packet socket.
-    #[cfg_attr(not(test), expect(dead_code, reason = "the programs read it"))]
     pub(super) trusts_packet_sockets: AtomicU32,
 }
 
