@@ -33,6 +33,8 @@ const SLOWEST: [&str; 9] =
     ["docker", LAB, "podman", "offloads", "cluster_policy", "endpoints", "containerd", "host_policy", "mtu"];
 /// The program whose own tests install packages and start whole hosts: they wait most of the time, as system tests do.
 const LAB: &str = "overlay-lab";
+/// Packages whose tests only compute and never wait for anything, so that they can run in the idle time of the system tests.
+const PATIENT: [&str; 5] = ["dataplane", "fuzz", "routing", "services", "wire"];
 /// System tests that run at once: most of their time they wait for a daemon.
 const LANES: usize = 2;
 
@@ -55,6 +57,10 @@ struct Program {
 impl Program {
     fn is_system(&self) -> bool {
         self.home.ends_with(SYSTEM)
+    }
+
+    fn is_patient(&self) -> bool {
+        PATIENT.iter().any(|package| self.home.ends_with(package))
     }
 
     fn runs_alone(&self) -> bool {
@@ -127,10 +133,15 @@ pub(crate) fn build() -> Result<Built> {
 }
 
 impl Built {
-    /// Runs the tests that make no clusters, each program by itself with its own threads.
+    /// Runs the tests that make no clusters but use sockets or the clock, each program by itself with its own threads.
     pub(crate) fn unit(&self, report: impl FnMut(TestRun)) -> Result<()> {
-        let programs = self.programs.iter().filter(|program| !program.is_system() && program.name != LAB).cloned();
-        self.in_lanes(programs.collect(), 1, report)
+        let is_unit = |program: &&Program| !program.is_system() && !program.is_patient() && program.name != LAB;
+        self.in_lanes(self.programs.iter().filter(is_unit).cloned().collect(), 1, report)
+    }
+
+    /// Runs the tests that only compute, while a processor has nothing else to do.
+    pub(crate) fn computing(&self, report: impl FnMut(TestRun)) -> Result<()> {
+        self.in_lanes(self.programs.iter().filter(|program| program.is_patient()).cloned().collect(), 1, report)
     }
 
     /// Runs the tests that make clusters and mostly wait, two programs at a time.
@@ -176,7 +187,7 @@ impl Built {
         let start = Instant::now();
         // Use a file, because a process left behind by a broken test would keep a pipe open forever.
         let mut output = tempfile::tempfile()?;
-        let mut command = Command::new(&program.path);
+        let mut command = if program.is_patient() { when_idle(&program.path) } else { Command::new(&program.path) };
         // As `cargo test` does it.
         command.current_dir(&program.home).env("CARGO_MANIFEST_DIR", &program.home);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output.try_clone()?);
@@ -196,6 +207,13 @@ impl Built {
             took: start.elapsed(),
         })
     }
+}
+
+/// A program that runs only while a processor has nothing else to do.
+pub(crate) fn when_idle(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new("chrt");
+    command.args(["--idle", "0"]).arg(program);
+    command
 }
 
 /// Cargo, in the workspace.

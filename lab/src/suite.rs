@@ -129,19 +129,28 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         tally
             .step("examples in the documentation", || quiet(cargo().args(["test", "--quiet", "--workspace", "--doc"])));
     }
-    match built.filter(|_| !options.no_clusters) {
-        Some(built) => {
+    match built {
+        Some(built) if !options.no_clusters => {
             // The system tests leave the processors idle most of the time. A build directory of their own keeps the lints from
             // holding cargo's lock against a test.
             let directory = std::path::absolute(target_directory()?)?.join("lints");
-            let linted = std::thread::scope(|scope| {
-                let linting =
-                    scope.spawn(|| LINTS.map(|(name, lint)| (name, quiet(lint(&mut idle_cargo(&directory))))));
+            let mut computed = Vec::new();
+            let (linted, outcome) = std::thread::scope(|scope| {
+                let idle = scope.spawn(|| {
+                    let linted = LINTS.map(|(name, lint)| (name, quiet(lint(&mut idle_cargo(&directory)))));
+                    (linted, built.computing(|result| computed.push(result)))
+                });
                 tally.group("system tests", |report| built.system(report));
-                linting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                idle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             });
             linted.into_iter().for_each(|(name, result)| tally.step(name, || result));
+            computed.iter().for_each(|result| tally.add(result));
+            tally.step("tests that only compute", || outcome);
             tally.group("system tests that measure", |report| built.measuring(report));
+        }
+        Some(built) => {
+            tally.group("tests that only compute", |report| built.computing(report));
+            lints(&mut tally);
         }
         None => lints(&mut tally),
     }
@@ -184,8 +193,7 @@ fn lints(tally: &mut Tally) {
 
 /// Cargo with another build directory, running only while a processor has nothing else to do.
 fn idle_cargo(directory: &Path) -> Command {
-    let mut command = Command::new("chrt");
-    command.args(["--idle", "0"]).arg(cargo().get_program());
+    let mut command = programs::when_idle(cargo().get_program());
     command.current_dir(workspace()).env("CARGO_TARGET_DIR", directory).env("CARGO_BUILD_JOBS", "1");
     command
 }
