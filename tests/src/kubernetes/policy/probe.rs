@@ -90,9 +90,9 @@ impl Servers {
     /// Tries each probe once, and describes those that do not end as they must. `patience` is for those that must pass.
     pub fn differences(&self, probes: &[Probe], patience: Duration) -> Result<Vec<String>> {
         let fates = self.fates(probes, patience)?;
-        let wrong = probes.iter().zip(fates).filter(|(probe, fate)| *fate != probe.expected());
-        let describe = |(probe, fate): (&Probe, Fate)| {
-            format!("{:?} {}: {fate:?}, not {:?}", probe.protocol, probe.way, probe.expected())
+        let wrong = probes.iter().zip(fates).filter(|(probe, (fate, _))| *fate != probe.expected());
+        let describe = |(probe, (fate, port)): (&Probe, (Fate, u16))| {
+            format!("{:?} {}, from port {port}: {fate:?}, not {:?}", probe.protocol, probe.way, probe.expected())
         };
         Ok(wrong.map(describe).collect())
     }
@@ -108,14 +108,15 @@ impl Servers {
                 probe.protocol,
                 probe.way
             );
-            let mut fates = self.fates(&probes, patience)?.into_iter();
+            let mut fates = self.fates(&probes, patience)?.into_iter().map(|(fate, _)| fate);
             probes.retain(|probe| fates.next() != Some(probe.expected()));
             patience = PATIENCE.min(patience * 5 / 4);
         }
         Ok(())
     }
 
-    fn fates(&self, probes: &[Probe], patience: Duration) -> Result<Vec<Fate>> {
+    /// How far each probe got, and its source port.
+    fn fates(&self, probes: &[Probe], patience: Duration) -> Result<Vec<(Fate, u16)>> {
         allow_many_sockets();
         let (mut attempts, mut arrived) = (Vec::new(), HashSet::new());
         let mut serve_until = |deadline: Instant, attempts: &mut [Attempt<'_>], is_done: fn(&Attempt<'_>) -> bool| loop {
@@ -143,7 +144,7 @@ impl Servers {
             std::thread::sleep(GRACE);
         }
         serve_until(Instant::now(), &mut attempts, is_through);
-        let fates = attempts.into_iter().map(|attempt| attempt.fate).collect();
+        let fates = attempts.into_iter().map(|attempt| (attempt.fate, attempt.source_port())).collect();
         self.listeners.iter().for_each(|listener| while listener.accept().is_ok() {});
         Ok(fates)
     }
@@ -210,6 +211,13 @@ impl Attempt<'_> {
         Ok(Attempt { probe, number, socket, fate: Fate::Dropped })
     }
 
+    fn source_port(&self) -> u16 {
+        match self.probe.protocol {
+            Protocol::Sctp => sctp_source(self.number),
+            _ => self.socket.local_addr().ok().and_then(|it| it.as_socket()).map_or(0, |it| it.port()),
+        }
+    }
+
     fn check(&mut self, arrived: &HashSet<u32>) {
         let is_answered = || match self.probe.protocol {
             Protocol::Tcp => self.socket.peer_addr().is_ok(),
@@ -236,11 +244,15 @@ fn open(address: SocketAddr, protocol: Protocol) -> Result<Socket> {
 
 /// A packet with an INIT chunk (RFC 9260, section 3.3.2). Its last field, the initial TSN, is the number of the probe.
 fn sctp_init(port: u16, number: u32) -> Vec<u8> {
-    let source = 33_000 + number % 27_000;
+    let source = u32::from(sctp_source(number));
     let words = [source << 16 | u32::from(port), 0, 0, 0x0100_0014, number, 65_535, 0x0001_0001, number];
     let mut packet: Vec<u8> = words.into_iter().flat_map(u32::to_be_bytes).collect();
     overlay_wire::crc32c::fill(&mut packet);
     packet
+}
+
+fn sctp_source(number: u32) -> u16 {
+    33_000 + (number % 27_000) as u16
 }
 
 /// Thousands of probes are open at once, and the usual soft limit is 1,024 files.
