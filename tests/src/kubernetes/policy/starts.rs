@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::probe::PATIENCE;
 use super::store::{self, network_policy};
@@ -29,8 +29,10 @@ const FORBIDDEN: u16 = 7001;
 const ALLOWED: u16 = 7002;
 /// A pod sends to four places in two families.
 const TARGETS: usize = 8;
-/// The pause between two datagrams to a future address from one sender. Attaching a pod takes several times as long.
+/// The pause between two datagrams to a future pod. Attaching a pod takes several times as long.
 const PAUSE: Duration = Duration::from_millis(4);
+/// The senders to a future pod take turns: one on its node and one on another, each in two families.
+const SENDERS: usize = 4;
 /// How long stopped agents stay behind. It is longer than the kubelet needs to ask for a pod's network.
 const LAG: Duration = Duration::from_millis(1500);
 /// An address whose cooldown ends within so many seconds may be given to the next batch.
@@ -40,15 +42,11 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kstarts"), THREE_NODES, run.binaries.clone())?;
     let mut starts = Starts::new(&cluster, start_who(&cluster)?)?;
     let count = run.count(1000, 20) as usize;
-    for batch in 0.. {
-        let left = count.saturating_sub(starts.counts.started);
-        if left == 0 {
-            break;
-        }
-        starts.batch(left.min(20), if batch % 3 == 1 { Agents::Lagging } else { Agents::Running })?;
-        ensure!(starts.counts.unforeseen <= count / 2, "the addresses of new pods are not the expected ones");
-    }
-    Ok(starts.figures())
+    // What was counted before a failure is still reported.
+    let has_failed = starts.repeat(count).inspect_err(|error| eprintln!("{error:#}")).is_err();
+    let mut figures = starts.figures();
+    figures.push(Figure::new("batches that failed", f64::from(has_failed), "batches", Bound::AtMost(0.0)));
+    Ok(figures)
 }
 
 /// What the agents do while a batch is created.
@@ -137,9 +135,8 @@ impl<'a> Starts<'a> {
     /// What has been counted.
     pub fn figures(mut self) -> Vec<Figure> {
         self.listen();
-        let guarded = self.heard.keys().filter(|name| !is_control(name));
-        let passed = guarded.flat_map(|name| self.places(name, FORBIDDEN).map(move |numbers| (name, numbers)));
-        let passed = passed.inspect(|(name, numbers)| eprintln!("{name} sent the forbidden datagrams {numbers:?}"));
+        let passed =
+            self.passed_out().inspect(|(name, numbers)| eprintln!("{name} sent the forbidden datagrams {numbers:?}"));
         let (passed_out, counts) = (passed.map(|(_, numbers)| numbers.len()).sum::<usize>(), &self.counts);
         let none = |what: &str, count: f64, unit| Figure::new(what, count, unit, Bound::AtMost(0.0));
         vec![
@@ -159,6 +156,29 @@ impl<'a> Starts<'a> {
                 Bound::Told,
             ),
         ]
+    }
+
+    /// Runs batches until this many pods have started, and prints the counts after each.
+    fn repeat(&mut self, count: usize) -> Result<()> {
+        let start = Instant::now();
+        while self.counts.started < count {
+            let agents = if self.batches % 3 == 1 { Agents::Lagging } else { Agents::Running };
+            self.batch((count - self.counts.started).min(20), agents)?;
+            let Counts { started, passed_in, cut_off, unforeseen, .. } = self.counts;
+            let passed_out: usize = self.passed_out().map(|(_, numbers)| numbers.len()).sum();
+            println!(
+                "{started} of {count} pods after {} s; forbidden packets: {passed_in} in, {passed_out} out; {cut_off} pods cut off",
+                start.elapsed().as_secs()
+            );
+            ensure!(unforeseen <= count / 2, "the addresses of new pods are not the expected ones");
+        }
+        Ok(())
+    }
+
+    /// The numbers of the forbidden datagrams that left a pod, for each place that has heard some.
+    fn passed_out(&self) -> impl Iterator<Item = (&String, &Vec<u32>)> {
+        let guarded = self.heard.keys().filter(|name| !is_control(name));
+        guarded.flat_map(|name| self.places(name, FORBIDDEN).map(move |numbers| (name, numbers)))
     }
 
     fn create(&self, count: usize, agents: Agents) -> Result<()> {
@@ -277,9 +297,10 @@ fn policy(name: &str) -> Value {
     network_policy("default", name, spec)
 }
 
+/// `lines` has the [`SENDERS`] of one node after those of the other.
 fn keep_sending(lines: &[(UdpSocket, Vec<IpAddr>)], is_over: &AtomicBool) {
-    while !is_over.load(Ordering::Relaxed) {
-        for (sender, addresses) in lines {
+    for turn in (0..SENDERS).cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+        for (sender, addresses) in lines.iter().skip(turn).step_by(SENDERS) {
             // A send can fail while the address leads nowhere. The control shows that the others arrive.
             addresses.iter().for_each(|address| drop(sender.send_to(b"?", (*address, FORBIDDEN))));
         }
