@@ -88,6 +88,7 @@ fn daemon(host: &str, log: &Arc<Mutex<Vec<String>>>) -> Daemon {
                     network: None,
                     on_link: Vec::new(),
                     mtu: 1400,
+                    reserved_port: None,
                     expires_ms: 60_000,
                 })
             }

@@ -33,6 +33,9 @@ pub(crate) const RUN_DIRECTORY: &str = "/run/overlay-cni";
 /// Where `ip netns` keeps named namespaces.
 const NETNS_DIRECTORY: &str = "/run/netns";
 
+/// The ports that the kernel gives to no socket unless it asks for them, in both families.
+const RESERVED_PORTS: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+
 /// A network namespace, identified by its file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namespace(PathBuf);
@@ -157,11 +160,23 @@ pub fn configure(
                 std::fs::write(&file, "0").map_err(|error| failure(&format!("echo 0 >{file}"), error.to_string()))?;
             }
         }
+        if let Some(port) = lease.reserved_port {
+            // The container works without it, except for one UDP socket in about 28,000.
+            let _ = reserve_port(Path::new(RESERVED_PORTS), port);
+        }
         let kernel = Kernel::open().map_err(|error| failure("socket(AF_NETLINK)", error.to_string()))?;
         let apply = |change| kernel.apply(&change).map_err(|error| failure(&format!("ip {change}"), error.to_string()));
         changes(lease, mac, sharing).into_iter().try_for_each(apply)
     });
     inside.map_err(|error| failure(&format!("setns {path}"), error.to_string()))?
+}
+
+/// Adds a port to the kernel's list of reserved ones. A write replaces the whole list, and the engine may have set one.
+fn reserve_port(list: &Path, port: u16) -> io::Result<()> {
+    match std::fs::read_to_string(list)?.trim() {
+        "" => std::fs::write(list, port.to_string()),
+        others => std::fs::write(list, format!("{others},{port}")),
+    }
 }
 
 /// The error for an interface name that is already taken, with a free name to use instead.
@@ -260,6 +275,7 @@ mod tests {
             network: None,
             on_link: Vec::new(),
             mtu: 1420,
+            reserved_port: None,
             expires_ms: 1000,
         }
     }
@@ -279,6 +295,16 @@ mod tests {
             "route replace ::/0 via fe80::1 dev eth0",
         ];
         assert_eq!(changes.iter().map(Change::to_string).collect::<Vec<_>>(), wanted);
+    }
+
+    #[test]
+    fn reserved_port_joins_those_of_the_engine() {
+        let list = tempfile::NamedTempFile::new().expect("a file");
+        for (before, after) in [("\n", "51821"), ("80,9000-9100\n", "80,9000-9100,51821")] {
+            std::fs::write(&list, before).expect("a file");
+            reserve_port(list.path(), 51821).expect("a file");
+            assert_eq!(std::fs::read_to_string(&list).expect("a file"), after);
+        }
     }
 
     #[test]

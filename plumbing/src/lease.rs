@@ -103,9 +103,9 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// What the caller needs to configure the container.
+    /// What the caller needs to configure the container. `listen_port` is the daemon's UDP port.
     #[must_use]
-    pub fn to_api(&self) -> EndpointLease {
+    pub fn to_api(&self, listen_port: u16) -> EndpointLease {
         EndpointLease {
             lease: self.id,
             name: self.name.clone(),
@@ -117,6 +117,7 @@ impl Lease {
             network: self.network.clone(),
             on_link: self.on_link.clone(),
             mtu: u16::try_from(self.mtu).unwrap_or(u16::MAX),
+            reserved_port: Some(listen_port),
             expires_ms: u64::try_from(PREPARE_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
         }
     }

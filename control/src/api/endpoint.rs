@@ -123,6 +123,10 @@ pub struct EndpointLease {
     pub on_link: Vec<Prefix>,
     /// The MTU of the interface, in bytes.
     pub mtu: u16,
+    /// The daemon's UDP port. Containers cannot send to it, so a client that has it as its source port gets no answer. Older
+    /// daemons do not tell it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserved_port: Option<u16>,
     /// How long the daemon waits for commit or abort, in milliseconds.
     pub expires_ms: u64,
 }

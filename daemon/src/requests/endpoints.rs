@@ -79,7 +79,7 @@ impl EndpointRequests {
             return Err(error);
         }
         self.rates.prune_limits().await;
-        Ok(Response::Lease(lease.to_api()))
+        Ok(Response::Lease(lease.to_api(self.settings.config.load().overlay.listen_port)))
     }
 
     /// Puts the labels of a new endpoint in force. A pod must not start with network policies that only the packet path has.

@@ -80,6 +80,7 @@ mod tests {
             network: None,
             on_link: Vec::new(),
             mtu: 1420,
+            reserved_port: None,
             expires_ms: 1,
         };
         let link = |name: &str| Interface {

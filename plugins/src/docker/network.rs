@@ -418,6 +418,7 @@ mod tests {
             network: None,
             on_link: vec![],
             mtu: 1420,
+            reserved_port: None,
             expires_ms: 1,
         }
     }

@@ -126,6 +126,25 @@ fn endpoint_that_is_added_again_gets_its_fixed_addresses_at_once() {
 }
 
 #[test]
+fn container_never_draws_the_daemons_port_as_its_source() {
+    let Some(overlay) = overlay() else { return };
+    let view = overlay.lab.add_namespace("drawing").unwrap();
+    let ports = || {
+        let draw = || {
+            std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "51820 51822")?;
+            let sockets: Vec<_> = std::iter::from_fn(|| std::net::UdpSocket::bind("0.0.0.0:0").ok()).collect();
+            sockets.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
+        };
+        netns::within::<std::collections::BTreeSet<u16>>(view.namespace(), draw).unwrap()
+    };
+    assert_eq!(ports(), [51820, 51821, 51822].into(), "the control");
+    overlay.lab.ctl_ok("h1", &["endpoint", "add", "drawing", "--netns", view.namespace()]).unwrap();
+    let drawn = ports();
+    overlay.lab.ctl_ok("h1", &["endpoint", "rm", "drawing"]).unwrap();
+    assert_eq!(drawn, [51820, 51822].into());
+}
+
+#[test]
 fn default_route_of_another_engine_stays_while_a_link_of_ours_comes_and_goes() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();

@@ -18,6 +18,7 @@ fn lease(network: &str) -> EndpointLease {
         network: Some(network.to_owned()).filter(|name| name != "default"),
         on_link: Vec::new(),
         mtu: 1420,
+        reserved_port: None,
         expires_ms: 1000,
     }
 }
