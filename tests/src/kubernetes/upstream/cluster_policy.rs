@@ -11,7 +11,7 @@ use super::build::{Built, CLUSTER_POLICY_CRD, CLUSTER_POLICY_SUITE};
 use super::specs::{Outcome, Sctp};
 use super::{figures, left_out, log_directory, narrow, print_failures};
 use crate::figures::{Figure, Run};
-use crate::kubernetes::site::{self, THREE_NODES};
+use crate::kubernetes::site::{self, THREE_NODES, eventually};
 use crate::lab_name;
 
 /// How many tests this release of the suite has.
@@ -39,7 +39,9 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kcnp"), THREE_NODES, run.binaries.clone())?;
     cluster.spec().node_names().iter().try_for_each(|node| images.load_images(&cluster, node))?;
     cluster.apply(&fs::read_to_string(built.path(CLUSTER_POLICY_CRD))?)?;
-    cluster.kubectl(&["wait", "--for=condition=Established", "crd/clusternetworkpolicies.policy.networking.k8s.io"])?;
+    // `kubectl wait` fails at once while the new CRD has no conditions yet.
+    let wait = ["wait", "--for=condition=Established", "crd/clusternetworkpolicies.policy.networking.k8s.io"];
+    eventually("the CRD to be established", || cluster.kubectl(&wait))?;
     let outcomes = run_tests(&cluster, &built, &chosen, sctp)?;
     cluster.check_logs();
 
