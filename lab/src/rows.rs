@@ -74,7 +74,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "upstream-cluster-policy",
         "flannel",
     ],
-    open: &["policy-model", "policy-starts", "upstream-policy", "upstream-cluster-policy"],
+    open: &[],
     program: "overlay-kubernetes-soak",
 };
 

@@ -95,7 +95,7 @@ pub(crate) const PARTS: [Part; 10] = [
     },
     Part {
         name: "sim-pods",
-        is_demanded: false,
+        is_demanded: true,
         cases: &[Case { scenario: "pods-no-rules", nodes: 1000, loss: 1.0, size: Size::Minutes(0.5) }],
     },
     Part {

@@ -18,7 +18,7 @@ use crate::lab_name;
 const TESTS: usize = 30;
 /// The Go test that has them as its subtests.
 const PARENT: &str = "TestConformance";
-/// When Go gives up. A run takes about ten minutes.
+/// When Go gives up. A run takes about seven minutes.
 const TIMEOUT: &str = "-test.timeout=40m";
 
 /// A smaller size runs fewer tests.
