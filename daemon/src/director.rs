@@ -467,8 +467,7 @@ impl Director {
             self.gossip.set_plain_status(*host, *status, now);
         }
         parts.packet_path.apply(rebuilt.snapshot);
-        let policy = parts.policy_state.in_force(&parts.settings);
-        parts.packet_path.offloader.set_rules(&parts.settings.file_text.lock(), &policy);
+        self.publish_rules();
         let announced = announced_in_use(&rib);
         parts.gossip_view.view.store(Arc::new(View {
             verdicts: self.gossip.announced_verdicts(),
@@ -492,6 +491,12 @@ impl Director {
         let routes = LearnedRoutes { announced, networks: options, virtuals, external_ports, ..rebuilt.learned };
         let host_policy = self.gated_host_policy(rebuilt.host_policy);
         self.apply_to_host(routes, host_policy);
+    }
+
+    /// Tells the fast path which configuration file and policy are in force.
+    fn publish_rules(&self) {
+        let DirectorParts { packet_path, policy_state, settings, .. } = &*self.parts;
+        packet_path.offloader.set_rules(&settings.file_text.lock(), &policy_state.in_force(settings));
     }
 
     /// Passes the desired state to the plumbing, if it has changed.
@@ -563,7 +568,11 @@ impl Director {
                 let text = if layer.is_some() { Config::text_or_empty(path) } else { Config::text(path) };
                 let loaded = text.and_then(|text| Ok((Config::load_text(&text, path, layer)?, text)));
                 let outcome = match loaded {
-                    Ok((config, text)) => self.apply(config).inspect(|_| *self.parts.settings.file_text.lock() = text),
+                    Ok((config, text)) => self.apply(config).inspect(|_| {
+                        *self.parts.settings.file_text.lock() = text;
+                        self.parts.packet_path.offloader.take_over();
+                        self.publish_rules();
+                    }),
                     Err(problems) => Err(ApiError::new(
                         Code::Config,
                         "the configuration was not reloaded",

@@ -115,7 +115,7 @@ fn load(config: &Config) -> Result<Programs, String> {
     }
     Programs::load(config.limits.conntrack_entries / TRACKED_PER_SLOT).map_err(|error| {
         if error.raw_os_error() == Some(libc::EPERM) {
-            return "eBPF is not permitted: it needs CAP_BPF, and before Linux 5.11 also LimitMEMLOCK=16M".to_owned();
+            return "eBPF is not permitted: it needs CAP_BPF, and before Linux 5.11 also LimitMEMLOCK=32M".to_owned();
         }
         tracing::debug!(cause = %error, "the programs of the fast path were refused");
         format!("the kernel refuses the programs, which need Linux 5.10 or later: {}", last_words(&error))

@@ -72,6 +72,7 @@ drop_reasons! {
         TcpNoFlow => "tcp_no_flow", "A TCP segment other than SYN that belongs to no flow.";
         TcpState => "tcp_state", "A TCP segment that does not fit the state of its flow.";
         TcpWindow => "tcp_window", "A TCP segment outside the windows of its flow.";
+        TcpOvertaken => "tcp_overtaken", "A TCP segment whose data was already acknowledged: the fast path overtook it. Nothing is lost.";
         TcpReset => "tcp_reset", "A TCP reset outside the window.";
         SctpNoFlow => "sctp_no_flow", "An SCTP packet other than INIT that belongs to no flow.";
         IcmpNoFlow => "icmp_no_flow", "An ICMP echo reply nobody asked for, or against the direction of its flow.";

@@ -48,6 +48,8 @@ pub struct PathPeer {
     pub interface: Option<u32>,
     /// Whether it finishes the checksum of UDP in plain packets, which a virtual underlay leaves to the receiver.
     pub takes_unfinished_udp: bool,
+    /// Whether both ends may want a plain encapsulation and have not agreed on one yet, as after the member's restart.
+    pub awaits_plain: bool,
     /// How GRE looks.
     pub gre: GreOptions,
     /// How WireGuard datagrams leave.
@@ -66,6 +68,7 @@ impl PathPeer {
             plain: None,
             interface: None,
             takes_unfinished_udp: false,
+            awaits_plain: false,
             gre: GreOptions::default(),
             sending: Sending::InRuns,
             probed: None,

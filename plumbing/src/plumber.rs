@@ -219,6 +219,7 @@ impl Plumber {
         }
         self.routing.reconcile_rules(outcome).await;
         let script = self.shortcut.script(self.routing.learned(), attachments, journal, tun.map(|tun| tun.index)).await;
+        self.shortcut.note_attachments(attachments);
         self.shortcut.set(script.inspect_err(|error| outcome.report(error)).unwrap_or(None), scope);
     }
 
@@ -247,6 +248,12 @@ impl Plumber {
             || self.guards.needs_listing()
             || self.publisher.needs_listing()
             || self.external.needs_listing()
+    }
+
+    /// Before when [`Self::do_idle_work`] should not be called.
+    #[must_use]
+    pub fn idle_work_not_before(&self) -> Option<std::time::Instant> {
+        self.shortcut.kept_until()
     }
 
     /// Does the work that no caller waits for: applies the shortcut and lists new tables.
@@ -300,6 +307,10 @@ impl Plumber {
     /// Keeps the routes into the overlay that an earlier run left, until [`Self::set_routes`] replaces them.
     pub async fn adopt_routes(&mut self) {
         self.routing.adopt().await;
+        // Such routes do not outlive a boot, so the interface indexes in a shortcut are still right.
+        if !self.routing.learned().remote.is_empty() {
+            self.shortcut.adopt();
+        }
     }
 
     /// Sets what the overlay reaches. It takes effect with the next reconcile.

@@ -61,6 +61,8 @@ enum Command {
     /// Apart from other jobs, because those that wait are made together.
     Prepare(EndpointRequest, Reply<Result<Lease, PlumbingError>>),
     Run(Job),
+    /// A job that changes nothing, and so does not put idle work off.
+    Read(Job),
     Stop(Reply<Result<(), TeardownErrors>>),
 }
 
@@ -198,7 +200,7 @@ impl PlumbingHandle {
         read: impl FnOnce(&Plumber) -> T + Send + 'static,
     ) -> Result<T, PlumbingError> {
         self.send(|reply| {
-            Command::Run(Box::new(move |plumber, outputs| {
+            Command::Read(Box::new(move |plumber, outputs| {
                 Box::pin(async move {
                     drop(reply.send(read(plumber)));
                     outputs.publish(plumber);
@@ -344,9 +346,12 @@ async fn serve(
             Some((at, Scope::Everything)) => at,
             None => Instant::now() + FULL_CHECK,
         };
+        let quiet = plumber.idle_work_not_before().map_or(asked + QUIET, |at| (asked + QUIET).max(at.into()));
         tokio::select! {
             command = inbox.recv() => {
-                asked = Instant::now();
+                if !matches!(command, Some(Command::Read(_))) {
+                    asked = Instant::now();
+                }
                 match command {
                 None => return,
                 Some(Command::Stop(reply)) => {
@@ -395,7 +400,7 @@ async fn serve(
                     None => ((Instant::now() + GATHER).max(last + MIN_GAP), scope),
                 });
             }
-            () = sleep_until(asked + QUIET), if plumber.has_idle_work() => plumber.do_idle_work(),
+            () = sleep_until(quiet), if plumber.has_idle_work() => plumber.do_idle_work(),
             () = sleep_until(due), if pending.is_some() => {
                 let scope = pending.take().map_or(Scope::Everything, |(_, scope)| scope);
                 if scope == Scope::Everything {
@@ -466,7 +471,7 @@ async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<De
             reconcile(plumber, Scope::Routing, outputs).await;
         }
         Command::Prepare(request, reply) => prepare(plumber, vec![(request, reply)], outputs).await,
-        Command::Run(job) => job(plumber, outputs).await,
+        Command::Run(job) | Command::Read(job) => job(plumber, outputs).await,
         // The loop ends on it.
         Command::Stop(_) => {}
     }

@@ -192,7 +192,16 @@ impl Builder<'_> {
         self.owners.insert(Owner::Member(view.host), peer.index);
         let takes_unfinished_udp =
             view.host_record.as_ref().is_some_and(|record| record.features & FEATURE_UNFINISHED_UDP != 0);
-        let path = PathPeer { encapsulation, accepts_plain, plain, takes_unfinished_udp, gre, ..PathPeer::of(peer) };
+        let awaits_plain = plain.is_none() && ![choice.status, view.plain].contains(&PlainStatus::Refused);
+        let path = PathPeer {
+            encapsulation,
+            accepts_plain,
+            plain,
+            takes_unfinished_udp,
+            awaits_plain,
+            gre,
+            ..PathPeer::of(peer)
+        };
         self.add(path, &view.name, endpoint.map(|to| (to.ip(), route)), theirs_mtu);
     }
 

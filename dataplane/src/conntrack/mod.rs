@@ -318,6 +318,12 @@ impl Conntrack {
                         shard.remove(handle.slot, &self.shares);
                         return None;
                     }
+                    TcpVerdict::Drop(DropReason::TcpWindow)
+                        if entry.slot != NOWHERE
+                            && track.is_acknowledged(segment, packet.headers.payload_len() as u32, direction) =>
+                    {
+                        return Some(Admission::Drop(DropReason::TcpOvertaken));
+                    }
                     TcpVerdict::Drop(reason) => return Some(Admission::Drop(reason)),
                 }
                 entry.replied |= direction == Direction::Reply;

@@ -187,6 +187,8 @@ fn every_reason_is_reached_and_counted() {
     }
     // Virtual addresses stand before the engine; `service::tests` reaches these.
     reached.extend([R::NoService, R::NoBackend, R::BackendGone, R::ServiceLimit, R::ServiceFlowsFull]);
+    // This one needs the fast path; `conntrack::handover::tests` reaches it.
+    reached.insert(R::TcpOvertaken);
     let missing: Vec<_> = DropReason::ALL.iter().filter(|reason| !reached.contains(reason)).collect();
     assert!(missing.is_empty(), "no test for {missing:?}");
 }

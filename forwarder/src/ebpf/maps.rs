@@ -42,13 +42,18 @@ struct Element {
 /// A type that may lie in memory which programs write to.
 ///
 /// # Safety
-/// It consists of atomic integers only, and its size is a multiple of eight bytes, as that of an array's entry is.
-pub(crate) unsafe trait Atomics: Sync {}
+/// It consists of atomic integers only, and the size of each part is a multiple of eight bytes, as that of an array's entry is.
+pub(crate) unsafe trait Atomics: Sync {
+    /// As how many entries of equal size the programs see one value.
+    const PARTS: u32 = 1;
+}
 
 // SAFETY: two atomic integers, eight bytes.
 unsafe impl Atomics for [AtomicU32; 2] {}
 // SAFETY: two sides of 40 bytes, all of them atomic integers.
-unsafe impl Atomics for overlay_dataplane::slots::Slot {}
+unsafe impl Atomics for overlay_dataplane::slots::Slot {
+    const PARTS: u32 = 2;
+}
 
 /// An array that this process reads and writes without a system call. It begins as zeros.
 #[derive(Debug)]
@@ -74,8 +79,8 @@ impl<T: Atomics> SharedArray<T> {
             &mut MapCreate {
                 map_type: BPF_MAP_TYPE_ARRAY,
                 key_size: 4,
-                value_size: size_of::<T>() as u32,
-                max_entries: len,
+                value_size: size_of::<T>() as u32 / T::PARTS,
+                max_entries: len * T::PARTS,
                 map_flags: BPF_F_MMAPABLE,
             },
         )?);

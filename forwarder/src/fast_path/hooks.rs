@@ -45,6 +45,13 @@ impl Hooks {
         link_named(&self.interface).is_ok_and(|tun| self.has_name(self.filter(tun.index, Hook::Exit)))
     }
 
+    /// Puts our programs in the places of the last run's. The queues stay, because making one anew interrupts its device.
+    pub(super) fn replace_predecessor(&self) -> io::Result<()> {
+        let found = find(|tun| tun == self.interface)?;
+        let outcomes: Vec<io::Result<()>> = found.into_iter().map(|filter| self.attach(filter)).collect();
+        outcomes.into_iter().collect()
+    }
+
     /// Attaches the TUN's program, and puts back whatever somebody has removed.
     pub(super) fn repair(&mut self) {
         let attached = link_named(&self.interface).and_then(|tun| {
@@ -88,9 +95,10 @@ impl Hooks {
     }
 
     fn ensure(&self, filter: Filter) -> io::Result<()> {
-        if self.has_name(filter) {
-            return Ok(());
-        }
+        if self.has_name(filter) { Ok(()) } else { self.attach(filter) }
+    }
+
+    fn attach(&self, filter: Filter) -> io::Result<()> {
         let program = if filter.hook == Hook::Exit { &self.programs.outbound } else { &self.programs.inbound };
         filter.attach(program.as_fd(), &self.name())
     }
@@ -115,9 +123,20 @@ impl Hooks {
 /// # Errors
 /// When the kernel refuses.
 pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
+    let found = find(|tun| interface == Some(tun) || !crate::device::exists(tun))?;
+    let outcomes: Vec<io::Result<()>> = found.iter().map(|filter| filter.detach()).collect();
+    // A device may vanish meanwhile, as the TUN does when its host leaves.
+    let is_gone =
+        |outcome: &io::Result<()>| matches!(outcome, Err(error) if error.raw_os_error() == Some(libc::ENODEV));
+    outcomes.into_iter().filter(|outcome| !is_gone(outcome)).collect::<io::Result<()>>()?;
+    Ok(!found.is_empty())
+}
+
+/// The filters of the fast path whose TUN has a name that is chosen.
+fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
     let is_wanted = |name: &str| {
         let tun = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(':')?.rsplit_once(':'));
-        tun.is_some_and(|(tun, _)| interface == Some(tun) || !crate::device::exists(tun))
+        tun.is_some_and(|(tun, _)| is_chosen(tun))
     };
     let mut found = Vec::new();
     for (device, has_exit) in traffic_control::devices_with_queue()? {
@@ -126,12 +145,7 @@ pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
             found.extend(all.filter(|(_, name)| name.as_deref().is_some_and(is_wanted)).map(|(filter, _)| filter));
         }
     }
-    let outcomes: Vec<io::Result<()>> = found.iter().map(|filter| filter.detach()).collect();
-    // A device may vanish meanwhile, as the TUN does when its host leaves.
-    let is_gone =
-        |outcome: &io::Result<()>| matches!(outcome, Err(error) if error.raw_os_error() == Some(libc::ENODEV));
-    outcomes.into_iter().filter(|outcome| !is_gone(outcome)).collect::<io::Result<()>>()?;
-    Ok(!found.is_empty())
+    Ok(found)
 }
 
 fn link_named(name: &str) -> io::Result<LinkHeader> {

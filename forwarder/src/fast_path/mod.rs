@@ -32,6 +32,8 @@ use table::{Table, VALID_FOR};
 /// How often flows are reviewed, unless that would take more than a twentieth of a processor.
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 19;
+/// Reviews that changes ask for take at most one part in this many of a processor.
+const REST_FACTOR: u32 = 4;
 /// The longest pause between two reviews.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// How often the filters are looked for while flows need them.
@@ -86,6 +88,8 @@ struct State {
     table: Table,
     phase: Phase,
     review_at: Instant,
+    /// The earliest time for a review that a new generation asks for.
+    rested_at: Instant,
 }
 
 /// The fast path of one daemon.
@@ -93,7 +97,6 @@ struct State {
 pub struct FastPath {
     programs: Arc<Programs>,
     shared: SharedRef,
-    interface: String,
     state: Mutex<State>,
     is_stopped: AtomicBool,
 }
@@ -106,8 +109,9 @@ impl FastPath {
         let programs = Arc::new(programs);
         let hooks = Hooks::new(Arc::clone(&programs), &device.interface);
         let table = Table::new(hooks, shared.clone(), conntrack, device.mtu);
-        let state = Mutex::new(State { table, phase: Phase::Starting, review_at: shared.start });
-        Self { programs, shared, interface: device.interface, state, is_stopped: AtomicBool::new(false) }
+        let state =
+            Mutex::new(State { table, phase: Phase::Starting, review_at: shared.start, rested_at: shared.start });
+        Self { programs, shared, state, is_stopped: AtomicBool::new(false) }
     }
 
     /// The body of the thread `offload`. It ends after [`Self::stop`], and the kernel then carries on for 10 s.
@@ -134,14 +138,18 @@ impl FastPath {
             }
             Phase::Attached(_) => {}
         }
-        if now >= state.review_at || state.table.is_outdated() {
+        if now >= state.review_at || state.table.is_outdated() && now >= state.rested_at {
+            let began = Instant::now();
             state.table.review(now);
-            state.review_at = now + (now.elapsed() * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
+            let took = began.elapsed();
+            state.rested_at = now + took * REST_FACTOR;
+            state.review_at = now + (took * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
         }
         if !offers.is_empty() {
             state.table.insert(offers, now);
         }
-        if state.table.len() == 0 { SLEEP } else { state.review_at.saturating_duration_since(now) }
+        let due = if state.table.is_outdated() { state.rested_at.min(state.review_at) } else { state.review_at };
+        if state.table.len() == 0 { SLEEP } else { due.saturating_duration_since(now) }
     }
 
     /// Ends the thread.
@@ -176,7 +184,7 @@ impl FastPath {
     }
 
     fn attach(&self, state: &mut State, now: Instant) {
-        if let Err(error) = remove_programs(Some(&self.interface)) {
+        if let Err(error) = state.table.hooks.replace_predecessor() {
             tracing::warn!(cause = %error, "the fast path of the last run stays attached; it ends within 10 s");
         }
         state.table.hooks.repair();
@@ -197,13 +205,17 @@ impl FastPath {
     /// Leaves packets from peers to the host's firewall, until one of each peer has passed it again.
     pub fn handle_firewall_change(&self) {
         self.programs.firewall_changed_ms.store(self.shared.millis(Instant::now()).max(1), SeqCst);
+        self.take_over();
         self.revise();
     }
 
-    /// Brings the counters of flows, peers and services up to date, and says what the fast path does.
+    /// Brings the counters of flows, peers and services up to date, and says what the fast path does. With many flows the counters
+    /// are those of the last review.
     pub fn refresh(&self) -> Figures {
         let table = &mut self.state.lock().table;
-        table.review(Instant::now());
+        if table.len() <= REVIEWED_AT_ONCE {
+            table.review(Instant::now());
+        }
         Figures {
             flows: table.running() as u64,
             limit: self.programs.capacity.into(),

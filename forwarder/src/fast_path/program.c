@@ -8,6 +8,7 @@
 // After a change, run `cargo lab programs --write`. The file includes no headers, so that its instructions depend on the
 // compiler alone. Layouts are shared with `way.rs`, `maps.rs` and `dataplane/src/slots.rs`; numbers of helpers and flags are
 // those of bpf-helpers(7). It must load with CAP_BPF alone, so it compares no pointers and initialises every buffer.
+// Linux 6.1 also refuses a narrow store into a stack slot that holds a register, so the stack is written in whole 64-bit words.
 
 typedef unsigned char u8;
 typedef unsigned short u16;
@@ -28,7 +29,7 @@ enum { SETTINGS, WAYS, SLOTS };
 enum { TO_DAEMON = -1, DROP = 2 };
 enum { ETHERNET = 14, ETHER_IPV4 = 0x0800, ETHER_IPV6 = 0x86dd };
 enum { IPIP = 4, TCP = 6, UDP = 17, IPV6 = 41, GRE = 47 };
-enum { AF_INET = 2, AF_INET6 = 10, AF_PACKET = 17 };
+enum { AF_INET = 2, AF_INET6 = 10, AF_PACKET = 17, SOCK_RAW = 3 };
 enum { PSH = 0x08, ACK = 0x10, ECE = 0x40, CWR = 0x80 };
 // As in `wire::offload` and `conntrack::tcp`.
 enum { MAX_SEGMENTS = 2048, MIN_ACK_WINDOW = 66000 };
@@ -50,7 +51,7 @@ static long (*const l3_csum_replace)(struct context *, u32 at, u64 from, u64 to,
 static long (*const l4_csum_replace)(struct context *, u32 at, u64 from, u64 to, u64 flags) = (void *)11;
 static long (*const redirect)(u32 device, u64 flags) = (void *)23;
 static long (*const load_bytes)(struct context *, u32 at, void *to, u32 len) = (void *)26;
-static long (*const csum_diff)(const u32 *from, u32 from_len, const u32 *to, u32 to_len, u32 seed) = (void *)28;
+static long (*const csum_diff)(const void *from, u32 from_len, const void *to, u32 to_len, u32 seed) = (void *)28;
 static long (*const change_head)(struct context *, u32 len, u64 flags) = (void *)43;
 static long (*const adjust_room)(struct context *, int difference, u32 mode, u64 flags) = (void *)50;
 static struct socket *(*const full_socket)(struct socket *) = (void *)95;
@@ -66,26 +67,21 @@ struct settings {
 	u32 generation, mark, tun, trusts_packet_sockets;
 };
 
-// An IPv4 address is in the first word, and the others are zero.
-struct ends {
-	u32 source[4], destination[4], ports;
-};
-
 struct key {
-	struct ends ends;
-	u32 kind; // the protocol, and `IS_IPV6`
-	u32 device; // the underlay device, or 0 for the TUN
+	u64 addresses[4]; // source and destination; an IPv4 address is in the first four of its 16 bytes
+	u64 ports_and_kind; // both ports, then the protocol and `IS_IPV6`
+	u64 device; // the underlay device, or 0 for the TUN
 };
 enum { IS_IPV6 = 1 << 8 };
 
 // What becomes of the packets of one direction.
 struct way {
 	u32 slot, flags, device, largest;
-	struct ends translated;
+	u32 addresses[8], ports; // after translation
 	u32 outer_len;
-	u32 outer[12]; // the outer headers, without lengths, ECN and checksum
+	u64 outer[6]; // the outer headers, without lengths, ECN and checksum
 };
-enum { IS_REPLY = 1, TRANSLATES = 2, ENDS_HERE = 4 };
+enum { IS_REPLY = 1, TRANSLATES = 2 };
 
 // What the daemon and the programs both know of one direction.
 struct side {
@@ -94,13 +90,20 @@ struct side {
 };
 enum { IS_LIBERAL = 1 << 8 };
 
-struct packet {
-	struct key key;
-	u32 transport[5];
-	u32 length, transport_at, payload, longest, segments, ecn;
+// Headers, which are written as `wide` and read as `word`.
+union headers {
+	u64 wide[6];
+	u32 word[12];
 };
 
-INLINE int is_tcp(const struct packet *packet) { return (packet->key.kind & 0xff) == TCP; }
+struct packet {
+	struct key key;
+	union headers transport;
+	u64 length, transport_at, payload, longest, segments, ecn;
+};
+
+INLINE u32 kind_of(const struct packet *packet) { return packet->key.ports_and_kind >> 32; }
+INLINE int is_tcp(const struct packet *packet) { return (kind_of(packet) & 0xff) == TCP; }
 INLINE u32 checksum_at(const struct packet *packet) { return packet->transport_at + (is_tcp(packet) ? 16 : 6); }
 INLINE int is_before(u32 a, u32 b) { return (int)(a - b) < 0; }
 
@@ -112,12 +115,13 @@ INLINE u16 fold(u64 sum)
 	return sum + (sum >> 16);
 }
 
-INLINE u16 ipv4_sum(const u32 *header) { return fold((u64)header[0] + header[1] + header[2] + header[3] + header[4]); }
+// The sum of an IPv4 header, given as two and a half words.
+INLINE u16 ipv4_sum(u64 first, u64 second, u32 rest) { return fold((first >> 32) + (u32)first + (second >> 32) + (u32)second + rest); }
 
 // The settings, if any flow is in the kernel and the daemon has confirmed that lately.
 INLINE struct settings *live_settings(void)
 {
-	u32 first = 0;
+	u64 first = 0;
 	struct settings *settings = lookup(MAP(SETTINGS), &first);
 	return settings && settings->valid_until_ns && boot_ns() < settings->valid_until_ns ? settings : 0;
 }
@@ -126,27 +130,28 @@ INLINE struct settings *live_settings(void)
 // the buffer, is no fragment, and has no IP options.
 INLINE int parse(struct context *skb, u32 at, int is_ipv6, struct packet *packet)
 {
-	struct ends *ends = &packet->key.ends;
-	u32 ip[10] = {}, ip_len, protocol, header_len;
+	union headers header = {};
+	const u32 *ip = header.word;
+	u64 ip_len, protocol, header_len;
 	if (is_ipv6) {
-		if (load_bytes(skb, at, ip, 40) || (ip[0] & 0xf0) != 0x60)
+		if (load_bytes(skb, at, &header, 40) || (ip[0] & 0xf0) != 0x60)
 			return 0;
 		ip_len = 40, protocol = ip[1] >> 16 & 0xff;
 		packet->length = BIG16(ip[1]) + 40;
 		packet->ecn = ip[0] >> 12 & 3;
-		__builtin_memcpy(ends, ip + 2, 32);
+		__builtin_memcpy(packet->key.addresses, header.wide + 1, 32);
 	} else {
-		if (load_bytes(skb, at, ip, 20) || (ip[0] & 0xff) != 0x45 || ip[1] >> 16 & BIG16(0xbfff))
+		if (load_bytes(skb, at, &header, 20) || (ip[0] & 0xff) != 0x45 || ip[1] >> 16 & BIG16(0xbfff))
 			return 0;
 		ip_len = 20, protocol = ip[2] >> 8 & 0xff;
 		packet->length = BIG16(ip[0] >> 16);
 		packet->ecn = ip[0] >> 8 & 3;
-		ends->source[0] = ip[3], ends->destination[0] = ip[4];
+		packet->key.addresses[0] = ip[3], packet->key.addresses[2] = ip[4];
 	}
 	if (packet->length != skb->len - at)
 		return 0;
 	packet->transport_at = ip_len;
-	u32 *transport = packet->transport, segment = skb->gso_size;
+	u32 *transport = packet->transport.word, segment = skb->gso_size;
 	if (protocol == TCP) {
 		if (load_bytes(skb, at + ip_len, transport, 20) || (transport[3] >> 8 & 0xff & ~(PSH | ECE | CWR)) != ACK)
 			return 0;
@@ -163,8 +168,7 @@ INLINE int parse(struct context *skb, u32 at, int is_ipv6, struct packet *packet
 	} else {
 		return 0;
 	}
-	ends->ports = transport[0];
-	packet->key.kind = protocol | (is_ipv6 ? IS_IPV6 : 0);
+	packet->key.ports_and_kind = transport[0] | (protocol | (is_ipv6 ? IS_IPV6 : 0)) << 32;
 	packet->payload = packet->length - ip_len - header_len;
 	packet->segments = segment ? (packet->payload + segment - 1) / segment : 1;
 	packet->longest = segment ? ip_len + header_len + segment : packet->length;
@@ -182,16 +186,10 @@ INLINE int find(const struct settings *settings, struct packet *packet, struct f
 	struct way *way = flow->way = lookup(MAP(WAYS), &packet->key);
 	if (!way || packet->longest > way->largest)
 		return 0;
-	u32 slot = way->slot;
-	struct side *sides = lookup(MAP(SLOTS), &slot);
-	if (!sides)
+	// Each side is an entry of its own, because the verifier refuses computed offsets without CAP_PERFMON.
+	u64 own = way->slot * 2 + (way->flags & IS_REPLY), other = own ^ 1;
+	if (!(flow->sender = lookup(MAP(SLOTS), &own)) || !(flow->receiver = lookup(MAP(SLOTS), &other)))
 		return 0;
-	flow->sender = sides, flow->receiver = sides + 1;
-	if (way->flags & IS_REPLY) {
-		flow->sender = sides + 1, flow->receiver = sides;
-		// A branch, because the verifier refuses computed offsets without CAP_PERFMON.
-		asm volatile("");
-	}
 	return flow->sender->generation == settings->generation;
 }
 
@@ -201,9 +199,9 @@ INLINE int tracks(const struct packet *packet, const struct flow *flow)
 	if (!is_tcp(packet))
 		return 1;
 	volatile struct side *sender = flow->sender, *receiver = flow->receiver;
-	u32 seq = BIG32(packet->transport[1]), ack = BIG32(packet->transport[2]), end = seq + packet->payload;
+	u32 seq = BIG32(packet->transport.word[1]), ack = BIG32(packet->transport.word[2]), end = seq + packet->payload;
 	u32 scale = sender->scale, sent = sender->end, max_window = sender->max_window;
-	u32 window = (u32)BIG16(packet->transport[3] >> 16) << (scale & 15);
+	u32 window = (u32)BIG16(packet->transport.word[3] >> 16) << (scale & 15);
 	if (!(scale & IS_LIBERAL)) {
 		u32 received = receiver->end, slack = max_window > MIN_ACK_WINDOW ? max_window : MIN_ACK_WINDOW;
 		if (sender->max_end - end > 1u << 30 || !is_before(sent - receiver->max_window - 1, end) || received - ack > slack)
@@ -236,7 +234,9 @@ INLINE int is_from_socket(struct context *skb, const struct settings *settings, 
 		return 0;
 	if (socket->family == AF_PACKET)
 		return settings->trusts_packet_sockets;
-	return (socket->family == AF_INET || socket->family == AF_INET6) && socket->protocol == (packet->key.kind & 0xff);
+	if (socket->family != AF_INET && socket->family != AF_INET6)
+		return 0;
+	return socket->type != SOCK_RAW && socket->protocol == (kind_of(packet) & 0xff);
 }
 
 // Gives the packet at an offset the ends of its way. Returns whether that failed.
@@ -244,20 +244,19 @@ INLINE int translate(struct context *skb, u32 at, const struct packet *packet, c
 {
 	if (!(way->flags & TRANSLATES))
 		return 0;
-	const struct ends *from = &packet->key.ends, *to = &way->translated;
 	u32 field = at + checksum_at(packet), zero = is_tcp(packet) ? 0 : MANGLED_ZERO;
-	u32 difference = csum_diff(from->source, 32, to->source, 32, 0);
-	if (packet->key.kind & IS_IPV6) {
-		if (store_bytes(skb, at + 8, to->source, 32, RECOMPUTE_CSUM))
+	u32 difference = csum_diff(packet->key.addresses, 32, way->addresses, 32, 0);
+	if (kind_of(packet) & IS_IPV6) {
+		if (store_bytes(skb, at + 8, way->addresses, 32, RECOMPUTE_CSUM))
 			return 1;
 	} else {
-		u32 addresses[2] = { to->source[0], to->destination[0] };
-		if (store_bytes(skb, at + 12, addresses, 8, 0) || l3_csum_replace(skb, at + 10, 0, difference, 0))
+		u64 addresses = way->addresses[0] | (u64)way->addresses[4] << 32;
+		if (store_bytes(skb, at + 12, &addresses, 8, 0) || l3_csum_replace(skb, at + 10, 0, difference, 0))
 			return 1;
 	}
 	return l4_csum_replace(skb, field, 0, difference, PSEUDO_HEADER | zero)
-	       || l4_csum_replace(skb, field, from->ports, to->ports, zero | 4)
-	       || store_bytes(skb, at + packet->transport_at, &to->ports, 4, 0);
+	       || l4_csum_replace(skb, field, packet->transport.word[0], way->ports, zero | 4)
+	       || store_bytes(skb, at + packet->transport_at, &way->ports, 4, 0);
 }
 
 // Sends the packet in at the TUN, as a worker's write does.
@@ -270,22 +269,24 @@ INLINE int deliver(struct context *skb, const struct settings *settings)
 INLINE int encapsulate(struct context *skb, const struct settings *settings, const struct packet *packet, const struct flow *flow)
 {
 	const struct way *way = flow->way;
-	u64 outer_len = way->outer_len;
-	u32 outer[12];
+	u64 outer_len = way->outer_len, outer[6], flags = FIXED_GSO, total = packet->length + outer_len;
 	OPAQUE(outer_len);
-	if (outer_len < 20 || outer_len > sizeof outer || packet->length + outer_len > 0xffff)
+	if (outer_len < 20 || total > 0xffff)
 		return TO_DAEMON;
-	__builtin_memcpy(outer, way->outer, sizeof outer);
-	u64 flags = FIXED_GSO;
+	OPAQUE(outer_len);
+	if (outer_len > sizeof outer)
+		return TO_DAEMON;
+	u64 first = way->outer[0], second = way->outer[1];
 	if (outer_len >= 40) {
 		flags |= outer_len > 40 ? ENCAP_IPV6 | ENCAP_GRE : ENCAP_IPV6;
-		outer[0] |= packet->ecn << 12;
-		outer[1] |= BIG16(packet->length + outer_len - 40);
+		first |= packet->ecn << 12 | (u64)BIG16(total - 40) << 32;
 	} else {
 		flags |= outer_len > 20 ? ENCAP_IPV4 | ENCAP_GRE : ENCAP_IPV4;
-		outer[0] |= packet->ecn << 8 | BIG16(packet->length + outer_len) << 16;
-		outer[2] |= (u16)~ipv4_sum(outer) << 16;
+		first |= packet->ecn << 8 | (u64)BIG16(total) << 16;
+		second |= (u64)(u16)~ipv4_sum(first, second, way->outer[2]) << 16;
 	}
+	outer[0] = first, outer[1] = second;
+	__builtin_memcpy(outer + 2, way->outer + 2, 32);
 	// This changes nothing if it fails, as it does for a packet that is itself a tunnel.
 	if (adjust_room(skb, outer_len, BEHIND_LINK, flags))
 		return TO_DAEMON;
@@ -320,25 +321,31 @@ PROGRAM("outbound") int at_tun_exit(struct context *skb)
 // Whether outer headers of this length are those that the way's peer sends.
 INLINE int is_from_peer(const u32 *outer, u32 outer_len, const struct way *way)
 {
-	const u32 *wanted = way->outer;
+	const u32 *wanted = (const u32 *)way->outer;
 	u32 differences = outer_len ^ way->outer_len;
+	// Both possible GRE keys are compared here, or the compiler would compute an offset.
+	u64 key_in_ipv4 = outer[6] ^ wanted[6], key_in_ipv6 = outer[11] ^ wanted[11];
+	OPAQUE(key_in_ipv4);
+	OPAQUE(key_in_ipv6);
 	if (outer_len >= 40) {
 #pragma unroll
 		for (int word = 2; word < 10; word++)
 			differences |= outer[word] ^ wanted[word];
-		return !differences && (outer_len < 48 || outer[11] == wanted[11]);
+		return !differences && (outer_len < 48 || !key_in_ipv6);
 	}
 	differences |= (outer[3] ^ wanted[3]) | (outer[4] ^ wanted[4]);
-	return !differences && (outer_len < 28 || outer[6] == wanted[6]);
+	return !differences && (outer_len < 28 || !key_in_ipv4);
 }
 
 PROGRAM("inbound") int at_underlay_entry(struct context *skb)
 {
-	u32 outer[12] = {}, outer_len, protocol, ecn, gre, length;
+	union headers headers = {};
+	const u32 *outer = headers.word;
+	u32 outer_len, protocol, ecn, gre, length;
 	int is_in_ipv6 = skb->protocol == BIG16(ETHER_IPV6);
 	if (skb->pkt_type || skb->vlan_present || (!is_in_ipv6 && skb->protocol != BIG16(ETHER_IPV4)))
 		return TO_DAEMON;
-	if (load_bytes(skb, ETHERNET, outer, sizeof outer))
+	if (load_bytes(skb, ETHERNET, &headers, sizeof headers))
 		return TO_DAEMON;
 	if (is_in_ipv6) {
 		if ((outer[0] & 0xf0) != 0x60)
@@ -346,7 +353,7 @@ PROGRAM("inbound") int at_underlay_entry(struct context *skb)
 		outer_len = 40, protocol = outer[1] >> 16 & 0xff, ecn = outer[0] >> 12 & 3, gre = outer[10];
 		length = BIG16(outer[1]) + 40;
 	} else {
-		if ((outer[0] & 0xff) != 0x45 || outer[1] >> 16 & BIG16(0xbfff) || ipv4_sum(outer) != 0xffff)
+		if ((outer[0] & 0xff) != 0x45 || outer[1] >> 16 & BIG16(0xbfff) || ipv4_sum(headers.wide[0], headers.wide[1], outer[4]) != 0xffff)
 			return TO_DAEMON;
 		outer_len = 20, protocol = outer[2] >> 8 & 0xff, ecn = outer[0] >> 8 & 3, gre = outer[5];
 		length = BIG16(outer[0] >> 16);
@@ -373,9 +380,9 @@ PROGRAM("inbound") int at_underlay_entry(struct context *skb)
 		return TO_DAEMON;
 	u64 flags = is_ipv6 == is_in_ipv6 ? FIXED_GSO : FIXED_GSO | (is_ipv6 ? INNER_IPV6 : INNER_IPV4);
 	u64 tunnel = protocol == GRE ? DECAP_GRE : is_in_ipv6 ? DECAP_IN_IPV6 : DECAP_IN_IPV4;
-	// Older kernels cannot forget that a super-packet was in a tunnel. That misleads a network card, and harms no container.
+	// Older kernels cannot forget that a super-packet was in a tunnel. That harms no container, and it goes nowhere else.
 	if (!skb->gso_size || adjust_room(skb, -outer_len, BEHIND_LINK, flags | tunnel)) {
-		if ((skb->gso_size && !(flow.way->flags & ENDS_HERE)) || adjust_room(skb, -outer_len, BEHIND_LINK, flags))
+		if (adjust_room(skb, -outer_len, BEHIND_LINK, flags))
 			return TO_DAEMON;
 	}
 	if (translate(skb, ETHERNET, &packet, flow.way))

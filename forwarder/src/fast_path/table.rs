@@ -2,12 +2,13 @@
 //!
 //! A review decides anew whether the kernel may carry a flow, with the functions that workers use. Only a review starts a slot.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::conntrack::{FlowOrigins, Renewal, kernel_may_carry};
-use overlay_dataplane::service::{Scene, ServiceTable};
+use overlay_dataplane::service::{Scene, ServiceTable, Translation};
 use overlay_dataplane::{Conntrack, Counters, Origin, Traffic, Tuple};
 use overlay_wire::Mtu;
 
@@ -18,7 +19,7 @@ use super::way::{Allowed, Way};
 use crate::clock::since_boot;
 use crate::peers::PeerKind;
 use crate::shared::SharedRef;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{PathPeer, Snapshot};
 
 /// How long the kernel carries flows without hearing from the daemon.
 pub(super) const VALID_FOR: Duration = Duration::from_secs(10);
@@ -26,6 +27,8 @@ pub(super) const VALID_FOR: Duration = Duration::from_secs(10);
 const IDLE_FOR: Duration = Duration::from_secs(20);
 /// How long a flow that got no answers stays with the daemon.
 const SUSPECTED_FOR: Duration = Duration::from_secs(60);
+/// A member that has restarted may try several of its addresses within this time.
+const SETTLING: Duration = Duration::from_millis(500);
 /// A stopped slot is kept this long, because a program may still be at work on it.
 const COOLDOWN: Duration = Duration::from_millis(100);
 /// A packet that a worker takes this many milliseconds after a change of the firewall has arrived after it.
@@ -41,6 +44,13 @@ struct Carried {
     tuple: Tuple,
     slot: u32,
     origins: FlowOrigins,
+    translation: Translation,
+    /// When its ways were last those of the tables.
+    confirmed_at: Instant,
+    /// When its peer was last seen without an agreed encapsulation.
+    awaited_at: Option<Instant>,
+    /// The peer's underlay address in its ways.
+    remote: Option<IpAddr>,
     /// What the programs' table holds for each direction.
     ways: [Option<Way>; 2],
     /// What has been added to the daemon's counters.
@@ -48,6 +58,25 @@ struct Carried {
     silence: Silence,
     /// When it was stopped, and when it may be offered again.
     stopped: Option<(Instant, Instant)>,
+}
+
+impl Carried {
+    /// Whether the flow keeps ways that the tables no longer give it. It does while its peer's daemon restarts, because that
+    /// host's kernel carries the flow as before.
+    fn outlasts_restart(&mut self, snapshot: &Snapshot, now: Instant) -> bool {
+        let Some(path) = peer_of(self.origins, snapshot) else { return false };
+        if path.awaits_plain {
+            self.awaited_at = Some(now);
+        }
+        let is_elsewhere = path.plain.is_some_and(|plain| Some(plain.to.ip()) != self.remote);
+        let is_settling = is_elsewhere && self.awaited_at.is_some_and(|at| now < at + SETTLING);
+        (path.awaits_plain || is_settling) && now < self.confirmed_at + VALID_FOR
+    }
+}
+
+/// The peer at one end of a flow.
+fn peer_of(origins: FlowOrigins, snapshot: &Snapshot) -> Option<&PathPeer> {
+    origins.into_iter().find_map(|origin| if let Origin::Peer(peer) = origin { snapshot.peer(peer) } else { None })
 }
 
 /// What a review goes by. The generation is read first, so that a change after that makes the review's result invalid.
@@ -137,13 +166,26 @@ impl Table {
         if !self.conntrack.hand_over(&tuple, slot, basis.now) {
             return None;
         }
-        let planned = self.plan(&tuple, slot, basis);
-        let Some((origins, ways)) = planned.filter(|(_, ways)| self.insert_ways(ways)) else {
+        let planned = self.allowed(&tuple, slot, basis).map(|allowed| (allowed, self.ways(&allowed, basis)));
+        let is_taken = |(_, ways): &(_, [Option<Way>; 2])| ways.iter().any(Option::is_some) && self.insert_ways(ways);
+        let Some((Allowed { origins, translation, .. }, ways)) = planned.filter(is_taken) else {
             self.conntrack.take_back(&tuple, slot, basis.now + Duration::from_secs(1), basis.now);
             return None;
         };
         let (counted, silence) = ([Traffic::default(); 2], Silence::new(basis.now));
-        Some(Carried { tuple, slot, origins, ways, counted, silence, stopped: None })
+        Some(Carried {
+            tuple,
+            slot,
+            origins,
+            translation,
+            confirmed_at: basis.now,
+            awaited_at: None,
+            remote: peer_of(origins, &basis.snapshot).and_then(|path| Some(path.plain?.to.ip())),
+            ways,
+            counted,
+            silence,
+            stopped: None,
+        })
     }
 
     /// Inserts both ways, or neither.
@@ -175,10 +217,17 @@ impl Table {
 
     fn review_one(&mut self, flow: &mut Carried, basis: &Basis) {
         let now = basis.now;
-        let is_unchanged = |(origins, ways)| flow.origins == origins && flow.ways == ways;
-        let is_allowed = flow.stopped.is_none() && self.plan(&flow.tuple, flow.slot, basis).is_some_and(is_unchanged);
+        let allowed = flow.stopped.is_none().then(|| self.allowed(&flow.tuple, flow.slot, basis)).flatten();
+        let allowed = allowed.filter(|it| it.origins == flow.origins && it.translation == flow.translation);
+        let is_confirmed = allowed.is_some_and(|allowed| self.ways(&allowed, basis) == flow.ways);
+        if is_confirmed {
+            flow.confirmed_at = now;
+        }
+        let is_bridged = allowed.is_some() && !is_confirmed && flow.outlasts_restart(&basis.snapshot, now);
+        let is_allowed = is_confirmed || is_bridged;
         let generations = [0, 1].map(|side| {
-            let runs = is_allowed && flow.ways[side].is_some() && self.passes_firewall(flow.origins[side], basis);
+            let runs =
+                is_allowed && flow.ways[side].is_some() && self.passes_firewall(flow.origins[side], basis, is_bridged);
             if runs { basis.generation } else { 0 }
         });
         let carried = self.count(flow, basis);
@@ -202,8 +251,8 @@ impl Table {
         flow.stopped = Some((now, offer_at));
     }
 
-    /// The ways that a flow may have now; `None` if it may have none.
-    fn plan(&mut self, tuple: &Tuple, slot: u32, basis: &Basis) -> Option<(FlowOrigins, [Option<Way>; 2])> {
+    /// Asks the filter and the translator whether the kernel may carry a flow.
+    fn allowed(&self, tuple: &Tuple, slot: u32, basis: &Basis) -> Option<Allowed> {
         let (tables, learned) = (&basis.snapshot.tables, &self.shared.learned);
         // Network policies learn addresses from the answers of the cluster's DNS.
         let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
@@ -213,23 +262,27 @@ impl Table {
         let origins = kernel_may_carry(tables, tuple)?;
         let scene = Scene { tables, services: &basis.services, conntrack: &self.conntrack };
         let translation = self.shared.translator.hand_over(scene, tuple, (&self.programs.slots, slot), basis.now)?;
-        let allowed = Allowed { tuple: *tuple, origins, translation, slot };
-        let ways = [0, 1].map(|direction| {
+        Some(Allowed { tuple: *tuple, origins, translation, slot })
+    }
+
+    /// The ways that such a flow can have now.
+    fn ways(&mut self, allowed: &Allowed, basis: &Basis) -> [Option<Way>; 2] {
+        [0, 1].map(|direction| {
             let way = allowed.way(direction, &basis.snapshot, self.tun_mtu);
             way.filter(|way| self.hooks.serve(way.arrives_at.or(way.leaves_by)))
-        });
-        ways.iter().any(Option::is_some).then_some((origins, ways))
+        })
     }
 
     /// Whether the host's firewall admits outer packets from here. The programs run before it, so a packet that a worker has
     /// received since its last change must show that.
-    fn passes_firewall(&self, from: Origin, basis: &Basis) -> bool {
+    fn passes_firewall(&self, from: Origin, basis: &Basis, is_bridged: bool) -> bool {
         let Origin::Peer(peer) = from else { return true };
-        let Some(peer) = basis.snapshot.peer(peer).map(|path| &path.peer) else { return false };
+        let Some(PathPeer { peer, .. }) = basis.snapshot.peer(peer) else { return false };
         let heard = peer.counters.last_plain_ms.load(Relaxed);
         let vouches = if matches!(peer.kind, PeerKind::Member(_)) { VOUCHES_MS } else { VOUCHES_FOR_FOREIGN_MS };
         let is_since_change = basis.firewall_changed_ms == 0 || heard > basis.firewall_changed_ms + QUEUED_MS;
-        heard > 0 && is_since_change && heard + vouches > self.shared.millis(basis.now)
+        // No worker takes a plain packet of a peer that is restarting.
+        heard > 0 && is_since_change && (is_bridged || heard + vouches > self.shared.millis(basis.now))
     }
 
     /// Adds what the kernel has carried since the last time to the counters of the host and the peer, and returns it.

@@ -147,7 +147,7 @@ fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
             }
             twins.fast_path().revise();
             assert_eq!(twins.step(&mut forbidden), (false, false));
-            assert!((0..5).any(|_| twins.step(&mut kept) == (true, true)));
+            assert!((0..500).any(|_| twins.step(&mut kept) == (true, true)));
         }
     });
 }

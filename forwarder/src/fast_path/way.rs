@@ -12,7 +12,7 @@ use overlay_wire::{Encapsulation, Mtu, PeerIndex};
 
 use crate::snapshot::Snapshot;
 
-pub(super) const KEY_BYTES: usize = ENDS_BYTES + 8;
+pub(super) const KEY_BYTES: usize = ENDS_BYTES + 12;
 pub(super) const WAY_BYTES: usize = 16 + ENDS_BYTES + 4 + OUTER_BYTES;
 const ENDS_BYTES: usize = 36;
 /// The longest outer headers: IPv6, and GRE with a key.
@@ -23,13 +23,12 @@ const IS_IPV6: u32 = 1 << 8;
 /// Flags of a way.
 const IS_REPLY: u32 = 1;
 const TRANSLATES: u32 = 2;
-const ENDS_HERE: u32 = 4;
 
 /// A source and a destination.
 type Ends = (SocketAddr, SocketAddr);
 
 /// A flow that the tables and the translator allow in the kernel.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Allowed {
     pub(super) tuple: Tuple,
     pub(super) origins: FlowOrigins,
@@ -76,6 +75,10 @@ impl Allowed {
         if from == Origin::Tun && !(has_socket && tables.owner(tracked.1.ip()).is_some()) {
             return None;
         }
+        // Most kernels leave a super-packet marked as being in a tunnel, which would mislead a network card.
+        if from != Origin::Tun && tuple.protocol == protocol::TCP && !tables.ends_in_container(leaving.1.ip()) {
+            return None;
+        }
         let (tunnel, largest) = match (from, to) {
             (Origin::Tun, Origin::Tun) => (None, tun_mtu),
             (Origin::Peer(_), Origin::Peer(_)) => return None,
@@ -85,9 +88,7 @@ impl Allowed {
         let device = |end: Origin| tunnel.as_ref().filter(|_| end != Origin::Tun).map(|tunnel| tunnel.device);
         let (arrives_at, leaves_by) = (device(from), device(to));
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
-        let flags = flag(direction == 1, IS_REPLY)
-            | flag(arriving != leaving, TRANSLATES)
-            | flag(tables.ends_in_container(leaving.1.ip()), ENDS_HERE);
+        let flags = flag(direction == 1, IS_REPLY) | flag(arriving != leaving, TRANSLATES);
 
         let mut key = [0; KEY_BYTES];
         let kind = u32::from(tuple.protocol) | flag(tuple.src.is_ipv6(), IS_IPV6);

@@ -83,8 +83,10 @@ pub struct SegmentSizes {
     notes: VecDeque<Note>,
     /// The socket was found empty since the packets in hand were received.
     is_drained: bool,
-    /// When the newest note arrived.
-    newest: Option<Duration>,
+    /// How many notes the socket has had no room for.
+    overflows: u32,
+    /// When a note was last lost.
+    lost_at: Option<Duration>,
 }
 
 impl SegmentSizes {
@@ -92,7 +94,7 @@ impl SegmentSizes {
     #[must_use]
     pub fn new(socket: Arc<OwnedFd>) -> Self {
         let batch = ReceiveBatch::new(8, usize::from(u16::MAX));
-        Self { socket, batch, notes: VecDeque::with_capacity(KEPT), is_drained: false, newest: None }
+        Self { socket, batch, notes: VecDeque::with_capacity(KEPT), is_drained: false, overflows: 0, lost_at: None }
     }
 
     /// Says that more packets were received, whose notes may not have been read yet.
@@ -107,11 +109,11 @@ impl SegmentSizes {
         if self.is_drained && self.notes.is_empty() { None } else { self.search(packet) }
     }
 
-    /// Whether the kernel has joined packets at about the time of this one. Only then can its own note have been lost.
+    /// Whether notes were lost at about the time of this packet.
     #[inline]
     #[must_use]
-    pub fn has_recent_note(&self, packet: &Received<'_>) -> bool {
-        self.newest.is_some_and(|newest| packet.arrived.is_none_or(|arrived| newest.abs_diff(arrived) < RECENT))
+    pub fn may_have_lost_note(&self, packet: &Received<'_>) -> bool {
+        self.lost_at.is_some_and(|lost| packet.arrived.is_none_or(|arrived| lost.abs_diff(arrived) < RECENT))
     }
 
     fn search(&mut self, packet: &Received<'_>) -> Option<usize> {
@@ -133,11 +135,17 @@ impl SegmentSizes {
     fn read(&mut self) {
         let (count, is_empty) = self.batch.receive(self.socket.as_raw_fd()).unwrap_or((0, true));
         self.is_drained = is_empty;
+        let overflows = if count > 0 { super::socket::drops(&self.socket) } else { Some(self.overflows) };
+        let has_overflowed = overflows != Some(self.overflows);
+        self.overflows = overflows.unwrap_or(self.overflows);
         for note in (0..count).filter_map(|i| Note::of(&self.batch.message(i)?)) {
-            if self.notes.len() == KEPT {
+            let is_full = self.notes.len() == KEPT;
+            if is_full {
                 self.notes.pop_front();
             }
-            self.newest = Some(note.arrived);
+            if is_full || has_overflowed {
+                self.lost_at = Some(note.arrived);
+            }
             self.notes.push_back(note);
         }
     }

@@ -282,6 +282,19 @@ pub(crate) fn open_packet(interface: u32, mark: u32) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
+/// How many packets the socket has had no room for; `None` if the kernel does not say.
+pub(super) fn drops(fd: &OwnedFd) -> Option<u32> {
+    /// `SO_MEMINFO`, and the place of `SK_MEMINFO_DROPS` in its answer.
+    const MEMINFO: libc::c_int = 55;
+    const DROPS: usize = 8;
+    let mut numbers = [0u32; DROPS + 1];
+    let mut len = size_of_val(&numbers) as libc::socklen_t;
+    // SAFETY: the numbers live through the call, and their length is given.
+    let result =
+        unsafe { libc::getsockopt(fd.as_raw_fd(), libc::SOL_SOCKET, MEMINFO, numbers.as_mut_ptr().cast(), &mut len) };
+    (result == 0).then_some(numbers[DROPS])
+}
+
 /// A second descriptor of the same socket.
 ///
 /// # Errors

@@ -81,7 +81,7 @@ enum Joined {
     From(usize),
     /// Nothing: either it was not joined, or it is TCP, whose checksum field shows that.
     NoNote,
-    /// Nothing, and it has joined nothing lately, so no note can have been lost.
+    /// Nothing, and no note was lost lately.
     Never,
     /// It cannot be asked.
     Unknown,
@@ -432,7 +432,7 @@ impl Worker {
                     let sizes = self.inbound.raw[i].1.as_mut();
                     let joined = sizes.map_or(Joined::Unknown, |sizes| match sizes.find(&message) {
                         Some(segment) => Joined::From(segment),
-                        None if sizes.has_recent_note(&message) => Joined::NoNote,
+                        None if sizes.may_have_lost_note(&message) => Joined::NoNote,
                         None => Joined::Never,
                     });
                     self.inbound.take_raw(&mut turn, &message, joined, kind, joining);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use overlay_wire::ruleset::tables;
 
@@ -13,6 +14,10 @@ use crate::netlink::Kernel;
 use crate::nft::{Installation, Verification};
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall, shortcut};
 
+/// How long after a restart the last run's table stays. Replacing it sends some packets to the workers, which are not ready for
+/// them until the peers know the new daemon.
+const KEPT_FOR: Duration = Duration::from_secs(3);
+
 /// The shortcut table and its desired state.
 #[derive(Debug)]
 pub(super) struct Shortcut {
@@ -21,6 +26,10 @@ pub(super) struct Shortcut {
     table: Installation,
     /// Whether the kernel may have the table; an earlier run may have left one.
     may_exist: bool,
+    /// Whether a table that is found belongs to the last run of this boot, and stays until it is replaced.
+    is_adopted: bool,
+    /// Until when such a table is left as it is, and the containers' links that it was found with.
+    kept: Option<(Instant, Option<Vec<Attachment>>)>,
     wanted: Option<String>,
     /// How the table is applied next; `None` once that has been tried.
     due: Option<Verification>,
@@ -39,6 +48,8 @@ impl Shortcut {
             kernel,
             table,
             may_exist: true,
+            is_adopted: false,
+            kept: None,
             wanted: None,
             due: Some(Verification::Skip),
             is_blocked: false,
@@ -64,10 +75,28 @@ impl Shortcut {
         }
     }
 
+    /// Keeps the table of the last run until the first [`Self::apply`]. Flows on the fast path depend on it.
+    pub(super) fn adopt(&mut self) {
+        self.is_adopted = true;
+        self.kept = Some((Instant::now() + KEPT_FOR, None));
+    }
+
+    /// Before when [`Self::apply`] should not be called.
+    pub(super) fn kept_until(&self) -> Option<Instant> {
+        self.kept.as_ref().filter(|_| self.wanted.is_some()).map(|(until, _)| *until)
+    }
+
+    /// Stops keeping the last run's table once the containers have changed.
+    pub(super) fn note_attachments(&mut self, attachments: &[Attachment]) {
+        self.kept.take_if(|(_, found)| found.get_or_insert_with(|| attachments.to_vec()) != attachments);
+    }
+
     /// Removes a shortcut table that this process did not install. It may come from a saved ruleset, whose interface indexes belong to
     /// other devices now.
     pub(super) fn remove_stale(&mut self, chains: &str) {
-        if !self.table.is_installed() && chains.contains(&format!("table netdev {} {{", shortcut::table(&self.config)))
+        if !self.is_adopted
+            && !self.table.is_installed()
+            && chains.contains(&format!("table netdev {} {{", shortcut::table(&self.config)))
         {
             self.may_exist = true;
             self.failure = self.remove().err().map(|error| error.to_string());
@@ -101,6 +130,7 @@ impl Shortcut {
     /// Installs or removes the table. Without it, packets go through the host's IP stack.
     pub(super) fn apply(&mut self) {
         let Some(verification) = self.due.take() else { return };
+        (self.is_adopted, self.kept) = (false, None);
         if self.wanted.is_some() && !self.is_blocked {
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
             let (ours, tun) = (&self.config.nft_table, &self.config.interface);

@@ -8,7 +8,6 @@ use overlay_netns_harness::{
 use overlay_tests::{Certified, Overlay, POOL, SharedLab, can_use, lab_name};
 use std::ops::Deref;
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 use crate::LIMIT;
 use crate::pair::{Pair, Protocol};
@@ -18,8 +17,6 @@ static GRE: SharedLab<Site> = SharedLab::new();
 const TOOLS: [(&str, &str); 2] = [("command -v ethtool", "ethtool"), ("command -v tc", "iproute2")];
 /// Exchanges that show who carries a flow.
 const SAMPLE: u64 = 10;
-/// A daemon brings its shortcut up to date only after it has not been asked anything for 200 ms.
-const UNASKED: Duration = Duration::from_millis(300);
 pub(crate) const FLOW_LOG: &str = "/run/flows.json";
 
 /// Hosts with containers. `h1` has two, and a host named `h3` has no fast path.
@@ -205,7 +202,7 @@ impl Site {
         self.flow(host, pair).is_some_and(|flow| flow.in_kernel)
     }
 
-    /// Waits for the table that leads containers' packets to the outbound program. A daemon installs it when it is not being asked.
+    /// Waits for the table that leads containers' packets to the outbound program.
     pub(crate) fn await_shortcut(&self, host: &str) {
         let is_there = || self.sh(host, "nft list tables").contains("overlay-shortcut");
         wait_slowly(&format!("the shortcut of {host}"), LIMIT, || is_there().then_some(())).unwrap();
@@ -218,12 +215,7 @@ impl Site {
             let tracked = self.flow(host, pair).map_or(0, |flow| flow.packets + flow.reply_packets);
             (tracked, self.carried(host))
         };
-        let mut tries = 0;
         let waited = wait_for("the kernel to carry the flow", LIMIT, || {
-            tries += 1;
-            if tries % 5 == 0 {
-                std::thread::park_timeout(UNASKED);
-            }
             let before: Vec<_> = hosts.iter().map(counts).collect();
             (0..SAMPLE).all(|_| pair.tries_exchange()).then_some(())?;
             let is_carried = |(host, before): (&&str, (u64, u64))| {

@@ -74,6 +74,7 @@ fn segments_are_judged_by_the_windows_that_the_kernel_has_moved() {
     let (mut world, slots, tuple) = handed_over();
     let mut send = |flags, seq| world.out(&mut segment(NEAR, 40_000, FAR, 80, flags, seq, 5001, 0));
     assert_eq!(send(FIN | ACK, 1001), Verdict::Drop(DropReason::TcpWindow));
+    assert_eq!(send(FIN | ACK, CARRIED - (1 << 24)), Verdict::Drop(DropReason::TcpOvertaken));
     assert_eq!(send(RST, 1001), Verdict::Drop(DropReason::TcpReset));
     assert!(is_started(&slots));
     assert_eq!(send(FIN | ACK, 1001 + CARRIED), Verdict::Forward(H2));

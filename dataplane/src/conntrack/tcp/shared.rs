@@ -3,7 +3,9 @@
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Side, TcpState, TcpTrack, after};
+use overlay_wire::packet::Tcp;
+
+use super::{Direction, LATE_ACK_WINDOW, Side, TcpState, TcpTrack, after, segment_end};
 use crate::slots::{Slot, SlotSide};
 
 impl TcpTrack {
@@ -16,6 +18,12 @@ impl TcpTrack {
     /// Whether a handshake is under way, so that the numbers have nothing to do with earlier ones.
     pub(crate) fn is_opening(&self) -> bool {
         matches!(self.state, TcpState::SynSent | TcpState::SynReceived)
+    }
+
+    /// Whether a segment holds only what its receiver has acknowledged lately.
+    pub(crate) fn is_acknowledged(&self, tcp: &Tcp, payload_len: u32, direction: Direction) -> bool {
+        let acknowledged = self.sides[direction.opposite() as usize].max_ack;
+        acknowledged.wrapping_sub(segment_end(tcp, payload_len)) <= LATE_ACK_WINDOW
     }
 
     /// Writes the windows to a slot that the programs do not use yet.
@@ -42,9 +50,7 @@ impl TcpTrack {
     /// Writes back what a segment has changed since [`Self::load`]. The programs may have gone further meanwhile.
     pub(crate) fn store(&self, slot: &Slot) {
         let advance = |shared: &AtomicU32, own: u32| {
-            if after(own, shared.load(Relaxed)) {
-                shared.store(own, Relaxed);
-            }
+            let _ = shared.fetch_update(Relaxed, Relaxed, |known| after(own, known).then_some(own));
         };
         for (side, shared) in self.sides.iter().zip(&slot.0) {
             advance(&shared.end, side.end);
