@@ -29,12 +29,26 @@ const ALONE: [&str; 11] = [
     "streams",
 ];
 /// System tests that take longest begin first, so that no lane waits long for the other.
-const SLOWEST: [&str; 9] =
-    ["docker", LAB, "podman", "offloads", "cluster_policy", "endpoints", "containerd", "host_policy", "mtu"];
+const SLOWEST: [&str; 12] = [
+    "docker",
+    LAB,
+    "podman",
+    "discovery",
+    "interop_kernel",
+    "fast_path",
+    "offloads",
+    "cluster_policy",
+    "endpoints",
+    "containerd",
+    "host_policy",
+    "mtu",
+];
 /// The program whose own tests install packages and start whole hosts: they wait most of the time, as system tests do.
 const LAB: &str = "overlay-lab";
 /// Packages whose tests only compute and never wait for anything, so that they can run in the idle time of the system tests.
 const PATIENT: [&str; 5] = ["dataplane", "fuzz", "routing", "services", "wire"];
+/// System tests that run a second time with every flow in the kernel from its first answer on, each with a filter on its tests.
+const IN_KERNEL: [(&str, &str); 4] = [("hostile", ""), ("policy", ""), ("connectivity", ""), ("mtu", "ipip_over_1400")];
 /// System tests that run at once: most of their time they wait for a daemon.
 const LANES: usize = 2;
 
@@ -52,6 +66,8 @@ struct Program {
     /// As cargo calls it: that of a library or program with unit tests, or of a file under `tests`.
     name: String,
     path: PathBuf,
+    /// For a second run with every flow in the kernel: which of its tests.
+    in_kernel: Option<&'static str>,
 }
 
 impl Program {
@@ -118,7 +134,7 @@ pub(crate) fn build() -> Result<Built> {
         {
             if message.profile.is_some_and(|profile| profile.test) {
                 let home = message.manifest_path.parent().context("a manifest lies in no directory")?.to_owned();
-                programs.push(Program { home, name: target.name, path });
+                programs.push(Program { home, name: target.name, path, in_kernel: None });
             } else if target.name == "overlayd" {
                 directory = path.parent().map(Path::to_owned);
             }
@@ -148,6 +164,11 @@ impl Built {
     pub(crate) fn system(&self, report: impl FnMut(TestRun)) -> Result<()> {
         let mut shared: Vec<_> = self.with_clusters().filter(|program| !program.runs_alone()).cloned().collect();
         shared.sort_by_key(|program| SLOWEST.iter().position(|name| *name == program.name).unwrap_or(SLOWEST.len()));
+        let again = |(name, filter): (&str, &'static str)| {
+            let program = self.with_clusters().find(|program| program.name == name).context(name.to_owned())?;
+            Ok(Program { in_kernel: Some(filter), ..program.clone() })
+        };
+        shared.extend(IN_KERNEL.map(again).into_iter().collect::<Result<Vec<_>>>()?);
         self.in_lanes(shared, LANES, report)
     }
 
@@ -195,13 +216,21 @@ impl Built {
             // What was built above; else each of them would ask cargo again.
             command.env("OVERLAY_BIN_DIR", &self.directory).arg("--test-threads=1");
         }
+        if let Some(filter) = program.in_kernel {
+            command.env("OVERLAY_FAST_PATH_AFTER", "0").arg(filter);
+        }
         let status = command.status().with_context(|| format!("{} could not be started", program.path.display()))?;
         let mut text = Vec::new();
         output.rewind()?;
         output.read_to_end(&mut text)?;
         let package = program.home.file_name().unwrap_or_default();
         Ok(TestRun {
-            name: format!("{}/{}", package.to_string_lossy(), program.name),
+            name: format!(
+                "{}/{}{}",
+                package.to_string_lossy(),
+                program.name,
+                program.in_kernel.map_or("", |_| " in the kernel")
+            ),
             output: String::from_utf8_lossy(&text).into_owned(),
             succeeded: status.success(),
             took: start.elapsed(),

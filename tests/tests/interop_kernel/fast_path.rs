@@ -28,6 +28,8 @@ const CONFIG: [&str; 14] = [
 /// The daemon has the capabilities of the shipped unit. The verifier is stricter then than it is for root.
 const START: &str = "/usr/bin/setpriv --bounding-set=-all,+net_admin,+net_raw,+bpf --no-new-privs \
                      overlayd --config /run/guest.toml > /run/guest.log 2>&1 & daemon=$!";
+/// Stands for a container of the guest: TCP to a host's own address stays with the daemon.
+const CONTAINER: &str = "10.99.0.9";
 /// Exchanges that show who carries a flow.
 const SAMPLE: u64 = 20;
 
@@ -45,6 +47,7 @@ impl Drop for Daemon<'_> {
     fn drop(&mut self) {
         let remove =
             "kill $daemon; wait $daemon; overlayd --config /run/guest.toml --remove-plumbing; cat /run/guest.log";
+        self.0.try_run(&format!("ip addr del {CONTAINER}/32 dev lo"));
         let (_, log) = self.0.try_run(remove);
         if std::thread::panicking() {
             eprintln!("the log of the guest's daemon:\n{log}");
@@ -68,7 +71,8 @@ fn older_kernel_loads_the_programs_and_carries_a_flow() {
     assert_eq!(status["enabled"], true, "{status}");
 
     kernel.reaches("the guest's daemon", FOREIGN_V4);
-    let echo = SocketAddr::new(FOREIGN_V4.parse().unwrap(), ECHO_PORT);
+    kernel.run(&format!("ip addr add {CONTAINER}/32 dev lo"));
+    let echo = SocketAddr::new(CONTAINER.parse().unwrap(), ECHO_PORT);
     let mut talk = Conversation::open(kernel.foreign.container.view.namespace(), echo, LIMIT).unwrap();
     let carried = || daemon.fast_path().unwrap()["packets"].as_u64().unwrap();
     wait_slowly("the guest's kernel to carry both directions", LIMIT, || {
@@ -77,5 +81,5 @@ fn older_kernel_loads_the_programs_and_carries_a_flow() {
         (carried() - before >= 2 * SAMPLE).then_some(())
     })
     .unwrap_or_else(|error| panic!("{error}: {:?}", daemon.fast_path()));
-    kernel.stream(FOREIGN_V4).unwrap();
+    kernel.stream(CONTAINER).unwrap();
 }
