@@ -140,7 +140,9 @@ fn changed_policy_stops_the_forbidden_and_keeps_the_allowed_at_any_size() {
     Twins::test(2, |twins| {
         let mut kept = twins.established(0, 1000);
         for (place, others) in [(1, 0), (2, REVIEWED_AT_ONCE as u16)] {
-            (0..others).for_each(|other| drop(twins.established(0, 3000 + other)));
+            for other in 0..others {
+                twins.established(0, 3000 + other);
+            }
             let mut forbidden = twins.established(place, 2000);
             for host in [&twins.slow, &twins.fast] {
                 host.set_policy(&format!("default open\ndeny tcp from any to 10.42.{place}.0/24"));

@@ -7,11 +7,14 @@ use super::report::Line;
 use crate::bench::contenders::Rig;
 use crate::bench::report::Target;
 
+/// What is measured of a rig in one turn.
+type Work<'a, T> = Box<dyn Fn(&Rig) -> Result<T> + 'a>;
+
 /// One side of a comparison, with what its turns gave.
 pub(super) struct Side<'a, T> {
     name: &'static str,
     rig: &'a Rig,
-    work: Box<dyn Fn(&Rig) -> Result<T> + 'a>,
+    work: Work<'a, T>,
     turns: Vec<T>,
     /// Present if the kernel must carry the load.
     carried: Option<Carried>,
