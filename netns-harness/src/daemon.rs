@@ -8,8 +8,8 @@ use std::process::{Child, ExitStatus, Output, Stdio};
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use crate::cluster::with_switches;
 use crate::lab::{Host, Lab, tail};
+use crate::switches::with_switches;
 use crate::{netns, wait_for};
 
 /// Where a host keeps the configuration of its daemon.
