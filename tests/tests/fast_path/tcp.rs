@@ -91,12 +91,14 @@ fn segment_outside_the_windows_is_dropped_on_either_host() {
                 "h1" => send_raw(client, pair.ends[1].ip(), &[packet]),
                 _ => tunnel.send(&site, &packet, 1),
             };
-            let before = ["tcp_window", "tcp_reset"].map(|reason| site.drops(host, reason));
+            let before = ["tcp_window", "tcp_reset", "tcp_overtaken"].map(|reason| site.drops(host, reason));
             for numbers in [(seq.wrapping_add(FAR), ack), (seq.wrapping_sub(FAR), ack), (seq, ack.wrapping_add(FAR))] {
                 send(segment(&pair, numbers, ACK, b"outside"));
             }
             send(segment(&pair, (seq.wrapping_add(FAR), ack), RST | ACK, b"outside"));
-            site.await_drops(host, "tcp_window", before[0] + 3);
+            site.await_drops(host, "tcp_window", before[0] + 1);
+            // The other two hold only bytes that the server has acknowledged.
+            site.await_drops(host, "tcp_overtaken", before[2] + 2);
             site.await_drops(host, "tcp_reset", before[1] + 1);
 
             // The control: bytes that the server has had already are inside the windows. The kernel of h2 carries them; that of

@@ -41,8 +41,9 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
         server.set_read_timeout(Some(LIMIT)).unwrap();
         let bind = || (0..MANY).map(|_| Ok(UdpSocket::bind((from.v4, fresh_port()))?)).collect();
         let clients: Vec<UdpSocket> = netns::within(from.view.namespace(), bind).unwrap();
+        // With so many flows the count of packets is a moment old, so it is not compared round by round.
+        let before = site.carried(host);
         wait_for("the kernel to carry all flows", LIMIT, || {
-            let before = site.carried(host);
             for client in &clients {
                 client.set_read_timeout(Some(LIMIT)).unwrap();
                 client.send_to(b"question", target).unwrap();
@@ -55,7 +56,7 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
                 );
             }
             let now = site.fast_path(host);
-            (now.flows >= MANY && now.packets - before == 2 * MANY).then_some(())
+            (now.flows >= MANY && now.packets - before >= 4 * MANY).then_some(())
         })
         .unwrap();
 
