@@ -1,4 +1,4 @@
-# Alert rules for the figures of overlayd; docs/metrics.md lists them all. Works as it is with the job name `overlay`.
+# Alert rules for the figures of overlayd; docs/reference/metrics.md lists them all. Works as it is with the job name `overlay`.
 groups:
   - name: overlay
     rules:

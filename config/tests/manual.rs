@@ -1,4 +1,4 @@
-//! `docs/configuration.md` agrees with the table of keys. `UPDATE_GOLDEN=1 cargo test -p overlay-config` rewrites the
+//! `docs/reference/configuration.md` agrees with the table of keys. `UPDATE_GOLDEN=1 cargo test -p overlay-config` rewrites the
 //! page's tables, each of which lies between `<!-- keys of SECTION: … -->` and `<!-- end of keys -->`.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use overlay_config::{Applies, Config, diff};
 const END: &str = "<!-- end of keys -->";
 
 fn page_path() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md")
 }
 
 fn page() -> String {
@@ -68,7 +68,7 @@ fn manual_has_the_current_tables() {
     let current = with_current_tables(page.clone());
     if page != current {
         let is_wanted = std::env::var_os("UPDATE_GOLDEN").is_some();
-        assert!(is_wanted, "docs/configuration.md is stale; UPDATE_GOLDEN=1 cargo test -p overlay-config rewrites it");
+        assert!(is_wanted, "docs/reference/configuration.md is stale; UPDATE_GOLDEN=1 cargo test -p overlay-config rewrites it");
         // Another test may be reading the page.
         let new = page_path().with_extension("md.new");
         std::fs::write(&new, &current).and_then(|()| std::fs::rename(&new, page_path())).expect("the page is written");

@@ -1,4 +1,4 @@
-//! Every error code of the product, with its exit code and meaning. The table in `docs/errors.md` is generated from this file.
+//! Every error code of the product, with its exit code and meaning. The table in `docs/reference/errors.md` is generated from this file.
 
 use std::fmt;
 
@@ -47,7 +47,7 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// Every code, in the order of `docs/errors.md`.
+            /// Every code, in the order of `docs/reference/errors.md`.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
             /// The name shown in `error[NAME]`.
@@ -83,7 +83,7 @@ codes! {
     Config "CONFIG" USAGE "The configuration has problems; each is listed with file, line and key."
         "Correct each line listed and run `overlayd --check FILE`; nothing was changed.";
     Policy "POLICY" USAGE "A policy rule is not in the rule language."
-        "The message quotes the word that does not fit; docs/policy.md has the language. Nothing was changed.";
+        "The message quotes the word that does not fit; docs/guide/policy.md has the language. Nothing was changed.";
     Invalid "INVALID" USAGE "A value in a request is not acceptable."
         "The message names the value and what would be right.";
     NotRunning "NOT_RUNNING" NOT_REACHABLE "Nobody answers on the control socket."

@@ -1,4 +1,4 @@
-//! Every code of a problem that `status` shows. The tables of problems in `docs/errors.md` are generated from this file.
+//! Every code of a problem that `status` shows. The tables of problems in `docs/reference/errors.md` are generated from this file.
 //!
 //! On the control socket a code is a string, so that a program can show one that only a newer daemon knows.
 

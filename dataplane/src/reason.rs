@@ -1,6 +1,6 @@
 //! Why packets are dropped, and the counters: one per reason, and what was accepted.
 //!
-//! To add a reason, add a row to the table below and regenerate `docs/drop-reasons.md` with
+//! To add a reason, add a row to the table below and regenerate `docs/reference/drop-reasons.md` with
 //! `UPDATE_GOLDEN=1 cargo test -p overlay-forwarder --lib counters`.
 
 /// Defines an enum of drop reasons from rows of the form `Variant => "label", "Description.";`.

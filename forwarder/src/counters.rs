@@ -1,6 +1,6 @@
 //! What the packet path dropped outside the packet filter, one counter per reason.
 //!
-//! To add a reason, add a row to the table below and regenerate `docs/drop-reasons.md` with
+//! To add a reason, add a row to the table below and regenerate `docs/reference/drop-reasons.md` with
 //! `UPDATE_GOLDEN=1 cargo test -p overlay-forwarder --lib counters`.
 
 use std::sync::atomic::{AtomicU64, Ordering};

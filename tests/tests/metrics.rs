@@ -60,7 +60,7 @@ fn reload(overlay: &Overlay, host: &str) -> bool {
 fn page_has_every_metric_and_its_figures_are_true() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let document = fs::read_to_string(workspace().join("docs/metrics.md")).unwrap();
+    let document = fs::read_to_string(workspace().join("docs/reference/metrics.md")).unwrap();
     let documented: Vec<String> = document
         .lines()
         // These members are written in a file.
@@ -68,7 +68,7 @@ fn page_has_every_metric_and_its_figures_are_true() {
         .filter_map(|line| line.strip_prefix("| `overlay_")?.split('`').next())
         .map(|name| format!("overlay_{name}"))
         .collect();
-    assert!(documented.len() > 30, "the list in docs/metrics.md is not where it was");
+    assert!(documented.len() > 30, "the list in docs/reference/metrics.md is not where it was");
     // What is told of services needs one that somebody uses.
     let instance = overlay.container("h1c1");
     let _server = services::Named::start(instance).unwrap();

@@ -8,7 +8,7 @@
 //! - `default_text`, optional: what the manual says instead of that value.
 //! - `range`, optional: unit and range, for the manual.
 //! - `applies`: `Live` if the daemon puts a new value in force at a reload, else `Restart`.
-//! - `manual`: the key's description in `docs/configuration.md`.
+//! - `manual`: the key's description in `docs/reference/configuration.md`.
 //!
 //! Fields behind `and` are not keys of the section, and start out empty.
 

@@ -2,7 +2,7 @@
 //!
 //! The table is in `keys.rs`. A row gives a key's field, type, format and default, whether a reload applies it, and its
 //! text in the manual. Reading, defaults, `overlayctl config show`, the difference of a reload and the tables of
-//! `docs/configuration.md` all follow from it.
+//! `docs/reference/configuration.md` all follow from it.
 //!
 //! To add a key, add a row and run `UPDATE_GOLDEN=1 cargo test -p overlay-config`, which rewrites the manual. A check
 //! that compares it with other keys belongs in `check/cross.rs`. A whole new section also needs a field in `Config`,

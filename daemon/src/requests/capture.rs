@@ -62,7 +62,7 @@ impl CaptureRequests {
                 Code::Invalid,
                 "the filter cannot be read",
                 error.to_string(),
-                "write it as in `tcp/443 and host 10.42.1.5`; docs/trace.md has all words",
+                "write it as in `tcp/443 and host 10.42.1.5`; docs/guide/troubleshooting.md has all words",
             )
         })?;
         let peer = request.peer.as_deref().map(|name| super::peer_named(&self.packet_path, name)).transpose()?;

@@ -483,9 +483,9 @@ impl Tracer {
             (_, DropReason::TooBig) => match tables.owner(dst) {
                 Some(Route::Peer(peer)) => {
                     let mtu = tables.peer(peer).map_or(0, |peer| peer.inner_mtu.get());
-                    format!("packets of at most {mtu} bytes, or fragmentation; docs/mtu.md")
+                    format!("packets of at most {mtu} bytes, or fragmentation; docs/guide/troubleshooting.md")
                 }
-                _ => "smaller packets; docs/mtu.md".to_owned(),
+                _ => "smaller packets; docs/guide/troubleshooting.md".to_owned(),
             },
             (_, DropReason::RateLimit | DropReason::PacketRateLimit) => {
                 "a higher limit: `overlayctl limit list`, `overlayctl limit set`".to_owned()

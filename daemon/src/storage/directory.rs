@@ -114,12 +114,12 @@ impl StateError {
 fn way_back(path: &Path) -> &'static str {
     match path.file_name().and_then(OsStr::to_str) {
         Some("membership") => {
-            "move membership.a and membership.b away and join again; on the only issuer look into docs/operations.md first"
+            "move membership.a and membership.b away and join again; on the only issuer look into docs/guide/operations.md first"
         }
         Some("issuer") => {
             "move issuer.a and issuer.b away and `overlayctl ca import` on a member; never put old copies back"
         }
-        _ => "move both copies away; docs/operations.md says what was in them",
+        _ => "move both copies away; docs/guide/operations.md says what was in them",
     }
 }
 

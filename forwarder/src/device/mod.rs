@@ -1,6 +1,6 @@
 //! The TUN device: one queue per worker, with virtio-net headers and segmentation offloads where the kernel has them.
 //!
-//! The device is persistent, so that a killed daemon leaves addresses and routes in place (`docs/host-plumbing.md`). A
+//! The device is persistent, so that a killed daemon leaves addresses and routes in place (`docs/internals/host-plumbing.md`). A
 //! queue survives the device going down (EIO on write) and is opened again when the device vanished (EBADFD).
 
 mod credits;

@@ -2,7 +2,7 @@
 //!
 //! In one turn the worker receives at most a batch from every socket, reads at most a batch of super-packets, and flushes. It sleeps
 //! after the first turn that finds nothing, or after the first turn following a sleep if that left nothing to read; more empty
-//! turns gained nothing (docs/performance.md).
+//! turns gained nothing (docs/internals/performance.md).
 //!
 //! `outbound` and `inbound` turn bytes into packets, and `verdict` decides each packet and carries out the result. A packet may
 //! wait in one of three queues:
@@ -128,7 +128,7 @@ pub struct Worker {
     gathered: Vec<u8>,
     segment_buffer: Vec<u8>,
     reply: Reply,
-    /// An underlay socket is full. All peers share it, so nothing is sent to any of them (docs/performance.md has what fills it).
+    /// An underlay socket is full. All peers share it, so nothing is sent to any of them (docs/internals/performance.md has what fills it).
     blocked: bool,
     /// Whether the device was empty when it was read last.
     has_read_all: bool,

@@ -26,7 +26,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         "./usr/bin/overlayctl",
         "./lib/systemd/system/overlayd.service",
         "./usr/share/doc/overlayd/README.md",
-        "./usr/share/doc/overlayd/docs/operations.md",
+        "./usr/share/doc/overlayd/docs/guide/operations.md",
         "./usr/share/doc/overlayd/examples/overlayd.toml",
         "./usr/share/doc/overlayd/dist/kubernetes/overlayd.yaml",
     ] {

@@ -2,7 +2,7 @@
 //!
 //! One thread, one event queue, one 64-bit seed that decides everything: the same seed gives the same datagrams, byte for
 //! byte. [`World`] carries time, hosts and links; [`Referee`] is the reference model that watches every event and stops
-//! the run at the first broken invariant; `scenario` holds what is measured. docs/simulation.md says what is modelled.
+//! the run at the first broken invariant; `scenario` holds what is measured. docs/internals/testing.md says what is modelled.
 
 mod calm;
 mod cast;

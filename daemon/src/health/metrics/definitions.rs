@@ -1,4 +1,4 @@
-//! Every metric there is: name, unit, labels and meaning. The tables of docs/metrics.md are generated from this file.
+//! Every metric there is: name, unit, labels and meaning. The tables of docs/reference/metrics.md are generated from this file.
 //!
 //! Names are `overlay_<subsystem>_<what>_<unit>`; a counter ends in `_total` on the page. Labels take few values: names of
 //! peers and services, ids of instances and checks, and words from this program; never an address, a port or a flow.

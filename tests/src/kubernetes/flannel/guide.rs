@@ -1,9 +1,9 @@
-//! Runs the commands of `docs/kubernetes-from-flannel.md` as they stand in the file.
+//! Runs the commands of `docs/guide/kubernetes-from-flannel.md` as they stand in the file.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes};
 
-const GUIDE: &str = "docs/kubernetes-from-flannel.md";
+const GUIDE: &str = "docs/guide/kubernetes-from-flannel.md";
 /// The directory that the guide's paths start from.
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// How many seconds one command may take. One of them is a loop without an end of its own.
