@@ -13,6 +13,7 @@ pub mod assembly;
 pub mod catalogue;
 pub mod consul;
 mod copies;
+pub mod edge;
 pub mod eureka;
 mod forward;
 mod guard;

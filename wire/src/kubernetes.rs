@@ -13,6 +13,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::Prefix;
+pub use crate::edge::TrafficPolicy;
+use crate::edge::{AddressRange, Exit};
 use crate::packet::protocol;
 
 /// The certificate label of a member that is a node. Its value is derived from the UID of the Node object.
@@ -34,6 +36,24 @@ pub struct Cluster {
     /// While the cluster moves over from flannel, the podCIDRs of the nodes that have not moved yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unmoved: Option<Vec<Prefix>>,
+    /// The ranges of all AddressPools. Nodes announce the addresses of load balancers that lie in them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub balancer_ranges: Vec<AddressRange>,
+    /// Whether this node is labelled to announce no load balancer's address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_excluded: bool,
+    /// The EgressAddresses, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub egress: BTreeMap<String, PodEgress>,
+}
+
+/// An EgressAddress: pods, and how they leave the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodEgress {
+    /// The pods that it chooses.
+    pub pods: policy::PodSet,
+    /// How they leave. Its gateways are the overlay's names of nodes. If it fails [`Exit::check`], they get no gateway.
+    pub exit: Exit,
 }
 
 /// The protocol of a Service's port. The overlay's own services have no SCTP, because older hosts could not read their records.
@@ -83,17 +103,6 @@ pub struct Port {
     pub protocol: ServiceProtocol,
     /// Its number.
     pub port: u16,
-}
-
-/// Which endpoints a Service's clients are sent to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TrafficPolicy {
-    /// Any endpoint.
-    #[default]
-    Cluster,
-    /// Only endpoints on the client's node.
-    Local,
 }
 
 /// A Service that has a ClusterIP.

@@ -14,7 +14,8 @@ use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::decode_certificate_body;
 
 /// The maximum number of records per owner, which is 290 KiB at most. There is room for 32 pieces of policy, 32 of
-/// identities, 16 of names, 8 of networks, 96 of instances and 64 of services all at once (wire/src/gossip).
+/// identities, 16 of names, 8 of networks, 96 of instances and 64 of services all at once (wire/src/gossip). Records
+/// about edge addresses take what is left.
 pub(super) const MAX_RECORDS_PER_OWNER: usize = 256;
 
 /// The most records kept of one authority: more than 10,000 revoked hosts of a few issuers.

@@ -1,5 +1,6 @@
 //! Which record bodies are well formed.
 
+use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table};
 use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
 use overlay_wire::gossip::names::MAX_NAME_SHARDS;
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
@@ -49,6 +50,13 @@ pub(super) fn is_valid_body(record: &Record) -> bool {
             usize::from(record.key.shard) < MAX_NETWORK_SHARDS
                 && (record.is_withdrawal() || NetworksBody::decode(&record.body).is_ok())
         }
+        RecordKind::EDGE_STANCES => is_piece::<Stances>(record),
+        RecordKind::EGRESS_SOURCES => is_piece::<EgressSources>(record),
+        RecordKind::EDGE_DEFINITIONS => is_piece::<EdgeDefinitions>(record),
         _ => true,
     }
+}
+
+fn is_piece<T: Table>(record: &Record) -> bool {
+    usize::from(record.key.shard) < T::SHARDS && (record.is_withdrawal() || T::decode(&record.body).is_ok())
 }

@@ -42,6 +42,8 @@ pub const FEATURE_LABEL_REQUESTS: u64 = 128;
 pub const FEATURE_PODS: u64 = 256;
 /// Feature bit: the host accepts UDP in GRE and IPIP whose checksum a virtual underlay has left unfinished.
 pub const FEATURE_UNFINISHED_UDP: u64 = 512;
+/// Feature bit: the host knows public addresses and egress rules.
+pub const FEATURE_EDGE: u64 = 1024;
 
 /// What a host says about itself in its HOST record.
 #[derive(Clone, PartialEq, Eq, Debug)]

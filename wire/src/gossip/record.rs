@@ -48,6 +48,12 @@ impl RecordKind {
     pub const REISSUED: Self = Self(13);
     /// What has one address of a Kubernetes node. These records are sent on request and never gossiped: see [`super::pods`].
     pub const PODS: Self = Self(14);
+    /// The edge addresses that the host could announce, and its part in each.
+    pub const EDGE_STANCES: Self = Self(15);
+    /// The host's containers that leave through a gateway.
+    pub const EGRESS_SOURCES: Self = Self(16);
+    /// Public addresses of services, and egress rules.
+    pub const EDGE_DEFINITIONS: Self = Self(17);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

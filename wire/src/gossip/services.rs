@@ -78,7 +78,7 @@ pub struct ServicesBody {
     pub instances: BTreeMap<String, Instance>,
 }
 
-fn encode<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, BodyError> {
+pub(super) fn encode<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, BodyError> {
     let failed = |_| DecodeError::Value { field: "services" };
     let out = postcard::to_extend(value, vec![version]).map_err(failed)?;
     if out.len() > MAX_BODY_BYTES {
@@ -87,7 +87,7 @@ fn encode<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, BodyError> {
     Ok(out)
 }
 
-fn decode<T: Serialize + DeserializeOwned>(version: u8, bytes: &[u8]) -> Result<T, DecodeError> {
+pub(super) fn decode<T: Serialize + DeserializeOwned>(version: u8, bytes: &[u8]) -> Result<T, DecodeError> {
     let refused = DecodeError::Value { field: "services" };
     match bytes.split_first() {
         None => Err(DecodeError::Truncated { field: "services", needed: 1, available: 0 }),
@@ -102,7 +102,7 @@ fn decode<T: Serialize + DeserializeOwned>(version: u8, bytes: &[u8]) -> Result<
 }
 
 /// The bytes that a value takes in a body.
-fn len_of<T: Serialize>(value: &T) -> usize {
+pub(super) fn len_of<T: Serialize>(value: &T) -> usize {
     postcard::to_extend(value, Vec::new()).map_or(usize::MAX / 2, |bytes| bytes.len())
 }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
 use overlay_wire::gossip::services::{MAX_DEFINITION_SHARDS, MAX_SERVICE_SHARDS, Place, TimedDefinition};
-use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, NetworksBody, RecordKey, RecordKind, ServicesBody};
+use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, NetworksBody, Record, RecordKey, RecordKind, ServicesBody};
 use overlay_wire::service::Instance;
 
 use crate::gossip::config::GossipError;
@@ -93,12 +93,13 @@ impl Gossip {
         self.trust.may_define_services(&self.transport.peers, host)
     }
 
-    /// Publishes the records of one kind whose bodies changed, and sends them to a few members at once.
-    fn publish_pieces(&mut self, kind: RecordKind, mut bodies: Vec<Vec<u8>>, now: Instant) {
+    /// Publishes the records of one kind whose bodies changed, sends them to a few members at once, and returns them.
+    pub(super) fn publish_pieces(&mut self, kind: RecordKind, mut bodies: Vec<Vec<u8>>, now: Instant) -> Vec<Record> {
         let published = self.store.of_kind(self.local.host, kind).count();
         bodies.resize_with(bodies.len().max(published), Vec::new);
         let changed = self.update_shards(kind, bodies, now);
         labels::send_at_once(&mut self.transport, &changed);
+        changed
     }
 
     /// The decoded shards of one kind that this host has published; a withdrawn shard is empty.

@@ -4,6 +4,7 @@
 
 mod certificates;
 mod containers;
+mod edge;
 mod in_memory;
 mod inbound;
 mod labels;

@@ -1,0 +1,36 @@
+//! The driver's interface to the records about edge addresses.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::edge::Table;
+
+use crate::gossip::Gossip;
+use crate::gossip::spread::record_messages;
+
+impl Gossip {
+    /// Publishes one of this host's tables, and sends what has changed straight to the members that wait for it. Returns how many
+    /// entries did not fit.
+    pub fn publish_table<T: Table>(
+        &mut self,
+        entries: &BTreeMap<T::Key, T::Value>,
+        waiting: &[HostId],
+        now: Instant,
+    ) -> usize {
+        let (bodies, left_out) = T::bodies(self.own_shards(T::KIND, T::SHARDS, T::decode), entries);
+        let messages = record_messages(self.publish_pieces(T::KIND, bodies, now));
+        for member in waiting {
+            messages.iter().for_each(|message| self.transport.send(*member, message));
+        }
+        left_out
+    }
+
+    /// A table as a member has published it. Nothing in it has been checked against the member's rights.
+    #[must_use]
+    pub fn table_of<T: Table>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
+        let mut records: Vec<_> = self.store.of_kind(member, T::KIND).collect();
+        records.sort_by_key(|record| record.version);
+        records.into_iter().flat_map(|record| T::decode(&record.body).unwrap_or_default()).collect()
+    }
+}

@@ -1,0 +1,12 @@
+//! Edge addresses: what is defined, which host should announce each, and the election that settles it.
+//!
+//! Gossip only suggests an order of the candidates. The link decides: a host announces an address only after nobody has answered for
+//! it there, and two announcers that hear each other agree on one. So the election holds while gossip is cut.
+
+mod announcer;
+mod book;
+mod plan;
+
+pub use announcer::{Announcer, Candidacy, Standing};
+pub use book::{Book, DefinitionKey, SavedDefinition};
+pub use plan::{Candidate, Placement, plan};

@@ -1,0 +1,354 @@
+//! The election of an address's announcer on its link, and the answers to ARP and neighbour discovery. It follows the conflict
+//! detection of RFC 5227, with shorter times.
+//!
+//! The first standbys probe the announcer. When it falls silent they claim the address, each in its turn, and announce it if nobody
+//! objects. An announcer probes for its own addresses too, so it finds a second one as soon as the link joins them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::neighbour::{Frame, Kind, Mac, Role, Tag};
+
+/// How many standbys probe. The others move up when gossip reports those ahead of them as down.
+const WATCHERS: u8 = 3;
+/// How often a standby probes, and how long the first one waits without an answer: four probes.
+const WATCH_EVERY: Duration = Duration::from_millis(300);
+const SILENCE: Duration = Duration::from_millis(1200);
+/// The same while a machine outside the cluster has the address.
+const WATCH_STRANGER_EVERY: Duration = Duration::from_secs(1);
+const STRANGER_SILENCE: Duration = Duration::from_millis(3500);
+/// How much longer each further standby waits.
+const TURN: Duration = Duration::from_millis(400);
+/// A claim is so many probes, each followed by this pause.
+const CLAIM_PROBES: u8 = 3;
+const CLAIM_PAUSE: Duration = Duration::from_millis(150);
+/// How often an announcer probes for each address, and the least pause between its probes for all of them.
+const CHECK_EVERY: Duration = Duration::from_millis(600);
+const CHECK_PAUSE: Duration = Duration::from_millis(100);
+/// The pauses after the announcements of a new announcer. The last one repeats.
+const ANNOUNCE_PAUSES: [Duration; 3] = [Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(60)];
+/// An announcer gives way to a stranger that claims the address twice within this time (RFC 5227, section 2.4).
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
+/// How long an announcer that reaches no member keeps an address that a standby with members is watching.
+const ALONE_FOR: Duration = Duration::from_secs(3);
+
+/// An address that this host could announce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Candidacy {
+    /// The number of the interface that is in the address's network.
+    pub link: u32,
+    /// That interface's hardware address.
+    pub mac: Mac,
+    /// How many hosts should take the address before this one.
+    pub turn: u8,
+}
+
+/// This host's part in an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// It would take the address over.
+    Standby,
+    /// It announces the address.
+    Announcing,
+    /// This machine outside the cluster uses the address.
+    Blocked(Mac),
+}
+
+/// Who a standby thinks has the address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Holder {
+    Unknown,
+    Member(Mac),
+    Stranger(Mac),
+    /// Its announcer has given it up.
+    Nobody,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Standby { holder: Holder, heard: Instant },
+    Claiming { probes_left: u8 },
+    Announcing(Tenure),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Tenure {
+    /// How many announcements were sent, and when the next is due.
+    announced: usize,
+    announce_at: Instant,
+    probed_at: Instant,
+    /// When a stranger last claimed the address.
+    stranger_at: Option<Instant>,
+    /// Since when this host has been alone and a standby has not.
+    alone_since: Option<Instant>,
+}
+
+/// One address.
+#[derive(Debug)]
+struct Election {
+    address: IpAddr,
+    candidacy: Candidacy,
+    state: State,
+    probe_at: Instant,
+}
+
+/// What all elections share.
+#[derive(Debug)]
+struct Voice {
+    host: [u8; 8],
+    reach: u8,
+    outbox: VecDeque<(u32, Frame)>,
+}
+
+/// The elections of all addresses that this host could announce.
+#[derive(Debug)]
+pub struct Announcer {
+    elections: BTreeMap<IpAddr, Election>,
+    voice: Voice,
+    called_at: Instant,
+}
+
+impl Announcer {
+    /// An announcer without addresses.
+    #[must_use]
+    pub fn new(host: HostId, now: Instant) -> Self {
+        let host = host.0.first_chunk().copied().unwrap_or_default();
+        Self { elections: BTreeMap::new(), voice: Voice { host, reach: 0, outbox: VecDeque::new() }, called_at: now }
+    }
+
+    /// Replaces the addresses, and says how many other members this host reaches. Addresses that are left out are released.
+    pub fn set_candidacies(&mut self, wanted: &BTreeMap<IpAddr, Candidacy>, reach: u8, now: Instant) {
+        self.notice_stall(now);
+        self.voice.reach = reach;
+        self.elections.retain(|address, election| {
+            let Candidacy { link, mac, .. } = election.candidacy;
+            let stays = wanted.get(address).is_some_and(|next| (next.link, next.mac) == (link, mac));
+            if !stays {
+                election.release(&mut self.voice, now);
+            }
+            stays
+        });
+        for (&address, &candidacy) in wanted {
+            let state = State::Standby { holder: Holder::Unknown, heard: now };
+            let election = self.elections.entry(address).or_insert(Election { address, candidacy, state, probe_at: now });
+            let has_crossed = (election.candidacy.turn < WATCHERS) != (candidacy.turn < WATCHERS);
+            if has_crossed && matches!(election.state, State::Standby { .. }) {
+                election.state = state;
+            }
+            election.candidacy = candidacy;
+            if let State::Announcing(tenure) = &mut election.state {
+                tenure.alone_since.take_if(|_| reach > 0);
+            }
+        }
+    }
+
+    /// Hands an address over to its first standby.
+    pub fn release(&mut self, address: IpAddr, now: Instant) {
+        if let Some(election) = self.elections.get_mut(&address) {
+            election.release(&mut self.voice, now);
+        }
+    }
+
+    /// Handles a frame that has arrived on a link.
+    pub fn handle_frame(&mut self, link: u32, frame: &Frame, now: Instant) {
+        self.notice_stall(now);
+        // A machine that asks from an address uses it.
+        if let Kind::Request { source: Some(address) } = frame.kind {
+            self.dispatch(link, &Frame { kind: Kind::Announcement, address, tag: None, ..*frame }, now);
+        }
+        self.dispatch(link, frame, now);
+    }
+
+    /// Does what is due.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        self.notice_stall(now);
+        let count = self.elections.values().filter(|it| matches!(it.state, State::Announcing(_))).count();
+        let check_every = CHECK_EVERY.max(CHECK_PAUSE * count as u32);
+        self.elections.values_mut().for_each(|election| election.handle_timeout(&mut self.voice, check_every, now));
+    }
+
+    /// When [`Self::handle_timeout`] is due.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let due = self.elections.values().filter_map(Election::poll_timeout).min()?;
+        Some(due.min(self.called_at + WATCH_EVERY))
+    }
+
+    /// The next frame to send, with its link.
+    pub fn poll_transmit(&mut self) -> Option<(u32, Frame)> {
+        self.voice.outbox.pop_front()
+    }
+
+    /// This host's part in each address.
+    pub fn standings(&self) -> impl Iterator<Item = (IpAddr, Standing)> {
+        self.elections.iter().map(|(address, election)| match election.state {
+            State::Announcing(_) => (*address, Standing::Announcing),
+            State::Standby { holder: Holder::Stranger(mac), .. } => (*address, Standing::Blocked(mac)),
+            State::Standby { .. } | State::Claiming { .. } => (*address, Standing::Standby),
+        })
+    }
+
+    fn dispatch(&mut self, link: u32, frame: &Frame, now: Instant) {
+        let is_meant = |it: &&mut Election| it.candidacy.link == link && it.candidacy.mac != frame.from;
+        if let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) {
+            election.handle_frame(&mut self.voice, frame, now);
+        }
+    }
+
+    /// After this host has not run for a while, another may have its addresses. It claims them anew before it answers anybody.
+    fn notice_stall(&mut self, now: Instant) {
+        if now.saturating_duration_since(std::mem::replace(&mut self.called_at, now)) <= SILENCE {
+            return;
+        }
+        for election in self.elections.values_mut() {
+            match &mut election.state {
+                State::Standby { heard, .. } => *heard = now,
+                State::Claiming { .. } | State::Announcing(_) => election.claim(now),
+            }
+        }
+    }
+}
+
+impl Election {
+    fn poll_timeout(&self) -> Option<Instant> {
+        match self.state {
+            State::Standby { .. } => self.claim_at().map(|at| at.min(self.probe_at)),
+            State::Claiming { .. } => Some(self.probe_at),
+            State::Announcing(tenure) => Some(tenure.announce_at.min(self.probe_at)),
+        }
+    }
+
+    /// When a standby claims the address unless it hears from its holder; `None` if it is too far behind to watch.
+    fn claim_at(&self) -> Option<Instant> {
+        let State::Standby { holder, heard } = self.state else { return None };
+        let turn = u32::from(Some(self.candidacy.turn).filter(|turn| *turn < WATCHERS)?);
+        Some(match holder {
+            Holder::Nobody => heard + CLAIM_PAUSE * turn,
+            Holder::Stranger(_) => heard + STRANGER_SILENCE + TURN * turn,
+            Holder::Unknown | Holder::Member(_) => heard + SILENCE + TURN * turn,
+        })
+    }
+
+    fn handle_timeout(&mut self, voice: &mut Voice, check_every: Duration, now: Instant) {
+        if self.claim_at().is_some_and(|at| at <= now) {
+            self.claim(now);
+        }
+        if self.probe_at <= now {
+            match self.state {
+                State::Standby { .. } if self.claim_at().is_none() => {}
+                State::Standby { holder, .. } => {
+                    let (to, pause) = match holder {
+                        Holder::Member(mac) => (Some(mac), WATCH_EVERY),
+                        Holder::Stranger(mac) => (Some(mac), WATCH_STRANGER_EVERY),
+                        Holder::Unknown | Holder::Nobody => (None, WATCH_EVERY),
+                    };
+                    self.probe(voice, Role::Watching, to, now + pause);
+                }
+                State::Claiming { probes_left: 0 } => {
+                    let tenure =
+                        Tenure { announced: 0, announce_at: now, probed_at: now, stranger_at: None, alone_since: None };
+                    (self.state, self.probe_at) = (State::Announcing(tenure), now + CHECK_EVERY);
+                }
+                State::Claiming { probes_left } => {
+                    self.state = State::Claiming { probes_left: probes_left - 1 };
+                    self.probe(voice, Role::Claiming, None, now + CLAIM_PAUSE);
+                }
+                State::Announcing(tenure) => {
+                    self.state = State::Announcing(Tenure { probed_at: now, ..tenure });
+                    self.probe(voice, Role::Announcing, None, now + check_every);
+                }
+            }
+        }
+        if let State::Announcing(tenure) = &mut self.state
+            && tenure.announce_at <= now
+        {
+            tenure.announce_at = now + ANNOUNCE_PAUSES[tenure.announced.min(ANNOUNCE_PAUSES.len() - 1)];
+            tenure.announced += 1;
+            self.send(voice, Kind::Announcement, Role::Announcing, None);
+        }
+    }
+
+    fn handle_frame(&mut self, voice: &mut Voice, frame: &Frame, now: Instant) {
+        let role = frame.tag.map(|tag| tag.role);
+        let claimant = match (frame.kind, role) {
+            (_, Some(Role::Announcing)) => Some(Holder::Member(frame.from)),
+            (Kind::Reply { .. } | Kind::Announcement, None) => Some(Holder::Stranger(frame.from)),
+            _ => None,
+        };
+        let is_ahead = |tag: Tag| (tag.turn, tag.host) < (self.candidacy.turn, voice.host);
+        let holder = match (self.state, claimant, role) {
+            (State::Announcing(tenure), ..) => return self.defend(voice, tenure, frame, claimant, now),
+            (State::Standby { .. }, ..) if self.claim_at().is_none() => return,
+            (_, Some(holder), _) => holder,
+            (State::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => Holder::Unknown,
+            (State::Standby { holder: Holder::Stranger(_), .. }, ..) => return,
+            (State::Standby { .. }, _, Some(Role::Claiming)) => Holder::Unknown,
+            (State::Standby { holder, .. }, _, Some(Role::Releasing)) if holder == Holder::Member(frame.from) => {
+                Holder::Nobody
+            }
+            _ => return,
+        };
+        self.state = State::Standby { holder, heard: now };
+    }
+
+    /// Handles a frame about an address that this host announces.
+    fn defend(&mut self, voice: &mut Voice, mut tenure: Tenure, frame: &Frame, claimant: Option<Holder>, now: Instant) {
+        let within = |at: Instant, time: Duration| now.saturating_duration_since(at) < time;
+        let is_beaten = match (claimant, frame.tag) {
+            // The one that reaches more members was on the side of the link where the cluster is.
+            (Some(Holder::Member(_)), Some(tag)) => (tag.reach, tag.host) > (voice.reach, voice.host),
+            (Some(_), _) => tenure.stranger_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),
+            (None, Some(tag)) if tag.role == Role::Watching && tag.reach > 0 && voice.reach == 0 => {
+                !within(*tenure.alone_since.get_or_insert(now), ALONE_FOR)
+            }
+            (None, _) => false,
+        };
+        if is_beaten {
+            self.release(voice, now);
+            self.state = State::Standby { holder: claimant.unwrap_or(Holder::Unknown), heard: now };
+            return;
+        }
+        match (frame.kind, frame.tag.map(|tag| tag.role)) {
+            // Clients may have learned the other's hardware address.
+            (_, Some(Role::Releasing)) => (tenure.announced, tenure.announce_at) = (0, now),
+            (Kind::Request { source }, role) => {
+                // IPv6 answers the probe of a stranger to all nodes (RFC 4861, section 7.2.4).
+                let is_for_all = self.address.is_ipv6() && source.is_none() && role.is_none();
+                self.send(voice, Kind::Reply { to: source }, Role::Announcing, (!is_for_all).then_some(frame.from));
+            }
+            _ => {}
+        }
+        // A second announcer has answered this request too, or has to be told to give way.
+        if claimant.is_some() || frame.tag.is_none() && frame.to.is_none() {
+            self.probe_at = self.probe_at.min(tenure.probed_at + CLAIM_PAUSE);
+        }
+        self.state = State::Announcing(tenure);
+    }
+
+    fn claim(&mut self, now: Instant) {
+        (self.state, self.probe_at) = (State::Claiming { probes_left: CLAIM_PROBES }, now);
+    }
+
+    fn release(&mut self, voice: &mut Voice, now: Instant) {
+        if matches!(self.state, State::Announcing(_)) {
+            self.state = State::Standby { holder: Holder::Unknown, heard: now };
+            self.probe(voice, Role::Releasing, None, now + WATCH_EVERY);
+        }
+    }
+
+    fn probe(&mut self, voice: &mut Voice, role: Role, to: Option<Mac>, next: Instant) {
+        self.probe_at = next;
+        self.send(voice, Kind::Request { source: None }, role, to);
+    }
+
+    fn send(&self, voice: &mut Voice, kind: Kind, role: Role, to: Option<Mac>) {
+        let Candidacy { link, mac, turn } = self.candidacy;
+        let tag = Some(Tag { role, reach: voice.reach, turn, host: voice.host });
+        voice.outbox.push_back((link, Frame { kind, address: self.address, from: mac, to, tag }));
+    }
+}
+
+#[cfg(test)]
+mod tests;

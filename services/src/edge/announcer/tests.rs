@@ -1,0 +1,234 @@
+//! Hosts on a simulated link, under virtual time.
+
+use super::*;
+
+const STEP: Duration = Duration::from_millis(10);
+const CLIENT: Mac = Mac([2, 0, 0, 0, 0, 200]);
+const STRANGER: Mac = Mac([2, 0, 0, 0, 0, 201]);
+
+struct Host {
+    announcer: Announcer,
+    /// Frames pass between hosts on the same side. The client and the stranger are on side 0.
+    side: u8,
+    is_running: bool,
+}
+
+struct Link {
+    address: IpAddr,
+    hosts: Vec<Host>,
+    now: Instant,
+    has_stranger: bool,
+    /// Every so many frames one is lost.
+    loses_every: usize,
+    sent: usize,
+    /// What the client's cache has, and who has answered it.
+    cached: Option<Mac>,
+    answers: Vec<Mac>,
+}
+
+fn mac(host: usize) -> Mac {
+    Mac([2, 0, 0, 0, 0, host as u8])
+}
+
+impl Link {
+    /// Hosts that take their turns in the order of their numbers.
+    fn new(count: usize, address: &str) -> Self {
+        let now = Instant::now();
+        let host = |n: usize| Host { announcer: Announcer::new(HostId([n as u8; 16]), now), side: 0, is_running: true };
+        let (address, hosts) = (address.parse().unwrap(), (0..count).map(host).collect());
+        let loses_every = usize::MAX;
+        let mut link =
+            Self { address, hosts, now, has_stranger: false, loses_every, sent: 0, cached: None, answers: Vec::new() };
+        (0..count).for_each(|n| link.tell(n, n as u8, count as u8 - 1));
+        link
+    }
+
+    fn settled(count: usize) -> Self {
+        let mut link = Self::new(count, "192.0.2.80");
+        link.run(2000);
+        assert_eq!(link.announcers(), [0]);
+        (1..count).for_each(|n| link.tell(n, n as u8 - 1, count as u8 - 1));
+        link
+    }
+
+    fn tell(&mut self, host: usize, turn: u8, reach: u8) {
+        let wanted = [(self.address, Candidacy { link: 1, mac: mac(host), turn })].into();
+        self.hosts[host].announcer.set_candidacies(&wanted, reach, self.now);
+    }
+
+    fn announcers(&self) -> Vec<usize> {
+        let announces = |host: &Host| host.announcer.standings().any(|(_, it)| it == Standing::Announcing);
+        (0..self.hosts.len()).filter(|n| self.hosts[*n].is_running && announces(&self.hosts[*n])).collect()
+    }
+
+    fn carry(&mut self, side: u8, frame: Frame) {
+        self.sent += 1;
+        if self.sent.is_multiple_of(self.loses_every) {
+            return;
+        }
+        let frame = Frame::parse(&frame.emit()).unwrap();
+        let reaches = |mac| frame.to.is_none_or(|to| to == mac);
+        for (n, host) in self.hosts.iter_mut().enumerate() {
+            if host.is_running && host.side == side && reaches(mac(n)) {
+                host.announcer.handle_frame(1, &frame, self.now);
+            }
+        }
+        match frame.kind {
+            _ if side != 0 => {}
+            Kind::Request { source } if self.has_stranger && reaches(STRANGER) => {
+                let (kind, to) = (Kind::Reply { to: source }, Some(frame.from));
+                self.carry(0, Frame { kind, from: STRANGER, to, tag: None, ..frame });
+            }
+            Kind::Reply { .. } if frame.to == Some(CLIENT) => self.answers.push(frame.from),
+            Kind::Announcement => self.cached = Some(frame.from),
+            _ => {}
+        }
+    }
+
+    fn run(&mut self, millis: u64) {
+        for _ in 0..millis / STEP.as_millis() as u64 {
+            self.now += STEP;
+            for n in 0..self.hosts.len() {
+                let host = &mut self.hosts[n];
+                if host.is_running && host.announcer.poll_timeout().is_some_and(|due| due <= self.now) {
+                    host.announcer.handle_timeout(self.now);
+                }
+                while let Some((_, frame)) = self.hosts[n].announcer.poll_transmit() {
+                    self.carry(self.hosts[n].side, frame);
+                }
+            }
+        }
+    }
+
+    /// Milliseconds until exactly these hosts announce.
+    fn until(&mut self, announcers: &[usize]) -> u64 {
+        let is_reached = |_: &u64| {
+            self.run(10);
+            self.announcers() == announcers
+        };
+        (1..1000).find(is_reached).unwrap_or_else(|| panic!("{announcers:?} never announce")) * 10
+    }
+
+    /// Who answers a client's request.
+    fn ask(&mut self) -> Vec<Mac> {
+        let source = if self.address.is_ipv4() { "192.0.2.7" } else { "2001:db8::7" }.parse().ok();
+        self.carry(0, Frame { kind: Kind::Request { source }, address: self.address, from: CLIENT, to: None, tag: None });
+        self.run(10);
+        std::mem::take(&mut self.answers)
+    }
+}
+
+#[test]
+fn one_host_answers_in_both_families_also_if_all_think_they_are_first() {
+    for address in ["192.0.2.80", "2001:db8::80"] {
+        let mut link = Link::new(5, address);
+        (0..5).for_each(|n| link.tell(n, 0, 0));
+        for _ in 0..500 {
+            assert!(link.ask().len() <= 1);
+        }
+        assert_eq!((link.ask(), link.cached), (vec![mac(0)], Some(mac(0))));
+    }
+}
+
+#[test]
+fn each_of_three_standbys_takes_over_within_three_seconds() {
+    for (dead, limit) in [(1, 1700), (2, 2100), (3, 2500)] {
+        let mut link = Link::settled(5);
+        link.run(1000);
+        link.hosts[..dead].iter_mut().for_each(|host| host.is_running = false);
+        assert!(link.until(&[dead]) <= limit);
+        assert_eq!(link.cached, Some(mac(dead)));
+    }
+}
+
+#[test]
+fn released_address_is_taken_in_half_a_second() {
+    let mut link = Link::settled(3);
+    link.hosts[0].announcer.set_candidacies(&BTreeMap::new(), 2, link.now);
+    assert!(link.until(&[1]) <= 500);
+}
+
+#[test]
+fn thawed_host_answers_nobody_and_leaves_the_address_where_it_is() {
+    let mut link = Link::settled(3);
+    link.hosts[0].is_running = false;
+    link.run(5000);
+    link.hosts[0].is_running = true;
+    for _ in 0..500 {
+        assert_eq!(link.ask(), [mac(1)]);
+    }
+}
+
+#[test]
+fn of_two_announcers_the_one_that_was_cut_off_gives_way_within_a_second() {
+    for (cut, stays) in [(0, 1), (1, 0)] {
+        for wait in (4000..4700).step_by(70) {
+            let mut link = Link::settled(3);
+            link.hosts[cut].side = 1;
+            (0..3).for_each(|n| link.tell(n, u8::from(n == 2), u8::from(n != cut)));
+            link.run(wait);
+            assert_eq!(link.announcers(), [0, 1]);
+            link.hosts[cut].side = 0;
+            assert!(link.until(&[stays]) <= 800);
+            link.run(5000);
+            assert_eq!((link.announcers(), link.cached), (vec![stays], Some(mac(stays))));
+        }
+    }
+}
+
+#[test]
+fn clients_request_makes_two_announcers_meet_at_once() {
+    let mut link = Link::settled(2);
+    link.hosts[1].side = 1;
+    link.run(4000);
+    link.hosts[1].side = 0;
+    assert_eq!(link.ask().len(), 2);
+    assert!(link.until(&[1]) <= 200);
+}
+
+#[test]
+fn announcer_that_reaches_no_member_hands_over_unless_the_others_are_alone_too() {
+    for (others, announcer) in [(0, 0), (1, 1)] {
+        let mut link = Link::settled(3);
+        link.tell(0, 0, 0);
+        (1..3).for_each(|n| link.tell(n, n as u8 - 1, others));
+        link.run(10_000);
+        assert_eq!(link.announcers(), [announcer]);
+    }
+}
+
+#[test]
+fn stranger_keeps_its_address_and_gets_it_back() {
+    let mut link = Link::new(2, "192.0.2.80");
+    link.has_stranger = true;
+    link.run(20_000);
+    assert_eq!((link.announcers(), link.cached), (vec![], None));
+    assert!(link.hosts[0].announcer.standings().eq([(link.address, Standing::Blocked(STRANGER))]));
+    link.has_stranger = false;
+    link.until(&[0]);
+    link.has_stranger = true;
+    assert!(link.until(&[]) <= 800);
+    link.run(20_000);
+    assert_eq!(link.ask(), [STRANGER]);
+}
+
+#[test]
+fn lost_frames_move_nothing() {
+    for loses_every in 3..12 {
+        let mut link = Link::settled(4);
+        link.loses_every = loses_every;
+        for _ in 0..600 {
+            link.run(100);
+            assert_eq!(link.announcers(), [0], "one frame in {loses_every} is lost");
+        }
+    }
+}
+
+#[test]
+fn many_hosts_send_no_more_than_a_few() {
+    let mut link = Link::settled(50);
+    link.run(2000);
+    let before = link.sent;
+    link.run(10_000);
+    assert!(link.sent - before <= 230, "{}", link.sent - before);
+}

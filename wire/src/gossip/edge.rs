@@ -1,0 +1,146 @@
+//! The bodies of the records about edge addresses. Each kind is a map that is spread over pieces.
+//!
+//! A body is its version and the piece's entries, encoded like those of [`super::services`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::pieces::{self, Room};
+use super::record::{MAX_BODY_BYTES, RecordKind};
+use super::services::{decode, encode, len_of};
+use crate::codec::DecodeError;
+use crate::edge::{EdgeDefinition, Purpose, Stance, is_announceable};
+use crate::service::is_service_name;
+
+/// The body format version.
+const VERSION: u8 = 1;
+
+/// A map that a host publishes.
+pub trait Table {
+    /// The kind of its records.
+    const KIND: RecordKind;
+    /// The most records of one host.
+    const SHARDS: usize;
+    /// What an entry is about.
+    type Key: Ord + Clone + Serialize + DeserializeOwned;
+    /// What it says.
+    type Value: Eq + Clone + Serialize + DeserializeOwned;
+
+    /// Whether an entry is well formed.
+    fn is_valid(key: &Self::Key, value: &Self::Value) -> bool;
+
+    /// Reads a body.
+    ///
+    /// # Errors
+    /// When the bytes are not exactly what [`Table::bodies`] emits, or an entry is invalid.
+    fn decode(body: &[u8]) -> Result<BTreeMap<Self::Key, Self::Value>, DecodeError> {
+        let entries: BTreeMap<Self::Key, Self::Value> = decode(VERSION, body)?;
+        let is_valid = entries.iter().all(|(key, value)| Self::is_valid(key, value));
+        if is_valid { Ok(entries) } else { Err(DecodeError::Value { field: "edge address" }) }
+    }
+
+    /// The bodies for these entries, given the `previous` pieces, and how many entries did not fit. An empty piece has an empty body.
+    fn bodies(
+        previous: Vec<BTreeMap<Self::Key, Self::Value>>,
+        wanted: &BTreeMap<Self::Key, Self::Value>,
+    ) -> (Vec<Vec<u8>>, usize) {
+        let room = Room { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
+        let (pieces, left_out) = pieces::place(previous.into_iter(), wanted, room, |key, value| len_of(&(key, value)));
+        let body = |piece: &BTreeMap<_, _>| encode(VERSION, piece).ok().filter(|_| !piece.is_empty());
+        (pieces.iter().map(|piece| body(piece).unwrap_or_default()).collect(), left_out)
+    }
+}
+
+/// The edge addresses that a host could announce, and its part in each.
+#[derive(Debug)]
+pub struct Stances;
+
+impl Table for Stances {
+    const KIND: RecordKind = RecordKind::EDGE_STANCES;
+    const SHARDS: usize = 8;
+    type Key = IpAddr;
+    type Value = Stance;
+
+    fn is_valid(address: &IpAddr, _: &Stance) -> bool {
+        is_announceable(*address)
+    }
+}
+
+/// A host's containers that leave through a gateway, each with its egress addresses.
+#[derive(Debug)]
+pub struct EgressSources;
+
+impl Table for EgressSources {
+    const KIND: RecordKind = RecordKind::EGRESS_SOURCES;
+    const SHARDS: usize = 32;
+    type Key = IpAddr;
+    type Value = BTreeSet<IpAddr>;
+
+    fn is_valid(container: &IpAddr, addresses: &BTreeSet<IpAddr>) -> bool {
+        addresses.iter().all(|address| address.is_ipv4() == container.is_ipv4())
+    }
+}
+
+/// A definition with its time. The greatest one is in force, so hosts agree even if two have the same time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TimedEdgeDefinition {
+    /// When it was written, Unix time in milliseconds.
+    pub at_ms: u64,
+    /// The definition; `None` if it was removed.
+    pub definition: Option<EdgeDefinition>,
+}
+
+/// The definitions that a host has written or keeps, by purpose and name.
+#[derive(Debug)]
+pub struct EdgeDefinitions;
+
+impl Table for EdgeDefinitions {
+    const KIND: RecordKind = RecordKind::EDGE_DEFINITIONS;
+    const SHARDS: usize = 64;
+    type Key = (Purpose, String);
+    type Value = TimedEdgeDefinition;
+
+    fn is_valid((purpose, name): &Self::Key, timed: &TimedEdgeDefinition) -> bool {
+        let fits = |definition: &EdgeDefinition| definition.purpose() == *purpose && definition.check(name).is_ok();
+        is_service_name(name) && timed.definition.as_ref().is_none_or(fits)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::edge::{MAX_ADDRESSES, Public};
+
+    #[test]
+    fn all_addresses_of_a_cluster_fit_and_come_back() {
+        let address = |n: usize| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n as u16]);
+        let wanted = (0..MAX_ADDRESSES).map(|n| (address(n), Stance::Blocked { by: [2; 6] })).collect();
+        let (bodies, left_out) = Stances::bodies(Vec::new(), &wanted);
+        let read: BTreeMap<_, _> = bodies.iter().flat_map(|body| Stances::decode(body).unwrap()).collect();
+        assert_eq!((read, left_out), (wanted, 0));
+    }
+
+    #[test]
+    fn definition_under_the_key_of_another_purpose_is_refused() {
+        let public = Public { addresses: vec![[192, 0, 2, 80].into()], ..Public::default() };
+        let is_read = |purpose| {
+            let timed = TimedEdgeDefinition { at_ms: 1, definition: Some(EdgeDefinition::Public(public.clone())) };
+            let (bodies, _) = EdgeDefinitions::bodies(Vec::new(), &[((purpose, "web".to_owned()), timed)].into());
+            EdgeDefinitions::decode(&bodies[0]).is_ok()
+        };
+        assert!(is_read(Purpose::Public) && !is_read(Purpose::Egress));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_decode_or_are_refused(rest in proptest::collection::vec(0u8..8, 0..48)) {
+            let body = [&[VERSION][..], &rest].concat();
+            let _ = (Stances::decode(&body), EgressSources::decode(&body), EdgeDefinitions::decode(&body));
+        }
+    }
+}
