@@ -1,5 +1,7 @@
 //! The packet path of one worker: every packet enters here and leaves with a verdict.
 
+mod egress;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -244,7 +246,11 @@ impl Engine {
             notes.source = Some(tables.owner(headers.src));
             notes.target = Some(tables.owner(headers.dst));
         });
-        let path = match self.paths.find(tables, origin, headers.src, headers.dst) {
+        let mut found = self.paths.find(tables, origin, headers.src, headers.dst);
+        if !tables.egress.is_empty() {
+            found = egress::path(&self.conntrack, input, packet).unwrap_or(found);
+        }
+        let path = match found {
             Ok(path) => path,
             Err(DropReason::NoOwner) => return Outcome::Answer(DropReason::NoOwner, Answer::Unreachable),
             Err(reason) => return Outcome::Drop(reason),

@@ -14,6 +14,7 @@ pub mod capture;
 pub mod conntrack;
 mod delay;
 mod early;
+pub mod egress;
 mod end;
 mod engine;
 mod explain;

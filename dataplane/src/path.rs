@@ -2,7 +2,7 @@
 //!
 //! From the TUN the source must be this host's, or nobody's on its way to a local address (forwarded by the host). From a
 //! peer the owner of the source must be exactly that peer and the destination must be here: nothing is ever passed on
-//! for another owner.
+//! for another owner. Egress gateways are the one exception, and `engine::egress` has it.
 
 use std::net::IpAddr;
 
@@ -74,7 +74,7 @@ pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) ->
 
 /// Whether labels count between these owners: not where a peer is not authenticated.
 #[inline]
-fn label_use(tables: &Tables, owners: [Option<Route>; 2]) -> LabelUse {
+pub(crate) fn label_use(tables: &Tables, owners: [Option<Route>; 2]) -> LabelUse {
     let is_plain = |owner: Option<Route>| match owner {
         Some(Route::Peer(peer)) => !tables.peer(peer).is_some_and(|peer| peer.authenticated),
         Some(Route::Local) | None => false,

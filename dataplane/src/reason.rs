@@ -94,6 +94,7 @@ drop_reasons! {
         ServiceLimit => "service_limit", "The service has as many flows as it may.";
         ServiceFlowsFull => "service_flows_full",
             "The table of flows through virtual addresses is full, or the client's share of it.";
+        NoGateway => "no_gateway", "The container must leave with an egress address, and no gateway announces it.";
     }
 }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use overlay_routing::fib::Fib;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
 
+use crate::egress::EgressTable;
 use crate::policy::CompiledPolicy;
 use crate::rate::RateTable;
 
@@ -65,6 +66,8 @@ pub struct Tables {
     pub local: LocalAddresses,
     /// Rate limits. Changing them does not change `revision`.
     pub rates: RateTable,
+    /// Which containers leave through a gateway.
+    pub egress: EgressTable,
 }
 
 impl Tables {
@@ -80,6 +83,13 @@ impl Tables {
     #[must_use]
     pub fn is_protected(&self, address: IpAddr) -> bool {
         !self.protected.is_empty() && !self.in_pool(address) && self.protected.lookup(address).is_some()
+    }
+
+    /// Whether an address is outside the cluster. A member's default route does not make it that member's.
+    #[must_use]
+    pub fn is_outside(&self, address: IpAddr) -> bool {
+        let is_unclaimed = || self.owners.lookup_entry(address).is_none_or(|(prefix, _)| prefix.is_default_route());
+        !self.in_pool(address) && (is_unclaimed() || self.owner(address).is_none())
     }
 
     /// Whether an address belongs to the overlay, owned or not.

@@ -129,6 +129,7 @@ pub(crate) fn tables(rules: &str) -> Tables {
         },
         rates: RateTable::default(),
         protected: Fib::default(),
+        egress: Default::default(),
     }
 }
 

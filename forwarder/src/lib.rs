@@ -17,6 +17,7 @@ pub mod kernel;
 #[path = "../../tests/support/manual.rs"]
 mod manual;
 pub mod mapped;
+pub mod neighbours;
 pub mod netlink;
 pub mod offers;
 pub mod peers;

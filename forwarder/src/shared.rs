@@ -114,6 +114,8 @@ impl LockWaits {
 pub enum WorkerCommand {
     /// Treat this packet as if read from the TUN.
     Inject(Vec<u8>),
+    /// Write these packets to the TUN as they are.
+    Deliver(Vec<Vec<u8>>),
     /// Send padded probes to a peer, each inner list as one run.
     Probe(PeerIndex, Vec<Vec<Vec<u8>>>),
     /// The tables changed: decide the pending packets again.

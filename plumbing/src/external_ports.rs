@@ -1,5 +1,5 @@
-//! The nft table `inet NAME-services` of a Kubernetes node, as text. It leads NodePorts and external addresses to the ClusterIP of their
-//! Service, and the daemon chooses the endpoint. Ports are elements of maps, so the number of rules is fixed.
+//! The nft table `inet NAME-services`, as text. It leads NodePorts, external addresses and public addresses to the virtual address of
+//! their service, and the daemon chooses the endpoint. Ports are elements of maps, so the number of rules is fixed.
 //!
 //! Destinations are translated after kube-proxy's chains. The kernel translates a connection once, so whatever kube-proxy has rules for
 //! stays its own, and the rest is ours. Neither program needs to know whether the other runs.
@@ -45,9 +45,11 @@ pub struct Destination {
     pub sources: Option<Vec<Prefix>>,
 }
 
-/// The ways from outside into the Services of a Kubernetes cluster.
+/// The ways from outside into services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExternalPorts {
+    /// Whether this host is not a Kubernetes node, and so has no pods with `hostNetwork`.
+    pub is_plain_host: bool,
     /// The ranges that ClusterIPs come from.
     pub service_ranges: Vec<Prefix>,
     /// NodePorts are served at the node's addresses in these ranges.
@@ -92,7 +94,7 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
             source_sets(&mut text, family, protocol, ports);
         }
     }
-    for content in destinations(config).into_iter().chain(sources(config)) {
+    for content in destinations(config).into_iter().chain(sources(config, ports)) {
         line(&mut text, 1, format_args!("{content}"));
     }
     line(&mut text, 0, format_args!("}}"));
@@ -192,7 +194,7 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
     lines
 }
 
-fn sources(config: &PlumbingConfig) -> Vec<String> {
+fn sources(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
     let (tun, group) = (&config.interface, config.group);
     let mut lines = vec![
         "chain postrouting {".to_owned(),
@@ -214,9 +216,11 @@ fn sources(config: &PlumbingConfig) -> Vec<String> {
             format!("  {outside} {ip} daddr @own{n} meta mark & 0x{KUBE_PROXY_MARK:x} == 0 {keep}"),
             format!("  {translated} oifgroup {group} snat {ip} to {host}"),
             format!("  {translated} oifname \"{tun}\" snat {ip} to {gateway} fully-random"),
-            // A pod with hostNetwork may bind its socket to the node's address, which no other host would take from us.
-            format!("  oifname \"{tun}\" {ip} saddr != @own{n} fib saddr type local snat {ip} to {host}"),
         ]);
+        if !ports.is_plain_host {
+            // A pod with hostNetwork may bind its socket to the node's address, which no other host would take from us.
+            lines.push(format!("  oifname \"{tun}\" {ip} saddr != @own{n} fib saddr type local snat {ip} to {host}"));
+        }
     }
     lines.push("}".to_owned());
     lines
@@ -250,7 +254,7 @@ mod tests {
             entrances.insert((ServiceProtocol::Tcp, Entrance::Address(at(from))), destination);
         }
         let (service_ranges, node_port_ranges) = (prefixes(&["10.96.0.0/12"]), prefixes(&["192.0.2.0/24"]));
-        ExternalPorts { service_ranges, node_port_ranges, entrances }
+        ExternalPorts { is_plain_host: false, service_ranges, node_port_ranges, entrances }
     }
 
     fn text(node_ports: u16) -> String {

@@ -9,6 +9,7 @@
 
 pub mod bridge_guard;
 pub mod desired;
+pub mod edge;
 pub mod endpoint;
 mod error;
 pub mod external_ports;
@@ -145,7 +146,9 @@ pub struct LearnedRoutes {
     pub virtuals: Vec<Prefix>,
     /// The ranges among them that this host translates for other hosts too, as a gateway of a Kubernetes cluster.
     pub translated: Vec<Prefix>,
-    /// The ways from outside into Kubernetes Services; `None` on a host that is not a node.
+    /// What edge addresses need; `None` if the cluster has none.
+    pub edge: Option<Arc<edge::EdgeRules>>,
+    /// The ways from outside into services; `None` on a host that is not a node and has no public addresses.
     pub external_ports: Option<Arc<external_ports::ExternalPorts>>,
     /// While a Kubernetes cluster moves over from flannel, the parts of the pool that are still flannel's.
     pub unmoved: Option<Vec<Prefix>>,

@@ -5,6 +5,7 @@
 
 mod addresses;
 mod audit;
+mod edge;
 mod endpoints;
 mod external;
 mod firewalls;
@@ -34,6 +35,7 @@ use overlay_wire::gossip::names::ContainerNames;
 use self::addresses::Addresses;
 pub(super) use self::addresses::OwnNetworks;
 use self::audit::Repair;
+use self::edge::Edge;
 use self::endpoints::Endpoints;
 use self::external::External;
 use self::firewalls::{Firewalls, InUse};
@@ -48,6 +50,7 @@ use self::routing::Routing;
 use self::settings::Settings;
 use self::shortcut::Shortcut;
 use crate::desired::Attachment;
+use crate::edge::EdgeRules;
 use crate::interfaces::{Interface, tunnels_in_the_way};
 use crate::ipam::Holder;
 use crate::lease::{Lease, OwnLabels};
@@ -69,6 +72,7 @@ pub struct Plumber {
     guards: Guards,
     publisher: Publisher,
     external: External,
+    edge: Edge,
     shortcut: Shortcut,
     settings: Settings,
     firewalls: Firewalls,
@@ -105,6 +109,7 @@ impl Plumber {
             routing: Routing::new(config.clone(), kernel.clone()),
             guards: Guards::new(config.clone()),
             external: External::new(config.clone()),
+            edge: Edge::new(config.clone()),
             shortcut: Shortcut::new(config.clone(), kernel.clone()),
             firewalls: Firewalls::new(config.clone()),
             foreign_bridges: ForeignBridges::new(kernel.clone(), config.group),
@@ -194,6 +199,7 @@ impl Plumber {
         };
         self.guards.reconcile_guard(scope, inputs, outcome);
         self.external.reconcile(scope, self.routing.host_addresses(), outcome);
+        self.edge.reconcile(scope, outcome);
     }
 
     /// Makes packets flow: sets links up, adds routes and rules, and plans the shortcut.
@@ -248,6 +254,7 @@ impl Plumber {
             || self.guards.needs_listing()
             || self.publisher.needs_listing()
             || self.external.needs_listing()
+            || self.edge.needs_listing()
     }
 
     /// Before when [`Self::do_idle_work`] should not be called.
@@ -267,6 +274,7 @@ impl Plumber {
         self.guards.cache_listings();
         self.publisher.cache_listing();
         self.external.cache_listing();
+        self.edge.cache_listing();
     }
 
     /// Returns the kind of each kernel tunnel that is up and would decapsulate our packets, by name.
@@ -317,7 +325,13 @@ impl Plumber {
     pub fn set_routes(&mut self, learned: LearnedRoutes) {
         self.addresses.set_cluster_networks(learned.networks.clone());
         self.external.set(learned.external_ports.as_ref());
+        self.edge.set(learned.edge.as_ref());
         self.routing.set(learned);
+    }
+
+    /// Returns the rules for edge addresses that the kernel has.
+    pub(crate) fn edge_rules(&self) -> &Arc<EdgeRules> {
+        self.edge.in_force()
     }
 
     /// Returns the host's addresses outside the overlay.

@@ -18,6 +18,7 @@ use overlay_wire::gossip::names::ContainerNames;
 use tokio::sync::{mpsc, oneshot, watch as watched};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+use super::edge::EdgeRules;
 use super::lease::{Lease, OwnLabels};
 use super::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
 use super::protected::ProtectedNetworks;
@@ -96,6 +97,7 @@ pub struct PlumbingHandle {
     labels: watched::Receiver<OwnLabels>,
     residents: watched::Receiver<Residents>,
     internal_addresses: watched::Receiver<BTreeSet<IpAddr>>,
+    edge_rules: watched::Receiver<Arc<EdgeRules>>,
     firewall: watched::Receiver<()>,
     own_networks: OwnNetworks,
 }
@@ -108,6 +110,7 @@ struct Outputs {
     labels: watched::Sender<OwnLabels>,
     residents: watched::Sender<Residents>,
     internal_addresses: watched::Sender<BTreeSet<IpAddr>>,
+    edge_rules: watched::Sender<Arc<EdgeRules>>,
     firewall: watched::Sender<()>,
 }
 
@@ -128,6 +131,7 @@ pub async fn start(
     let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
     let (send_labels, labels) = watched::channel(OwnLabels::default());
     let (send_residents, residents) = watched::channel(Residents::default());
+    let (send_edge_rules, edge_rules) = watched::channel(Arc::default());
     let (send_firewall, firewall) = watched::channel(());
     let outputs = Outputs {
         problems: Arc::clone(&problems),
@@ -136,6 +140,7 @@ pub async fn start(
         labels: send_labels,
         residents: send_residents,
         internal_addresses: send_internal_addresses,
+        edge_rules: send_edge_rules,
         firewall: send_firewall,
     };
     let body = move || {
@@ -156,6 +161,7 @@ pub async fn start(
         labels,
         residents,
         internal_addresses,
+        edge_rules,
         firewall,
         own_networks,
     };
@@ -245,6 +251,12 @@ impl PlumbingHandle {
     #[must_use]
     pub fn openings(&self) -> watched::Receiver<Openings> {
         self.openings.clone()
+    }
+
+    /// The rules for edge addresses that the kernel has; told anew when they change.
+    #[must_use]
+    pub fn edge_rules(&self) -> watched::Receiver<Arc<EdgeRules>> {
+        self.edge_rules.clone()
     }
 
     /// Marked whenever somebody else changes the host's nft tables.
@@ -489,6 +501,7 @@ impl Outputs {
             },
         );
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
+        send_if_changed(&self.edge_rules, Arc::clone(plumber.edge_rules()));
         send_if_changed(&self.labels, plumber.labels());
         send_if_changed(&self.residents, Arc::new(plumber.residents()));
         send_if_changed(&self.names, plumber.names());

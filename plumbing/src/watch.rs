@@ -14,7 +14,7 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::{mpsc, watch};
 
-use super::{PlumbingConfig, PlumbingError, Tables, external_ports, host_policy, nft, ports};
+use super::{PlumbingConfig, PlumbingError, Tables, edge, external_ports, host_policy, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
 const NFNLGRP_NFTABLES: u32 = 7;
@@ -54,6 +54,7 @@ pub(super) fn start(
         host_policy::table(config),
         ports::table::table(config),
         external_ports::table(config),
+        edge::table(config),
     ];
     watch_nft(tables, changes, firewall).map_err(PlumbingError::NetlinkSocket)
 }
@@ -135,7 +136,7 @@ fn route_table(route: &RouteMessage) -> u32 {
     attribute.unwrap_or(u32::from(route.header.table))
 }
 
-fn watch_nft(tables: [String; 4], changes: mpsc::Sender<Change>, firewall: watch::Sender<()>) -> io::Result<()> {
+fn watch_nft(tables: [String; 5], changes: mpsc::Sender<Change>, firewall: watch::Sender<()>) -> io::Result<()> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
     socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;

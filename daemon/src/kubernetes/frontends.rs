@@ -67,6 +67,7 @@ impl Frontends {
         }
         if have_ports_moved {
             self.external_ports = Arc::new(ExternalPorts {
+                is_plain_host: false,
                 service_ranges: tables.service_ranges().to_vec(),
                 node_port_ranges: tables.node_port_ranges().to_vec(),
                 entrances: self.entrances.values().flatten().cloned().collect(),

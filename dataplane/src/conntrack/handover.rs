@@ -63,7 +63,8 @@ pub fn kernel_may_carry(tables: &Tables, tuple: &Tuple) -> Option<FlowOrigins> {
     };
     let peer = |origin| if let Origin::Peer(peer) = origin { Some(peer) } else { None::<PeerIndex> };
     let is_limited = tables.rates.concerns((tuple.src, tuple.dst), (peer(origins[0]), peer(origins[1])));
-    (decision.allows() && decision.missing().is_none() && !is_logged && !is_limited).then_some(origins)
+    let is_diverted = tables.egress.way_out(tuple.src, tuple.dst).is_some() && tables.is_outside(tuple.dst);
+    (decision.allows() && decision.missing().is_none() && !is_logged && !is_limited && !is_diverted).then_some(origins)
 }
 
 impl Entry {

@@ -6,6 +6,7 @@
 //! are evicted first, and an established flow is never evicted for a flow of another source. When the tables' revision
 //! changes, every flow is checked against the filter again at its next packet.
 
+mod egress;
 mod entry;
 mod handover;
 mod key;
@@ -402,8 +403,9 @@ impl Conntrack {
         let track = match message {
             Message::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => Track::Tcp(TcpTrack::open(tcp, payload_len)),
             Message::Tcp(tcp) => {
-                let pickup_until = self.pickup_until.load(Ordering::Relaxed);
-                if tcp.flags.rst() || tcp.flags.syn() || now >= pickup_until {
+                // A gateway takes over connections at any time. Their own host has tracked them from the start.
+                let is_too_late = now >= self.pickup_until.load(Ordering::Relaxed) && !packet.is_at_gateway();
+                if tcp.flags.rst() || tcp.flags.syn() || is_too_late {
                     return Admission::Drop(DropReason::TcpNoFlow);
                 }
                 match pick_up(recorder, key, packet, DropReason::TcpNoFlow) {
@@ -482,7 +484,8 @@ impl Conntrack {
         entry.assured = is_mid_stream;
         if let Track::Tcp(track) = &mut entry.track {
             entry.assured = track.state == TcpState::Established;
-            if packet.headers.is_partial() {
+            // The connection may go through another gateway for a while, and come back.
+            if packet.headers.is_partial() || packet.is_at_gateway() {
                 track.set_liberal();
             }
         }
@@ -585,7 +588,7 @@ fn pick_up<R: Recorder>(
     let backward = ask(packet, &tuple.reversed(), Direction::Reply, FlowAge::Established);
     // If the rules allow both directions, guess from the ports who opened the connection: the server has the lower one.
     // Later rules are checked against that direction.
-    let is_answer = backward.allows() && (tuple.src_port < tuple.dst_port || !forward.allows());
+    let is_answer = !packet.is_egress() && backward.allows() && (tuple.src_port < tuple.dst_port || !forward.allows());
     let is_opener = forward.allows() && !is_answer;
     recorder.note(|notes| notes.decision = Some(if is_opener { forward } else { backward }));
     if is_answer || is_opener {

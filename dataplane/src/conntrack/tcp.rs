@@ -177,6 +177,11 @@ impl TcpTrack {
         }
     }
 
+    /// The sequence number that follows all that the server has sent.
+    pub(crate) fn server_end(&self) -> u32 {
+        self.sides[1].end
+    }
+
     /// A connection found in mid-stream; its windows stay unknown, so it is judged liberally.
     pub(crate) fn pick_up(tcp: &Tcp, payload_len: u32, direction: Direction) -> Self {
         let mut track = Self {

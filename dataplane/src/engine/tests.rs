@@ -45,6 +45,7 @@ fn every_reason_is_reached_and_counted() {
         (R::ForeignSource, "", Box::new(|w| w.from(H2, &mut udp("10.42.3.5", 1, A, 80, 0)))),
         (R::Transit, "", Box::new(|w| w.from(H2, &mut udp(B, 1, "10.42.3.5", 80, 0)))),
         (R::NoOwner, "", Box::new(|w| w.out(&mut udp(A, 1, "10.42.77.1", 80, 0)))),
+        (R::NoGateway, "", Box::new(crate::engine::egress::tests::packet_without_gateway)),
         (R::UnknownPeer, "", Box::new(|w| w.out(&mut udp(A, 1, "10.42.9.1", 80, 0)))),
         (R::PolicyDeny, "deny udp from any to any", Box::new(|w| w.out(&mut udp(A, 1, B, 80, 0)))),
         (R::PolicyReject, "reject udp from any to any", Box::new(|w| w.out(&mut udp(A, 1, B, 80, 0)))),

@@ -337,6 +337,13 @@ impl CompiledPolicy {
         self
     }
 
+    /// The policy with the instances that clients of a public address reach under their own address. They count as published.
+    #[must_use]
+    pub fn with_exposed(mut self, instances: &[Opening]) -> Self {
+        self.published = self.published.with_targets(instances);
+        self
+    }
+
     /// The policy with the ports of this host that registrations have opened.
     #[must_use]
     pub fn with_served(self, served: Served) -> Self {

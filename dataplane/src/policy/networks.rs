@@ -31,8 +31,10 @@ enum Place {
 
 impl NetworkIndex {
     pub(super) fn new(networks: &Networks) -> Self {
-        let mut places: Vec<(Prefix, Place)> =
-            networks.hosts().iter().map(|host| (Prefix::host(*host), Place::Host)).collect();
+        // A host's first address is `.1`. Clients of public addresses appear as its `.3`.
+        let gateway = |host: &IpAddr| Prefix::truncating(*host, if host.is_ipv4() { 30 } else { 126 }).ok()?.nth(3);
+        let hosts = networks.hosts().iter().copied().chain(networks.hosts().iter().filter_map(gateway));
+        let mut places: Vec<(Prefix, Place)> = hosts.map(|host| (Prefix::host(host), Place::Host)).collect();
         let mut internal = Vec::new();
         for (number, (_, network)) in (0u32..).zip(networks.iter()) {
             internal.push(network.options.internal);

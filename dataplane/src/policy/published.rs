@@ -35,6 +35,16 @@ impl Published {
         Self { targets: targets.into_iter().map(|(target, _)| target).collect(), behind, host, stand_ins }
     }
 
+    /// The same with further destinations, to which a public address leads clients.
+    #[must_use]
+    pub fn with_targets(mut self, targets: &[Opening]) -> Self {
+        for list in [&mut self.targets, &mut self.behind] {
+            list.extend(targets);
+            list.sort_unstable();
+        }
+        self
+    }
+
     /// The destinations of the ports, ascending.
     pub(super) fn targets(&self) -> &[Opening] {
         &self.targets

@@ -234,7 +234,7 @@ fn mask(
 }
 
 impl Scene<'_> {
-    /// Whether a source is a machine outside the overlay, and this host a Kubernetes node, whose kernel leads such clients to Services.
+    /// Whether a source is a machine outside the overlay, and this host's kernel leads such clients to services.
     pub(super) fn is_outside_client(&self, source: IpAddr) -> bool {
         self.services.gateway_address(source).is_some()
             && self.tables.owner(source).is_none()

@@ -248,7 +248,7 @@ impl Clients {
     }
 }
 
-/// What tells the kinds of clients apart on a Kubernetes node.
+/// What tells the kinds of clients apart on a host that serves the outside.
 #[derive(Clone, Debug, Default)]
 pub struct NodeAddresses {
     /// The sources that are inside.
@@ -336,6 +336,22 @@ impl Frontend {
             cumulative,
             maglev: OnceLock::new(),
         }
+    }
+
+    /// The same port for other clients or at another address, with some of the backends. It has limits of its own.
+    #[must_use]
+    pub fn variant(
+        &self,
+        (vip, clients): (SocketAddr, Clients),
+        keeps: impl Fn(&Backend) -> bool,
+        state: Arc<FrontendState>,
+    ) -> Self {
+        let Self { algorithm, affinity, retries, outlier, limits, slow_start, unlisted, .. } = *self;
+        let max_backends = self.backends.len();
+        let options =
+            FrontendOptions { algorithm, affinity, retries, outlier, limits, slow_start, max_backends, unlisted, clients };
+        let backends = self.backends.iter().filter(|backend| keeps(backend)).cloned().collect();
+        Self::new(Arc::clone(&self.service), vip, self.protocol, &options, backends, state)
     }
 
     /// Whether another one does the same with the same backends; what they count is not compared.
@@ -452,7 +468,7 @@ impl ServiceTable {
         table
     }
 
-    /// This table on a Kubernetes node.
+    /// This table on a Kubernetes node, or on a host with public addresses.
     #[must_use]
     pub fn on_node(self, node: NodeAddresses) -> Self {
         Self { node, ..self }
@@ -465,7 +481,7 @@ impl ServiceTable {
         self.external_addresses.binary_search(&address).is_ok()
     }
 
-    /// The gateway address in a client's family; `None` on a host that is not a node.
+    /// The gateway address in a client's family; `None` on a host that does not serve the outside.
     #[must_use]
     pub fn gateway_address(&self, client: IpAddr) -> Option<IpAddr> {
         self.node.gateway.iter().copied().find(|address| address.is_ipv4() == client.is_ipv4())

@@ -56,10 +56,7 @@ pub fn route_to(to: SocketAddr, mark: u32) -> io::Result<UnderlayRoute> {
 /// When there is no route, or it leads to no neighbour of ours.
 pub fn interface_to(to: IpAddr, source: Option<IpAddr>, mark: u32) -> io::Result<u32> {
     let route = look_up(to, source, mark)?;
-    let interface = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(interface) => Some(*interface),
-        _ => None,
-    });
+    let interface = interface_of(&route);
     interface.filter(|_| route.header.kind == RouteType::Unicast).ok_or(io::ErrorKind::HostUnreachable.into())
 }
 
@@ -67,13 +64,44 @@ pub fn interface_to(to: IpAddr, source: Option<IpAddr>, mark: u32) -> io::Result
 /// through a gateway, or not at all.
 #[must_use]
 pub fn are_private_elsewhere(addresses: &[SocketAddr], mark: u32) -> bool {
-    let is_gateway =
-        |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Gateway(_) | RouteAttribute::Via(_));
     let leads_near = |route: RouteMessage| {
         matches!(route.header.kind, RouteType::Unicast | RouteType::Local) && !route.attributes.iter().any(is_gateway)
     };
     let is_near = |ip| look_up(ip, None, mark).is_ok_and(leads_near);
     !addresses.is_empty() && addresses.iter().all(|to| is_private(to.ip()) && !is_near(to.ip()))
+}
+
+fn is_gateway(attribute: &RouteAttribute) -> bool {
+    matches!(attribute, RouteAttribute::Gateway(_) | RouteAttribute::Via(_))
+}
+
+/// Where an address is, as seen from this host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Whereabouts {
+    /// It is one of this host's own.
+    Here,
+    /// It is in the network of the interface with this number.
+    OnLink(u32),
+    /// It is behind a router, or there is no route.
+    Elsewhere,
+}
+
+/// Says where marked packets would find an address.
+#[must_use]
+pub fn whereabouts(address: IpAddr, mark: u32) -> Whereabouts {
+    let Ok(route) = look_up(address, None, mark) else { return Whereabouts::Elsewhere };
+    match (route.header.kind, interface_of(&route)) {
+        (RouteType::Local, _) => Whereabouts::Here,
+        (RouteType::Unicast, Some(index)) if !route.attributes.iter().any(is_gateway) => Whereabouts::OnLink(index),
+        _ => Whereabouts::Elsewhere,
+    }
+}
+
+fn interface_of(route: &RouteMessage) -> Option<u32> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Oif(interface) => Some(*interface),
+        _ => None,
+    })
 }
 
 /// The kernel's route for marked packets to an address, from a source that was chosen or from any.

@@ -30,6 +30,11 @@ impl Workers {
         self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Inject(packet)))
     }
 
+    /// Has the first worker write packets to the device, past the filter; false when its queue is full or it has ended.
+    pub fn deliver(&self, packets: Vec<Vec<u8>>) -> bool {
+        self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Deliver(packets)))
+    }
+
     /// Has the first worker send padded probes, each inner list as one run; false when its queue is full or it has ended.
     pub fn probe(&self, peer: PeerIndex, runs: Vec<Vec<Vec<u8>>>) -> bool {
         self.0.first().is_some_and(|worker| worker.send(WorkerCommand::Probe(peer, runs)))

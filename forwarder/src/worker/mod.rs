@@ -32,6 +32,7 @@ mod turn;
 mod verdict;
 mod watch;
 
+use std::io::IoSlice;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,6 +41,7 @@ use crossbeam_channel::Receiver;
 use overlay_dataplane::pending::PendingQueue;
 use overlay_dataplane::service::ServiceTable;
 use overlay_dataplane::{Engine, Reply};
+use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
 
 use crate::device::{DeviceConfig, Queue, QueueIndex, clear_persistence};
@@ -337,6 +339,11 @@ impl Worker {
                 let snapshot = shared.snapshot.load();
                 self.inject(&snapshot, &mut packet, Instant::now());
                 self.blocked = self.transmitter.flush();
+            }
+            WorkerCommand::Deliver(packets) => {
+                for packet in &packets {
+                    self.write_device(&VnetHeader::default(), &[IoSlice::new(packet)]);
+                }
             }
             WorkerCommand::Probe(peer, runs) => {
                 let snapshot = self.shared.snapshot.load();

@@ -41,7 +41,7 @@ fn judge(file: &str, text: &str, ours: &str, kernel: impl Fn() -> AbsentDevices)
     let mut inside = false;
     let is_refused = |line: &str| {
         if let ["table", _, name, ..] = line.split_whitespace().collect::<Vec<_>>().as_slice() {
-            inside = matches!(name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-shortcut"));
+            inside = matches!(name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge" | "-shortcut"));
         }
         // Tables of older releases have the first two.
         inside
@@ -54,7 +54,7 @@ fn judge(file: &str, text: &str, ours: &str, kernel: impl Fn() -> AbsentDevices)
             "SAVED_RULESET",
             format!("{file} holds tables of overlayd that will not load at the next boot"),
             "nft refuses the whole file then, and the host starts without its own firewall",
-            format!("sed -i -E '/^table [a-z]+ {ours}(-host|-nat|-services|-shortcut)? /,/^}}/d' {file}"),
+            format!("sed -i -E '/^table [a-z]+ {ours}(-host|-nat|-services|-edge|-shortcut)? /,/^}}/d' {file}"),
         )
     })
 }

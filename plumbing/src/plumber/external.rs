@@ -27,7 +27,7 @@ impl External {
         Self { config, table, wanted: None, in_force: Arc::default() }
     }
 
-    /// Sets the ports for the next reconcile; `None` on a host that is not a node.
+    /// Sets the ports for the next reconcile; `None` on a host that has none.
     pub(super) fn set(&mut self, ports: Option<&Arc<ExternalPorts>>) {
         if ports != self.wanted.as_ref().map(|(ports, _)| ports) {
             self.wanted = ports.map(|ports| (Arc::clone(ports), external_ports::script(&self.config, ports)));
@@ -45,7 +45,7 @@ impl External {
         let _ = self.table.cache_listing();
     }
 
-    /// Installs the table, or removes it from a host that is no longer a node.
+    /// Installs the table, or removes it from a host that no longer has external ports.
     pub(super) fn reconcile(&mut self, scope: Scope, host_addresses: &[IpAddr], outcome: &mut Reconciled) {
         let name = external_ports::table(&self.config);
         let Some((ports, script)) = &self.wanted else {

@@ -57,6 +57,7 @@ impl Footprint {
                 table("netdev", &shortcut::table(config)),
                 table("inet", &ports::table::table(config)),
                 table("inet", &external_ports::table(config)),
+                table("inet", &crate::edge::table(config)),
             ],
         }
     }

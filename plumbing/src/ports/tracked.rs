@@ -114,6 +114,10 @@ pub(crate) fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> V
 /// One tracked flow.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Flow {
+    /// Who sent its first packet.
+    pub from: IpAddr,
+    /// Whom the answers are addressed to: differs from `from` where the source was translated.
+    pub seen_as: IpAddr,
     /// Where its first packet was sent to.
     pub to: SocketAddr,
     /// Who answers: differs from `to` where the destination was translated.
@@ -144,15 +148,17 @@ fn end(tuple: &[u8], end: End) -> Option<SocketAddr> {
 
 impl Flow {
     fn parse(entry: &[u8]) -> Option<Self> {
-        let tuple = find(entry, TUPLE_ORIGINAL)?;
+        let (tuple, reply) = (find(entry, TUPLE_ORIGINAL)?, find(entry, TUPLE_REPLY)?);
         let mut key = Vec::new();
         put(&mut key, TUPLE_ORIGINAL | NESTED, tuple);
         if let Some(zone) = find(entry, ZONE) {
             put(&mut key, ZONE, zone);
         }
         Some(Self {
+            from: end(tuple, End::Source)?.ip(),
+            seen_as: end(reply, End::Destination)?.ip(),
             to: end(tuple, End::Destination)?,
-            answers: end(find(entry, TUPLE_REPLY)?, End::Source)?,
+            answers: end(reply, End::Source)?,
             protocol: *find(find(tuple, TUPLE_PROTOCOL)?, PROTOCOL_NUMBER)?.first()?,
             key,
         })

@@ -325,7 +325,7 @@ fn external_address_with_the_number_of_a_host_port_does_not_make_clients_look_li
         let (public, range) = (at("203.0.113.1", HOST_PORT), vec!["10.96.0.0/16".parse().unwrap()]);
         let destination = Destination { address: at("10.96.0.7", 80), sources: None };
         let entrances = [((ServiceProtocol::Udp, Entrance::Address(public)), destination)].into();
-        let ports = ExternalPorts { service_ranges: range.clone(), node_port_ranges: Vec::new(), entrances };
+        let ports = ExternalPorts { service_ranges: range.clone(), entrances, ..ExternalPorts::default() };
         let external_ports = Some(Arc::new(ports));
         node.plumber.set_routes(LearnedRoutes { virtuals: range, external_ports, ..LearnedRoutes::default() });
         let _bounce = Bounce::start();

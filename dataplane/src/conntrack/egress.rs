@@ -1,0 +1,66 @@
+//! What the flow table does for egress gateways.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
+
+use overlay_wire::icmp::{Quote, tcp_prompt};
+use overlay_wire::packet::{Headers, Transport};
+
+use super::entry::Track;
+use super::tcp::TcpState;
+use super::{Conntrack, Direction, FlowKey, Packet, echo_ports, quoted_flow};
+use crate::end::End;
+use crate::path::Exit;
+
+impl Packet<'_> {
+    /// Whether it goes from a container to the outside through a gateway, on either of the two hosts.
+    pub(super) fn is_egress(&self) -> bool {
+        self.peer.is_some() && self.path.to == End::Outside
+    }
+
+    /// Whether this host is that gateway.
+    pub(super) fn is_at_gateway(&self) -> bool {
+        self.is_egress() && self.path.exit == Exit::Tun
+    }
+}
+
+impl Conntrack {
+    /// Whether a packet goes back to the one who opened a live flow, and cannot open a flow of its own.
+    pub(crate) fn is_reply(&self, headers: &Headers, bytes: &[u8], now: Instant) -> bool {
+        let key = |(src_port, dst_port)| FlowKey::new(headers.src, headers.dst, headers.protocol, src_port, dst_port);
+        let key = match &headers.transport {
+            Transport::Tcp(tcp) if tcp.flags.syn() && !tcp.flags.ack() => None,
+            Transport::Sctp(sctp) if sctp.is_init() => None,
+            Transport::Icmp(icmp) if icmp.is_error => {
+                Quote::parse(bytes, headers).and_then(|quote| quoted_flow(&quote)).map(|(key, _)| key.reversed())
+            }
+            Transport::Icmp(icmp) => echo_ports(icmp.kind, icmp.id.unwrap_or(0)).map(key),
+            _ => Some(key(headers.ports().unwrap_or_default())),
+        };
+        let Some(key) = key else { return false };
+        let (now, hash) = (self.tick(now), key.symmetric_hash(&self.secret));
+        let mut shard = self.shards[self.shard_of(hash)].lock();
+        let found = shard.find(&key, hash).filter(|(_, direction)| *direction == Direction::Reply);
+        found.and_then(|(handle, _)| shard.get(handle)).is_some_and(|entry| entry.expires > now)
+    }
+
+    /// Segments that make the clients of open TCP connections send an acknowledgement, at most `limit`. `is_meant` gets the addresses of
+    /// client and server.
+    ///
+    /// A new gateway learns of a connection only from its client, and a client that is waiting for data sends nothing.
+    #[must_use]
+    pub fn prompts(&self, is_meant: impl Fn(IpAddr, IpAddr) -> bool, limit: usize, now: Instant) -> Vec<Vec<u8>> {
+        let (now, mut prompts) = (self.tick(now), Vec::new());
+        for shard in &self.shards {
+            for (_, entry) in shard.lock().iter().filter(|(_, entry)| entry.expires > now) {
+                let (Track::Tcp(track), tuple) = (&entry.track, entry.original.tuple()) else { continue };
+                let is_open = matches!(track.state, TcpState::Established | TcpState::FinWait);
+                if is_open && prompts.len() < limit && is_meant(tuple.src, tuple.dst) {
+                    let (client, server) = (SocketAddr::new(tuple.src, tuple.src_port), (tuple.dst, tuple.dst_port));
+                    prompts.push(tcp_prompt(server.into(), client, track.server_end()));
+                }
+            }
+        }
+        prompts
+    }
+}

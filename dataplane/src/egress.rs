@@ -1,0 +1,75 @@
+//! Which containers leave the cluster through a gateway, and whose gateway this host is.
+//!
+//! A chosen container never leaves with another address than its egress address. While it has no gateway, and while it is not known
+//! whether a container is chosen, its packets to the outside are dropped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_wire::PeerIndex;
+use overlay_wire::edge::Exit;
+
+/// Who announces an egress address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Gateway {
+    /// This host.
+    Here,
+    /// A member.
+    Peer(PeerIndex),
+    /// Nobody who is ready for the container.
+    Missing,
+}
+
+/// One way in which a container leaves.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WayOut {
+    /// The name of the rule.
+    pub rule: Arc<str>,
+    /// The rule's destinations.
+    pub exit: Arc<Exit>,
+    /// The egress address of the container's family.
+    pub address: IpAddr,
+    /// Who announces it.
+    pub gateway: Gateway,
+}
+
+/// What egress rules mean to the packet path.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EgressTable {
+    /// The chosen containers, each with its ways in the order of the rules. Those of other hosts have only ways through this host.
+    pub chosen: BTreeMap<IpAddr, Vec<WayOut>>,
+    /// The addresses of this host that no rule chooses; `None` if there are no rules.
+    pub unchosen: Option<BTreeSet<IpAddr>>,
+    /// The destinations that are always reached directly: the addresses of the cluster's hosts.
+    pub direct: BTreeSet<IpAddr>,
+}
+
+impl EgressTable {
+    /// Whether there are no rules.
+    #[inline]
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.unchosen.is_none()
+    }
+
+    /// How a container leaves for a destination outside the cluster; `None` if no rule says.
+    #[must_use]
+    pub fn way_out(&self, container: IpAddr, destination: IpAddr) -> Option<&WayOut> {
+        let ways = self.chosen.get(&container).filter(|_| !self.direct.contains(&destination))?;
+        ways.iter().find(|way| way.exit.covers(destination))
+    }
+
+    /// Whether a rule may yet turn out to send a local container's packets to this destination through a gateway.
+    #[must_use]
+    pub fn is_undecided(&self, container: IpAddr, destination: IpAddr) -> bool {
+        self.unchosen.as_ref().is_some_and(|unchosen| !unchosen.contains(&container))
+            && !self.chosen.contains_key(&container)
+            && !self.direct.contains(&destination)
+    }
+
+    /// Whether any of a container's ways goes through this gateway.
+    pub(crate) fn leaves_through(&self, container: IpAddr, gateway: Gateway) -> bool {
+        self.chosen.get(&container).is_some_and(|ways| ways.iter().any(|way| way.gateway == gateway))
+    }
+}

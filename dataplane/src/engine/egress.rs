@@ -1,0 +1,160 @@
+//! The paths of packets that go through an egress gateway.
+//!
+//! They are the one case in which a peer's packet is for the outside, or has a source that the peer does not own. A gateway takes only
+//! the containers that use its address, and from the outside only replies pass. A connection that came in from outside is answered the
+//! way it came.
+
+use super::Input;
+use crate::conntrack::Conntrack;
+use crate::egress::Gateway;
+use crate::end::End;
+use crate::path::{Exit, Path, label_use};
+use crate::reason::DropReason;
+use crate::tables::Route;
+use crate::verdict::Origin;
+
+/// The path of a packet, or why it is dropped; `None` if egress rules do not concern it.
+pub(super) fn path(conntrack: &Conntrack, input: &Input<'_>, bytes: &[u8]) -> Option<Result<Path, DropReason>> {
+    let Input { tables, origin, headers, now, .. } = *input;
+    let (egress, is_leaving) = (&tables.egress, tables.is_outside(headers.dst));
+    if is_leaving == tables.is_outside(headers.src) {
+        return None;
+    }
+    let (container, (from, to)) =
+        if is_leaving { (headers.src, (End::Member, End::Outside)) } else { (headers.dst, (End::Outside, End::Member)) };
+    let owner = tables.owner(container)?;
+    let path = |exit| Ok(Path { exit, from, to, labels: label_use(tables, [Some(owner), None]) });
+    // A later fragment goes wherever the first one went.
+    let is_later = headers.is_later_fragment();
+    let is_reply = || conntrack.is_reply(headers, bytes, now);
+    if !is_leaving {
+        let (gateway, exit) = match (origin, owner) {
+            (Origin::Peer(gateway), Route::Local) => (Gateway::Peer(gateway), Exit::Tun),
+            (Origin::Tun, Route::Peer(host)) => (Gateway::Here, Exit::Peer(host)),
+            _ => return None,
+        };
+        return (egress.leaves_through(container, gateway) && (is_later || is_reply())).then(|| path(exit));
+    }
+    let gateway = egress.way_out(container, headers.dst).map(|way| way.gateway);
+    match (origin, owner) {
+        (Origin::Peer(peer), Route::Peer(host)) if peer == host => (gateway? == Gateway::Here).then(|| path(Exit::Tun)),
+        (Origin::Tun, Route::Local) if !is_later => {
+            let way = match gateway {
+                Some(Gateway::Here) => path(Exit::Tun),
+                Some(Gateway::Peer(peer)) if tables.peer(peer).is_some() => path(Exit::Peer(peer)),
+                Some(Gateway::Peer(_) | Gateway::Missing) => Err(DropReason::NoGateway),
+                None if tables.is_own_container(container) && egress.is_undecided(container, headers.dst) => {
+                    Err(DropReason::IdentityUnknown)
+                }
+                None => return None,
+            };
+            (!is_reply()).then_some(way)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::sync::Arc;
+
+    use overlay_wire::edge;
+    use overlay_wire::packet::{Headers, Transport};
+
+    use super::*;
+    use crate::Verdict;
+    use crate::egress::{EgressTable, WayOut};
+    use crate::testing::*;
+
+    const OWN: &str = "10.42.1.5";
+    const UNCHOSEN: &str = "10.42.1.6";
+    const OF_H2: &str = "10.42.2.5";
+    const SERVER: &str = "198.51.100.7";
+    const A_HOST: &str = "192.0.2.2";
+
+    fn choose(world: &mut World, container: &str, gateway: Gateway) {
+        let exit = Arc::new(edge::Exit { except: vec![prefix("203.0.113.0/24")], ..edge::Exit::default() });
+        let way = WayOut { rule: "mail".into(), exit, address: ip("192.0.2.90"), gateway };
+        world.tables.egress = EgressTable {
+            chosen: [(ip(container), vec![way])].into(),
+            unchosen: Some([ip(UNCHOSEN)].into()),
+            direct: [ip(A_HOST)].into(),
+        };
+    }
+
+    fn world(rules: &str, container: &str, gateway: Gateway) -> World {
+        let mut world = World::new(rules);
+        choose(&mut world, container, gateway);
+        world
+    }
+
+    pub(in crate::engine) fn packet_without_gateway(world: &mut World) -> Verdict {
+        choose(world, OWN, Gateway::Missing);
+        world.out(&mut udp(OWN, 1, SERVER, 53, 0))
+    }
+
+    #[test]
+    fn only_what_a_rule_covers_goes_to_the_gateway() {
+        let mut world = world("", OWN, Gateway::Peer(H3));
+        let mut way = |from, to| world.out(&mut udp(from, 1, to, 53, 0));
+        assert_eq!(way(OWN, SERVER), Verdict::Forward(H3));
+        assert_eq!(way(OWN, OF_H2), Verdict::Forward(H2));
+        for (from, to) in [(OWN, "203.0.113.9"), (OWN, A_HOST), (OWN, "192.168.7.9"), (UNCHOSEN, SERVER)] {
+            assert_eq!(way(from, to), Verdict::Deliver, "{from} {to}");
+        }
+        assert_eq!(way("10.42.1.77", SERVER), Verdict::Drop(DropReason::IdentityUnknown));
+    }
+
+    #[test]
+    fn gateway_can_send_a_container_nothing_but_replies() {
+        let mut world = world("default open", OWN, Gateway::Peer(H2));
+        let refused = Verdict::Drop(DropReason::ForeignSource);
+        assert_eq!(world.from(H2, &mut udp(SERVER, 53, OWN, 1, 0)), refused);
+        world.connect(OWN, 1, SERVER, 80);
+        assert_eq!(world.from(H2, &mut segment(SERVER, 80, OWN, 1, SYN, 9, 0, 0)), refused);
+        assert_eq!(world.from(H3, &mut segment(SERVER, 80, OWN, 1, ACK, 5001, 1001, 0)), refused, "not its gateway");
+        let quoted = segment(OWN, 1, SERVER, 80, ACK, 1001, 5001, 0);
+        assert_eq!(world.from(H2, &mut icmp("203.0.113.1", OWN, 11, 0, 0, &quoted)), Verdict::Deliver, "a router");
+    }
+
+    #[test]
+    fn connection_from_outside_is_answered_the_way_it_came() {
+        let mut world = world("default open", OWN, Gateway::Peer(H2));
+        assert_eq!(world.out(&mut segment(SERVER, 4000, OWN, 80, SYN, 1000, 0, 0)), Verdict::Deliver);
+        assert_eq!(world.out(&mut segment(OWN, 80, SERVER, 4000, SYN | ACK, 5000, 1001, 0)), Verdict::Deliver);
+    }
+
+    #[test]
+    fn gateway_takes_over_connections_of_its_containers_and_of_no_others() {
+        let mut world = world("default open", OF_H2, Gateway::Here);
+        let midway = |from, to| segment(from, 1, to, 50_000, ACK, 1001, 5001, 10);
+        let reply = || segment(SERVER, 50_000, OF_H2, 1, ACK, 5001, 1011, 10);
+        assert_eq!(world.out(&mut reply()), Verdict::Drop(DropReason::SpoofedSource));
+        assert_eq!(world.from(H2, &mut midway(OF_H2, SERVER)), Verdict::Deliver);
+        assert_eq!(world.out(&mut reply()), Verdict::Forward(H2));
+        assert_eq!(world.from(H3, &mut midway(OF_H2, SERVER)), Verdict::Drop(DropReason::ForeignSource));
+        for (from, to) in [("10.42.2.6", SERVER), (OF_H2, A_HOST), (OF_H2, "203.0.113.9")] {
+            assert_eq!(world.from(H2, &mut midway(from, to)), Verdict::Drop(DropReason::Transit), "{from} {to}");
+        }
+    }
+
+    #[test]
+    fn policy_holds_on_both_hosts() {
+        let denied = Verdict::Drop(DropReason::PolicyDeny);
+        let rules = "deny udp from any to 198.51.100.0/24";
+        assert_eq!(world(rules, OWN, Gateway::Peer(H2)).out(&mut udp(OWN, 1, SERVER, 53, 0)), denied);
+        assert_eq!(world(rules, OF_H2, Gateway::Here).from(H2, &mut udp(OF_H2, 1, SERVER, 53, 0)), denied);
+    }
+
+    #[test]
+    fn prompt_lies_outside_the_window_of_its_connection() {
+        let mut world = world("", OWN, Gateway::Peer(H2));
+        world.connect(OWN, 1, SERVER, 80);
+        world.connect(OWN, 2, OF_H2, 80);
+        let prompts = world.engine.conntrack().prompts(|_, server| server == ip(SERVER), 9, world.now);
+        let [prompt] = &prompts[..] else { panic!("{prompts:?}") };
+        let headers = Headers::parse(prompt).unwrap();
+        let Transport::Tcp(tcp) = headers.transport else { panic!("{headers:?}") };
+        assert_eq!((headers.dst, tcp.dst_port, 5001u32.wrapping_sub(tcp.seq)), (ip(OWN), 1, 1 << 30));
+    }
+}
