@@ -1,4 +1,4 @@
-//! Key schedule and sealing of gossip datagrams; docs/internals/gossip.md gives the layout and test vectors.
+//! Key schedule and sealing of gossip datagrams; docs/internals/wire-format.md gives the layout and test vectors.
 //!
 //! Every key is BLAKE2s-256 keyed with an X25519 shared secret over a domain tag, the cluster id and the public values
 //! of both sides. Datagrams are sealed with XChaCha20-Poly1305 under random 192-bit nonces; the header in clear is

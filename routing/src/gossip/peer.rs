@@ -357,7 +357,7 @@ impl Verification {
     /// How many consecutive rounds must fail before a verdict.
     ///
     /// The number depends on the share of rounds lost so far. It keeps false verdicts rarer than one in 10^9 rounds
-    /// with helpers, and one in 10^7 without (section "Detection" of docs/internals/gossip.md).
+    /// with helpers, and one in 10^7 without (see "Failure detection" in docs/internals/gossip.md).
     pub(super) fn rounds_needed(&self, has_helpers: bool) -> u32 {
         match (self.loss_before, has_helpers) {
             (0..=10, true) => 6,

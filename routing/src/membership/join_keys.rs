@@ -1,4 +1,4 @@
-//! Keys and signature of the join exchange; docs/internals/gossip.md gives the schedule and test vectors.
+//! Keys and signature of the join exchange; docs/internals/wire-format.md gives the schedule and test vectors.
 //!
 //! Reading or creating either datagram takes both the token's secret and one side of an X25519 exchange with the
 //! issuer's identity.

@@ -1,4 +1,4 @@
-//! Sealed datagrams written anew from docs/internals/gossip.md, for members that do not run our state machine.
+//! Sealed datagrams written anew from docs/internals/wire-format.md, for members that do not run our state machine.
 
 use blake2::Blake2sMac256;
 use blake2::digest::Mac as _;

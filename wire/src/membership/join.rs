@@ -77,7 +77,7 @@ pub struct JoinContent {
     pub name: String,
     /// The token's secret.
     pub secret: [u8; 16],
-    /// Ed25519 by the identity; see docs/internals/gossip.md.
+    /// Ed25519 by the identity; see docs/internals/wire-format.md.
     pub signature: [u8; 64],
 }
 

@@ -1,4 +1,4 @@
-//! The test vectors of docs/internals/gossip.md: computed here, and compared with the text of the document.
+//! The test vectors of docs/internals/wire-format.md: computed here, and compared with the text of the document.
 
 use std::fmt::Write as _;
 
@@ -24,7 +24,7 @@ use crate::identity::IdentityKey;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use crate::membership::{CaKey, Token};
 
-const DOCUMENT: &str = include_str!("../../../../docs/internals/gossip.md");
+const DOCUMENT: &str = include_str!("../../../../docs/internals/wire-format.md");
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
@@ -228,7 +228,7 @@ fn document_holds_the_vectors() {
     let end = DOCUMENT[start..].find("```").map_or(DOCUMENT.len(), |at| start + at);
     // Long values continue on lines indented by two.
     let found: Vec<String> = DOCUMENT[start..end].trim_end().replace("\n  ", "").lines().map(str::to_owned).collect();
-    assert_eq!(found, wanted, "the vectors of docs/internals/gossip.md should read:\n{}", wrapped(&wanted));
+    assert_eq!(found, wanted, "the vectors of docs/internals/wire-format.md should read:\n{}", wrapped(&wanted));
 }
 
 fn wrapped(lines: &[String]) -> String {
