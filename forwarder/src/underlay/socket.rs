@@ -12,7 +12,7 @@ use super::send::OuterFragments;
 
 /// Room for what leaves, in bytes, and four times as much for what arrives; the kernel doubles both. A TCP stream fills whatever
 /// there is, and everybody waits behind it: with 8 MiB a packet beside one took 5 ms, with 1 MiB 2.6 ms, for a tenth of the
-/// stream's rate (docs/internals/performance.md).
+/// stream's rate.
 const BUFFER_BYTES: usize = 1 << 20;
 /// `IP_PMTUDISC_PROBE`: set DF, ignore the kernel's own path MTU (ip(7)); the daemon keeps one per peer.
 const PMTUDISC_PROBE: libc::c_int = 3;
