@@ -16,7 +16,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plumbing) -> Outcome {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(DAEMON)).filter(|path| path.exists());
     let program = beside.unwrap_or_else(|| DAEMON.into());
     let failed = |why: String| {
-        let next = "install overlayd of this release beside overlayctl, or use the commands in docs/internals/host-plumbing.md";
+        let next = "install overlayd of this release beside overlayctl, or use the commands in docs/guide/firewalls.md";
         ApiError::new(Code::Plumbing, format!("{} could not clear the host", program.display()), why, next)
     };
     let output = Command::new(&program).args(["--remove-plumbing", "--config"]).arg(config).output();

@@ -61,7 +61,7 @@ pub fn remove_plumbing(config_path: &Path) -> Result<bool, ApiError> {
             Code::Plumbing,
             "something is left on the host",
             errors.to_string(),
-            "run it as root, and again; docs/internals/host-plumbing.md has the commands to remove everything by hand",
+            "run it as root, and again; docs/guide/firewalls.md has the commands to remove everything by hand",
         )
     };
     let cleared = runtime.block_on(Plumber::clear(&state_dir, otherwise.as_ref()));
