@@ -79,104 +79,103 @@ macro_rules! codes {
 
 codes! {
     Usage "USAGE" USAGE "The command line is wrong."
-        "`overlayctl help` and `overlayctl help COMMAND` show what is possible.";
-    Config "CONFIG" USAGE "The configuration has problems; each is listed with file, line and key."
-        "Correct each line listed and run `overlayd --check FILE`; nothing was changed.";
-    Policy "POLICY" USAGE "A policy rule is not in the rule language."
-        "The message quotes the word that does not fit; docs/guide/policy.md has the language. Nothing was changed.";
-    Invalid "INVALID" USAGE "A value in a request is not acceptable."
-        "The message names the value and what would be right.";
-    NotRunning "NOT_RUNNING" NOT_REACHABLE "Nobody answers on the control socket."
-        "`systemctl status overlayd`, or give the right socket with `--socket`.";
+        "See `overlayctl help` or `overlayctl help COMMAND`.";
+    Config "CONFIG" USAGE "The configuration has problems. Each is listed with its file, line and key."
+        "Correct them and run `overlayd --check FILE`. Nothing was changed.";
+    Policy "POLICY" USAGE "A policy rule has a syntax error."
+        "Check the quoted word against the [rule language](policy-language.md). Nothing was changed.";
+    Invalid "INVALID" USAGE "A value in the request is invalid."
+        "The message names the value and what is expected.";
+    NotRunning "NOT_RUNNING" NOT_REACHABLE "Nothing answers on the control socket."
+        "Run `systemctl status overlayd`, or pass the right path with `--socket`.";
     VersionSkew "VERSION_SKEW" NOT_REACHABLE "The daemon and the program speak different versions of the control protocol."
         "Restart the daemon after an upgrade, or use the `overlayctl` that came with it.";
-    BadFrame "BAD_FRAME" NOT_REACHABLE "What came over the control socket is not a frame of this protocol."
-        "Check that `--socket` names the socket of overlayd.";
-    NotFound "NOT_FOUND" NOT_FOUND "The peer, route, endpoint or flow named does not exist."
-        "List what exists with the `list` verb of the same noun.";
-    Conflict "CONFLICT" CONFLICT "The change collides with what the file or an earlier change set."
-        "The message names both places; drop one.";
-    RestartNeeded "RESTART_NEEDED" CONFLICT "The changed values take effect at a restart only, so the reload was refused whole."
-        "`overlayctl config diff` shows the values; restart the daemon or take them back.";
-    ReadOnly "READ_ONLY" CONFLICT "The thing is set by the file and cannot be changed from the command line."
-        "Change the file and run `overlayctl config reload`.";
-    Permission "PERMISSION" PERMISSION "The caller may not open the socket or may not make changes."
-        "Run as root, or join the group `overlay` to look, and `overlay-admin` too to change (`groupadd --system \
-         overlay-admin` makes it).";
-    Timeout "TIMEOUT" TIMED_OUT "The answer did not come in time."
-        "Try again; if it stays, `overlayctl doctor` and the journal say more.";
+    BadFrame "BAD_FRAME" NOT_REACHABLE "The control socket sent something that is not in the protocol."
+        "Check that `--socket` points to overlayd's socket.";
+    NotFound "NOT_FOUND" NOT_FOUND "The peer, route, endpoint or flow does not exist."
+        "Use the matching `list` command to see what exists.";
+    Conflict "CONFLICT" CONFLICT "The change conflicts with the configuration file or an earlier change."
+        "The message names both settings. Remove one.";
+    RestartNeeded "RESTART_NEEDED" CONFLICT "The reload was refused because some changes need a restart."
+        "`overlayctl config diff` lists them. Restart the daemon or undo them.";
+    ReadOnly "READ_ONLY" CONFLICT "The configuration file sets this, so the command line cannot change it."
+        "Edit the file and run `overlayctl config reload`.";
+    Permission "PERMISSION" PERMISSION "You may not open the socket, or may not make changes."
+        "Run as root, or join [the right groups](configuration.md#who-may-use-the-control-socket).";
+    Timeout "TIMEOUT" TIMED_OUT "The answer did not arrive in time."
+        "Try again. If it persists, check `overlayctl doctor` and the journal.";
     NotReady "NOT_READY" TIMED_OUT "The host did not become ready in time."
         "`overlayctl status` names what is missing.";
     NotMember "NOT_MEMBER" NOT_MEMBER "This host is not a member of a cluster yet."
-        "`overlayctl init` founds a cluster, `overlayctl join` makes the host a member of one.";
-    AlreadyMember "ALREADY_MEMBER" CONFLICT "This host is a member of a cluster already."
-        "`overlayctl leave` gives the membership up; a host made a member by its file leaves by its file.";
+        "Create a cluster with `overlayctl init`, or join one with `overlayctl join`.";
+    AlreadyMember "ALREADY_MEMBER" CONFLICT "This host is already a member of a cluster."
+        "Run `overlayctl leave` first. If the configuration file makes it a member, edit the file instead.";
     NotIssuer "NOT_ISSUER" PERMISSION "This host does not hold the authority's key."
-        "Run the command on an issuer; `overlayctl cert list` shows which hosts have the right `issuer`.";
-    Token "TOKEN" USAGE "The text is not a token, or it was not copied whole."
-        "Copy it again, from `OVL1-` to its end, or make a new one with `overlayctl invite`.";
-    JoinRefused "JOIN_REFUSED" CONFLICT "The issuer knows the token and refuses the host; the message has its reason."
-        "What the message says; `overlayctl token list` on the issuer shows the token.";
-    JoinTimeout "JOIN_TIMEOUT" TIMED_OUT "No issuer named in the token answered."
-        "See that overlayd runs there, that the token is not withdrawn, and that UDP to the addresses in it is not \
-         filtered.";
-    Passphrase "PASSPHRASE" PERMISSION "The passphrase does not open the export, or the export was changed."
-        "Try again with the passphrase the export was made with.";
-    Busy "BUSY" FAILED "The daemon has as many connections or tasks as it allows."
+        "Run the command on an issuer. `overlayctl cert list` shows which hosts are issuers.";
+    Token "TOKEN" USAGE "The text is not a token, or is incomplete."
+        "Copy it again, from `OVL1-` to the end, or create a new one with `overlayctl invite`.";
+    JoinRefused "JOIN_REFUSED" CONFLICT "The issuer recognised the token but refused the host."
+        "The message gives the reason. `overlayctl token list` on the issuer shows the token.";
+    JoinTimeout "JOIN_TIMEOUT" TIMED_OUT "The issuer named in the token did not answer."
+        "Check that overlayd runs there, that the token has not been withdrawn, and that UDP gets through.";
+    Passphrase "PASSPHRASE" PERMISSION "The passphrase is wrong, or the export was modified."
+        "Use the passphrase that the export was created with.";
+    Busy "BUSY" FAILED "The daemon has reached its limit of connections or tasks."
         "Close other watchers and try again.";
-    Lagged "LAGGED" FAILED "The watcher read too slowly; events were lost and the stream was closed."
+    Lagged "LAGGED" FAILED "The client read events too slowly, so some were lost and the stream was closed."
         "Start the stream again and read faster.";
-    Unsupported "UNSUPPORTED" FAILED "This daemon or kernel cannot do what was asked."
+    Unsupported "UNSUPPORTED" FAILED "This daemon or kernel does not support the request."
         "The message names what is missing.";
-    Namespace "NAMESPACE" FAILED "Work in a container's network namespace failed and was undone."
-        "The message quotes the command that failed; nothing was left behind.";
+    Namespace "NAMESPACE" FAILED "A change in a container's network namespace failed and was undone."
+        "The message quotes the command that failed.";
     Io "IO" FAILED "A file could not be read or written."
-        "The message names the file and what the system said.";
-    Internal "INTERNAL" FAILED "The daemon met a state that should not exist."
-        "Please report it with the journal of the last minutes.";
+        "The message names the file and the system error.";
+    Internal "INTERNAL" FAILED "The daemon reached a state that should be impossible."
+        "Please report it, with the last few minutes of the journal.";
     Denied "DENIED" DENIED "The policy forbids the packet."
-        "`overlayctl trace FROM TO --why-not` names the rule that decides and what would permit it.";
+        "`overlayctl trace FROM TO --why-not` shows the deciding rule and what would allow the packet.";
     NoRoute "NO_ROUTE" NO_ROUTE "No host owns the destination."
-        "`overlayctl route why` says who claims it and why it does not count.";
+        "`overlayctl route why` shows who claims it and why the claim was refused.";
     PathDown "PATH_DOWN" PATH_DOWN "The owner of the destination does not answer."
-        "`overlayctl peer show NAME` and `overlayctl doctor --peer NAME`.";
+        "Run `overlayctl peer show NAME` and `overlayctl doctor --peer NAME`.";
     TooBig "TOO_BIG" TOO_BIG "The packet is too big for the path and may not be fragmented."
         "`overlayctl peer show NAME` shows the inner MTU.";
-    AntiSpoof "ANTI_SPOOF" ANTI_SPOOF "The source address does not belong to where the packet comes from."
-        "`overlayctl route get SOURCE` shows who owns the source.";
+    AntiSpoof "ANTI_SPOOF" ANTI_SPOOF "The sender does not own the source address."
+        "`overlayctl route get SOURCE` shows who does.";
     Capability "CAPABILITY" PERMISSION "The daemon lacks a capability it needs."
         "Start it through systemd, or give it CAP_NET_ADMIN and CAP_NET_RAW.";
     TunMissing "TUN_MISSING" FAILED "/dev/net/tun is missing or cannot be opened."
-        "`modprobe tun`; in a container, pass `/dev/net/tun` through.";
+        "Run `modprobe tun`. In a container, pass `/dev/net/tun` through.";
     TunInUse "TUN_IN_USE" CONFLICT "Another program uses the TUN device."
         "Stop the other program or set `overlay.interface`.";
     PortInUse "PORT_IN_USE" CONFLICT "Another program uses the UDP port."
         "Stop the other program or set `overlay.listen_port`.";
     SocketInUse "SOCKET_IN_USE" CONFLICT "Another daemon answers on the control socket."
         "Stop the other daemon or set `paths.socket`.";
-    AlreadyRunning "ALREADY_RUNNING" CONFLICT "Another daemon holds the lock of this state or runtime directory."
-        "Stop the other daemon, or give this one other `paths`.";
-    Identity "IDENTITY" FAILED "The identity key is missing, unreadable or does not fit the configuration."
-        "`overlayctl key generate --out FILE`, mode 0600, owned by the user of the daemon.";
-    StateNewer "STATE_NEWER" FAILED "A state file was written by a newer release and is left untouched."
-        "Start the newer release again. Never move `membership.*` or `issuer.*` away for it: the membership and the \
-         authority would go with them.";
-    StateDamaged "STATE_DAMAGED" FAILED "No copy of a state file is whole, and nothing else says what was in it."
-        "`membership.*`: move both away and join again; on the only issuer see \
-         [operations.md](operations.md#files-in-the-state-directory) first. `issuer.*`: move both away and \
-         `overlayctl ca import` on a member; never put old ones back, they would give subnets again.";
-    StateForeign "STATE_FOREIGN" FAILED "The state directory or a file in it does not belong to the daemon's user alone."
-        "The message has the command; look first at what others may have put there.";
-    HostNetwork "HOST_NETWORK" CONFLICT "The pool overlaps a network that this host is in or reaches otherwise."
-        "`init`: choose another `--pool`. `join`: give the network named other addresses, or take it down, and join \
-         again with the same token. Either with `--force`, where nobody there needs to reach this host.";
-    KernelTunnel "KERNEL_TUNNEL" CONFLICT "A kernel tunnel device would receive the packets of an unencrypted encapsulation."
-        "Remove the device named, or use wireguard.";
-    Plumbing "PLUMBING" FAILED "A route, rule, link or firewall entry could not be put in place."
-        "The message names the object and what the kernel said; `overlayctl doctor` checks the rest.";
-    Clock "CLOCK" FAILED "The clock is so wrong that signed records cannot be judged."
-        "Set the clock (`timedatectl set-ntp true`). Only a first start, or one that lost its state, depends on it, \
-         and what `service add`, `set` and `rm` say.";
+    AlreadyRunning "ALREADY_RUNNING" CONFLICT "Another daemon has locked this state or runtime directory."
+        "Stop the other daemon, or set different `[paths]`.";
+    Identity "IDENTITY" FAILED "The identity key is missing, unreadable or does not match the configuration."
+        "Create one with `overlayctl key generate --out FILE`. It must have mode 0600 and belong to the daemon's user.";
+    StateNewer "STATE_NEWER" FAILED "A newer release wrote this state file, so it was left untouched."
+        "Run the newer release again. Do not remove `membership.*` or `issuer.*`, or you lose the membership and the \
+         authority.";
+    StateDamaged "STATE_DAMAGED" FAILED "Every copy of a state file is damaged."
+        "Read [State files](state-files.md) first if this is the only issuer. Move both copies away, then join again \
+         (`membership.*`) or run `overlayctl ca import` on a member (`issuer.*`). Never restore old issuer files: they \
+         would assign subnets twice.";
+    StateForeign "STATE_FOREIGN" FAILED "The state directory, or a file in it, does not belong to the daemon's user \
+        alone."
+        "Check what others may have put there, then run the command in the message.";
+    HostNetwork "HOST_NETWORK" CONFLICT "The pool overlaps a network that this host uses."
+        "For `init`, choose another `--pool`. For `join`, renumber or remove that network and retry with the same \
+         token. Use `--force` if nothing there needs to reach this host.";
+    KernelTunnel "KERNEL_TUNNEL" CONFLICT "A kernel tunnel device would intercept the overlay's GRE or IPIP packets."
+        "Remove that device, or use WireGuard.";
+    Plumbing "PLUMBING" FAILED "A route, rule, link or firewall entry could not be installed."
+        "The message names the object and the kernel's error. `overlayctl doctor` checks the rest.";
+    Clock "CLOCK" FAILED "The clock is too far off to validate signed records."
+        "Run `timedatectl set-ntp true`. This affects only a start without saved state, and `service add`, `set` and \
+         `rm`.";
 }
 
 impl Code {

@@ -54,86 +54,92 @@ macro_rules! problem_codes {
 
 problem_codes! {
     Alone "ALONE" Host
-        "No: no member answers this host."
-        "`overlayctl cert list` on an issuer: where this host is revoked or missing, `overlayctl leave` here, then `join` with a new token. Else `overlayctl doctor`.";
+        "No. No member answers this host."
+        "Run `overlayctl cert list` on an issuer. If this host is revoked or missing, `leave` and `join` with a new \
+         token. Otherwise run `overlayctl doctor`.";
     ArpIgnore "ARP_IGNORE" Host
-        "Not from containers here over IPv4."
+        "Not IPv4 from local containers."
         "Run the `sysctl` command shown.";
     BridgeUnfiltered "BRIDGE_UNFILTERED" Host
-        "Yes, without a filter between containers of that network on this host."
-        "Nothing, where that is wanted.";
+        "Yes, but local containers in that network reach each other unfiltered."
+        "Nothing, if that is intended.";
     CertificateExpired "CERTIFICATE_EXPIRED" Host
-        "Yes. The host can announce nothing new."
-        "Bring an issuer up, or `overlayctl ca import` on a member; then `overlayctl cert renew`.";
+        "Yes, but the host cannot announce anything new."
+        "Start an issuer, or run `overlayctl ca import` on a member. Then run `overlayctl cert renew`.";
     CertificateHidden "CERTIFICATE_HIDDEN" Host
         "Only to the prefixes in that member's `allow`."
-        "Remove its `[[member]]` entry, and [grant networks](operations.md#a-network-behind-a-host) instead.";
+        "Remove its `[[member]]` entry, and [grant networks](../guide/operations.md) instead.";
     ClaimRefused "CLAIM_REFUSED" Host
         "Yes. The prefix stays with its owner."
-        "`overlayctl route why PREFIX`; stop announcing it, or allow it.";
+        "Run `overlayctl route why PREFIX`. Then allow the prefix or stop announcing it.";
     Clock "CLOCK" Host
-        "Yes. An issuer admits no host."
-        "`timedatectl set-ntp true`. Where the time is right and all certificates have ended, as after a month switched off: `overlayctl cert renew` on an issuer, and the others follow.";
+        "Yes, but an issuer cannot admit hosts."
+        "Run `timedatectl set-ntp true`. If the time is right and all certificates have expired, as after a long \
+         shutdown, run `overlayctl cert renew` on an issuer.";
     Dns "DNS" Host
-        "Yes. Names are not answered here."
-        "As shown; usually restart the daemon.";
+        "Yes, but this host does not answer DNS queries."
+        "Follow the message. A restart of the daemon usually helps.";
     DnsForward "DNS_FORWARD" Host
         "Yes. Containers cannot resolve outside names."
         "Give the host a name server, or set `dns.forward`.";
     Firewall "FIREWALL" Host
-        "Partly: another firewall drops the packets that the message names."
-        "Run the command shown, as root ([host-plumbing.md](host-plumbing.md#other-firewalls)).";
+        "Partly. Another firewall drops the packets named in the message."
+        "Run the command shown, as root. See [Firewalls](../guide/firewalls.md).";
     FlowsNotSaved "FLOWS_NOT_SAVED" Host
-        "Yes. A restart forgets the connections."
-        "Make room on the disk.";
+        "Yes, but a restart would forget the connections."
+        "Free some disk space.";
     ForwardDropped "FORWARD_DROPPED" Host
-        "Not between containers and the overlay: another firewall drops them."
-        "Run the commands shown, as root ([host-plumbing.md](host-plumbing.md#other-firewalls)).";
+        "Not between containers and the overlay. Another firewall drops them."
+        "Run the commands shown, as root. See [Firewalls](../guide/firewalls.md#allow-forwarding).";
     HostNetwork "HOST_NETWORK" Host
-        "Between containers. If the pool overlaps a network of the host, the host may be unreachable there. If a peer's prefix does, the host [keeps its own route](host-plumbing.md#the-hosts-own-networks)."
-        "Renumber one of the two, unless they are the same network; for services set `services.cidr`.";
+        "Yes, between containers. The host may be unreachable from a network that overlaps the pool. If a peer's \
+         prefix overlaps, the host [keeps its own route](../internals/host-plumbing.md#the-hosts-own-networks)."
+        "Renumber one of the two, unless they are the same network. For services, change `services.cidr`.";
     HttpListen "HTTP_LISTEN" Host
-        "Yes. Services are not told by HTTP."
-        "Free the address, or change `services.http`, and restart the daemon. Where it is left to a Consul agent that does not use it, write the same address as `services.http`.";
+        "Yes, but the HTTP API is down."
+        "Free the address or change `services.http`, then restart the daemon. If the daemon left the address to a \
+         Consul agent that does not use it, set `services.http` to it explicitly.";
     InputDropped "INPUT_DROPPED" Host
-        "Not with a member that is silent: this host's firewall has no rule for the UDP port."
+        "Not with the silent member. This host's firewall has no rule for the UDP port."
         "Run the command shown.";
     InstanceRefused "INSTANCE_REFUSED" Host
-        "Yes, but not to these instances by the service's name."
-        "Run them on a host that may have them.";
+        "Yes, but not to these instances through the service."
+        "Run them on a host whose certificate allows that service.";
     InstanceUnreachable "INSTANCE_UNREACHABLE" Host
-        "Yes, but not to this instance: its program listens on loopback only, or its address is no longer in the host's prefixes."
+        "Yes, but not to this instance. It listens only on loopback, or its address is no longer in the host's \
+         prefixes."
         "Have the program listen on all addresses, or register the instance again.";
     InstanceWithoutContainer "INSTANCE_WITHOUT_CONTAINER" Host
         "Yes, but not to this instance: its container is gone."
         "Start the container again, or remove the instance.";
     Ipv6Off "IPV6_OFF" Host
-        "IPv4 only: IPv6 is switched off, and the daemon may not switch it on."
+        "IPv4 only. IPv6 is disabled, and the daemon may not enable it."
         "Run the `sysctl` command shown.";
     IssuerRestored "ISSUER_RESTORED" Host
-        "Yes. Earlier tokens of this issuer no longer work."
-        "`overlayctl invite`";
+        "Yes, but this issuer's earlier tokens no longer work."
+        "Create new ones with `overlayctl invite`.";
     IssuerRetired "ISSUER_RETIRED" Host
         "Yes. This issuer can neither admit nor revoke hosts."
-        "`overlayctl ca import` an export of the new key.";
+        "Import an export of the new key with `overlayctl ca import`.";
     IssuerTwice "ISSUER_TWICE" Host
-        "Yes. Two issuers share one part of the pool."
-        "`overlayctl node forget` the one that is gone, or invite on only one of them.";
+        "Yes, but two issuers share one part of the pool."
+        "Remove the one that is gone with `overlayctl node forget`, or invite on only one of them.";
     KubernetesApi "KUBERNETES_API" Host
-        "Yes, by the Services and endpoints that were last known."
-        "The problem says whether the API server is unreachable or refuses the node. It ends by itself once the API server answers ([kubernetes-troubleshooting.md](kubernetes-troubleshooting.md)).";
+        "Yes, using the last known Services and endpoints."
+        "Check whether the API server is [unreachable or refuses the node](../guide/kubernetes-troubleshooting.md). \
+         The problem clears once it answers.";
     KubernetesHealthPort "KUBERNETES_HEALTH_PORT" Host
-        "Yes, but load balancers that ask this port get no answer from the overlay, and may avoid the node."
-        "Stop the program that has the port; `ss -ltnp` on the node names it. The agent keeps trying.";
+        "Yes, but load balancers get no answer on this port and may avoid the node."
+        "Stop the program that uses the port; `ss -ltnp` names it. The agent keeps retrying.";
     KubernetesJoin "KUBERNETES_JOIN" Host
-        "No: the node is not admitted to the overlay, or only as an earlier Node."
-        "The problem says why. `kubectl -n overlay-system logs deployment/overlay-issuer` has the issuer's side.";
+        "No. The node has not been admitted, or only as an earlier Node object."
+        "Read the message, and `kubectl -n overlay-system logs deployment/overlay-issuer`.";
     KubernetesLabels "KUBERNETES_LABELS" Host
-        "No, not those of the pods that are named, wherever a network policy may apply."
-        "The problem says whether the agent has not sent the pods' labels, or they are too many or too large.";
+        "Not for the named pods, wherever a network policy might apply."
+        "The message says whether their labels are missing, too many or too large.";
     KubernetesMigration "KUBERNETES_MIGRATION" Host
         "Yes, but unencrypted to and from the nodes that are still on flannel."
-        "Finish the move as [kubernetes-from-flannel.md](kubernetes-from-flannel.md) shows.";
+        "Finish the [migration](../guide/kubernetes-from-flannel.md).";
     KubernetesObject "KUBERNETES_OBJECT" Host
         "Yes, except to the Service or endpoint that is named."
         "Correct or delete the object that is named.";
@@ -144,32 +150,32 @@ problem_codes! {
         "Yes, but the policy that is named allows less than it says."
         "Correct the part that is named. Until then, a rule that would allow matches nothing, and any other rule denies everything.";
     KubernetesProxy "KUBERNETES_PROXY" Host
-        "Those of pods do. Those of the node and from outside follow kube-proxy's rules, which may be out of date."
+        "Yes, for pods. Traffic from the node and from outside follows kube-proxy's rules, which may be stale."
         "Run kube-proxy in iptables or nftables mode, or stop it and run `kube-proxy --cleanup` on the node.";
     KubernetesRange "KUBERNETES_RANGE" Host
         "Yes, but the overlay's own services have no address in that family."
         "Set `services.cidr` to a range that Kubernetes does not use, the same on all hosts.";
     KubernetesRule "KUBERNETES_RULE" Host
-        "Yes, also those that a network policy forbids."
-        "Remove or narrow the rule that is named. [Rules](policy.md) are asked before network policies.";
+        "Yes, including some that a network policy forbids."
+        "Remove or narrow the named rule. [Rules](../guide/policy.md) take precedence over network policies.";
     KubernetesSilent "KUBERNETES_SILENT" Host
-        "Yes, by the Services, endpoints and network policies that were last known. New pods cannot start."
-        "`kubectl -n overlay-system logs POD -c agent` says why `overlay-kubernetes` does not run on this node.";
+        "Yes, using the last known Services and policies. New pods cannot start."
+        "Find out why the agent is down with `kubectl -n overlay-system logs POD -c agent`.";
     MetricsListen "METRICS_LISTEN" Host
-        "Yes. There is no page of metrics."
-        "Free the address, or change `metrics.listen`, and restart the daemon.";
+        "Yes, but metrics are not served."
+        "Free the address or change `metrics.listen`, then restart the daemon.";
     MtuIpv6 "MTU_IPV6" Host
         "IPv4 only."
         "Set `overlay.mtu` to 1,280 or more, or leave it out.";
     NetworkConflict "NETWORK_CONFLICT" Host
         "Yes."
-        "`overlayctl network show NAME`; make the network alike on all hosts.";
+        "Run `overlayctl network show NAME`, and define the network identically on all hosts.";
     NextStart "NEXT_START" Host
-        "Yes, until the next restart: the configuration file or a key would stop it."
+        "Yes, but the next start would fail because of the configuration file or a key."
         "Correct the file, and run `overlayctl config reload`.";
     NoBackup "NO_BACKUP" Host
-        "Yes, and `status --check` ends with 0."
-        "`overlayctl ca export FILE`";
+        "Yes, and `status --check` exits with 0."
+        "Back up the authority with `overlayctl ca export FILE`.";
     NoOffload "NO_OFFLOAD" Host
         "Yes, several times slower."
         "Use a newer kernel.";
@@ -177,74 +183,77 @@ problem_codes! {
         "Perhaps not: a route, rule or link is missing."
         "See the message; `overlayctl doctor` checks the rest.";
     PolicyNotEverywhere "POLICY_NOT_EVERYWHERE" Host
-        "Yes. Some hosts keep the rules of before."
+        "Yes, but some hosts still use the previous rules."
         "`overlayctl policy status` names them.";
     PolicyRefused "POLICY_REFUSED" Host
-        "Yes, by the rules of before."
-        "Update this host, or publish rules that all hosts know.";
+        "Yes, under the previous rules."
+        "Upgrade this host, or publish rules that all hosts understand.";
     PolicyRule "POLICY_RULE" Host
-        "Yes. A rule does not do what it seems to."
+        "Yes, but a rule does not do what it appears to."
         "Correct the rule.";
     Revoked "REVOKED" Host
-        "No: members are silent to this host."
-        "`overlayctl leave`, then `join` with a new token.";
+        "No. The members ignore this host."
+        "Run `overlayctl leave`, then `join` with a new token.";
     RouteNotGranted "ROUTE_NOT_GRANTED" Host
         "Yes, but not from other hosts to that network."
         "Run the `overlayctl route grant` command shown, or withdraw the route.";
     RuleConflict "RULE_CONFLICT" Host
-        "No, or not to some destinations: another program's routing rule takes the packets."
-        "Change the setting shown ([host-plumbing.md](host-plumbing.md#rules-in-order)).";
+        "No, or only to some destinations. Another program's routing rule captures them."
+        "Change the setting shown. See [Firewalls](../guide/firewalls.md#resolve-routing-conflicts).";
     SavedRuleset "SAVED_RULESET" Host
         "Yes. The saved nftables ruleset will not load at the next boot."
         "Run the command shown.";
     ServiceRefused "SERVICE_REFUSED" Host
-        "Yes. What the file says of these services does not count."
+        "Yes, but this host's definitions of these services are ignored."
         "Define them on a host with the right `policy`.";
     StateDamaged "STATE_DAMAGED" Host
-        "Yes. One copy was bad, and is written anew."
-        "Look at the disk.";
+        "Yes. One copy of a state file was damaged and is being rewritten."
+        "Check the disk.";
     StateNotSaved "STATE_NOT_SAVED" Host
-        "Yes. No host can be admitted."
-        "Make room on the disk.";
+        "Yes, but no host can be admitted."
+        "Free some disk space.";
     Sysctl "SYSCTL" Host
-        "Not between containers and the overlay, where forwarding is off."
+        "Not between containers and the overlay, if forwarding is off."
         "Run the `sysctl` command shown.";
     UapiExposed "UAPI_EXPOSED" Host
-        "Yes. Users who may only look can read the keys that `wg` sets."
+        "Yes, but read-only users could obtain the keys that `wg` sets."
         "Run the command shown, as root.";
     UapiSocket "UAPI_SOCKET" Host
         "Yes. The `wg` tools do not work."
-        "See who uses the socket, then restart the daemon.";
+        "Find out what is using the socket, then restart the daemon.";
     UdpJoined "UDP_JOINED" Host
         "Yes, except for bursts of UDP in GRE or IPIP."
-        "Run the `ethtool` command shown ([offloads.md](offloads.md#interfaces-that-join-udp-inside-gre-and-ipip)).";
+        "Run the `ethtool` command shown.";
     DataDown "DATA_DOWN" Peer
-        "No, though gossip does."
-        "`overlayctl doctor --peer NAME` on both hosts.";
+        "No, although gossip gets through."
+        "Run `overlayctl doctor --peer NAME` on both hosts.";
     Ipv6Fragmented "IPV6_FRAGMENTED" Peer
         "Yes. Large IPv6 packets travel in two fragments."
-        "Raise the MTU of the underlay. Where the message says that they may be lost, add the route shown ([mtu.md](mtu.md)).";
+        "Raise the underlay's MTU. If the message warns of loss, add the route shown.";
     MemberDown "MEMBER_DOWN" Peer
         "No."
-        "`overlayctl doctor --peer NAME`. A host that is gone for good: [operations.md](operations.md#removing-a-host).";
+        "Run `overlayctl doctor --peer NAME`. If the host is gone for good, [remove it](../guide/operations.md).";
     MemberUnheard "MEMBER_UNHEARD" Peer
         "No, not since the daemon started."
-        "See that the daemon runs there and that UDP 51821 is open. If its address changed: `overlayctl peer set NAME endpoint=ADDRESS`.";
+        "Check that the daemon runs there and that UDP 51821 is open. If its address changed, run `overlayctl peer set \
+         NAME endpoint=ADDRESS`.";
     NoDirectPath "NO_DIRECT_PATH" Peer
-        "No, though other members reach it."
-        "As shown: often a port forwarding.";
+        "No, although other members reach it."
+        "Follow the message. The fix is often a port forwarding.";
     PeerMtuIpv6 "PEER_MTU_IPV6" Peer
         "IPv4 only."
         "Set `overlay.mtu` there to 1,280 or more.";
     PlainRefused "PLAIN_REFUSED" Peer
-        "Yes, by WireGuard instead of GRE or IPIP."
-        "Set `encapsulation` and `trusted_underlay` on both hosts. Where it says that the member is reached outside `trusted_underlay`, add that network, or give the member an address inside it.";
+        "Yes, over WireGuard instead of GRE or IPIP."
+        "Set `encapsulation` and `trusted_underlay` on both hosts. If the member is reached outside \
+         `trusted_underlay`, add that network or give the member an address inside it.";
     PresharedKey "PRESHARED_KEY" Peer
-        "No, unless its tunnel has the key from before."
-        "Put the key where `preshared_key_file` says, with mode 0600 and owned by the daemon's user, and run `overlayctl config reload`.";
+        "No, unless the tunnel still has the previous key."
+        "Put the key in `preshared_key_file`, with mode 0600 and owned by the daemon's user. Then run `overlayctl \
+         config reload`.";
     UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer
-        "Yes, by GRE or IPIP, for all on the underlay to read."
-        "Nothing, where that is wanted.";
+        "Yes, over GRE or IPIP, so anyone on the underlay can read them."
+        "Nothing, if that is intended.";
     JoiningRefused "JOINING_REFUSED" Fallback
         "Yes, more slowly."
         "Update the kernel.";

@@ -42,8 +42,8 @@ drop_reasons! {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
     #[repr(u8)]
     pub enum DropReason {
-        Malformed => "malformed", "The headers are cut off or contradict each other.";
-        SourceRoute => "source_route", "An IPv4 source route or an IPv6 routing header that still routes.";
+        Malformed => "malformed", "The headers are truncated or inconsistent.";
+        SourceRoute => "source_route", "An IPv4 source route, or an IPv6 routing header with segments left.";
         IpOptions => "ip_options", "IPv4 options, which have no use on the overlay.";
         Land => "land", "Source and destination are the same address.";
         Multicast => "multicast", "A multicast source or destination.";
@@ -57,16 +57,16 @@ drop_reasons! {
             "An ICMP message that configures hosts: redirect, router advertisement, neighbour discovery, group membership.";
         IcmpType => "icmp_type", "An ICMP message that is neither echo nor an error.";
         SpoofedSource => "spoofed_source",
-            "From the TUN: the source is owned by another host, or by nobody and not on its way to a local container.";
-        ForeignSource => "foreign_source", "From a peer: the source is not owned by that peer.";
-        Transit => "transit", "From a peer: the destination is not on this host.";
+            "A local packet whose source belongs to another host. An unowned source may reach only local containers.";
+        ForeignSource => "foreign_source", "A packet from a peer that does not own its source address.";
+        Transit => "transit", "A packet from a peer whose destination is not on this host.";
         NoOwner => "no_owner", "The destination lies in the overlay and nobody owns it.";
         UnknownPeer => "unknown_peer", "The peer is not in the tables.";
         PolicyDeny => "policy_deny", "A rule denies the packet.";
         PolicyReject => "policy_reject", "A rule rejects the packet.";
         PolicyDefault => "policy_default", "No rule matches and the default refuses the packet.";
         NetworkPolicy => "network_policy", "A NetworkPolicy or ClusterNetworkPolicy of Kubernetes forbids the packet.";
-        PolicyRevoked => "policy_revoked", "The flow was allowed once and no longer is.";
+        PolicyRevoked => "policy_revoked", "The policy changed and no longer allows this flow.";
         IdentityUnknown => "identity_unknown", "A rule needs the labels of an address, and its host did not send them in time.";
         TcpFlags => "tcp_flags", "A combination of TCP flags that no stack sends.";
         TcpNoFlow => "tcp_no_flow", "A TCP segment other than SYN that belongs to no flow.";
@@ -75,25 +75,25 @@ drop_reasons! {
         TcpOvertaken => "tcp_overtaken", "A TCP segment whose data was already acknowledged: the fast path overtook it. Nothing is lost.";
         TcpReset => "tcp_reset", "A TCP reset outside the window.";
         SctpNoFlow => "sctp_no_flow", "An SCTP packet other than INIT that belongs to no flow.";
-        IcmpNoFlow => "icmp_no_flow", "An ICMP echo reply nobody asked for, or against the direction of its flow.";
+        IcmpNoFlow => "icmp_no_flow", "An unsolicited ICMP echo reply, or an echo in the wrong direction for its flow.";
         IcmpUnrelated => "icmp_unrelated", "An ICMP error that quotes no live flow.";
-        IcmpRate => "icmp_rate", "More ICMP errors for one flow than 10 in a second.";
+        IcmpRate => "icmp_rate", "More than 10 ICMP errors a second for one flow.";
         ConntrackFull => "conntrack_full", "The flow table is full of flows that may not be evicted.";
         SourceShare => "source_share", "The source has used up its share of the flow table.";
         FragmentOverlap => "fragment_overlap",
             "A fragment overlaps another of its datagram, or contradicts its length.";
         FragmentLimit => "fragment_limit", "Too many fragments are waiting for their first fragment.";
-        FragmentTimeout => "fragment_timeout", "A pending fragment whose first fragment did not come in time.";
+        FragmentTimeout => "fragment_timeout", "The datagram's first fragment did not arrive in time.";
         FragmentRefused => "fragment_refused", "A fragment of a datagram whose first fragment was dropped.";
         TooBig => "too_big", "The packet exceeds the peer's inner MTU and must not be fragmented.";
         RateLimit => "rate_limit", "More bits per second than a limit allows.";
         PacketRateLimit => "packet_rate_limit", "More packets per second than a limit allows.";
-        NoService => "no_service", "To a virtual address or port that no service has.";
-        NoBackend => "no_backend", "To a service that has no backend left.";
-        BackendGone => "backend_gone", "The backend of the flow is no longer in its service.";
-        ServiceLimit => "service_limit", "The service has as many flows as it may.";
+        NoService => "no_service", "No service has this virtual address or port.";
+        NoBackend => "no_backend", "The service has no usable instance.";
+        BackendGone => "backend_gone", "The flow's instance has left the service.";
+        ServiceLimit => "service_limit", "The service has reached its limit of flows.";
         ServiceFlowsFull => "service_flows_full",
-            "The table of flows through virtual addresses is full, or the client's share of it.";
+            "The table of service flows is full, or the client has used up its share.";
         NoGateway => "no_gateway", "The container must leave with an egress address, and no gateway announces it.";
     }
 }

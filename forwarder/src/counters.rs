@@ -11,24 +11,26 @@ overlay_dataplane::drop_reasons! {
     #[repr(usize)]
     pub enum PathDrop {
         Truncated => "underlay_truncated", "A datagram longer than the receive buffer.";
-        Malformed => "underlay_malformed", "A datagram that is neither WireGuard nor gossip by its form.";
+        Malformed => "underlay_malformed", "A datagram that is neither WireGuard nor gossip.";
         UnknownSession => "wireguard_unknown_session", "A data message for a session that this host does not have.";
         Authentication => "wireguard_authentication", "A data message that did not authenticate.";
-        Replay => "wireguard_replay", "A data message seen before, too old, or at the end of the counter's range.";
-        Handshake => "wireguard_handshake", "A handshake message refused by form, rate, first MAC or authentication.";
+        Replay => "wireguard_replay", "A data message that is a duplicate, is too old, or has exhausted the counter.";
+        Handshake => "wireguard_handshake", "A handshake message that is malformed, over the rate limit, or fails \
+            authentication.";
         HandshakeQueue => "wireguard_handshake_queue",
-            "A handshake message with no room in the queue to the control thread.";
-        GossipQueue => "gossip_queue", "A gossip datagram with no room in the queue to the gossip task.";
-        UnknownSource => "plain_unknown_source", "A plain packet from an address that is no validated peer's.";
+            "The queue of handshake messages is full.";
+        GossipQueue => "gossip_queue", "The queue of gossip datagrams is full.";
+        UnknownSource => "plain_unknown_source", "A GRE or IPIP packet whose source is not a peer's validated address.";
         WrongEncapsulation => "plain_wrong_encapsulation",
-            "A plain packet from a peer whose packets are carried otherwise.";
-        GreKey => "gre_key", "A GRE packet without, with a surplus, or with a wrong key.";
-        GreHeader => "gre_header", "A GRE packet with a wrong, missing or surplus checksum or sequence number.";
-        Inner => "inner_malformed", "An inner packet that is no valid IP packet.";
+            "A GRE or IPIP packet from a peer that uses another encapsulation.";
+        GreKey => "gre_key", "A GRE packet with a wrong, missing or unexpected key.";
+        GreHeader => "gre_header", "A GRE packet with a wrong, missing or unexpected checksum, or a bad sequence \
+            number.";
+        Inner => "inner_malformed", "The inner packet is not valid IP.";
         Congestion => "ecn_not_capable",
-            "Congestion on the way, or at this host's own queue, and a packet that cannot carry the mark (RFC 6040, RFC 8289).";
-        NoSession => "no_session", "No session yet, and the pending packets were too many or too old.";
-        NoPath => "no_path", "The peer's address is not known, or its plain source is not validated.";
+            "The path or this host's queue is congested, and the packet cannot carry an ECN mark.";
+        NoSession => "no_session", "The packet waited too long for a WireGuard session, or too many were waiting.";
+        NoPath => "no_path", "The peer's address is unknown, or has not been validated for GRE or IPIP.";
         UnderlayFull => "underlay_full", "The underlay socket's buffer is full.";
         UnderlayRefused => "underlay_refused", "The kernel refused to send.";
         UnderlayTooBig => "underlay_too_big", "The datagram exceeds the underlay's MTU.";
@@ -37,10 +39,10 @@ overlay_dataplane::drop_reasons! {
         Loop => "loop",
             "One of this host's own underlay datagrams, read from the TUN: the underlay is routed into the overlay.";
         Checksum => "checksum",
-            "A packet from the TUN that was damaged on its way there. The other host would join it to others, with a right checksum.";
+            "A local packet with a wrong checksum, which the other host would hide by coalescing it.";
         UdpJoined => "udp_joined",
             "UDP datagrams in GRE or IPIP that a network interface joined and that could not be separated again.";
-        Offload => "offload", "A super-packet that cannot be cut as the device says.";
+        Offload => "offload", "A super-packet that cannot be segmented as its header asks.";
     }
 }
 

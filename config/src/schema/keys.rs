@@ -31,7 +31,7 @@ use super::section::{KeyReader, Keys, section};
 use super::{Applies, Key};
 use crate::reader::{OwnEndpoint, expect, is_name};
 
-const REQUIRED: &str = "must be written, or come from a membership";
+const REQUIRED: &str = "required, unless set by `init` or `join`";
 const NAME: Text = Text(expect::NAME, is_name);
 const SERVICE_NAME: Text = Text(expect::NAME, is_service_name);
 /// Clients on this host may ask for anything, so no other host may reach the address.
@@ -49,7 +49,7 @@ section! {
             default: String::new(),
             default_text: REQUIRED,
             applies: Restart,
-            manual: "The host's name. Gossip tells it to the others; rules name it as `host:NAME`.",
+            manual: "The host's name. Rules refer to it as `host:NAME`.",
         }
         /// File that holds the Ed25519 identity key.
         identity_file: PathBuf {
@@ -57,7 +57,7 @@ section! {
             default: PathBuf::new(), // beside the other state that outlives a restart; filled in when the file is read
             default_text: "`<state_dir>/identity.key`",
             applies: Restart,
-            manual: "File with the Ed25519 identity, as `overlayctl key generate` writes it.",
+            manual: "The file with the host's Ed25519 identity, from `overlayctl key generate`.",
         }
         /// The host's own container prefixes, inside the pool. The first address of the first prefix of each family is
         /// the host address.
@@ -66,32 +66,26 @@ section! {
             default: Vec::new(),
             default_text: REQUIRED,
             applies: Restart,
-            manual: "The host's own container prefixes: inside the pool, apart from each other, /29 (/125) or shorter. \
-                The first address of the first prefix of each family is the host address and the containers' gateway. \
-                The first four addresses of a prefix are never given to containers.",
+            manual: "This host's container prefixes. They must lie inside the pool, be /29 (/125) or larger, and not \
+                overlap. The first four addresses of each are reserved. The first address of each family's first \
+                prefix is the host's own, and the containers' gateway.",
         }
         /// Further prefixes behind this host that it announces.
         announce: Vec<Prefix> {
             format: PREFIXES,
             default: Vec::new(), // nothing is announced unasked
             applies: Live,
-            manual: "Further prefixes behind this host that it announces, at most 46 with those of `overlayctl route \
-                add`. Members need `allow` for them, or this host needs a \
-                [grant](operations.md#a-network-behind-a-host).",
+            manual: "Networks behind this host to announce; at most 46, including those from `overlayctl route add`. \
+                Each needs a [grant](../guide/operations.md), or an `allow` entry on the other members.",
         }
         /// Underlay addresses told to the others; empty: found from the routes to them.
         endpoints: Vec<SocketAddr> {
             format: List(expect::ENDPOINT, |endpoint: OwnEndpoint| endpoint.0),
             default: Vec::new(), // found from the routes to the members
-            default_text: "`[]`: found",
+            default_text: "`[]`: automatic",
             applies: Live,
-            manual: "Where the others reach this host, at most 8. Empty: with `overlay.listen_port`, the addresses of \
-                network cards, of interfaces with a gateway, of those by which members are or were reached, and of \
-                VLANs, bonds and bridges of network cards inside `overlay.trusted_underlay`, at most 6; and where \
-                members see this host at another address, that one too. Members return to the first: one inside \
-                `overlay.trusted_underlay`, then that of the default route (without certificates: that towards the \
-                members in the file), then IPv4. Looked at again at every change the kernel reports, and every 10 s. \
-                Written: these alone, the first leads. Write them behind a port forwarding.",
+            manual: "Where other hosts reach this one; at most 8, with the preferred one first. Set it behind a port \
+                forwarding. If it is empty, the daemon [finds the addresses](#endpoints).",
         }
     }
 }
@@ -104,7 +98,8 @@ section! {
             format: NAME,
             default: "default".to_owned(), // one cluster needs no name
             applies: Restart,
-            manual: "The cluster's name, the same on all hosts. Hosts of different clusters never talk.",
+            manual: "The cluster's name, which must be the same on all hosts. Hosts of different clusters ignore each \
+                other.",
         }
         /// Prefixes that all host prefixes are part of.
         pool: Vec<Prefix> {
@@ -112,22 +107,22 @@ section! {
             default: Vec::new(),
             default_text: REQUIRED,
             applies: Restart,
-            manual: "Prefixes that hold the prefixes of all hosts; the same on all hosts. Never the whole address \
-                space, and no host may have a network of its own in them.",
+            manual: "The ranges that contain all hosts' prefixes; the same on all hosts. They must not overlap any \
+                host's own networks or cover the whole address space.",
         }
         /// The name of the TUN device.
         interface: String {
             format: Text("an interface name: 1 to 15 characters without `/` and spaces", is_interface),
             default: "overlay0".to_owned(), // says what it is, and no other program uses it
             applies: Restart,
-            manual: "Name of the TUN device, 1 to 15 characters.",
+            manual: "The name of the TUN device, 1 to 15 characters.",
         }
         /// The UDP port for WireGuard and gossip.
         listen_port: u16 {
             format: Integer(1..=65_535),
             default: 51_821, // one above WireGuard's usual port, so that both run side by side
             applies: Restart,
-            manual: "UDP port of WireGuard and gossip.",
+            manual: "The UDP port for WireGuard and gossip.",
         }
         /// MTU of the TUN and of containers; `None`: underlay MTU − 80.
         mtu: Option<Mtu> {
@@ -135,33 +130,32 @@ section! {
             default: None, // the underlay MTU less 80, the cost of WireGuard over IPv6
             range: "bytes, 576–65,535",
             applies: Restart,
-            manual: "MTU of the TUN and of containers. `\"auto\"`: the smallest underlay MTU on the way to a member \
-                (at most 9,000), less 80, and with an IPv6 prefix never below 1,280. See [mtu.md](mtu.md).",
+            manual: "The MTU of the TUN and of containers. `\"auto\"` takes the smallest underlay MTU towards a \
+                member, up to 9,000, and subtracts 80. With an IPv6 prefix, it never goes below 1,280.",
         }
         /// The encapsulation asked for where a peer names none.
         encapsulation: Encapsulation {
             format: Parsed(expect::ENCAPSULATION),
             default: Encapsulation::Wireguard, // encrypted unless the user says otherwise
             applies: Live,
-            manual: "`\"wireguard\"`, `\"gre\"` or `\"ipip\"`: what this host asks for where a member names none. \
-                `gre` and `ipip` need `trusted_underlay`, and are used only where both ends ask for a plain kind.",
+            manual: "The default encapsulation to request: `\"wireguard\"`, `\"gre\"` or `\"ipip\"`. The last two need \
+                `trusted_underlay`, and apply only if both ends ask for one of them.",
         }
         /// Underlay prefixes inside which unencrypted encapsulations are acceptable.
         trusted_underlay: Vec<Prefix> {
             format: PREFIXES,
             default: Vec::new(), // no network is trusted unasked
             applies: Restart,
-            manual: "Underlay prefixes inside which unencrypted packets are acceptable. Both ends' addresses must lie \
-                inside. A host with several publishes one inside first, that of the default route if it is one; \
-                members use it as long as it answers, unless their own file gives the host another `endpoint`.",
+            manual: "The underlay ranges in which unencrypted packets are acceptable. Both ends must be inside them. \
+                The daemon opens the raw sockets for GRE and IPIP only if this is set.",
         }
         /// Whether to use super-packets (virtio-net headers, segmentation offloads) on the TUN.
         offload: bool {
             format: Boolean,
             default: true, // super-packets are several times faster; the daemon falls back by itself
             applies: Restart,
-            manual: "Super-packets on the TUN. Where the kernel refuses, the daemon [falls back](offloads.md) by \
-                itself. Off also sends GRE and IPIP through the host's own output, packet by packet.",
+            manual: "Use super-packets on the TUN. The daemon falls back by itself if the kernel refuses. When this is \
+                off, GRE and IPIP also pass through the host's output chains.",
         }
         /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are
         /// lost.
@@ -169,17 +163,16 @@ section! {
             format: Boolean,
             default: true, // runs of datagrams are faster, and probes find where they are lost
             applies: Live,
-            manual: "Hand WireGuard datagrams to the kernel in runs. Where runs to a member are lost, the daemon stops \
-                by itself; turn it off if they are lost to a foreign peer. See [offloads.md](offloads.md).",
+            manual: "Send WireGuard datagrams to the kernel in batches. The daemon stops doing so if a path to a \
+                member loses them. Turn it off if a path to a foreign peer does.",
         }
         /// Whether the kernel carries flows that the daemon has allowed.
         fast_path: bool {
             format: Boolean,
             default: true, // such flows are two to three times faster; the daemon falls back by itself
             applies: Restart,
-            manual: "Let the kernel carry TCP and UDP flows once the daemon has allowed them: within this host, and to \
-                peers over IPIP or GRE. They then go on for up to 10 s while the daemon is down. See \
-                [fast-path.md](fast-path.md).",
+            manual: "Let [the kernel carry](../internals/fast-path.md) allowed TCP and UDP flows within this host and \
+                over IPIP or GRE. They continue for up to 10 s while the daemon is down.",
         }
         /// How many packets of a flow the daemon carries itself first.
         fast_path_after_packets: u32 {
@@ -187,7 +180,7 @@ section! {
             default: 16, // most short connections are over by then, and would gain less than the handover costs
             range: "0–1,000,000",
             applies: Restart,
-            manual: "A flow goes to the kernel once it has had this many packets, and both ends have answered.",
+            manual: "A flow moves to the kernel after this many packets, once both ends have sent something.",
         }
         /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
         workers: Option<u16> {
@@ -195,17 +188,17 @@ section! {
             default: None, // one for each core, at most four; one thread handles all of a peer's packets
             range: "1–32",
             applies: Restart,
-            manual: "Threads that carry packets. `\"auto\"`: one for each core, at most four. Each peer's packets come \
-                to one of them; unencrypted ones all come to the first. Without `offload` there is one.",
+            manual: "The number of packet threads. `\"auto\"` means one per core, up to four. One thread receives all \
+                traffic from a given peer, and the first receives all unencrypted traffic. Without `offload`, there is \
+                only one.",
         }
         /// File that holds the X25519 key for foreign WireGuard peers; `None`: a fresh key at every start.
         private_key_file: Option<PathBuf> {
             format: Optional(AbsolutePath),
             default: None,
             applies: Restart,
-            manual: "File with an X25519 key (`overlayctl key generate --kind wireguard --out FILE`, or `wg genkey`). \
-                Needed for foreign WireGuard peers, which must know this host by a key that lasts. Without it the key \
-                is fresh at each start.",
+            manual: "A file with a permanent WireGuard key, which foreign peers need. Create it with `overlayctl key \
+                generate --kind wireguard --out FILE` or `wg genkey`. Without it, the key changes at every start.",
         }
     }
 }
@@ -220,7 +213,7 @@ section! {
             default: 1001, // outside the tables of the kernel and of common tools
             range: "1–4,294,967,295, not 253–255",
             applies: Restart,
-            manual: "Route table of this host's containers.",
+            manual: "The route table for this host's containers.",
         }
         /// Route table of the overlay prefixes.
         table_overlay: u32 {
@@ -229,7 +222,7 @@ section! {
             default: 1002, // next to plumbing.tables.local
             range: "the same; three different ones",
             applies: Restart,
-            manual: "Route table of overlay prefixes.",
+            manual: "The route table for overlay prefixes.",
         }
         /// Route table for what containers send.
         table_egress: u32 {
@@ -238,7 +231,7 @@ section! {
             default: 1003, // next to plumbing.tables.local
             range: "the same",
             applies: Restart,
-            manual: "Route table for what containers send.",
+            manual: "The route table for packets from containers.",
         }
         /// Priority of the first of our rules; up to 20 behind it are used.
         rule_priority: u32 {
@@ -246,7 +239,7 @@ section! {
             default: 100, // before the main table (32766), room for the user in front
             range: "1–32,000",
             applies: Restart,
-            manual: "Priority of the first rule; 20 behind it are ours as well.",
+            manual: "The priority of the first routing rule. The next 20 are reserved too.",
         }
         /// Route protocol number that marks our routes.
         route_protocol: u8 {
@@ -254,7 +247,7 @@ section! {
             default: 99, // not assigned in rt_protos
             range: "5–255",
             applies: Restart,
-            manual: "Marks our routes and rules.",
+            manual: "The protocol number that identifies the daemon's routes and rules.",
         }
         /// Packet mark bit set on what containers send.
         mark_container: u32 {
@@ -262,7 +255,7 @@ section! {
             default: 0x100, // with 0x4b in the top byte, a mark that no other program uses
             range: "one bit",
             applies: Restart,
-            manual: "One bit of the mark of what containers send; the top byte of that mark is `0x4b`.",
+            manual: "The mark bit for packets from containers. The top byte of their mark is `0x4b`.",
         }
         /// Packet mark bit of our own underlay sockets.
         mark_socket: u32 {
@@ -270,7 +263,7 @@ section! {
             default: 0x200, // next to plumbing.mark_container
             range: "another bit",
             applies: Restart,
-            manual: "Packet mark of the daemon's own sockets.",
+            manual: "The packet mark of the daemon's own sockets.",
         }
         /// Device group of container links.
         group: u32 {
@@ -278,7 +271,7 @@ section! {
             default: 42, // a device group number of our own
             range: "1–4,294,967,295",
             applies: Restart,
-            manual: "Device group of container links.",
+            manual: "The interface group of container links.",
         }
         /// Name of our nft table.
         nft_table: String {
@@ -286,31 +279,30 @@ section! {
             default: "overlay".to_owned(), // says what it is
             range: "letters, digits, `_`; at most 31",
             applies: Restart,
-            manual: "Name of the tables `inet` and `arp`; others are named after it.",
+            manual: "The name of the `inet` and `arp` tables, and the prefix of the others.",
         }
         /// Whether containers reach the outside through the host's address.
         masquerade: bool {
             format: Boolean,
             default: true, // containers reach the outside
             applies: Restart,
-            manual: "Whether containers reach the outside, and the networks that this host announces, through the \
-                host's address.",
+            manual: "Give containers the host's address when they reach the outside, or a network that this host \
+                announces.",
         }
         /// Whether that includes what other hosts send into a network that this host announces.
         masquerade_remote: bool {
             format: Boolean,
             default: true, // announced networks need no route back
             applies: Restart,
-            manual: "Whether `masquerade` also applies to what other hosts send into a network that this host \
-                announces.",
+            manual: "Also masquerade traffic from other hosts into a network that this host announces.",
         }
         /// Whether containers' packets to and from the overlay skip the host's IP stack.
         shortcut: bool {
             format: Boolean,
             default: true, // small packets cost a third less
             applies: Restart,
-            manual: "Whether packets between containers and the overlay skip the host's IP stack. Off: they pass the \
-                forward chains of others too ([host-plumbing.md](host-plumbing.md#other-firewalls)).",
+            manual: "Let packets between containers and the overlay skip the host's IP stack. Turn it off to have \
+                [other firewalls](../guide/firewalls.md) see them.",
         }
     }
 }
@@ -321,13 +313,13 @@ section! {
             format: Parsed(expect::DEFAULT_POLICY),
             default: DefaultPolicy::Members, // containers of members talk, everything else is rejected
             applies: Live,
-            manual: "What happens where no rule matches: `\"open\"`, `\"members\"` or `\"deny\"`.",
+            manual: "What happens if no rule matches: `\"open\"`, `\"members\"` or `\"deny\"`.",
         }
         rules: Vec<Rule> {
             format: List(expect::RULE, identity::<Rule>),
             default: Vec::new(), // the default action decides
             applies: Live,
-            manual: "Rules, first match decides.",
+            manual: "The rules. The first match decides.",
         }
     }
 }
@@ -341,7 +333,7 @@ section! {
             default: 262_144, // about 64 MiB when full
             range: "flows, 1,024–16,777,216",
             applies: Restart,
-            manual: "Flows tracked at most, 256 bytes of memory each, touched as flows come.",
+            manual: "The size of the flow table. Each flow takes 256 bytes, which are used only as flows arrive.",
         }
         /// Seconds of packets kept for `overlayctl capture --back`; 0: none.
         capture_back_seconds: u32 {
@@ -349,8 +341,8 @@ section! {
             default: 0, // keeping packets costs a copy of each
             range: "seconds, 0–300",
             applies: Restart,
-            manual: "Packets kept for `overlayctl capture --back`, at most 16 MiB and 256 bytes of each; 0 keeps none \
-                ([trace.md](trace.md)).",
+            manual: "How much history to keep for `overlayctl capture --back`: the first 256 bytes of each packet, up \
+                to 16 MiB in total.",
         }
     }
 }
@@ -363,16 +355,15 @@ section! {
             format: AbsolutePath,
             default: "/var/lib/overlay".into(), // Filesystem Hierarchy Standard, 5.8
             applies: Restart,
-            manual: "State that outlives a restart: identity, membership, boot epoch, leases, tracked flows, changes \
-                made by the command line ([operations.md](operations.md) lists the files). Only the daemon's user may \
-                write to it.",
+            manual: "The directory for [state files](state-files.md). Only the daemon's user may write to it.",
         }
         /// State that does not outlive a boot.
         runtime_dir: PathBuf {
             format: AbsolutePath,
             default: "/run/overlay".into(), // Filesystem Hierarchy Standard, 3.15
             applies: Restart,
-            manual: "What does not outlive a boot: lock, socket, the newest connections to services.",
+            manual: "The directory for the lock, the socket and the newest service connections. It need not survive a \
+                reboot.",
         }
         /// The control socket.
         socket: PathBuf {
@@ -380,7 +371,8 @@ section! {
             default: PathBuf::new(), // inside paths.runtime_dir; filled in when the file is read
             default_text: "`<runtime_dir>/overlayd.sock`",
             applies: Restart,
-            manual: "The control socket. `overlayctl` finds another one with `--socket PATH` or `OVERLAY_SOCKET`.",
+            manual: "The control socket. If you change it, give `overlayctl` the path with `--socket` or \
+                `OVERLAY_SOCKET`.",
         }
     }
 }
@@ -407,8 +399,7 @@ section! {
             // for a collector on this host; nothing is open to others
             default: Some((Ipv4Addr::LOCALHOST, 9821).into()),
             applies: Restart,
-            manual: "Where the page of figures is served, `ADDRESS:PORT`; `\"off\"`: nowhere. See \
-                [metrics.md](metrics.md).",
+            manual: "The `ADDRESS:PORT` that serves [metrics](metrics.md), or `\"off\"`.",
         }
     }
 }
@@ -421,14 +412,14 @@ section! {
             format: Boolean,
             default: true, // containers find each other by name; nothing else uses it unasked
             applies: Restart,
-            manual: "Whether this host answers questions about names.",
+            manual: "Answer DNS queries on this host.",
         }
         /// The domain of hosts and containers, in lower case.
         domain: String {
             format: Text("a domain of lower-case labels, as in \"overlay.internal\"", is_domain),
             default: "overlay.internal".to_owned(), // `internal` is reserved for private use
             applies: Restart,
-            manual: "The domain of hosts and containers; the same on all hosts.",
+            manual: "The domain for hosts and containers; the same on all hosts.",
         }
         /// Servers that are asked about everything else; `None`: those of the host's `/etc/resolv.conf`.
         forward: Option<Vec<IpAddr>> {
@@ -436,8 +427,8 @@ section! {
             default: None,
             default_text: "absent",
             applies: Restart,
-            manual: "Servers asked about all other names, at most three are used. Absent: those of the host's \
-                `/etc/resolv.conf`. Empty: none, other names are not found.",
+            manual: "Up to three servers for all other names. The default is those in the host's `/etc/resolv.conf`, \
+                and `[]` turns forwarding off.",
         }
     }
 }
@@ -452,16 +443,16 @@ section! {
             // private, and not what containers usually have
             default: ["10.96.0.0/16", "fd96:6f76:6c00::/112"].iter().filter_map(|text| text.parse().ok()).collect(),
             applies: Live,
-            manual: "Virtual addresses come from here, at most one prefix of each family, the same on all hosts; \
-                outside the pool, and with Kubernetes outside its own range of services (often 10.96.0.0/12). `[]`: \
-                services have no addresses of their own.",
+            manual: "The range for service addresses: at most one prefix per family, the same on all hosts. It must \
+                not overlap the pool or Kubernetes' Service range, which is often 10.96.0.0/12. With `[]`, services \
+                get no addresses.",
         }
         /// The datacenter that Consul's clients are told.
         datacenter: String {
             format: SERVICE_NAME,
             default: "overlay".to_owned(), // clients of Consul ask for one
             applies: Live,
-            manual: "What Consul's clients are told.",
+            manual: "The datacenter name that Consul clients see.",
         }
         /// Where HTTP is served; `None`: nowhere.
         http: Option<SocketAddr> {
@@ -469,7 +460,7 @@ section! {
             // where clients of Consul look; only this host is answered
             default: Some((Ipv4Addr::LOCALHOST, 8500).into()),
             applies: Restart,
-            manual: "Where HTTP is served, on loopback; `\"off\"`: nowhere ([discovery.md](discovery.md)).",
+            manual: "The loopback address of the [HTTP API](http-api.md), or `\"off\"`.",
         }
         /// What containers may do by HTTP.
         containers: ContainerAccess {
@@ -477,22 +468,22 @@ section! {
             // they can find services; an instance that they registered would get that service's clients
             default: ContainerAccess::Read,
             applies: Restart,
-            manual: "What this host's containers may do by HTTP: `\"off\"`, `\"read\"`, or `\"register\"` themselves \
-                ([discovery.md](discovery.md#who-may-do-what)).",
+            manual: "What local containers may do through the HTTP API: `\"off\"`, `\"read\"`, or `\"register\"` \
+                themselves.",
         }
         /// Where names below `.consul` are answered; `None`: nowhere.
         consul_dns: Option<SocketAddr> {
             format: LOOPBACK,
             default: Some((Ipv4Addr::LOCALHOST, 8600).into()), // where Consul answers questions about names
             applies: Restart,
-            manual: "Where names below `.consul` are answered, on loopback; `\"off\"`: nowhere.",
+            manual: "The loopback address that answers `.consul` names, or `\"off\"`.",
         }
         /// The file that gets a line for each connection through a service's address that ended; `None`: none.
         flow_log: Option<PathBuf> {
             format: Optional(AbsolutePath),
             default: None,
             applies: Live,
-            manual: "File that gets a line of JSON for each connection that ended; under the shipped unit below \
+            manual: "A file that gets one line of JSON per finished connection. Under the systemd unit, it must be in \
                 `/var/log/overlay`.",
         }
         /// The zone this host is in; empty: none.
@@ -500,14 +491,14 @@ section! {
             format: EmptyOr(SERVICE_NAME),
             default: String::new(),
             applies: Live,
-            manual: "Where this host is, for services that prefer near instances.",
+            manual: "This host's zone, for services that prefer nearby instances.",
         }
         /// The region of that zone; empty: none.
         region: String {
             format: EmptyOr(SERVICE_NAME),
             default: String::new(),
             applies: Live,
-            manual: "The region of that zone.",
+            manual: "This host's region.",
         }
     }
     and {

@@ -92,78 +92,77 @@ macro_rules! metrics {
 metrics! {
     "The daemon" {
         BuildInfo = Gauge "overlay_build_info" "" ["version"]
-            "Always 1; the label is the release that runs.";
+            "Always 1. The label is the running release.";
         DaemonStart = Gauge "overlay_daemon_start_time" "seconds" []
             "When the daemon started, in seconds since 1970.";
         DaemonReady = Gauge "overlay_daemon_ready" "" []
-            "1 once start-up was complete: every member was tried.";
+            "1 once startup is complete and every member has been tried.";
         DaemonProblems = Gauge "overlay_daemon_problems" "" []
             "Problems of this host that overlayctl status shows; those of single peers are not counted."
-            manual: "Problems of this host that `overlayctl status` shows; those of single peers are not counted.";
+            manual: "Problems that `overlayctl status` shows for this host, excluding those of individual peers.";
         DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
             "Faults of the kernel, a network card or a path that the daemon works around; overlayctl status names \
              them."
-            manual: "Faults of the kernel, a network card or a path that the daemon [works around](offloads.md); \
-                     `overlayctl status` names them.";
+            manual: "Faults of the kernel, a network card or a path that the daemon works around. `overlayctl status` \
+                     lists them.";
         DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
             "Reloads of the configuration, applied or refused."
-            manual: "Reloads of the configuration: `applied`, `refused`.";
+            manual: "Configuration reloads: `applied` or `refused`.";
         CertificateExpiry = Gauge "overlay_certificate_expiry_time" "seconds" []
             "When this host's certificate expires, in seconds since 1970; only of a member by certificate."
-            manual: "When this host's certificate expires, in seconds since 1970. It is renewed at two thirds of its \
-                     validity; less than a third left means that no issuer answers. Only of a member by certificate.";
+            manual: "When this host's certificate expires, in seconds since 1970. If less than a third of its validity \
+                     is left, no issuer is answering. Only on a member with a certificate.";
         IssuerRoom = Gauge "overlay_issuer_room" "hosts" []
             "Hosts that this issuer can still admit; only of an issuer."
-            manual: "Hosts that this issuer can still admit; other hosts have none of it. Each `ca export` takes up \
-                     to half. Only of a member by certificate.";
+            manual: "How many more hosts this issuer can admit. Each `ca export` takes up to half, and hosts that are \
+                     not issuers have no room. Only on a member with a certificate.";
         PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
             "Always 1; the label is a hash of the policy in force, equal on hosts with the same rules."
-            manual: "Always 1; the label is a hash of the policy in force, equal on hosts with the same default and \
-                     rules.";
+            manual: "Always 1. The label is a hash of the policy in force, so it matches on hosts with the same \
+                     default and rules.";
         PolicyRules = Gauge "overlay_policy_rules" "" []
-            "Rules in force, without the default.";
+            "Rules in force, not counting the default.";
         PolicyWarnings = Gauge "overlay_policy_warnings" "" []
             "Rules that do not do what they seem to."
-            manual: "Rules that do not do what they seem to; `overlayctl status` says how.";
+            manual: "Rules that do not do what they appear to. `overlayctl status` explains each.";
         KubernetesPolicies = Gauge "overlay_kubernetes_policies" "" ["kind"]
             "Network policies that this node enforces: `NetworkPolicy` or `ClusterNetworkPolicy`.";
         KubernetesAudited = Gauge "overlay_kubernetes_audited_policies" "" []
-            "Network policies that are on audit.";
+            "Network policies in audit mode.";
         KubernetesPods = Gauge "overlay_kubernetes_pods" "" ["state"]
-            "Pods that this node's network policies know: `own`, `remote`, or `awaited` for own pods without labels.";
+            "Pods known to this node's network policies: `own`, `remote`, or `awaited` for local pods whose labels are \
+             missing.";
         PolicyClusterRevision = Gauge "overlay_policy_cluster_revision" "" []
-            "Revision of the cluster's policy that is in force here; 0 where this host's own counts.";
+            "The revision of the cluster's policy in force here, or 0 if the host's own policy applies.";
         PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]
             "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed)."
-            manual: "Revisions of the cluster's policy that were `applied` here, `refused`, or went back unconfirmed \
-                     (`lapsed`).";
+            manual: "Revisions of the cluster's policy: `applied`, `refused`, or `lapsed` for lack of a confirmation.";
         PolicyAudited = Counter "overlay_policy_audited_connections" "" ["gate"]
             "New connections that passed only because a network policy of Kubernetes is on audit."
-            manual: "New connections that passed only because a network policy of Kubernetes is on audit; `gate` is \
-                     `egress` or `ingress`.";
+            manual: "New connections that passed only because a network policy is in audit mode: `egress` or \
+                     `ingress`.";
     }
     "Peers" {
         PeerInfo = Gauge "overlay_peer_info" "" ["peer" "kind" "encapsulation"]
             "Always 1; the labels say member or foreign, and how packets to it are carried now."
-            manual: "Always 1; `kind` is `member` or `foreign`, `encapsulation` what is in use now: `wireguard`, \
-                     `gre`, `ipip`.";
+            manual: "Always 1. `kind` is `member` or `foreign`, and `encapsulation` is the one in use: `wireguard`, \
+                     `gre` or `ipip`.";
         PeerControl = Gauge "overlay_peer_control_state" "" ["peer"]
             "Whether gossip reaches the member: 0 down, 1 never heard of, 2 suspect, 3 up. Members only.";
         PeerData = Gauge "overlay_peer_data_state" "" ["peer"]
             "Whether packets come back from the peer: 0 down, 1 nothing known, 2 up."
-            manual: "Whether packets come back from the peer: 0 down, 1 nothing known, 2 up. A foreign peer is up \
-                     while packets came from it in the last 180 s.";
+            manual: "Whether packets come back from the peer: 0 down, 1 unknown, 2 up. A foreign peer is up if it sent \
+                     a packet in the last 180 s.";
         PeerRoundTrip = Gauge "overlay_peer_round_trip" "seconds" ["peer"]
             "Smoothed round trip of data-path probes through the encapsulation in use. Members only, from the first \
              answer on."
-            manual: "Smoothed round trip of data-path probes, through the encapsulation in use. Members only, from \
-                     the first answer on.";
+            manual: "The smoothed round-trip time of probes through the tunnel. Members only, after the first answer.";
         PeerLoss = Gauge "overlay_peer_probe_loss" "ratio" ["peer"]
-            "Data-path probes lost of the last 32, 0 to 1. Members only, from the first answer on.";
+            "The share of the last 32 tunnel probes that were lost. Members only, after the first answer.";
         PeerHandshakeAge = Gauge "overlay_peer_handshake_age" "seconds" ["peer"]
             "Time since the last WireGuard handshake, from the first one on."
-            manual: "Time since the last WireGuard handshake, from the first one on. An idle tunnel has none; one \
-                     that carries packets has one every two minutes.";
+            manual: "The time since the last WireGuard handshake, once there has been one. A busy tunnel has one every \
+                     two minutes, and an idle one has none.";
         PeerMtu = Gauge "overlay_peer_mtu" "bytes" ["peer"]
             "The largest inner packet that reaches the peer in one piece.";
         PeerSentBytes = Counter "overlay_peer_sent" "bytes" ["peer"]
@@ -179,27 +178,24 @@ metrics! {
     "Packets" {
         FilterAcceptedPackets = Counter "overlay_filter_accepted" "packets" ["direction"]
             "Packets the filter let pass, outbound (from containers) or inbound (from peers)."
-            manual: "Packets the filter let pass: `outbound` from containers, `inbound` from peers.";
+            manual: "Packets that the filter allowed: `outbound` from containers, `inbound` from peers.";
         FilterAcceptedBytes = Counter "overlay_filter_accepted" "bytes" ["direction"]
-            "Inner bytes of the packets the filter let pass.";
+            "Inner bytes of the packets that the filter allowed.";
         FilterDropped = Counter "overlay_filter_dropped" "packets" ["reason"]
             "Packets dropped by source checks, filter, connection tracking and MTU."
-            manual: "Packets dropped by source checks, filter, connection tracking, MTU and limits on rates. The \
-                     [reasons](drop-reasons.md) are those of `overlayctl status`, as in `policy_default`, \
-                     `spoofed_source`, `conntrack_full`.";
+            manual: "Packets that the filter dropped, by [reason](drop-reasons.md#in-the-filter).";
         FilterAnswers = Counter "overlay_filter_answers" "packets" []
             "ICMP errors and TCP resets sent for dropped packets.";
         PathDropped = Counter "overlay_path_dropped" "packets" ["reason"]
             "Datagrams and packets dropped before the filter saw them, or after it let them pass."
-            manual: "Datagrams and packets dropped before the filter saw them, or after it let them pass, as in \
-                     `wireguard_authentication`, `no_session`, `underlay_full`.";
+            manual: "Packets dropped outside the filter, by [reason](drop-reasons.md#before-and-after-the-filter).";
     }
     "Tracked flows" {
         ConntrackFlows = Gauge "overlay_conntrack_flows" "" []
             "Flows tracked.";
         ConntrackLimit = Gauge "overlay_conntrack_limit_flows" "" []
             "Flows tracked at most."
-            manual: "Flows tracked at most (`limits.conntrack_entries`).";
+            manual: "The size of the flow table (`limits.conntrack_entries`).";
         ConntrackSaves = Counter "overlay_conntrack_saves" "" ["outcome"]
             "Attempts to save the flows for a restart, done or failed."
             manual: "Attempts to save the flows for a restart: `done`, `failed`.";
@@ -212,59 +208,59 @@ metrics! {
         FastPathFlows = Gauge "overlay_fast_path_flows" "" []
             "Flows that the kernel carries.";
         FastPathLimit = Gauge "overlay_fast_path_limit_flows" "" []
-            "Flows that the kernel carries at most.";
+            "The maximum number of flows that the kernel can carry.";
         FastPathPackets = Counter "overlay_fast_path_packets" "" []
-            "Packets that the kernel has carried. The other counters of packets include them.";
+            "Packets that the kernel has carried. The other packet counters include them.";
     }
     "Names and ports" {
         DnsQueries = Counter "overlay_dns_queries" "" ["outcome"]
             "Questions about names: answered, forwarded, failed after forwarding, refused, or no question at all \
              (malformed)."
-            manual: "Questions about names: `answered` from what is known here, `forwarded`, of these `failed`, \
-                     `refused`, or no question at all (`malformed`).";
+            manual: "DNS queries: `answered` locally, `forwarded`, `failed` after forwarding, `refused` or \
+                     `malformed`.";
         DnsNames = Gauge "overlay_dns_names" "" ["kind"]
             "Names known here, of hosts or containers."
-            manual: "Names known here, of `host` or `container`.";
+            manual: "Names that this host knows: `host` or `container`.";
         DnsLearned = Gauge "overlay_dns_learned_addresses" "" []
             "Pairs of a domain name and an address that this node's pods have learned from the cluster's DNS.";
         DnsLearnedEvictions = Counter "overlay_dns_learned_evictions" "" []
-            "Such pairs that were forgotten early, because their pod had too many.";
+            "Learned pairs of a name and an address that were evicted because their pod had too many.";
         PortsPublished = Gauge "overlay_ports_published" "" []
-            "Ports of this host that lead to containers.";
+            "Ports that this host publishes for containers.";
     }
     "Services" {
         ServiceConnections = Counter "overlay_service_connections" "" ["service" "result"]
             "Connections from this host to services by their address: opened; of these tried again at another \
              instance (retried), without an answer (failed), over a limit (limited), or refused because no instance \
              was left (no_backend)."
-            manual: "Connections: `opened`; of these `retried` at another instance, `failed` without an answer, \
-                     `limited`, or refused with `no_backend`.";
+            manual: "Connections `opened`, and how many of them were `retried` at another instance, `failed` without \
+                     an answer, were `limited`, or found `no_backend`.";
         ServiceActive = Gauge "overlay_service_connections_active" "" ["service"]
             "Connections from this host to the service now."
-            manual: "Connections now; answered UDP until nothing came for 10 s.";
+            manual: "Open connections. An answered UDP flow counts until it has been idle for 10 s.";
         ServicePending = Gauge "overlay_service_pending" "" ["service"]
-            "Of these, those that no instance has answered yet.";
+            "Open connections that no instance has answered yet.";
         ServiceConnect = Histogram "overlay_service_connect" "seconds" ["service"]
             "How long instances took to answer a connect.";
         ServiceBytes = Counter "overlay_service" "bytes" ["service" "direction"]
             "Bytes sent to the service by its address, and received."
-            manual: "Bytes `sent` to the service, and `received`.";
+            manual: "Bytes `sent` to the service and `received` from it.";
         ServicePicks = Counter "overlay_service_backend_picks" "" ["service" "instance"]
             "Connections given to each instance."
-            manual: "Connections given to each instance, as HOST/ID, from the first one on.";
+            manual: "Connections sent to each instance, which is labelled HOST/ID. The series appears with the first \
+                     one.";
         ServiceBackends = Gauge "overlay_service_backends" "" ["service" "state"]
             "Instances of the service as this host sees them: passing, warning, critical, draining."
             manual: "Instances as this host sees them: `passing`, `warning`, `critical`, `draining`.";
         ServiceEjected = Gauge "overlay_service_ejected" "" ["service"]
-            "Instances that this host leaves out because connects to them failed.";
+            "Instances that this host avoids because connections to them failed.";
         CheckStatus = Gauge "overlay_check_status" "" ["service" "instance" "check"]
             "Health checks of this host: 0 passing, 1 warning, 2 critical.";
         HttpRequests = Counter "overlay_http_requests" "" ["code"]
             "Answers of the HTTP server for services, by kind of code."
-            manual: "Answers of the HTTP server for services ([discovery.md](discovery.md)), by kind of code: `2xx`, \
-                     `4xx`, `5xx`.";
+            manual: "Responses of the [HTTP API](http-api.md), by class: `2xx`, `4xx` or `5xx`.";
         HttpWaiting = Gauge "overlay_http_blocking_queries" "" []
-            "HTTP requests that wait for a change now.";
+            "HTTP requests that are waiting for a change.";
     }
     "Gossip" {
         GossipReceived = Counter "overlay_gossip_received" "datagrams" []
@@ -273,28 +269,27 @@ metrics! {
             "Gossip datagrams sent.";
         GossipDropped = Counter "overlay_gossip_dropped" "datagrams" ["reason"]
             "Gossip datagrams not accepted or not sent."
-            manual: "Not accepted, or not sent: `malformed`, `unknown_sender`, `unauthenticated`, `replayed`, \
-                     `rate_limited`, `unknown_message`, `queue_full`.";
+            manual: "Datagrams rejected or not sent: `malformed`, `unknown_sender`, `unauthenticated`, `replayed`, \
+                     `rate_limited`, `unknown_message` or `queue_full`.";
         GossipRecordsRefused = Counter "overlay_gossip_refused" "records" []
-            "Records refused: unknown owner, wrong signature, over a limit.";
+            "Records refused for an unknown owner, a wrong signature or an exceeded limit.";
         GossipLabelsRefused = Counter "overlay_gossip_labels_refused" "addresses" []
             "Addresses whose labels were refused because the signer does not own them, or they are a host's own.";
     }
     "The worker" {
         WorkerTurns = Counter "overlay_worker_turns" "" []
-            "Turns of the packet path's loop.";
+            "Iterations of the workers' loop.";
         WorkerSleeps = Counter "overlay_worker_sleeps" "" []
             "Turns that ended in waiting for work."
-            manual: "Turns that ended in waiting for work. Per second, how often the worker was woken.";
+            manual: "Turns that ended in a wait for work. Its rate is how often workers are woken.";
         WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
             "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its \
              replay window."
-            manual: "Time that threads of the packet path waited for one another: at a peer's lock, or to stay \
-                     within its replay window.";
+            manual: "Time that workers waited for each other, at a peer's lock or to stay within its replay window.";
         WorkerMessages = Counter "overlay_worker_messages" "" ["source"]
             "Messages taken in by system calls, each up to 64 packets, from the underlay or the device; by turns \
              that did not sleep, the batch."
-            manual: "Messages taken in by system calls, `underlay` or `device`, each up to 64 packets. Divided by \
-                     turns that did not sleep: the batch.";
+            manual: "Messages read from the `underlay` or the `device`, each with up to 64 packets. Divide by the \
+                     turns that did not sleep to get the batch size.";
     }
 }
