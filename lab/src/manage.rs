@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use overlay_netns_harness::wire::WireSpec;
-use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Profile, Topology, clean};
+use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Profile, Topology, clean, wait_for};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -113,6 +113,17 @@ pub(crate) fn up(options: &UpOptions) -> Result<()> {
     let page = page.transpose()?;
     println!("building overlayd and overlayctl");
     let binaries = Binaries::build(Profile::Release)?;
+    let lab = start(options, binaries)?;
+    if let Some(listener) = page {
+        println!("status page of h1: http://{}/", lab.way_in(listener, "h1", PAGE)?);
+    }
+    println!("ready; try:");
+    suggestions(&lab).iter().for_each(|command| println!("  {command}"));
+    lab.keep()
+}
+
+/// Makes the cluster, and waits until it is ready and knows its containers by name.
+fn start(options: &UpOptions, binaries: Binaries) -> Result<Lab> {
     let lab = Lab::create(&options.name, Topology::Routed, &hosts(options)?, binaries)?;
     for (host, loss_percent) in &options.loss {
         lab.impair(
@@ -132,15 +143,39 @@ pub(crate) fn up(options: &UpOptions) -> Result<()> {
     for host in lab.hosts() {
         for number in 1..=options.containers {
             let container = lab.add_container(host.name(), &format!("c{number}"))?;
+            lab.enable_names(host.name(), &container.name)?;
             println!("{}: {} {}", container.name, container.v4, container.v6);
         }
     }
     lab.wait_ready(Duration::from_secs(20))?;
-    if let Some(listener) = page {
-        println!("status page of h1: http://{}/", lab.way_in(listener, "h1", PAGE)?);
+    if let Some((from, to)) = pair_to_ping(&lab) {
+        let resolved = wait_for(&format!("{from} to find {to} by name"), Duration::from_secs(20), || {
+            lab.exec(&from, &["getent", "ahostsv4", &to]).ok().filter(|output| output.status.success())
+        });
+        // The lab is of use all the same, and its links may be meant to be this bad.
+        if let Err(error) = resolved {
+            println!("note: {error}");
+        }
     }
-    println!("ready; try: cargo lab exec h1 -- overlayctl status");
-    lab.keep()
+    Ok(lab)
+}
+
+/// The first container, and one on another host if there is one.
+fn pair_to_ping(lab: &Lab) -> Option<(String, String)> {
+    let containers = lab.containers();
+    let ((host, from), others) = containers.split_first()?;
+    let (_, to) = others.iter().find(|(on, _)| on != host).or(others.first())?;
+    Some((from.clone(), to.clone()))
+}
+
+/// Commands that work in this lab.
+fn suggestions(lab: &Lab) -> Vec<String> {
+    let name = if lab.name() == DEFAULT { String::new() } else { format!(" --name {}", lab.name()) };
+    let mut commands = vec![format!("cargo lab exec{name} h1 -- overlayctl status")];
+    if let Some((from, to)) = pair_to_ping(lab) {
+        commands.push(format!("cargo lab exec{name} {from} -- ping -c 3 {to}"));
+    }
+    commands
 }
 
 fn hosts(options: &UpOptions) -> Result<Vec<HostSpec>> {
@@ -269,18 +304,43 @@ fn value(list: &[(String, f64)], host: &str) -> f64 {
 mod tests {
     use clap::Parser as _;
 
+    use super::*;
     use crate::{Action, Arguments};
 
     #[test]
     fn lab_is_named_with_or_without_the_option() {
-        for (line, name) in [
-            ("lab down x", "x"),
-            ("lab down --name x", "x"),
-            ("lab status --name x", "x"),
-            ("lab down", super::DEFAULT),
-        ] {
+        for (line, name) in
+            [("lab down x", "x"), ("lab down --name x", "x"), ("lab status --name x", "x"), ("lab down", DEFAULT)]
+        {
             let action = Arguments::try_parse_from(line.split(' ')).expect(line).action;
             assert!(matches!(action, Action::Down(lab) | Action::Status(lab) if lab.name() == name), "{line}");
         }
+    }
+
+    #[test]
+    fn containers_resolve_names_and_the_suggested_commands_work() -> Result<()> {
+        // SAFETY: geteuid has no preconditions.
+        if unsafe { libc::geteuid() } != 0 {
+            assert!(std::env::var_os("CI").is_none(), "this test needs root");
+            eprintln!("SKIPPED: network namespaces need root");
+            return Ok(());
+        }
+        let action = |line: &str| Arguments::try_parse_from(line.split(' ')).map(|arguments| arguments.action);
+        let up = format!("lab up --name tup{} --hosts 2 --containers 1", std::process::id());
+        let Action::Up(options) = action(&up)? else { bail!("{up} is another command") };
+        let lab = start(&options, Binaries::for_tests()?)?;
+        let commands = suggestions(&lab);
+        assert!(commands.last().is_some_and(|last| last.ends_with("h1c1 -- ping -c 3 h2c1")), "{commands:?}");
+        for command in &commands {
+            let Action::Exec(options) = action(command.trim_start_matches("cargo "))? else { bail!("{command}") };
+            assert!(exec(&options)? == ExitCode::SUCCESS, "{command}");
+        }
+        lab.ctl_ok("h2", &["service", "add", "web", "--port", "80", "--vip", "10.96.0.80"])?;
+        lab.ctl_ok("h2", &["instance", "add", "web", &lab.container("h2c1")?.v4.to_string()])?;
+        wait_for("the name of the service", Duration::from_secs(30), || {
+            let found = lab.exec("h1c1", &["getent", "ahostsv4", "web.svc.overlay.internal"]).ok()?;
+            found.stdout.starts_with(b"10.96.0.80 ").then_some(())
+        })?;
+        Ok(())
     }
 }

@@ -249,7 +249,7 @@ impl Lab {
             return Ok(self.switch());
         }
         if self.state().containers.iter().any(|(_, container)| container == name) {
-            return Ok(View::of(&self.namespace(name)));
+            return Ok(View::with_etc(&self.namespace(name), &self.etc_of(name)));
         }
         Ok(self.host(name)?.view.clone())
     }

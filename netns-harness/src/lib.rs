@@ -24,6 +24,7 @@ pub mod kubernetes;
 mod lab;
 pub mod load;
 pub mod machine;
+mod names;
 mod nat;
 pub mod netns;
 pub mod newest;

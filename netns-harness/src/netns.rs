@@ -19,17 +19,25 @@ const NAMED: &str = "/run/netns";
 pub struct View {
     namespace: String,
     private: Option<PathBuf>,
+    /// Files that are shown in place of those of the same name in `/etc`.
+    etc_files: Vec<PathBuf>,
 }
 
 impl View {
     /// The network namespace alone.
     pub fn of(namespace: &str) -> View {
-        View { namespace: namespace.to_owned(), private: None }
+        View { namespace: namespace.to_owned(), private: None, etc_files: Vec::new() }
     }
 
     /// The network namespace, with the directories `run` and `lib` of `private` shown as `/run` and `/var/lib`.
     pub fn with_private(namespace: &str, private: &Path) -> View {
-        View { namespace: namespace.to_owned(), private: Some(private.to_owned()) }
+        View { private: Some(private.to_owned()), ..View::of(namespace) }
+    }
+
+    /// The network namespace, with the files of `etc` in place of those in `/etc`. The directory need not exist.
+    pub(crate) fn with_etc(namespace: &str, etc: &Path) -> View {
+        let etc_files = std::fs::read_dir(etc).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        View { etc_files, ..View::of(namespace) }
     }
 
     /// The name `ip netns` knows.
@@ -113,6 +121,11 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
     let Some((program, arguments)) = argv.split_first() else { bail!("no program was named") };
     let handle = open(&view.namespace)?;
     let mounts = view.private.as_deref().map(Mounts::new).transpose()?;
+    let etc_files = view
+        .etc_files
+        .iter()
+        .map(|file| Ok((c_path(file)?, c_path(&Path::new("/etc").join(file.file_name().unwrap_or_default()))?)));
+    let etc_files: Vec<(CString, CString)> = etc_files.collect::<Result<_>>()?;
     let mut command = Command::new(program);
     command.args(arguments);
     // SAFETY: the closure makes system calls on values prepared before the fork and allocates nothing.
@@ -131,7 +144,7 @@ pub fn command(view: &View, argv: &[&str]) -> Result<Command> {
             if let Some(mounts) = &mounts {
                 mounts.apply()?;
             }
-            Ok(())
+            etc_files.iter().try_for_each(|(from, to)| bind(from, to))
         });
     }
     Ok(command)
@@ -161,24 +174,28 @@ struct Mounts {
 
 impl Mounts {
     fn new(private: &Path) -> Result<Mounts> {
-        let text = |path: PathBuf| CString::new(path.as_os_str().as_bytes());
         Ok(Mounts {
-            named: text(private.join("run/netns"))?,
-            run: text(private.join("run"))?,
-            lib: text(private.join("lib"))?,
+            named: c_path(&private.join("run/netns"))?,
+            run: c_path(&private.join("run"))?,
+            lib: c_path(&private.join("lib"))?,
         })
     }
 
     fn apply(&self) -> io::Result<()> {
-        let bind = |from: &CStr, to: &CStr| {
-            let none = std::ptr::null();
-            // SAFETY: both paths are NUL-terminated and outlive the call.
-            check(unsafe { libc::mount(from.as_ptr(), to.as_ptr(), none, libc::MS_BIND | libc::MS_REC, none.cast()) })
-        };
         bind(c"/run/netns", &self.named)?;
         bind(&self.lib, c"/var/lib")?;
         bind(&self.run, c"/run")
     }
+}
+
+fn c_path(path: &Path) -> Result<CString> {
+    Ok(CString::new(path.as_os_str().as_bytes())?)
+}
+
+fn bind(from: &CStr, to: &CStr) -> io::Result<()> {
+    let none = std::ptr::null();
+    // SAFETY: both paths are NUL-terminated and outlive the call.
+    check(unsafe { libc::mount(from.as_ptr(), to.as_ptr(), none, libc::MS_BIND | libc::MS_REC, none.cast()) })
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {
