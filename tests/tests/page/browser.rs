@@ -100,6 +100,11 @@ impl Browser {
         self.ask("url", &json!({ "url": address }));
     }
 
+    /// Sets the width of the window, in pixels.
+    pub(crate) fn resize(&self, width: u32) {
+        self.ask("window/rect", &json!({ "width": width, "height": 800 }));
+    }
+
     /// Runs a script on the page, and gives what it returns.
     pub(crate) fn run(&self, script: &str) -> Value {
         self.ask("execute/sync", &json!({ "script": script, "args": [] }))

@@ -104,6 +104,43 @@ fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
     .unwrap();
 }
 
+/// Draws 19 copies of the real peer with long names, and 30 services, of which one has lost an instance and one all.
+const LARGE_CLUSTER: &str = "
+    const many = (length, make) => Array.from({ length }, (_, index) => make(index));
+    const instance = (id, reachable) => ({
+        id, reachable, host: 'h2', address: '10.42.2.4', port: 80, health: 'passing', active: 0, tags: [], meta: {}, checks: [],
+    });
+    const [peer] = state.status.peers;
+    state.status.peers = many(19, (n) => ({ ...peer, name: `ip-10-128-200-117-eu-west-central-${n}` }));
+    state.services = many(30, (n) => ({
+        name: `s${n}`, vips: ['10.96.0.1', 'fd96:6f76:6c00::1'], ports: [], conflicts: [], active: 0,
+        instances: many(3, (id) => instance(id, n !== 29 && !(n === 20 && id === 0))),
+    }));
+    draw();
+    const all = (selector) => [...document.querySelectorAll(selector)];
+    return {
+        first: all('.service').slice(0, 3).map((one) => [one.dataset.service, one.open]),
+        cut: all('.peer b').filter((name) => name.scrollWidth > name.clientWidth).length,
+        tall: all('.service:not([open])').filter((one) => one.offsetHeight > 50).length,
+        sideways: document.documentElement.scrollWidth > innerWidth,
+        links: all('nav a').filter((link) => document.querySelector(link.hash)).length,
+    };";
+
+#[test]
+fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
+    let Some(overlay) = overlay() else { return };
+    let browser = open(&overlay.lab, "b4");
+    until(&browser, "[data-peer=h2]", &["WireGuard"]);
+    let first = serde_json::json!([["s29", true], ["s20", false], ["s0", false]]);
+    let wanted = serde_json::json!({ "first": first, "cut": 0, "tall": 0, "sideways": false, "links": 4 });
+    for (width, is_narrow) in [(1280, false), (375, true)] {
+        browser.resize(width);
+        wait_for("the new width", LIMIT, || (browser.run("return innerWidth <= 560") == is_narrow).then_some(()))
+            .unwrap();
+        assert_eq!(browser.run(LARGE_CLUSTER), wanted, "{width} pixels");
+    }
+}
+
 #[test]
 fn daemon_that_stops_is_named_and_the_page_goes_on_with_the_next_one() {
     let Some(overlay) = overlay() else { return };

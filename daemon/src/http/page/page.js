@@ -344,15 +344,20 @@ function drawInstance(instance, service) {
     make('td.number', null, count(instance.active)));
 }
 
+function levelOfService({ instances, conflicts }) {
+  const levels = instances.map(levelOfInstance);
+  if (levels.every((level) => level === 'bad')) return 'bad';
+  return levels.includes('bad') || levels.includes('warn') || conflicts.length > 0 ? 'warn' : 'good';
+}
+
 function drawService(service, few) {
   const levels = service.instances.map(levelOfInstance);
   const works = levels.filter((level) => level !== 'bad').length;
-  const troubled = works < levels.length || levels.includes('warn') || !levels.length || service.conflicts.length > 0;
-  const level = !works ? 'bad' : troubled ? 'warn' : 'good';
+  const level = levelOfService(service);
   const ports = service.ports.map(({ port, proto }) => `${port}/${proto}`).join(', ');
   const rest = service.instances.length - MAX_INSTANCES;
   const sorted = ORDER.flatMap((one) => service.instances.filter((_, index) => levels[index] === one));
-  return make('details.service', { 'data-key': service.name, 'data-service': service.name, open: few || troubled },
+  return make('details.service', { 'data-key': service.name, 'data-service': service.name, open: few || level === 'bad' },
     make('summary', null,
       make('span.name', null, mark(level), make('b', null, service.name)),
       make('span.vip', null, service.vips.join(', ') || 'by name only'),
@@ -372,13 +377,15 @@ function drawService(service, few) {
 function drawServices() {
   const { services, failed } = state;
   if (!services) return show('services', make('p.quiet', null, failed.services ?? ''));
-  const without = services.filter(({ instances }) => !instances.some((one) => levelOfInstance(one) !== 'bad')).length;
+  const without = services.filter((service) => levelOfService(service) === 'bad').length;
   const sums = [services.length && count(services.length), without && `${count(without)} without a healthy instance`];
   show('services-sum', sums.filter(Boolean).join(', '));
   if (!services.length) {
     return show('services', make('p.quiet', null, prose('No service is registered. `overlayctl service --help` says how.')));
   }
-  return show('services', services.map((service) => drawService(service, services.length <= 6)));
+  // As with peers, what needs somebody comes first.
+  const sorted = ORDER.flatMap((level) => services.filter((service) => levelOfService(service) === level));
+  return show('services', sorted.map((service) => drawService(service, services.length <= 6)));
 }
 
 // -- Drops and flows ----------------------------------------------------------------------------------------------
