@@ -86,14 +86,10 @@ impl Config {
         out.section(&self.dns);
         out.section(&self.services);
         for (name, definition) in &self.services.definitions {
-            out.put(
-                &format!("service.{name}"),
-                toml::to_string(definition).unwrap_or_default().trim().replace('\n', ", "),
-            );
+            out.inline_table(&format!("service.{name}"), definition);
         }
         for instance in &self.services.instances {
-            let text = toml::to_string(instance).unwrap_or_default();
-            out.put(&format!("instance[{}]", instance.id), text.trim().replace('\n', ", "));
+            out.inline_table(&format!("instance[{}]", instance.id), instance);
         }
         out.section(&self.metrics);
         out.0
@@ -117,7 +113,25 @@ impl Values {
         }
     }
 
+    fn inline_table(&mut self, key: &str, value: &impl Serialize) {
+        self.optional(key, toml::Value::try_from(value).ok());
+    }
+
     fn list(&mut self, key: &str, list: &[impl fmt::Display]) {
         self.put(key, show_list(list));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_is_shown_as_an_inline_table_that_the_file_accepts() {
+        let config = Config::parse("[service.web]\nports = [{ name = \"http\", port = 80 }]\n", "f").expect("valid");
+        let shown = config.settings().into_iter().find(|setting| setting.key == "service.web").expect("shown").value;
+        assert!(!shown.contains('\n'), "{shown}");
+        let again = Config::parse(&format!("service.web = {shown}"), "f").expect("valid");
+        assert_eq!(again.services.definitions, config.services.definitions);
     }
 }
