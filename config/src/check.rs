@@ -136,11 +136,11 @@ pub(crate) fn read_text(path: &Path) -> Result<String, Problems> {
         let place = Place { file: path.display().to_string().into(), line: 0 };
         Problems(vec![Problem { place, key: String::new(), what, expected: expected.to_owned(), in_file: None }])
     };
-    let metadata = std::fs::metadata(path).map_err(|error| problem(format!("{error}"), "a readable file"))?;
+    let metadata = std::fs::metadata(path).map_err(|error| Problems::unreadable(path, &error))?;
     if !metadata.is_file() || metadata.len() > MAX_TEXT_BYTES {
         return Err(problem("not a regular file of at most 4 MiB".to_owned(), "a configuration file"));
     }
-    std::fs::read_to_string(path).map_err(|error| problem(format!("{error}"), "a readable file of UTF-8 text"))
+    std::fs::read_to_string(path).map_err(|error| Problems::unreadable(path, &error))
 }
 
 fn state_dir(text: &str, name: &str) -> PathBuf {

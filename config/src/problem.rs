@@ -1,7 +1,12 @@
 //! What is wrong with a configuration, and where.
 
 use std::fmt;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
+
+/// What is expected of a file that the reader may not open.
+const PERMITTED: &str = "a file that this user may read";
 
 /// The place of a value: a file and a line counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,6 +51,27 @@ impl fmt::Display for Problem {
 /// Everything wrong with a configuration, in file and line order; never empty when returned as an error.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Problems(pub Vec<Problem>);
+
+impl Problems {
+    /// The problem of a file that cannot be read.
+    #[must_use]
+    pub fn unreadable(path: &Path, error: &io::Error) -> Self {
+        let expected = match error.kind() {
+            io::ErrorKind::PermissionDenied => PERMITTED,
+            io::ErrorKind::InvalidData => "a readable file of UTF-8 text",
+            _ => "a readable file",
+        };
+        let place = Place { file: path.display().to_string().into(), line: 0 };
+        let (what, expected) = (error.to_string(), expected.to_owned());
+        Self(vec![Problem { place, key: String::new(), what, expected, in_file: None }])
+    }
+
+    /// The file that could not be read for lack of permission, if there is one.
+    #[must_use]
+    pub fn forbidden_file(&self) -> Option<&str> {
+        self.0.iter().find(|problem| problem.expected == PERMITTED).map(|problem| &*problem.place.file)
+    }
+}
 
 impl fmt::Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -26,6 +26,12 @@ impl Timestamp {
     pub fn unix_ms(self) -> u64 {
         self.0
     }
+
+    /// The time in whole seconds, for people to read, as in `2026-01-31T12:00:00Z`.
+    #[must_use]
+    pub fn to_short_string(self) -> String {
+        Self(self.0 - self.0 % 1000).to_string().replace(".000Z", "Z")
+    }
 }
 
 impl From<SystemTime> for Timestamp {

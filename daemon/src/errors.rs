@@ -1,8 +1,11 @@
 //! The errors that prevent a start, as the user sees them.
 
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use overlay_config::Problems;
+use overlay_config::secret::SecretError;
 use overlay_control::{ApiError, Code};
 
 use overlay_forwarder::device::DeviceError;
@@ -57,7 +60,9 @@ pub(crate) fn device_error(error: DeviceError) -> ApiError {
             "the kernel's TUN driver is not loaded, or the container has no such device",
             "run `modprobe tun`; in a container pass --device /dev/net/tun",
         ),
-        DeviceError::NotPermitted { .. } => capability(what),
+        DeviceError::NotPermitted { .. } => {
+            tun_refused(what, File::options().read(true).write(true).open("/dev/net/tun").err())
+        }
         DeviceError::Busy { name } => ApiError::new(
             Code::TunInUse,
             what,
@@ -74,14 +79,40 @@ pub(crate) fn device_error(error: DeviceError) -> ApiError {
     }
 }
 
+/// Why the kernel refused a TUN device. Opening `/dev/net/tun` needs no capability, so a failure to open it has another cause.
+fn tun_refused(what: String, opening: Option<io::Error>) -> ApiError {
+    let (why, next) = match opening.and_then(|error| error.raw_os_error()) {
+        Some(libc::EACCES) => (
+            "the daemon's user may not open /dev/net/tun",
+            "run `chmod 666 /dev/net/tun`, which is its usual mode; creating a device still needs CAP_NET_ADMIN",
+        ),
+        Some(libc::EPERM) => (
+            "the container or unit that overlayd runs in may not use /dev/net/tun",
+            "pass --device /dev/net/tun to the container, or set DeviceAllow=/dev/net/tun in the unit",
+        ),
+        _ => return capability(what),
+    };
+    ApiError::new(Code::Capability, what, why, next)
+}
+
+/// What to do about a key file that only has the wrong mode or owner. Replacing such a key would be a mistake.
+pub(crate) fn key_remedy(error: &SecretError) -> Option<String> {
+    match error {
+        SecretError::Mode { path, .. } => Some(format!("run `chmod 600 {}`", path.display())),
+        SecretError::Io { path, error } if error.kind() == io::ErrorKind::PermissionDenied => {
+            Some(format!("give it to the daemon's user: `chown overlay: {}`", path.display()))
+        }
+        _ => None,
+    }
+}
+
 /// Why a file of the configuration cannot be used.
 pub(crate) fn config_error(path: &Path, problems: &Problems) -> ApiError {
-    ApiError::new(
-        Code::Config,
-        format!("{} cannot be used", path.display()),
-        problems.to_string(),
-        "correct the lines named and try again; overlayd --check FILE checks without starting",
-    )
+    let next = match problems.forbidden_file() {
+        Some(file) => format!("let the daemon's user read it: `chmod 644 {file}`; the file holds no secrets"),
+        None => "correct the lines named and try again; overlayd --check FILE checks without starting".to_owned(),
+    };
+    ApiError::new(Code::Config, format!("{} cannot be used", path.display()), problems.to_string(), next)
 }
 
 /// An error fit to be quoted in another message: of a list of problems it keeps the first few, on one line.
@@ -98,4 +129,25 @@ pub(crate) fn on_one_line(error: &ApiError) -> ApiError {
 /// A part of the daemon has stopped before it answered.
 pub(crate) fn ended(part: &str) -> ApiError {
     ApiError::new(Code::Internal, format!("the {part} does not answer"), "it is stopping", "try again after a restart")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tun_that_cannot_be_opened_is_not_blamed_on_capabilities() {
+        let next = |code: Option<i32>| tun_refused(String::new(), code.map(io::Error::from_raw_os_error)).next;
+        assert!(next(Some(libc::EACCES)).contains("chmod 666"));
+        assert!(next(Some(libc::EPERM)).contains("--device"));
+        assert_eq!(next(None), capability(String::new()).next);
+    }
+
+    #[test]
+    fn file_that_may_not_be_read_asks_for_permission_and_not_for_corrections() {
+        let path = Path::new("/f");
+        let next = |kind: io::ErrorKind| config_error(path, &Problems::unreadable(path, &kind.into())).next;
+        assert!(next(io::ErrorKind::PermissionDenied).contains("`chmod 644 /f`"));
+        assert!(next(io::ErrorKind::InvalidData).starts_with("correct"));
+    }
 }

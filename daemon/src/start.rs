@@ -22,6 +22,7 @@ use overlay_control::{ApiError, Code};
 
 use crate::control_socket::{Access, Server};
 use crate::errors::{config_error, internal};
+use crate::health::events::EventLog;
 use crate::membership::Store;
 use crate::settings::{check_identities, load_text};
 use crate::storage::StateDir;
@@ -41,6 +42,8 @@ pub(crate) struct Process {
     pub(crate) server: Arc<Server>,
     /// Signals from the system.
     pub(crate) signals: Signals,
+    /// The events of standby and membership alike.
+    pub(crate) events: EventLog,
     _locks: locks::Locks,
 }
 
@@ -130,6 +133,7 @@ async fn serve(config_path: &Path, text: String, config: Config) -> Result<(), A
         store: open_store(&config.paths.state_dir)?,
         server: Arc::new(server),
         signals: Signals::take()?,
+        events: EventLog::default(),
         _locks: locks,
     };
     let mut next = if config.role == Role::Standby { Next::Standby(None) } else { Next::Member };

@@ -224,6 +224,8 @@ requests! {
         Capture(request: CaptureRequest) => changes: true,
         /// Follow events: `Done`, then an `Event` for each until the connection closes.
         EventsFollow => changes: false,
+        /// The newest events since the daemon started, oldest first. Answer: `Events`.
+        EventList => changes: false,
         /// What runs. Answer: `Version`.
         Version => changes: false,
     }
@@ -328,6 +330,8 @@ pub enum Response {
     Captured(Box<Captured>),
     /// One event of a stream.
     Event(Event),
+    /// Past events.
+    Events(Vec<Event>),
     /// What runs.
     Version(VersionInfo),
 }
@@ -374,6 +378,7 @@ impl Response {
             Self::Membership(response) => response.name(),
             Self::Captured(_) => "captured",
             Self::Event(_) => "event",
+            Self::Events(_) => "events",
             Self::Version(_) => "version",
         }
     }

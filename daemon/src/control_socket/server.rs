@@ -302,7 +302,8 @@ fn forbidden(why: &str) -> ApiError {
         Code::Permission,
         "not permitted",
         why,
-        "use sudo, or have your user added to the group overlay-admin",
+        "use sudo; or run `groupadd -f --system overlay-admin` and `usermod -aG overlay,overlay-admin USER` as root, \
+         and log in again",
     )
 }
 
@@ -328,5 +329,14 @@ fn explain(error: &FrameError) -> Option<ApiError> {
             "send it whole",
         )),
         FrameError::Io(_) | FrameError::Truncated => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn advice_makes_the_group_before_it_adds_a_user() {
+        let next = super::forbidden("").next;
+        assert!(next.split_once("usermod").is_some_and(|(before, _)| before.contains("groupadd")), "{next}");
     }
 }

@@ -159,8 +159,8 @@ pub(super) fn may_ask(request: &Request) -> Result<(), Refusal> {
 
 /// Refuses a change to those who may make none.
 pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
-    let message = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group, or ask \
-                an administrator";
+    let message = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group \
+                (`groupadd --system overlay-admin` makes it), or ask an administrator";
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
         Some(Client::User(user)) if user.right() == Right::Change => match user.loopback {
             Some(_) => may_change_over_loopback(request.uri().path()),

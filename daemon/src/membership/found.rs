@@ -6,6 +6,7 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Family, Issuer, IssuerConfig, Slice, TokenRequest};
 use overlay_wire::Prefix;
+use overlay_wire::codec::{MAX_NAME_BYTES, is_name};
 use overlay_wire::membership::{ClusterSettings, Labels, Rights};
 use rand_core::OsRng;
 
@@ -35,6 +36,12 @@ pub(crate) fn found(
             "correct what is named, as in `overlayctl init prod --pool 10.42.0.0/16,fd42::/48`; nothing was changed",
         )
     };
+    if !is_name(request.cluster.as_bytes()) || request.cluster.len() > MAX_NAME_BYTES {
+        return Err(invalid(format!(
+            "`{}` cannot be a cluster's name: a name has 1 to {MAX_NAME_BYTES} ASCII characters and no spaces",
+            request.cluster
+        )));
+    }
     if !request.force {
         check_room(&request.pool)?;
     }

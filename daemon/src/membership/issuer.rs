@@ -465,19 +465,23 @@ impl IssuerTask {
 
     /// Publishes a revocation, and says that it counts only once gossip agrees.
     async fn cut_off(&mut self, host: HostId, records: Vec<Record>) -> Result<Vec<String>, ApiError> {
+        let name = match self.member_state.certificate_of(host, &self.gossip_view) {
+            Some(held) => format!("{} ({host})", held.certificate.name),
+            None => host.to_string(),
+        };
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         self.follow().await;
         if !self.member_state.revoked.load().contains(&host) {
             return Err(ApiError::new(
                 Code::Conflict,
-                format!("{host} is still a member"),
+                format!("{name} is still a member"),
                 "gossip did not accept this issuer's revocation",
                 "see `overlayctl status --problems`, and revoke it on another issuer",
             ));
         }
         let unheard =
             self.is_alone().then(|| "no member answers: they will hear of it when they reach this host".to_owned());
-        Ok([format!("{host} is cut off for good")].into_iter().chain(unheard).collect())
+        Ok([format!("{name} is cut off for good")].into_iter().chain(unheard).collect())
     }
 
     /// Whether there are other members and none of them answers.
@@ -513,7 +517,10 @@ impl IssuerTask {
                 let forgotten = self.commit(pending).await?;
                 let mut notes = self.cut_off(host, forgotten.records).await?;
                 notes.extend(forgotten.freed.iter().map(|(prefix, at)| {
-                    format!("{prefix} is free from {} on", Timestamp::from_unix_ms(at.saturating_mul(1000)))
+                    format!(
+                        "{prefix} is free from {} on",
+                        Timestamp::from_unix_ms(at.saturating_mul(1000)).to_short_string()
+                    )
                 }));
                 Ok(Response::Done { changed: true, notes })
             }

@@ -7,6 +7,8 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use rand_core::OsRng;
 
+use crate::errors::key_remedy;
+
 /// The longest name of a host.
 const MAX_NAME: usize = 63;
 
@@ -15,7 +17,7 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     let machine = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = match asked {
         Some(name) => name.to_owned(),
-        None => tidy(&machine()),
+        None => default_name(&machine())?,
     };
     let good = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     if name.is_empty()
@@ -34,6 +36,20 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     Ok(name)
 }
 
+/// The name that a machine's host name gives. `localhost` is what machines without a name are called.
+fn default_name(machine: &str) -> Result<String, ApiError> {
+    let name = tidy(machine);
+    if name != "localhost" {
+        return Ok(name);
+    }
+    Err(ApiError::new(
+        Code::Invalid,
+        "this machine has no name of its own",
+        "its host name is `localhost`, and a member keeps its name for as long as it is one",
+        "give one with --name, or set one with `hostnamectl set-hostname NAME`; nothing was changed",
+    ))
+}
+
 fn tidy(machine: &str) -> String {
     let first = machine.trim().split('.').next().unwrap_or_default().to_ascii_lowercase();
     let name: String = first.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(MAX_NAME).collect();
@@ -47,7 +63,8 @@ pub(crate) fn identity_or_new(path: &Path) -> Result<IdentityKey, ApiError> {
             Code::Identity,
             format!("the identity key {} cannot be used", path.display()),
             error.to_string(),
-            "restore it from a backup, or move it away to have a new one made",
+            key_remedy(&error)
+                .unwrap_or_else(|| "restore it from a backup, or move it away to have a new one made".to_owned()),
         )
     };
     let found = std::fs::symlink_metadata(path);
@@ -97,5 +114,22 @@ mod tests {
         std::fs::write(&path, "").expect("writable");
         let made = identity_or_new(&path).expect("made").host_id();
         assert_eq!(identity_or_new(&path).expect("read").host_id(), made);
+    }
+
+    #[test]
+    fn localhost_is_a_name_only_when_asked_for() {
+        assert!(default_name("localhost.localdomain\n").expect_err("no name").next.contains("--name"));
+        assert_eq!(default_name("web1\n").expect("a name"), "web1");
+        assert_eq!(host_name(Some("localhost")).expect("asked for"), "localhost");
+    }
+
+    #[test]
+    fn identity_that_others_may_read_needs_chmod_and_no_new_key() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("identity.key");
+        identity_or_new(&path).expect("made");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).expect("own file");
+        assert_eq!(identity_or_new(&path).expect_err("too open").next, format!("run `chmod 600 {}`", path.display()));
     }
 }

@@ -205,6 +205,7 @@ impl Backend for Api {
             Request::Doctor { mode, peer } => self.examiner.doctor(mode, peer).await,
             // The server follows events and packets itself; this opens the stream.
             Request::EventsFollow | Request::Capture(_) => Ok(Response::Done { changed: false, notes: Vec::new() }),
+            Request::EventList => Ok(Response::Events(self.events.history())),
             Request::Version => Ok(Response::Version(self.status_report.version())),
         }
     }

@@ -48,7 +48,7 @@ use crate::director::{
 use crate::director::{GateDriver, WaysIn, behind_gates, first_gates};
 use crate::director_handle::Change;
 use crate::discovery::services::{Registry, ServiceFlowFile};
-use crate::errors::{device_error, internal, plumbing_error};
+use crate::errors::{device_error, internal, key_remedy, plumbing_error};
 use crate::fast_path::{self, Offloader};
 use crate::health::events::EventLog;
 use crate::host_facts::{host_addresses, plumbing_config};
@@ -80,10 +80,10 @@ fn identity(config: &Config) -> Result<IdentityKey, ApiError> {
             Code::Identity,
             format!("the identity key {} cannot be used", path.display()),
             error.to_string(),
-            format!(
-                "restore it from a backup, or make one as the daemon's user: `sudo -u overlay overlayctl key generate --out {}`",
+            key_remedy(&error).unwrap_or_else(|| format!(
+                "restore it from a backup, or remove what is left of it and make a new one: `sudo -u overlay overlayctl key generate --out {}`",
                 path.display()
-            ),
+            )),
         )
     })
 }
@@ -95,10 +95,10 @@ fn wireguard_keys(config: &Config) -> Result<Keys, ApiError> {
                 Code::Identity,
                 format!("the WireGuard key {} cannot be used", path.display()),
                 error.to_string(),
-                format!(
+                key_remedy(&error).unwrap_or_else(|| format!(
                     "make one as the daemon's user: `sudo -u overlay overlayctl key generate --kind wireguard --out {}`",
                     path.display()
-                ),
+                )),
             )
         });
     }
@@ -157,7 +157,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
 
     let saved_policy = membership.as_ref().map(|membership| membership.cluster_policy.clone()).unwrap_or_default();
     let policy = PolicyState::restored(saved_policy, Instant::now());
-    let events = EventLog::default();
+    let events = process.events.clone();
     let kubernetes = restored_kubernetes(process, identity.public().host_id(), &events);
     let first_policy = remembered_host_policy(process, &config, membership.as_ref(), (&policy, &kubernetes))?;
     let (plumbing, plumbing_thread) = start_plumbing(&config, mtu, first_policy, &queues[0], found).await?;

@@ -78,7 +78,7 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
         reported: parking_lot::Mutex::default(),
         is_beside_flannel: AtomicBool::new(false),
         ready,
-        events: EventLog::default(),
+        events: process.events.clone(),
         started: SystemTime::now(),
     });
     let (stop, stopped) = watch::channel(false);
@@ -111,7 +111,12 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
 
 impl Standby {
     fn refusal(&self) -> ApiError {
-        self.failure.lock().clone().or_else(|| not_admitted(&self.reported.lock())).unwrap_or_else(|| {
+        // The error is that of the last attempt, and its cause may be gone by now.
+        let failure = self.failure.lock().clone().map(|error| ApiError {
+            next: format!("{}; then run `systemctl reload overlayd` to try again", error.next),
+            ..error
+        });
+        failure.or_else(|| not_admitted(&self.reported.lock())).unwrap_or_else(|| {
             ApiError::new(
                 Code::NotMember,
                 "not a member: run overlayctl init or join",
@@ -403,6 +408,7 @@ impl Backend for Standby {
             }
             // The server follows the events itself; this opens the stream.
             Request::EventsFollow => Ok(Response::Done { changed: false, notes: Vec::new() }),
+            Request::EventList => Ok(Response::Events(self.events.history())),
             Request::Membership(MembershipRequest::Init(request)) => self.init(request).await,
             Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force }) => {
                 let overlap = if force { Overlap::Accept } else { Overlap::Refuse };
@@ -612,5 +618,25 @@ mod tests {
         let refusal =
             standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::Status).await.expect_err("no member");
         assert!(refusal.code == "NOT_MEMBER" && refusal.why.contains(":1: puddle"), "{refusal}");
+    }
+
+    #[tokio::test]
+    async fn member_that_could_not_start_says_how_to_try_again_and_lists_its_events() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, _) = standby(place.path());
+        *standby.failure.lock() = Some(ApiError::new(Code::PortInUse, "taken", "by another", "free it"));
+        assert_eq!(standby.refusal().next, "free it; then run `systemctl reload overlayd` to try again");
+        standby.events.warn("config-refused", None, "a typo");
+        let listed = standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::EventList).await;
+        assert!(matches!(listed, Ok(Response::Events(events)) if events[0].cause == "a typo"));
+    }
+
+    #[tokio::test]
+    async fn cluster_name_with_a_space_is_refused_with_the_rule() {
+        let place = tempfile::tempdir().expect("a directory");
+        let (standby, paths) = standby(place.path());
+        std::fs::write(&standby.config_path, paths).expect("writable");
+        let refused = standby.init(InitRequest { cluster: "My Cluster".to_owned(), ..request(FREE) }).await;
+        assert!(refused.expect_err("a space").why.ends_with("and no spaces"));
     }
 }

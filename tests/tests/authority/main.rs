@@ -147,13 +147,31 @@ fn issuer_with_the_old_key_certifies_nobody_until_it_imports_the_new_one() {
 }
 
 #[test]
+fn host_that_joins_again_with_its_identity_gets_a_new_name_and_keeps_its_subnets() {
+    let Some(lab) = cluster("rename", 2) else { return };
+    let _logs = lab.lab.logs_on_failure();
+    let old = lab.certificate("h2").unwrap();
+    lab.lab.ctl_ok("h2", &["endpoint", "rm", lab.lab.container("h2c1").unwrap().view.namespace()]).unwrap();
+    lab.lab.ctl_ok("h2", &["leave", "--keep-identity"]).unwrap();
+    wait_for("h2 to be in standby", LIMIT, || lab.refused("h2", &["status"]).ok().filter(|(code, _)| *code == 8))
+        .unwrap();
+    let token = lab.invite("h1", &[]).unwrap();
+    lab.lab.ctl_ok("h2", &["join", &token, "--name", "db", "--timeout", "20s"]).unwrap();
+    let new = lab.certificate("h2").unwrap();
+    assert_eq!((&new["grants"], &new["id"]), (&old["grants"], &old["id"]));
+    let renamed = || lab.peer("h1", "db").filter(|peer| peer.data == DataState::Up && lab.peer("h1", "h2").is_none());
+    wait_for("h1 to know the new name", LIMIT, renamed).unwrap();
+}
+
+#[test]
 fn forgotten_host_is_cut_off_and_its_name_is_free() {
     let Some(lab) = cluster("forget", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
     lab.lab.expect_error("an authority revoked this host");
     wait_reaches(&lab, "h2c1", "h3c1");
     let old = lab.certificate("h3").unwrap();
-    lab.lab.ctl_ok("h1", &["node", "forget", "h3"]).unwrap();
+    let said = lab.lab.ctl_ok("h1", &["node", "forget", "h3"]).unwrap();
+    assert!(said.starts_with("h3 ("), "{said}");
     for host in ["h1", "h2"] {
         wait_for(&format!("{host} to cut h3 off"), LIMIT, || lab.peer(host, "h3").is_none().then_some(())).unwrap();
     }
