@@ -11,6 +11,7 @@ mod plugin;
 mod policy;
 mod route;
 mod service;
+mod tree;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;
 pub(crate) use route::Route;
 pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
+pub(crate) use tree::{parse, tree, usage_error};
 
 /// Shows and changes the overlay network of this host.
 #[derive(Debug, Parser)]
@@ -77,7 +79,7 @@ pub(crate) enum Command {
     Join(Join),
     /// Give the membership up.
     Leave {
-        /// Keep the identity key, to come back as the same host.
+        /// Keep the identity key, to come back as the same host. `join --name NEW` then renames it.
         #[arg(long)]
         keep_identity: bool,
     },
@@ -180,12 +182,12 @@ pub(crate) enum Command {
         #[arg(long, value_name = "NAME")]
         peer: Option<String>,
     },
-    /// Changes of state.
+    /// Changes of state: the last 1,000 since the daemon started, oldest first.
     Events {
-        /// Follow until interrupted.
-        #[arg(short, long, required = true)]
+        /// Print new events instead, as they happen, until interrupted.
+        #[arg(short, long)]
         follow: bool,
-        /// End after this many.
+        /// Print only the newest COUNT events; with --follow, end after that many.
         #[arg(short, long, value_name = "COUNT")]
         count: Option<u64>,
     },
@@ -199,7 +201,7 @@ pub(crate) enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
-    /// Write the manual pages, one per command.
+    /// Write the manual pages: one per command, overlayd(8) and overlayd.toml(5).
     Man {
         /// The directory to write to; it must exist.
         directory: PathBuf,
@@ -344,14 +346,19 @@ pub(crate) enum Endpoint {
     },
     /// Every container on this host.
     List,
+    /// One container in full.
+    Show {
+        /// The endpoint's name.
+        name: String,
+    },
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EndpointAdd {
     /// The endpoint's name; default: the namespace's.
     pub(crate) name: Option<String>,
-    /// The namespace: a name below /run/netns, or a path.
-    #[arg(long, value_name = "NAME|PATH", required_unless_present = "pid", conflicts_with = "pid")]
+    /// The namespace: a name below /run/netns, or a path; default: the endpoint's name.
+    #[arg(long, value_name = "NAME|PATH", required_unless_present_any = ["pid", "name"], conflicts_with = "pid")]
     pub(crate) netns: Option<String>,
     /// The namespace of this process.
     #[arg(long)]
@@ -378,6 +385,7 @@ pub(crate) enum Config {
         file: Option<PathBuf>,
     },
     /// The values in force.
+    #[command(visible_alias = "list")]
     Show {
         /// Also where each came from.
         #[arg(long)]
@@ -421,6 +429,7 @@ pub(crate) enum Key {
         kind: KeyKind,
     },
     /// Print the public half of a secret key file.
+    #[command(visible_alias = "show")]
     Public {
         /// The file.
         file: PathBuf,

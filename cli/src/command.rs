@@ -13,9 +13,11 @@ mod ipam;
 mod key;
 mod kubernetes;
 mod limit;
+mod man;
 mod membership;
 mod nat;
 mod network;
+mod node;
 mod passphrase;
 mod peer;
 mod ping;
@@ -29,7 +31,6 @@ mod trace;
 mod version;
 mod wait;
 
-use clap::CommandFactory;
 use overlay_control::Client;
 use overlay_control::api::{ApiError, Request, Response};
 use overlay_control::codes::{Code, exit};
@@ -105,7 +106,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Leave { keep_identity }) => membership::leave(context, keep_identity),
         Some(Command::Token(verb)) => membership::token(context, verb),
         Some(Command::Cert(verb)) => authority::cert(context, verb),
-        Some(Command::Node(verb)) => authority::node(context, verb),
+        Some(Command::Node(verb)) => node::run(context, verb),
         Some(Command::Ca(verb)) => authority::ca(context, verb),
         Some(Command::Peer(verb)) => peer::run(context, verb),
         Some(Command::Route(verb)) => route::run(context, verb),
@@ -130,21 +131,23 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Capture(words)) => capture::run(context, &words),
         Some(Command::Wait(verb)) => wait::run(context, verb),
         Some(Command::Doctor { fix, undo, peer }) => doctor::run(context, doctor::mode(fix, undo), peer),
-        Some(Command::Events { follow: _, count }) => events::run(context, count),
+        Some(Command::Events { follow: true, count }) => events::follow(context, count),
+        Some(Command::Events { follow: false, count }) => events::past(context, count),
         Some(Command::Version) => version::run(context),
         Some(Command::Key(verb)) => key::run(context, verb),
         Some(Command::Completion { shell }) => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Args::command(), "overlayctl", &mut script);
+            clap_complete::generate(shell, &mut crate::args::tree(), "overlayctl", &mut script);
             context.output.text(&String::from_utf8_lossy(&script))?;
             Ok(exit::OK)
         }
-        Some(Command::Man { directory }) => {
-            clap_mangen::generate_to(Args::command(), &directory).map_err(|error| {
-                let what = format!("cannot write manual pages to {}", directory.display());
-                ApiError::new(Code::Io, what, error.to_string(), "check that the directory exists and is writable")
-            })?;
-            Ok(exit::OK)
-        }
+        Some(Command::Man { directory }) => man::run(&directory),
     }
+}
+
+/// The error for a name that `overlayctl NOUN list` does not show.
+fn not_listed(noun: &str, name: &str) -> Failure {
+    let what = format!("there is no {noun} `{name}`");
+    let next = format!("see what there is with `overlayctl {noun} list`");
+    ApiError::new(Code::NotFound, what, "nothing of this name is known on this host", next).into()
 }

@@ -11,28 +11,28 @@ mod command;
 mod output;
 mod pcapng;
 mod table;
+mod terminal;
 mod units;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use clap::Parser;
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
-use crate::args::Args;
 use crate::output::{Failure, Output};
 
 fn main() -> ExitCode {
-    let json_wanted = std::env::args().any(|word| word == "--json" || word == "-j");
-    let args = match Args::try_parse() {
+    let words: Vec<_> = std::env::args_os().collect();
+    let json_wanted = words.iter().any(|word| word == "--json" || word == "-j");
+    let args = match args::parse(&words) {
         Ok(args) => args,
         Err(error) if !error.use_stderr() => {
             // Help and version were explicitly requested, so they go to standard output.
             let _ = error.print();
             return ExitCode::from(exit::OK);
         }
-        Err(error) => return fail(&usage(&error), json_wanted),
+        Err(error) => return fail(&args::usage_error(&error, &words), json_wanted),
     };
     let mut output = Output::new(&args.global);
     let json = args.global.json;
@@ -75,18 +75,4 @@ fn fail(error: &ApiError, json: bool) -> ExitCode {
     // If standard error is closed, there is nowhere left to report to.
     let _ = writeln!(io::stderr(), "{text}");
     ExitCode::from(error.exit())
-}
-
-fn usage(error: &clap::Error) -> ApiError {
-    let text = error.render().to_string();
-    let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned();
-    let more: Vec<&str> = text.lines().skip(1).map(str::trim).take_while(|line| !line.starts_with("Usage:")).collect();
-    let more = more.into_iter().filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
-    let why = if more.is_empty() { "the command line is not one of those known".to_owned() } else { more };
-    ApiError::new(
-        Code::Usage,
-        first,
-        why,
-        "`overlayctl help` shows every command, `overlayctl help COMMAND` one of them",
-    )
 }

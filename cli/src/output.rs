@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::args::Global;
 use crate::table::Table;
+use crate::terminal::{self, Style, Terminal};
 
 /// Why a command ended without success.
 #[derive(Debug)]
@@ -57,12 +58,18 @@ pub(crate) fn unexpected(response: &Response) -> Failure {
 pub(crate) struct Output {
     pub(crate) json: bool,
     pub(crate) quiet: bool,
+    terminal: Terminal,
     out: BufWriter<Stdout>,
 }
 
 impl Output {
     pub(crate) fn new(global: &Global) -> Self {
-        Self { json: global.json, quiet: global.quiet, out: BufWriter::new(io::stdout()) }
+        Self {
+            json: global.json,
+            quiet: global.quiet,
+            terminal: Terminal::of_stdout(),
+            out: BufWriter::new(io::stdout()),
+        }
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
@@ -72,6 +79,47 @@ impl Output {
     /// Prints one line.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
         Ok(writeln!(self.out, "{}", printable(text))?)
+    }
+
+    /// Prints one line made of pieces, each in its style.
+    pub(crate) fn styled(&mut self, pieces: &[(Style, &str)]) -> Result<(), Failure> {
+        let line: String = pieces.iter().map(|(style, text)| self.terminal.paint(*style, &printable(text))).collect();
+        Ok(writeln!(self.out, "{line}")?)
+    }
+
+    /// Prints a label and its text. On a terminal the text is broken into lines that are indented by `indent`. Elsewhere
+    /// it stays on one line, so that `grep` finds all of it.
+    pub(crate) fn paragraph(&mut self, label: (Style, &str), text: &str, indent: usize) -> Result<(), Failure> {
+        let Some(width) = self.terminal.width else { return self.styled(&[label, (Style::Plain, text)]) };
+        let lines = terminal::wrap(text, width.saturating_sub(label.1.chars().count()), width.saturating_sub(indent));
+        let margin = " ".repeat(indent);
+        let starts = std::iter::once(label).chain(std::iter::repeat((Style::Plain, margin.as_str())));
+        starts.zip(&lines).try_for_each(|(start, line)| self.styled(&[start, (Style::Plain, line)]))
+    }
+
+    /// The columns that `status` has to fit.
+    pub(crate) fn width(&self) -> usize {
+        self.terminal.width.unwrap_or(terminal::WIDTH)
+    }
+
+    /// Prints one thing in full: a heading, then its fields with aligned values.
+    pub(crate) fn fields(&mut self, heading: &str, fields: &[(&str, String)]) -> Result<(), Failure> {
+        let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+        self.line(heading)?;
+        fields.iter().try_for_each(|(name, value)| self.line(&format!("  {name:<width$}  {value}")))
+    }
+
+    /// Prints a table that has rows, with each cell in the style that `style` gives for its column and text.
+    pub(crate) fn styled_table(&mut self, table: &Table, style: impl Fn(&str, &str) -> Style) -> Result<(), Failure> {
+        let rows = table.padded_cells();
+        for (index, row) in rows.iter().enumerate() {
+            let style_of = |(header, cell): (&String, &String)| {
+                if index == 0 { Style::Heading } else { style(header.trim_end(), cell.trim_end()) }
+            };
+            let styles = rows[0].iter().zip(row).map(style_of);
+            self.styled(&styles.zip(row.iter().map(String::as_str)).collect::<Vec<_>>())?;
+        }
+        Ok(())
     }
 
     /// Prints text as it is.

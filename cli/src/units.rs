@@ -56,6 +56,11 @@ pub(crate) fn list<T: ToString>(items: &[T]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
+/// Labels or other pairs as `KEY=VALUE` with commas, or `-`.
+pub(crate) fn pairs<'a>(pairs: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    list(&pairs.into_iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
+}
+
 /// The text of a value, or `-`.
 pub(crate) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())

@@ -97,7 +97,8 @@ fn wrong_command_lines_are_said_with_exit_2() {
         &["policy", "test", "10.42.1.5", "10.42.2.1", "tcp"],
         &["policy", "test", "10.42.1.5", "10.42.2.1", "icmp/4"],
         &["flow", "kill"],
-        &["endpoint", "add", "web"],
+        &["endpoint", "add"],
+        &["node"],
         &["ping", "h2", "-c", "0"],
         &["wait", "ready", "--timeout", "2 weeks"],
     ] {
@@ -117,9 +118,61 @@ fn wrong_command_lines_are_said_with_exit_2() {
 #[test]
 fn namespace_that_does_not_exist_is_refused_before_anything_is_asked() {
     let daemon = Daemon::current(|request: &Request| panic!("nothing is to be asked, got {request:?}"));
-    let output = daemon.ctl(&["endpoint", "add", "--netns", "no-such-namespace"]);
-    assert_eq!(code(&output), 4);
-    assert!(stderr(&output).starts_with("error[NOT_FOUND]: no network namespace at /run/netns/no-such-namespace"));
+    for arguments in [["endpoint", "add", "--netns", "no-such"].as_slice(), &["endpoint", "add", "no-such"]] {
+        let output = daemon.ctl(arguments);
+        assert_eq!(code(&output), 4);
+        assert!(stderr(&output).starts_with("error[NOT_FOUND]: no network namespace at /run/netns/no-such"));
+    }
+}
+
+#[test]
+fn wrong_value_is_explained_and_the_help_of_its_command_is_named() {
+    let daemon = Daemon::current(|request: &Request| panic!("nothing is to be asked, got {request:?}"));
+    assert_eq!(
+        stderr(&daemon.ctl(&["limit", "set", "web", "--rate", "fast"])),
+        "error[USAGE]: invalid value 'fast' for '--rate <RATE>'\n\
+         why: expected a number and a unit, as in 100mbit or 1.5gbit\n\
+         next: `overlayctl help limit set` shows how to use it\n"
+    );
+    for (arguments, advice) in [
+        (["nat", "publish", "8080:80", "web"].as_slice(), "`overlayctl nat publish 8080 TARGET:80`"),
+        (&["node"], "why: its subcommands are list, show, forget\n"),
+    ] {
+        let text = stderr(&daemon.ctl(arguments));
+        assert!(text.contains(advice), "{text}");
+    }
+}
+
+#[test]
+fn show_of_an_unknown_name_points_to_the_list_with_exit_4() {
+    let daemon = Daemon::current(answers::answer);
+    for noun in ["node", "token", "endpoint", "limit", "nat", "instance", "check"] {
+        let output = daemon.ctl(&[noun, "show", "9"]);
+        assert_eq!(code(&output), 4, "{noun}");
+        assert!(stderr(&output).contains(&format!("`overlayctl {noun} list`")), "{}", stderr(&output));
+    }
+}
+
+#[test]
+fn network_that_differs_from_another_only_in_case_is_refused() {
+    let output = Daemon::current(answers::answer).ctl(&["network", "create", "Shop"]);
+    assert_eq!(code(&output), 5);
+    assert!(stderr(&output).contains("write `shop`"), "{}", stderr(&output));
+}
+
+#[test]
+fn policy_check_without_a_daemon_finds_all_but_unknown_names() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (file, none) = (directory.path().join("rules"), directory.path().join("none.sock"));
+    let check = |rules: &str| {
+        std::fs::write(&file, rules).expect("written");
+        ctl(&none, &["policy", "check", file.to_str().expect("text")])
+    };
+    let output = check("allow tcp/22 from host:h9 to any\nallow any from any to any\ndeny tcp/80 from any to any\n");
+    let shadowed = "no problems, rules: 3\n  rule 3: never decides, because rule 2 already matches all it matches\n";
+    assert_eq!((code(&output), stdout(&output).as_str()), (0, shadowed));
+    assert!(stderr(&output).starts_with("note: names of hosts, networks and services were not checked"));
+    assert_eq!(code(&check("permit all\n")), 2);
 }
 
 #[test]

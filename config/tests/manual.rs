@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use overlay_config::schema::{Key, keys};
+use overlay_config::schema::{Key, as_toml, keys};
 use overlay_config::{Applies, Config, diff};
 
 const END: &str = "<!-- end of keys -->";
@@ -15,17 +15,6 @@ fn page_path() -> PathBuf {
 
 fn page() -> String {
     std::fs::read_to_string(page_path()).expect("the page exists")
-}
-
-/// A value that `config show` prints, as it is written in a file.
-fn as_toml(shown: &str) -> String {
-    if format!("value = {shown}").parse::<toml::Table>().is_ok() {
-        return shown.to_owned();
-    }
-    match shown.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        Some(list) => format!("[\"{}\"]", list.replace(", ", "\", \"")),
-        None => format!("\"{shown}\""),
-    }
 }
 
 fn table(section: &str) -> String {
@@ -68,7 +57,10 @@ fn manual_has_the_current_tables() {
     let current = with_current_tables(page.clone());
     if page != current {
         let is_wanted = std::env::var_os("UPDATE_GOLDEN").is_some();
-        assert!(is_wanted, "docs/reference/configuration.md is stale; UPDATE_GOLDEN=1 cargo test -p overlay-config rewrites it");
+        assert!(
+            is_wanted,
+            "docs/reference/configuration.md is stale; UPDATE_GOLDEN=1 cargo test -p overlay-config rewrites it"
+        );
         // Another test may be reading the page.
         let new = page_path().with_extension("md.new");
         std::fs::write(&new, &current).and_then(|()| std::fs::rename(&new, page_path())).expect("the page is written");

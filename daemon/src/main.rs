@@ -39,3 +39,18 @@ fn main() -> ExitCode {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    #[test]
+    fn manual_page_has_every_option() {
+        let page = include_str!("../../cli/src/command/man/overlayd.8").replace("\\-", "-");
+        for option in Arguments::command().get_arguments().filter_map(clap::Arg::get_long) {
+            assert!(page.contains(&format!(".TP\n\\fB--{option}\\fR")), "overlayd(8) lacks --{option}");
+        }
+    }
+}

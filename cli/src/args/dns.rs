@@ -5,6 +5,7 @@ use clap::Subcommand;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dns {
     /// The server of names on this host.
+    #[command(visible_alias = "show")]
     Status,
     /// Give an endpoint of this host names, instead of those it was given before.
     Name {

@@ -10,6 +10,7 @@ pub(crate) enum Kubernetes {
     /// Look at a cluster before installing the overlay; changes nothing. Runs `kubectl`.
     Check(ClusterAccess),
     /// The Services and network policies that this node's daemon has in force.
+    #[command(visible_alias = "show")]
     Status,
     /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
     Remove(Removal),

@@ -18,7 +18,7 @@ pub(crate) enum Limit {
     Set {
         /// A container of this host, an address or prefix, or `peer:NAME`.
         selector: String,
-        /// Bits per second, as `100mbit`, `1.5gbit` or `64kbit`.
+        /// Bits per second, as `100mbit`, `1.5gbit`, `64kbit` or `100Mbps`.
         #[arg(long, value_parser = bit_rate, required_unless_present = "pps")]
         rate: Option<u64>,
         /// Bytes that may come at once, as `256k` or `1m`; default: 50 ms' worth, at least 128k.
@@ -33,6 +33,11 @@ pub(crate) enum Limit {
     },
     /// Every limit, and what it dropped.
     List,
+    /// One limit in full.
+    Show {
+        /// As it was set.
+        selector: String,
+    },
     /// Take a limit away.
     Rm {
         /// As it was set.
@@ -58,7 +63,11 @@ fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
 fn bit_rate(text: &str) -> Result<u64, String> {
     const UNITS: [(&str, u64); 5] =
         [("bit", 1), ("kbit", 1000), ("mbit", 1_000_000), ("gbit", 1_000_000_000), ("tbit", 1_000_000_000_000)];
-    with_unit(text, &UNITS).ok_or_else(|| "expected a number and a unit, as in 100mbit or 1.5gbit".to_owned())
+    if text.ends_with("Bps") || text.ends_with("B/s") {
+        return Err("a rate is given in bits per second, not in bytes: 10 MB/s is 80mbit".to_owned());
+    }
+    let text = text.to_ascii_lowercase().replace("bit/s", "bit").replace("bps", "bit");
+    with_unit(&text, &UNITS).ok_or_else(|| "expected a number and a unit, as in 100mbit or 1.5gbit".to_owned())
 }
 
 fn byte_count(text: &str) -> Result<u64, String> {
@@ -75,6 +84,8 @@ mod tests {
     fn rates_and_bursts_parse_and_odd_ones_are_refused() {
         assert_eq!(bit_rate("100mbit"), Ok(100_000_000));
         assert_eq!(bit_rate("1.5Gbit"), Ok(1_500_000_000));
+        assert_eq!([bit_rate("100Mbps"), bit_rate("100Mbit/s")], [Ok(100_000_000), Ok(100_000_000)]);
+        assert!(bit_rate("100MBps").is_err_and(|why| why.contains("not in bytes")));
         assert_eq!(bit_rate("64000"), Ok(64_000));
         assert_eq!(byte_count("256k"), Ok(262_144));
         assert_eq!(byte_count("1m"), Ok(1 << 20));

@@ -89,6 +89,11 @@ pub(crate) struct Join {
 pub(crate) enum Token {
     /// Every token made here.
     List,
+    /// One token with the hosts that it admitted. The secret is not kept.
+    Show {
+        /// Its id, as `token list` shows it.
+        id: String,
+    },
     /// Withdraw a token; hosts it admitted stay members.
     Revoke {
         /// Its id, as `token list` shows it.
@@ -116,6 +121,13 @@ pub(crate) enum Cert {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Node {
+    /// Every host of the cluster, this one included.
+    List,
+    /// One host in full.
+    Show {
+        /// Its name or host id; default: this host.
+        member: Option<String>,
+    },
     /// Cut a member off for good, and free its subnets after 31 days if this issuer admitted it.
     Forget {
         /// The member's name or host id.
@@ -125,6 +137,8 @@ pub(crate) enum Node {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Ca {
+    /// The authority's keys that have signed the members' certificates, and the issuers.
+    Show,
     /// Write the authority's key to a file, encrypted with a passphrase, for a backup or a second issuer.
     Export {
         /// The file; an existing one is never overwritten.

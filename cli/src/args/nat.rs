@@ -22,6 +22,12 @@ pub(crate) enum Nat {
     },
     /// Every published port.
     List,
+    /// Where one port of this host leads.
+    Show {
+        /// The host's side; without a protocol: both.
+        #[arg(value_name = "[ADDRESS:]PORT[/tcp|udp]")]
+        port: HostPort,
+    },
     /// Take ports back.
     Unpublish {
         /// The host's side, as it was published; without a protocol: both.
@@ -57,9 +63,22 @@ impl FromStr for HostPort {
         }
         match place.parse::<SocketAddr>() {
             Ok(address) => Ok(Self { ip: Some(address.ip()), port: address.port(), protocol }),
-            Err(_) => Err("expected PORT, ADDRESS:PORT or [ADDRESS]:PORT, then /tcp or /udp".into()),
+            Err(_) => Err(in_dockers_form(place, protocol)
+                .unwrap_or_else(|| "expected PORT, ADDRESS:PORT or [ADDRESS]:PORT, then /tcp or /udp".into())),
         }
     }
+}
+
+/// The advice for `[ADDRESS:]PORT:PORT`, which is how Docker's `-p` is written.
+fn in_dockers_form(place: &str, protocol: Option<PortProtocol>) -> Option<String> {
+    let (outer, inner) = place.rsplit_once(':')?;
+    let inner: u16 = inner.parse().ok()?;
+    let protocol = protocol.map(|protocol| format!("/{protocol}")).unwrap_or_default();
+    (outer.parse::<u16>().is_ok() || outer.parse::<SocketAddr>().is_ok()).then(|| {
+        format!(
+            "the container's port goes with the container: `overlayctl nat publish {outer}{protocol} TARGET:{inner}`"
+        )
+    })
 }
 
 /// Where a port leads, as it is written.

@@ -11,8 +11,9 @@ use super::lifetime;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Policy {
     /// The rules in force here, and whose they are.
+    #[command(visible_alias = "list")]
     Show,
-    /// Whether a file of rules would be accepted.
+    /// Whether a file of rules would be accepted; works without a daemon, except for checking names.
     Check {
         /// A file of rules, one per line, `default ACTION` among them; `-` for standard input.
         file: PathBuf,

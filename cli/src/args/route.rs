@@ -39,6 +39,7 @@ pub(crate) enum Route {
         member: String,
     },
     /// Who claims a prefix or address, and which claim counts.
+    #[command(visible_alias = "show")]
     Why {
         /// A prefix or an address.
         target: String,

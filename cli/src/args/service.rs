@@ -17,7 +17,6 @@ pub(crate) enum Service {
         name: String,
     },
     /// Every service.
-    #[command(visible_alias = "ls")]
     List,
     /// One service with its instances.
     Show {
@@ -116,8 +115,15 @@ pub(crate) enum Instance {
         id: String,
     },
     /// Every instance of the cluster.
-    #[command(visible_alias = "ls")]
     List,
+    /// One instance in full. Ids are unique on a host only, so there may be several.
+    Show {
+        /// Its id.
+        id: String,
+        /// Only the instance on this host.
+        #[arg(long, value_name = "NAME")]
+        host: Option<String>,
+    },
     /// Set an instance's share of new connections.
     Weight {
         /// Its id.
@@ -199,8 +205,12 @@ impl InstanceWords {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Check {
     /// The checks of this host.
-    #[command(visible_alias = "ls")]
     List,
+    /// One check with its settings and all that it said last.
+    Show {
+        /// The check's id.
+        id: String,
+    },
     /// Tell a check with a TTL that all is well.
     Pass(CheckReport),
     /// Tell a check with a TTL that something is wrong, and it works.
@@ -213,7 +223,7 @@ impl Check {
     /// What is told.
     pub(crate) fn report(self) -> Option<(Health, CheckReport)> {
         match self {
-            Self::List => None,
+            Self::List | Self::Show { .. } => None,
             Self::Pass(report) => Some((Health::Passing, report)),
             Self::Warn(report) => Some((Health::Warning, report)),
             Self::Fail(report) => Some((Health::Critical, report)),

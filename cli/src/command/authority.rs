@@ -1,6 +1,6 @@
-//! `overlayctl cert`, `node` and `ca`.
+//! `overlayctl cert` and `ca`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use super::Context;
 use super::passphrase::{self, Use};
-use crate::args::{Ca, Cert, Node};
+use crate::args::{Ca, Cert};
 use crate::output::{Failure, Outcome, Output, unexpected};
 use crate::table::Table;
 use crate::units;
@@ -71,14 +71,9 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
     }
 }
 
-pub(super) fn node(context: &mut Context<'_>, verb: Node) -> Outcome {
-    let Node::Forget { member } = verb;
-    let done = format!("{member} is cut off for good");
-    context.change_membership(MembershipRequest::NodeForget { member }, &done)
-}
-
 pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
     match verb {
+        Ca::Show => show_authority(context),
         Ca::Export { file, passphrase_file } => {
             // Ask before creating the file, so that aborting at the prompt leaves nothing behind.
             let passphrase = passphrase::read(passphrase_file.as_deref(), Use::New)?;
@@ -129,6 +124,28 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
     }
 }
 
+/// Shows the authority as the certificates that are not revoked describe it. It has two keys during a rotation.
+fn show_authority(context: &mut Context<'_>) -> Outcome {
+    let mut certificates = certificates(context)?;
+    certificates.retain(|certificate| certificate.state != "revoked");
+    let mut keys: BTreeMap<&str, usize> = BTreeMap::new();
+    certificates.iter().for_each(|certificate| *keys.entry(&certificate.ca).or_default() += 1);
+    let issuers = certificates.iter().filter(|certificate| certificate.rights.iter().any(|right| right == "issuer"));
+    let issuers: Vec<&str> = issuers.map(|certificate| certificate.name.as_str()).collect();
+    if context.output.json {
+        let keys: Vec<_> =
+            keys.iter().map(|(id, count)| serde_json::json!({ "id": id, "certificates": count })).collect();
+        context.output.object("ca", &serde_json::json!({ "keys": keys, "issuers": issuers }))?;
+    } else if keys.is_empty() {
+        context.output.note("no authority: this cluster is made by its files")?;
+    } else {
+        let key = |(id, count): (&&str, &usize)| ("key", format!("{id} (certificates: {count})"));
+        let fields: Vec<_> = keys.iter().map(key).chain([("issuers", units::list(&issuers))]).collect();
+        context.output.fields("authority", &fields)?;
+    }
+    Ok(exit::OK)
+}
+
 /// Creates the file for an export and reserves disk space for it.
 fn create(path: &Path) -> Result<File, Failure> {
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
@@ -175,7 +192,7 @@ fn table(certificates: &[CertificateInfo]) -> Table {
             format!("{}{own}", certificate.name),
             certificate.serial.clone(),
             certificate.state.clone(),
-            certificate.expires.to_string(),
+            certificate.expires.to_short_string(),
             units::list(&certificate.grants),
             units::list(&certificate.rights),
             units::list(&labels(certificate)),
@@ -196,8 +213,8 @@ fn show(output: &mut Output, certificate: &CertificateInfo) -> Result<(), Failur
         ("identity", certificate.identity.to_string()),
         ("serial", certificate.serial.clone()),
         ("authority", certificate.ca.clone()),
-        ("from", certificate.from.to_string()),
-        ("expires", certificate.expires.to_string()),
+        ("from", certificate.from.to_short_string()),
+        ("expires", certificate.expires.to_short_string()),
         ("grants", units::list(&certificate.grants)),
         ("rights", units::list(&certificate.rights)),
         ("labels", units::list(&labels(certificate))),

@@ -62,7 +62,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
                 past.author.clone(),
                 past.made.clone(),
                 units::or_dash(past.rules),
-                past.seen.to_string(),
+                past.seen.to_short_string(),
             ]);
         }
         context.output.line("")?;

@@ -1,6 +1,7 @@
 //! `overlayctl config`.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use overlay_config::{Applies, Change, Config, Setting, defaults};
 use overlay_control::api::{Request, Response};
@@ -20,11 +21,15 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
         args::Config::Check { file } => {
             let path = file.unwrap_or_else(|| PathBuf::from(defaults::CONFIG_FILE));
             let config = Config::load(&path)?;
+            let note = closed_to_daemon(&path, &std::fs::read_to_string("/etc/passwd").unwrap_or_default());
             if context.output.json {
-                let value = serde_json::json!({ "file": path, "ok": true, "members": config.members.len() });
+                let (members, notes) = (config.members.len(), note.as_slice());
+                let value = serde_json::json!({ "file": path, "ok": true, "members": members, "notes": notes });
                 context.output.object("config-check", &value)?;
             } else {
                 context.output.note(&format!("{}: no problems", path.display()))?;
+                context.output.flush()?;
+                note.iter().for_each(|note| context.output.remark(note));
             }
             Ok(exit::OK)
         }
@@ -47,6 +52,21 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Config) -> Outcome {
             Ok(exit::OK)
         }
     }
+}
+
+/// A warning if the file's mode keeps out the user that the shipped unit runs the daemon as. Root can read it all the same.
+fn closed_to_daemon(path: &Path, passwd: &str) -> Option<String> {
+    let mut ids = passwd.lines().find_map(|line| line.strip_prefix("overlay:"))?.split(':').skip(1);
+    let (uid, gid): (u32, u32) = (ids.next()?.parse().ok()?, ids.next()?.parse().ok()?);
+    let file = path.metadata().ok()?;
+    let read_bit = match (file.uid() == uid, file.gid() == gid) {
+        (true, _) => 0o400,
+        (false, true) => 0o040,
+        (false, false) => 0o004,
+    };
+    (file.mode() & read_bit == 0).then(|| {
+        format!("the daemon runs as the user overlay, which may not read this file; run `chmod 644 {}`", path.display())
+    })
 }
 
 fn show(output: &mut Output, settings: &[Setting], origin: bool) -> Result<(), Failure> {
@@ -80,4 +100,25 @@ fn changes(context: &mut Context<'_>, request: Request, none: &str) -> Outcome {
     }
     context.output.table(&table, none)?;
     Ok(exit::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn file_that_the_daemons_user_may_not_read_gets_a_warning() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let own = file.path().metadata().expect("it exists");
+        let warns = |mode, uid: u32, gid: u32| {
+            std::fs::set_permissions(file.path(), std::fs::Permissions::from_mode(mode)).expect("own file");
+            closed_to_daemon(file.path(), &format!("overlay:x:{uid}:{gid}::/:\n")).is_some()
+        };
+        let (uid, gid) = (own.uid(), own.gid());
+        assert!(warns(0o600, uid + 1, gid) && warns(0o640, uid + 1, gid + 1));
+        assert!(!warns(0o600, uid, gid) && !warns(0o640, uid + 1, gid) && !warns(0o644, uid + 1, gid + 1));
+        assert_eq!(closed_to_daemon(file.path(), "root:x:0:0::/:\n"), None);
+    }
 }

@@ -9,9 +9,9 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use super::Context;
+use super::{Context, not_listed};
 use crate::args::{Endpoint, EndpointAdd};
-use crate::output::{Outcome, unexpected};
+use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
 use crate::units;
 
@@ -38,10 +38,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
             context.change(Request::EndpointLabel(change), &done)
         }
         Endpoint::List => {
-            let endpoints = match context.call(Request::EndpointList)? {
-                Response::Endpoints(endpoints) => endpoints,
-                other => return Err(unexpected(&other)),
-            };
+            let endpoints = endpoints(context)?;
             if context.output.json {
                 context.output.object("endpoint-list", &serde_json::json!({ "endpoints": endpoints }))?;
             } else {
@@ -49,26 +46,58 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
             }
             Ok(exit::OK)
         }
+        Endpoint::Show { name } => show(context, &name),
+    }
+}
+
+fn endpoints(context: &mut Context<'_>) -> Result<Vec<EndpointInfo>, Failure> {
+    match context.call(Request::EndpointList)? {
+        Response::Endpoints(endpoints) => Ok(endpoints),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn show(context: &mut Context<'_>, name: &str) -> Outcome {
+    let endpoint = endpoints(context)?.into_iter().find(|endpoint| endpoint.name == name);
+    let endpoint = endpoint.ok_or_else(|| not_listed("endpoint", name))?;
+    if context.output.json {
+        // The schema `endpoint` is the lease that `endpoint add` prints.
+        context.output.object("endpoint-show", &endpoint)?;
+        return Ok(exit::OK);
+    }
+    let fields = [
+        ("network", endpoint.network.unwrap_or_else(|| DEFAULT_NETWORK.to_owned())),
+        ("addresses", units::list(&endpoint.addresses)),
+        ("link", endpoint.host_interface),
+        ("inside", endpoint.interface),
+        ("namespace", endpoint.netns),
+        ("owner", units::or_dash(endpoint.owner)),
+        ("labels", units::pairs(&endpoint.labels)),
+    ];
+    context.output.fields(&format!("endpoint {name}: {}", state(endpoint.state)), &fields)?;
+    Ok(exit::OK)
+}
+
+fn state(state: EndpointState) -> &'static str {
+    match state {
+        EndpointState::Prepared => "prepared",
+        EndpointState::Attached => "attached",
+        EndpointState::Gone => "gone",
     }
 }
 
 fn table(endpoints: &[EndpointInfo]) -> Table {
     let mut table = Table::new(&["ENDPOINT", "STATE", "NETWORK", "ADDRESSES", "LINK", "INSIDE", "NAMESPACE", "LABELS"]);
     for endpoint in endpoints {
-        let state = match endpoint.state {
-            EndpointState::Prepared => "prepared",
-            EndpointState::Attached => "attached",
-            EndpointState::Gone => "gone",
-        };
         table.row(vec![
             endpoint.name.clone(),
-            state.to_owned(),
+            state(endpoint.state).to_owned(),
             endpoint.network.clone().unwrap_or_else(|| DEFAULT_NETWORK.to_owned()),
             units::list(&endpoint.addresses),
             endpoint.host_interface.clone(),
             endpoint.interface.clone(),
             endpoint.netns.clone(),
-            units::list(&endpoint.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()),
+            units::pairs(&endpoint.labels),
         ]);
     }
     table
@@ -78,10 +107,12 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
     let namespace = match (&add.netns, add.pid) {
         (Some(netns), _) => Namespace::named(netns),
         (None, Some(pid)) => Namespace::of_process(pid),
-        (None, None) => return Err(missing().into()),
+        (None, None) => Namespace::named(add.name.as_deref().ok_or_else(missing)?),
     };
     namespace.check()?;
-    let name = match add.name.or_else(|| add.netns.as_deref().map(netns_attach::base_name)) {
+    // A single argument is the namespace, which may be a path.
+    let alone = add.name.as_deref().filter(|_| add.netns.is_none() && add.pid.is_none()).map(netns_attach::base_name);
+    let name = match alone.or(add.name).or_else(|| add.netns.as_deref().map(netns_attach::base_name)) {
         Some(name) => name,
         None => format!("pid-{}", add.pid.unwrap_or_default()),
     };

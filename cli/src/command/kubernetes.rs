@@ -44,7 +44,7 @@ fn status(context: &mut Context<'_>) -> Outcome {
     };
     for (name, value) in [
         ("tables", tables.to_owned()),
-        ("changed", units::or_dash(status.changed)),
+        ("changed", units::or_dash(status.changed.map(overlay_control::Timestamp::to_short_string))),
         ("service ranges", units::list(&status.service_ranges)),
         ("services", status.services.to_string()),
         ("endpoints", status.endpoints.to_string()),

@@ -3,9 +3,9 @@
 use overlay_control::api::{LimitInfo, LimitRate, LimitRequest, Request, Response};
 use overlay_control::codes::exit;
 
-use super::Context;
+use super::{Context, not_listed};
 use crate::args::{Limit, LimitDirection};
-use crate::output::{Outcome, unexpected};
+use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
 use crate::units;
 
@@ -26,10 +26,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
             context.change(Request::Limit(LimitRequest::Remove { selector }), &done)
         }
         Limit::List => {
-            let limits = match context.call(Request::Limit(LimitRequest::List))? {
-                Response::Limits(limits) => limits,
-                other => return Err(unexpected(&other)),
-            };
+            let limits = limits(context)?;
             if context.output.json {
                 context.output.object("limit-list", &serde_json::json!({ "limits": limits }))?;
             } else {
@@ -37,7 +34,35 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
             }
             Ok(exit::OK)
         }
+        Limit::Show { selector } => show(context, &selector),
     }
+}
+
+fn limits(context: &mut Context<'_>) -> Result<Vec<LimitInfo>, Failure> {
+    match context.call(Request::Limit(LimitRequest::List))? {
+        Response::Limits(limits) => Ok(limits),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn show(context: &mut Context<'_>, selector: &str) -> Outcome {
+    let limit = limits(context)?.into_iter().find(|limit| limit.selector == selector);
+    let limit = limit.ok_or_else(|| not_listed("limit", selector))?;
+    if context.output.json {
+        context.output.object("limit", &limit)?;
+        return Ok(exit::OK);
+    }
+    let direction = |rate: LimitRate, dropped: u64| match words(rate).as_str() {
+        "" => "not limited".to_owned(),
+        words => format!("{words}; {dropped} packets dropped"),
+    };
+    let fields = [
+        ("addresses", units::list(&limit.prefixes)),
+        ("sends", direction(limit.from, limit.dropped_from)),
+        ("gets", direction(limit.to, limit.dropped_to)),
+    ];
+    context.output.fields(&format!("limit {selector} ({})", limit.kind), &fields)?;
+    Ok(exit::OK)
 }
 
 fn table(limits: &[LimitInfo]) -> Table {

@@ -13,7 +13,7 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 
-use super::Context;
+use super::{Context, not_listed};
 use crate::args::{Init, Invite, Join, Token};
 use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
@@ -89,7 +89,7 @@ pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
         context.output.remark(&format!(
             "the token is valid for {}, until {}",
             units::age(seconds * 1000),
-            invitation.expires
+            invitation.expires.to_short_string()
         ));
         if !ttl.has_unit {
             context
@@ -104,14 +104,28 @@ pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
 pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
     match verb {
         Token::List => {
-            let tokens = match context.membership(MembershipRequest::TokenList)? {
-                Response::Membership(MembershipResponse::Tokens(tokens)) => tokens,
-                other => return Err(unexpected(&other)),
-            };
+            let tokens = tokens(context)?;
             if context.output.json {
                 context.output.object("token-list", &serde_json::json!({ "tokens": tokens }))?;
             } else {
                 context.output.table(&table(&tokens), "no tokens: `overlayctl invite` makes one")?;
+            }
+            Ok(exit::OK)
+        }
+        Token::Show { id } => {
+            let token = tokens(context)?.into_iter().find(|token| token.id == id);
+            let token = token.ok_or_else(|| not_listed("token", &id))?;
+            if context.output.json {
+                context.output.object("token", &token)?;
+            } else {
+                let fields = [
+                    ("uses left", token.uses_left.to_string()),
+                    ("expires", token.expires.to_short_string()),
+                    ("name", units::or_dash(token.name.as_ref())),
+                    ("labels", units::pairs(&token.labels)),
+                    ("admitted", units::list(&token.redeemed_by)),
+                ];
+                context.output.fields(&format!("token {id}: {}", token.state), &fields)?;
             }
             Ok(exit::OK)
         }
@@ -122,17 +136,23 @@ pub(super) fn token(context: &mut Context<'_>, verb: Token) -> Outcome {
     }
 }
 
+fn tokens(context: &mut Context<'_>) -> Result<Vec<TokenInfo>, Failure> {
+    match context.membership(MembershipRequest::TokenList)? {
+        Response::Membership(MembershipResponse::Tokens(tokens)) => Ok(tokens),
+        other => Err(unexpected(&other)),
+    }
+}
+
 fn table(tokens: &[TokenInfo]) -> Table {
     let mut table = Table::new(&["TOKEN", "STATE", "USES LEFT", "EXPIRES", "NAME", "LABELS", "ADMITTED"]);
     for token in tokens {
-        let labels: Vec<String> = token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         table.row(vec![
             token.id.clone(),
             token.state.clone(),
             token.uses_left.to_string(),
-            token.expires.to_string(),
+            token.expires.to_short_string(),
             units::or_dash(token.name.as_ref()),
-            units::list(&labels),
+            units::pairs(&token.labels),
             token.redeemed_by.len().to_string(),
         ]);
     }

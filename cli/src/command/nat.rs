@@ -24,8 +24,27 @@ pub(super) fn run(context: &mut Context<'_>, verb: Nat) -> Outcome {
             }
             Ok(exit::OK)
         }
+        Nat::Show { port } => show(context, port),
         Nat::Unpublish { port, owner } => unpublish(context, port, owner),
     }
+}
+
+/// Shows a port, which has one entry for each family and protocol.
+fn show(context: &mut Context<'_>, port: HostPort) -> Outcome {
+    let selector = PortSelector { owner: None, host_ip: port.ip, host_port: Some(port.port), protocol: port.protocol };
+    let mut ports = ports(context, NatRequest::List)?;
+    ports.retain(|one| selector.matches(one));
+    if ports.is_empty() {
+        let what = format!("port {} is not published", port.port);
+        let why = "no published port of this host has this number, address and protocol";
+        return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl nat list`").into());
+    }
+    if context.output.json {
+        context.output.object("nat-show", &serde_json::json!({ "ports": ports }))?;
+    } else {
+        context.output.table(&table(&ports), "")?;
+    }
+    Ok(exit::OK)
 }
 
 fn ports(context: &mut Context<'_>, request: NatRequest) -> Result<Vec<PublishedPort>, Failure> {

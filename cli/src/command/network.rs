@@ -1,7 +1,7 @@
 //! `overlayctl network`: networks of the cluster.
 
-use overlay_control::api::{NetworkCreate, NetworkInfo, NetworkRequest, Request, Response};
-use overlay_control::codes::exit;
+use overlay_control::api::{ApiError, NetworkCreate, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use crate::args::Network;
@@ -12,6 +12,7 @@ use crate::units;
 pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
     match verb {
         Network::Create(words) => {
+            refuse_lookalike(&ask(context, NetworkRequest::List)?, &words.name)?;
             let done = format!("network {} made", words.name);
             let mode = words.mode.map(Into::into);
             let create = NetworkCreate { name: words.name, pool: words.pool, internal: words.internal, mode };
@@ -48,6 +49,19 @@ fn ask(context: &mut Context<'_>, request: NetworkRequest) -> Result<Vec<Network
     match context.call(Request::Network(request))? {
         Response::Networks(networks) => Ok(networks),
         other => Err(unexpected(&other)),
+    }
+}
+
+/// Refuses a new network whose name differs from another's only in case.
+fn refuse_lookalike(known: &[NetworkInfo], name: &str) -> Result<(), ApiError> {
+    match known.iter().find(|network| network.name.eq_ignore_ascii_case(name)) {
+        Some(other) if known.iter().all(|network| network.name != name) => Err(ApiError::new(
+            Code::Conflict,
+            format!("network {name} would differ from {} only in case", other.name),
+            "they would be two networks, and DNS could not tell them apart",
+            format!("write `{}` to take part in that network, or choose another name", other.name),
+        )),
+        _ => Ok(()),
     }
 }
 

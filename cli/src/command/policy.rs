@@ -6,7 +6,8 @@ use std::path::Path;
 
 use overlay_control::api::{ApiError, PolicyTest, PolicyView, Request, Response, TestVerdict, Verdict};
 use overlay_control::codes::{Code, exit};
-use overlay_wire::policy::{PolicyFile, PolicyFileError};
+use overlay_dataplane::{CompiledPolicy, Warning};
+use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet};
 
 use super::{Context, cluster_policy, flow};
 use crate::args::Policy;
@@ -29,24 +30,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Policy::Check { file } => {
-            let policy = read(&file)?.policy;
-            let rules = policy.rules.len();
-            match context.call(Request::PolicyCheck { policy })? {
-                Response::Done { changed: _, notes } => {
-                    if context.output.json {
-                        context
-                            .output
-                            .object("policy-check", &serde_json::json!({ "rules": rules, "notes": notes }))?;
-                    } else {
-                        context.output.note(&format!("no problems, rules: {rules}"))?;
-                        notes.iter().try_for_each(|note| context.output.note(&format!("  {note}")))?;
-                    }
-                    Ok(exit::OK)
-                }
-                other => Err(unexpected(&other)),
-            }
-        }
+        Policy::Check { file } => check(context, &read(&file)?.policy),
         Policy::Apply { file, confirm, local: false, reset: _ } => {
             let text = file.as_deref().map(read).transpose()?.map(|file| file.text).unwrap_or_default();
             cluster_policy::apply(context, text, confirm)
@@ -63,6 +47,39 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
             test(context, packet(from, to, &protocol, source_port)?)
         }
     }
+}
+
+/// Prints the warnings about a policy. Only a member's daemon knows which hosts, networks and services exist.
+fn check(context: &mut Context<'_>, policy: &PolicySet) -> Outcome {
+    let is_absent = |error: &ApiError| {
+        matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember | Code::Permission))
+    };
+    let (notes, absence) = match context.call(Request::PolicyCheck { policy: policy.clone() }) {
+        Ok(Response::Done { notes, .. }) => (notes, None),
+        Ok(other) => return Err(unexpected(&other)),
+        Err(Failure::Api(error)) if is_absent(&error) => (warnings_without_names(policy), Some(error.what)),
+        Err(failure) => return Err(failure),
+    };
+    let (output, rules) = (&mut *context.output, policy.rules.len());
+    if output.json {
+        let checked = serde_json::json!({ "rules": rules, "notes": notes, "names_checked": absence.is_none() });
+        output.object("policy-check", &checked)?;
+        return Ok(exit::OK);
+    }
+    output.note(&format!("no problems, rules: {rules}"))?;
+    notes.iter().try_for_each(|note| output.note(&format!("  {note}")))?;
+    if let Some(absence) = absence {
+        output.flush()?;
+        output.remark(&format!("names of hosts, networks and services were not checked: {absence}"));
+    }
+    Ok(exit::OK)
+}
+
+/// The warnings that hold in every cluster. The compiler sets a rule with an unknown name aside, so it causes no others.
+fn warnings_without_names(policy: &PolicySet) -> Vec<String> {
+    let compiled = CompiledPolicy::compile(policy, &|_: &str| None);
+    let holds = |warning: &&Warning| matches!(warning, Warning::Families { .. } | Warning::Shadowed { .. });
+    compiled.warnings().iter().filter(holds).map(ToString::to_string).collect()
 }
 
 /// Replaces this host's own policy.

@@ -6,7 +6,7 @@ use overlay_control::api::{
 use overlay_control::codes::{Code, exit};
 use overlay_wire::service::{CheckSpec, Definition, Probe, Registration, ServiceMode, ServicePort};
 
-use super::Context;
+use super::{Context, not_listed};
 use crate::args::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
 use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
@@ -155,31 +155,65 @@ fn instances(list: &[InstanceInfo]) -> Table {
     let mut table = Table::new(&["SERVICE", "HOST", "ID", "ADDRESS", "WEIGHT", "STATE", "CHECKS", "NOW"]);
     for info in list {
         let instance = &info.instance;
-        let port = if instance.port == 0 { String::new() } else { format!(":{}", instance.port) };
-        let address = if instance.address.is_ipv6() && instance.port != 0 {
-            format!("[{}]{port}", instance.address)
-        } else {
-            format!("{}{port}", instance.address)
-        };
-        let state = match info {
-            _ if !info.reachable => "host does not answer",
-            _ if instance.draining => "draining",
-            _ if info.ejected => "left out: connects fail",
-            _ => instance.health.name(),
-        };
-        let checks = instance.checks.iter().map(|check| format!("{} {}", check.name, check.health.name()));
         table.row(vec![
             instance.service.clone(),
             info.host.clone(),
             instance.id.clone(),
-            address,
+            address_of(info),
             instance.weight.to_string(),
-            state.to_owned(),
-            checks.collect::<Vec<_>>().join(", "),
+            state_of(info).to_owned(),
+            checks_of(info),
             info.active.to_string(),
         ]);
     }
     table
+}
+
+fn address_of(InstanceInfo { instance, .. }: &InstanceInfo) -> String {
+    match instance.port {
+        0 => instance.address.to_string(),
+        port => std::net::SocketAddr::new(instance.address, port).to_string(),
+    }
+}
+
+fn state_of(info: &InstanceInfo) -> &'static str {
+    match info {
+        _ if !info.reachable => "host does not answer",
+        _ if info.instance.draining => "draining",
+        _ if info.ejected => "left out: connects fail",
+        _ => info.instance.health.name(),
+    }
+}
+
+fn checks_of(info: &InstanceInfo) -> String {
+    let checks = info.instance.checks.iter().map(|check| format!("{} {}", check.name, check.health.name()));
+    units::list(&checks.collect::<Vec<_>>())
+}
+
+fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> Outcome {
+    let all = services(context, ServiceRequest::List)?.into_iter().flat_map(|service| service.instances);
+    let found: Vec<InstanceInfo> =
+        all.filter(|info| info.instance.id == id && host.is_none_or(|host| host == info.host)).collect();
+    if found.is_empty() {
+        return Err(not_listed("instance", id));
+    }
+    if context.output.json {
+        context.output.object("instance-show", &serde_json::json!({ "instances": found }))?;
+        return Ok(exit::OK);
+    }
+    for info in &found {
+        let fields = [
+            ("service", info.instance.service.clone()),
+            ("address", address_of(info)),
+            ("weight", info.instance.weight.to_string()),
+            ("tags", units::list(&info.instance.tags)),
+            ("metadata", units::pairs(&info.instance.meta)),
+            ("checks", checks_of(info)),
+            ("from here", format!("{} connections, {} now", info.picked, info.active)),
+        ];
+        context.output.fields(&format!("instance {id} on {}: {}", info.host, state_of(info)), &fields)?;
+    }
+    Ok(exit::OK)
 }
 
 pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
@@ -209,6 +243,7 @@ pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
             let reason = (!undo).then_some(reason);
             context.change(request(ServiceRequest::Maintenance { id, reason }), &done)
         }
+        Instance::Show { id, host } => show_instance(context, &id, host.as_deref()),
         Instance::List => {
             let all: Vec<InstanceInfo> =
                 services(context, ServiceRequest::List)?.into_iter().flat_map(|service| service.instances).collect();
@@ -277,19 +312,42 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
     })
 }
 
+fn checks(context: &mut Context<'_>) -> Result<Vec<CheckInfo>, Failure> {
+    match context.call(Request::Service(ServiceRequest::Checks))? {
+        Response::Service(answer) => match *answer {
+            ServiceResponse::Checks(checks) => Ok(checks),
+            other => Err(unexpected(&Response::Service(Box::new(other)))),
+        },
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn show_check(context: &mut Context<'_>, id: &str) -> Outcome {
+    let check = checks(context)?.into_iter().find(|check| check.id == id).ok_or_else(|| not_listed("check", id))?;
+    if context.output.json {
+        context.output.object("check", &check)?;
+        return Ok(exit::OK);
+    }
+    let CheckSpec { interval, timeout, fall, rise, .. } = check.spec;
+    let mut fields = vec![("service", check.service), ("instance", check.instance), ("what", check.name)];
+    if !matches!(check.spec.probe, Probe::Ttl(_)) {
+        fields.push(("runs", format!("every {interval}, for at most {timeout}; fall {fall}, rise {rise}")));
+    }
+    fields.extend(check.output.lines().map(|line| ("said", line.to_owned())));
+    context.output.fields(&format!("check {id}: {}", check.health.name()), &fields)?;
+    Ok(exit::OK)
+}
+
 pub(super) fn check(context: &mut Context<'_>, verb: Check) -> Outcome {
+    if let Check::Show { id } = &verb {
+        return show_check(context, id);
+    }
     if let Some((health, report)) = verb.report() {
         let done = format!("check {} is {}", report.id, health.name());
         let request = ServiceRequest::TellCheck { id: report.id, health, note: report.note };
         return context.change(Request::Service(request), &done);
     }
-    let checks: Vec<CheckInfo> = match context.call(Request::Service(ServiceRequest::Checks))? {
-        Response::Service(answer) if matches!(*answer, ServiceResponse::Checks(_)) => match *answer {
-            ServiceResponse::Checks(checks) => checks,
-            _ => Vec::new(),
-        },
-        other => return Err(unexpected(&other)),
-    };
+    let checks = checks(context)?;
     if context.output.json {
         context.output.object("check-list", &serde_json::json!({ "checks": checks }))?;
         return Ok(exit::OK);

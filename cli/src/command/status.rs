@@ -8,7 +8,17 @@ use overlay_control::codes::exit;
 use super::Context;
 use crate::output::{Failure, Outcome, Output, unexpected};
 use crate::table::Table;
+use crate::terminal::Style;
 use crate::units;
+
+/// The columns of the peers' table that only `peer list` shows.
+const DETAILS: [&str; 5] = ["HANDSHAKE", "SENT", "RECEIVED", "MTU", "VERSION"];
+/// The columns that `status` leaves out, in this order, where the table would be too wide.
+const OPTIONAL: [&str; 3] = ["ENCAPSULATION", "SUBNET", "ENDPOINT"];
+/// The column at which the values of the overview begin.
+const VALUES_AT: usize = 14;
+/// The indentation of a problem's continued lines.
+const CONTINUED_AT: usize = 7;
 
 /// Whether the exit code reflects the health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +49,7 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
         problems(output, &status, view)?;
         for fallback in &status.fallbacks {
             output.line("")?;
-            explain(output, &format!("fallback[{}]: ", fallback.code), fallback)?;
+            explain(output, (Style::Warning, &format!("fallback[{}]: ", fallback.code)), fallback)?;
         }
     }
     Ok(match (check, status.health) {
@@ -52,12 +62,13 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
 fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     let host = &status.host;
     let health = match status.health {
-        Health::Healthy => "healthy",
-        Health::Degraded => "degraded",
-        Health::Unhealthy => "unhealthy",
+        Health::Healthy => (Style::Good, "healthy"),
+        Health::Degraded => (Style::Warning, "degraded"),
+        Health::Unhealthy => (Style::Bad, "unhealthy"),
     };
     let ready = if status.ready { "" } else { ", starting" };
-    output.line(&format!("{} in cluster {}: {health}{ready}", host.name, host.cluster))?;
+    let title = format!("{} in cluster {}: ", host.name, host.cluster);
+    output.styled(&[(Style::Heading, &title), health, (Style::Plain, ready)])?;
     let device = format!("{} (MTU {}), UDP port {}", host.interface, host.mtu, host.listen_port);
     let drops: u64 = status.drops.values().sum();
     for (name, value) in [
@@ -69,16 +80,27 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
         ("flows", format!("{} of {}", status.flows.count, status.flows.limit)),
         ("dropped", format!("{drops} packets{}", top_drops(status))),
     ] {
-        output.line(&format!("  {name:<11} {value}"))?;
+        field(output, name, &value)?;
     }
     if let Some(fast_path) = &status.fast_path {
-        output.line(&format!("  {:<11} {}", "fast path", fast_path_summary(fast_path)))?;
+        field(output, "fast path", &fast_path_summary(fast_path))?;
     }
     if let Some(traffic) = &status.service_traffic {
-        output.line(&format!("  {:<11} {}", "services", super::kubernetes::traffic_summary(traffic)))?;
+        field(output, "services", &super::kubernetes::traffic_summary(traffic))?;
     }
     output.line("")?;
-    peers(output, &status.peers)
+    let mut table = peer_table(&status.peers);
+    DETAILS.iter().for_each(|column| table.remove_column(column));
+    for column in OPTIONAL {
+        if table.width() > output.width() {
+            table.remove_column(column);
+        }
+    }
+    print_peers(output, &table)
+}
+
+fn field(output: &mut Output, name: &str, value: &str) -> Result<(), Failure> {
+    output.paragraph((Style::Plain, &format!("  {name:<11} ")), value, VALUES_AT)
 }
 
 fn fast_path_summary(fast_path: &FastPathStatus) -> String {
@@ -101,8 +123,25 @@ fn top_drops(status: &Status) -> String {
     format!(" ({})", top.join(", "))
 }
 
-/// The table of peers, shared with `peer list`.
+/// The table of peers with all its columns, for `peer list`.
 pub(super) fn peers(output: &mut Output, peers: &[PeerStatus]) -> Result<(), Failure> {
+    print_peers(output, &peer_table(peers))
+}
+
+fn print_peers(output: &mut Output, table: &Table) -> Result<(), Failure> {
+    if table.is_empty() {
+        return output
+            .note("no peers: `overlayctl invite` admits a host; without an authority, add [[member]] to the file");
+    }
+    output.styled_table(table, |column, cell| match (column, cell) {
+        ("CONTROL" | "DATA", "up") => Style::Good,
+        ("CONTROL", "suspect" | "unknown") => Style::Warning,
+        ("CONTROL" | "DATA", "down") => Style::Bad,
+        _ => Style::Plain,
+    })
+}
+
+fn peer_table(peers: &[PeerStatus]) -> Table {
     let mut table = Table::new(&[
         "PEER",
         "SUBNET",
@@ -140,10 +179,7 @@ pub(super) fn peers(output: &mut Output, peers: &[PeerStatus]) -> Result<(), Fai
             peer.version.clone().unwrap_or_default(),
         ]);
     }
-    output.table(
-        &table,
-        "no peers: `overlayctl invite` admits a host; without an authority, add [[member]] entries to the file",
-    )
+    table
 }
 
 pub(super) fn control(state: ControlState) -> &'static str {
@@ -186,11 +222,12 @@ fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Fail
 /// One problem, shared with `peer show`.
 pub(super) fn problem(output: &mut Output, peer: Option<&str>, problem: &Problem) -> Result<(), Failure> {
     let whose = peer.map(|name| format!("{name}: ")).unwrap_or_default();
-    explain(output, &format!("problem[{}]: {whose}", problem.code), problem)
+    explain(output, (Style::Bad, &format!("problem[{}]: {whose}", problem.code)), problem)
 }
 
-fn explain(output: &mut Output, label: &str, problem: &Problem) -> Result<(), Failure> {
-    output.line(&format!("{label}{}", problem.what))?;
-    output.line(&format!("  why: {}", problem.why))?;
-    output.line(&format!("  next: {}", problem.next))
+fn explain(output: &mut Output, label: (Style, &str), problem: &Problem) -> Result<(), Failure> {
+    output.paragraph(label, &problem.what, CONTINUED_AT)?;
+    output.paragraph((Style::Heading, "  why: "), &problem.why, CONTINUED_AT)?;
+    // This line is often a command to copy, so it is never broken.
+    output.styled(&[(Style::Heading, "  next: "), (Style::Plain, &problem.next)])
 }

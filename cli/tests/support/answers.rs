@@ -14,6 +14,7 @@ use overlay_control::api::{
 use overlay_control::api::{
     CertificateInfo, Export, Invitation, Joined, MembershipRequest, MembershipResponse, SecretText, TokenInfo,
 };
+use overlay_control::api::{CheckInfo, InstanceInfo, ServiceInfo, ServiceRequest, ServiceResponse};
 use overlay_control::api::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
     PolicyWritten,
@@ -22,7 +23,7 @@ use overlay_control::api::{DnsRequest, DnsStatus, NatRequest, PortProtocol, Publ
 use overlay_control::api::{LimitInfo, LimitRate, Trace, TraceOutcome, TraceStep};
 use overlay_control::codes::Code;
 use overlay_wire::gossip::NetworkMode;
-use overlay_wire::{Encapsulation, HostId, Prefix};
+use overlay_wire::{Encapsulation, HostId, Prefix, service};
 
 use crate::support::Answer;
 
@@ -468,6 +469,25 @@ pub(crate) fn answer(request: &Request) -> Answer {
             let begun = Response::Done { changed: false, notes: vec![] };
             return Ok(vec![begun, event("peer-down", "no answer to 3 probes"), event("peer-up", "answered")]);
         }
+        Request::EventList => Response::Events(Vec::from([0, 1, 2].map(|number| Event {
+            time: time(number * 1000),
+            severity: Severity::Info,
+            kind: "member-up".into(),
+            subject: Some(format!("h{number}")),
+            cause: "it answers gossip probes".into(),
+        }))),
+        Request::Service(ServiceRequest::List) => Response::Service(Box::new(ServiceResponse::Services(vec![web()]))),
+        Request::Service(ServiceRequest::Checks) => {
+            Response::Service(Box::new(ServiceResponse::Checks(vec![CheckInfo {
+                id: "web-1:http".into(),
+                name: "HTTP 10.42.1.4:80".into(),
+                instance: "web-1".into(),
+                service: "web".into(),
+                health: service::Health::Critical,
+                output: "503 Service Unavailable\nthe database is down".into(),
+                spec: service::CheckSpec::new(service::Probe::Http("http://10.42.1.4/health".into())),
+            }])))
+        }
         Request::Kubernetes(_) => Response::Kubernetes(overlay_control::api::KubernetesStatus {
             position: Some(overlay_wire::kubernetes::Position { session: 7, number: 3 }),
             changed: Some(Timestamp::from_unix_ms(1_700_000_000_000)),
@@ -492,6 +512,44 @@ pub(crate) fn answer(request: &Request) -> Answer {
         Request::PeerRemove { .. } => Response::Done { changed: false, notes: vec![] },
         _ => done(&[]),
     }])
+}
+
+/// A service with two instances.
+fn web() -> ServiceInfo {
+    let instance = |id: &str| InstanceInfo {
+        host: "h1".into(),
+        instance: service::Instance {
+            service: "web".into(),
+            id: id.into(),
+            address: "10.42.1.4".parse().expect("address"),
+            port: 80,
+            weight: 1,
+            health: service::Health::Passing,
+            draining: false,
+            external: false,
+            tags: vec!["v1".into()],
+            meta: [("build".into(), "7".into())].into(),
+            checks: Vec::new(),
+        },
+        reachable: true,
+        picked: 12,
+        active: 2,
+        ejected: false,
+    };
+    ServiceInfo {
+        name: "web".into(),
+        vips: Vec::new(),
+        ports: Vec::new(),
+        definition: service::Definition::default(),
+        defined_by: None,
+        conflicts: Vec::new(),
+        instances: vec![instance("web-1"), instance("web-2")],
+        opened: 24,
+        active: 4,
+        retried: 0,
+        limited: 0,
+        refused: 0,
+    }
 }
 
 fn trace(denied: bool) -> Trace {

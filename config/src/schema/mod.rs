@@ -62,3 +62,15 @@ impl Key {
 pub fn keys() -> impl Iterator<Item = Key> {
     keys::by_section().into_iter().flatten()
 }
+
+/// A value that `config show` prints, as it is written in a file.
+#[must_use]
+pub fn as_toml(shown: &str) -> String {
+    if format!("value = {shown}").parse::<toml::Table>().is_ok() {
+        return shown.to_owned();
+    }
+    match shown.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(list) => format!("[\"{}\"]", list.replace(", ", "\", \"")),
+        None => format!("\"{shown}\""),
+    }
+}

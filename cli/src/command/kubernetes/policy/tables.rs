@@ -113,7 +113,10 @@ fn notes(report: &Report) -> Vec<String> {
             0 => String::new(),
             others => format!(", and {} for less than an hour", counted(others, "other node")),
         };
-        notes.push(format!("{node} has been watching for only {age} (since {}){others}", watch.watching_since));
+        notes.push(format!(
+            "{node} has been watching for only {age} (since {}){others}",
+            watch.watching_since.to_short_string()
+        ));
     }
     if report.unknown_pods > 0 {
         let connections = counted(report.unknown_pods, "connection");

@@ -1,0 +1,119 @@
+//! `overlayctl node`: the members of the cluster, this host included.
+
+use overlay_config::PublicKey;
+use overlay_control::api::{ControlState, MembershipRequest, PeerKind, Request, Response};
+use overlay_control::codes::exit;
+use overlay_wire::{HostId, Prefix};
+use serde::Serialize;
+
+use super::{Context, not_listed, status};
+use crate::args::Node;
+use crate::output::{Failure, Outcome, unexpected};
+use crate::table::Table;
+use crate::units;
+
+/// What is known of this host and of other members alike.
+#[derive(Debug, Serialize)]
+struct Member {
+    name: String,
+    /// Whether it is this host.
+    own: bool,
+    id: Option<HostId>,
+    identity: Option<PublicKey>,
+    state: ControlState,
+    subnets: Vec<Prefix>,
+    /// The underlay address in use; this host has none.
+    endpoint: Option<String>,
+    version: Option<String>,
+}
+
+impl Member {
+    fn title(&self) -> String {
+        if self.own { format!("{} (this host)", self.name) } else { self.name.clone() }
+    }
+}
+
+pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
+    match verb {
+        Node::List => list(context),
+        Node::Show { member } => show(context, member.as_deref()),
+        Node::Forget { member } => {
+            let done = format!("{member} is cut off for good");
+            context.change_membership(MembershipRequest::NodeForget { member }, &done)
+        }
+    }
+}
+
+fn list(context: &mut Context<'_>) -> Outcome {
+    let members = members(context)?;
+    if context.output.json {
+        context.output.object("node-list", &serde_json::json!({ "nodes": members }))?;
+        return Ok(exit::OK);
+    }
+    let mut table = Table::new(&["HOST", "STATE", "SUBNETS", "ENDPOINT", "VERSION"]);
+    for member in &members {
+        table.row(vec![
+            member.title(),
+            status::control(member.state).to_owned(),
+            units::list(&member.subnets),
+            units::or_dash(member.endpoint.as_ref()),
+            units::or_dash(member.version.as_ref()),
+        ]);
+    }
+    context.output.table(&table, "no hosts")?;
+    Ok(exit::OK)
+}
+
+fn show(context: &mut Context<'_>, wanted: Option<&str>) -> Outcome {
+    let is_wanted = |member: &Member| match wanted {
+        Some(wanted) => member.name == wanted || member.id.is_some_and(|id| id.to_string() == wanted),
+        None => member.own,
+    };
+    let member = members(context)?.into_iter().find(is_wanted);
+    let member = member.ok_or_else(|| not_listed("node", wanted.unwrap_or_default()))?;
+    if context.output.json {
+        context.output.object("node", &member)?;
+        return Ok(exit::OK);
+    }
+    let fields = [
+        ("state", status::control(member.state).to_owned()),
+        ("host id", units::or_dash(member.id)),
+        ("identity", units::or_dash(member.identity)),
+        ("subnets", units::list(&member.subnets)),
+        ("endpoint", units::or_dash(member.endpoint.as_ref())),
+        ("version", units::or_dash(member.version.as_ref())),
+    ];
+    context.output.fields(&member.title(), &fields)?;
+    Ok(exit::OK)
+}
+
+/// All members by name.
+fn members(context: &mut Context<'_>) -> Result<Vec<Member>, Failure> {
+    let status = match context.call(Request::Status)? {
+        Response::Status(status) => *status,
+        other => return Err(unexpected(&other)),
+    };
+    let host = status.host;
+    let mut members = vec![Member {
+        name: host.name,
+        own: true,
+        id: Some(host.id),
+        identity: Some(host.identity),
+        state: ControlState::Up,
+        subnets: [host.prefixes, host.announce].concat(),
+        endpoint: None,
+        version: Some(status.daemon.version),
+    }];
+    members.extend(status.peers.into_iter().filter(|peer| peer.kind == PeerKind::Member).map(|peer| Member {
+        name: peer.name,
+        own: false,
+        id: peer.id,
+        identity: peer.public_key,
+        state: peer.control,
+        subnets: peer.subnets,
+        endpoint: peer.endpoint,
+        version: peer.version,
+    }));
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(members)
+}
