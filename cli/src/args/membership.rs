@@ -89,7 +89,7 @@ pub(crate) struct Join {
 pub(crate) enum Token {
     /// Every token made here.
     List,
-    /// One token with the hosts that it admitted. The secret is not kept.
+    /// One token with the hosts that it admitted, but without its secret.
     Show {
         /// Its id, as `token list` shows it.
         id: String,

@@ -113,7 +113,7 @@ impl Standby {
     fn refusal(&self) -> ApiError {
         // The error is that of the last attempt, and its cause may be gone by now.
         let failure = self.failure.lock().clone().map(|error| ApiError {
-            next: format!("{}; then run `systemctl reload overlayd` to try again", error.next),
+            next: format!("{}; `systemctl reload overlayd` makes the daemon try again", error.next),
             ..error
         });
         failure.or_else(|| not_admitted(&self.reported.lock())).unwrap_or_else(|| {
@@ -625,7 +625,7 @@ mod tests {
         let place = tempfile::tempdir().expect("a directory");
         let (standby, _) = standby(place.path());
         *standby.failure.lock() = Some(ApiError::new(Code::PortInUse, "taken", "by another", "free it"));
-        assert_eq!(standby.refusal().next, "free it; then run `systemctl reload overlayd` to try again");
+        assert_eq!(standby.refusal().next, "free it; `systemctl reload overlayd` makes the daemon try again");
         standby.events.warn("config-refused", None, "a typo");
         let listed = standby.handle(Caller { uid: 0, gid: 0, pid: None }, Request::EventList).await;
         assert!(matches!(listed, Ok(Response::Events(events)) if events[0].cause == "a typo"));
