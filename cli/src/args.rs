@@ -2,6 +2,7 @@
 
 mod capture;
 mod dns;
+mod edge;
 mod kubernetes;
 mod limit;
 mod membership;
@@ -22,6 +23,7 @@ use overlay_config::PublicKey;
 use overlay_wire::{Encapsulation, Prefix};
 
 pub(crate) use dns::Dns;
+pub(crate) use edge::{Edge, Egress, EgressWords, PublicWords};
 pub(crate) use nat::{HostPort, Nat, Target};
 pub(crate) use plugin::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
 
@@ -122,6 +124,12 @@ pub(crate) enum Command {
     /// How connections are spread over instances.
     #[command(subcommand)]
     Lb(Lb),
+    /// Public addresses and egress addresses, and the hosts that announce them.
+    #[command(subcommand)]
+    Edge(Edge),
+    /// Fixed source addresses for containers that connect to the outside.
+    #[command(subcommand)]
+    Egress(Egress),
     /// Limits on rates.
     #[command(subcommand)]
     Limit(Limit),

@@ -6,6 +6,7 @@ mod cluster_policy;
 mod config;
 mod dns;
 mod doctor;
+mod edge;
 mod endpoint;
 mod events;
 mod flow;
@@ -118,6 +119,8 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Instance(verb)) => service::instance(context, verb),
         Some(Command::Check(verb)) => service::check(context, verb),
         Some(Command::Lb(verb)) => service::lb(context, verb),
+        Some(Command::Edge(verb)) => edge::edge(context, verb),
+        Some(Command::Egress(verb)) => edge::egress(context, verb),
         Some(Command::Limit(verb)) => limit::run(context, verb),
         Some(Command::Nat(verb)) => nat::run(context, verb),
         Some(Command::Network(verb)) => network::run(context, verb),

@@ -4,6 +4,7 @@ mod address;
 mod capture;
 mod custody;
 mod dns;
+mod edge;
 mod endpoint;
 mod error;
 mod kubernetes;
@@ -26,6 +27,7 @@ pub use custody::{
     Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, NodeMembership, NodeStanding,
 };
 pub use dns::{DnsRequest, DnsStatus};
+pub use edge::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, EgressInfo};
 pub use endpoint::{
     CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, MAX_POD_WAIT,
     PODMAN_OWNER, cni_container, link_alias,

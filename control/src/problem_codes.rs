@@ -53,6 +53,15 @@ macro_rules! problem_codes {
 }
 
 problem_codes! {
+    AddressInUse "ADDRESS_IN_USE" Host
+        "Not through this edge address. Another machine answers for it, so no host announces it."
+        "Choose another address, or take it off that machine.";
+    AddressInvalid "ADDRESS_INVALID" Host
+        "Not through this edge address. It belongs to the overlay, to another service or to another rule."
+        "Choose a free address in the hosts' own network.";
+    AddressUnannounced "ADDRESS_UNANNOUNCED" Host
+        "Not through this edge address. No reachable host can announce it."
+        "Run `overlayctl edge list` on the hosts that should. See [Public addresses](../guide/public-addresses.md).";
     Alone "ALONE" Host
         "No. No member answers this host."
         "Run `overlayctl cert list` on an issuer. If this host is revoked or missing, `leave` and `join` with a new \
@@ -82,6 +91,9 @@ problem_codes! {
     DnsForward "DNS_FORWARD" Host
         "Yes. Containers cannot resolve outside names."
         "Give the host a name server, or set `dns.forward`.";
+    EgressIgnored "EGRESS_IGNORED" Host
+        "Yes, but containers on hosts of an older release leave with their host's address."
+        "Upgrade those hosts.";
     Firewall "FIREWALL" Host
         "Partly. Another firewall drops the packets named in the message."
         "Run the command shown, as root. See [Firewalls](../guide/firewalls.md).";

@@ -2,6 +2,8 @@
 //! applies configuration changes whole, rebuilds the packet path's snapshot, and sends data-path probes.
 
 mod configured;
+mod echoes;
+mod edge;
 mod endpoints;
 mod flannel;
 mod gates;
@@ -20,7 +22,7 @@ mod sources;
 mod stale;
 mod traces;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,8 +32,6 @@ use overlay_config::{Applies, Config};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{HostPolicy, RuleEvent};
 use overlay_forwarder::netlink::has_ipsec_policies;
-use overlay_forwarder::peers::PeerKind;
-use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::linked;
@@ -48,6 +48,7 @@ use crate::director::rebuild::{Known, MemberInput, rebuild};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
+use crate::edge::EdgeState;
 use crate::gossip_sockets::GossipSockets;
 use crate::gossip_view::{GossipView, HostKind, View, announced_in_use};
 use crate::health::events::EventLog;
@@ -60,8 +61,9 @@ use crate::peer_table::PeerTable;
 use crate::problem_board::ProblemBoard;
 use crate::settings::{Settings, check_identities};
 use path_mtus::PathMtus;
-use path_probes::{PathProbes, echo_ends};
+use path_probes::PathProbes;
 
+pub(crate) use edge::EdgeDriver;
 pub(crate) use gates::{GateDriver, WaysIn, behind_gates, first_gates};
 pub(crate) use journal::Journal;
 pub(crate) use kubernetes::KubernetesDriver;
@@ -102,6 +104,8 @@ pub(crate) const ANYWHERE: [SocketAddr; 2] = [
 pub(crate) struct DirectorParts {
     /// The way to the director.
     pub(crate) director: Arc<DirectorHandle>,
+    /// Edge addresses.
+    pub(crate) edge: Arc<EdgeState>,
     /// Events.
     pub(crate) events: EventLog,
     /// What gossip last reported.
@@ -188,6 +192,8 @@ pub struct Director {
     pub(crate) kubernetes: KubernetesDriver,
     /// Kubernetes' network policies.
     pub(crate) gates: GateDriver,
+    /// Edge addresses.
+    pub(crate) edge: EdgeDriver,
 }
 
 impl Director {
@@ -223,6 +229,7 @@ impl Director {
         let mut names = self.parts.plumbing.names();
         let mut labels = self.parts.plumbing.labels();
         let mut residents = self.parts.plumbing.residents();
+        let (mut elections, mut edge_rules) = (self.edge.outcomes.subscribe(), self.parts.plumbing.edge_rules());
         let mut registered = self.parts.service_state.registry.subscribe();
         // Somebody may have registered since the beginning.
         registered.mark_changed();
@@ -232,7 +239,7 @@ impl Director {
             let stale = self.stale.due(Instant::now());
             let timers = [self.gossip.poll_timeout(), self.policy.poll_timeout(), self.gates.poll_timeout(), stale];
             let due = timers.into_iter().flatten().min();
-            let services_due = self.services.due;
+            let (services_due, edge_due) = (self.services.due, self.edge.due);
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(1));
             tokio::select! {
                 _ = stop.changed() => {
@@ -267,6 +274,7 @@ impl Director {
                 _ = lost.tick() => self.probe_lost(),
                 _ = underlay.tick() => {
                     self.update_wall_clock();
+                    self.refresh_edge();
                     self.refresh_underlay().await;
                 }
                 () = changed.notified() => scan_at = scan_at.or_else(|| Some(self.underlay.next_scan(Instant::now()))),
@@ -297,6 +305,9 @@ impl Director {
                     self.rebuild_services();
                     self.drain(false);
                 }
+                () = tokio::time::sleep_until(edge_due.unwrap_or(due).into()), if edge_due.is_some() => self.refresh_edge(),
+                Ok(()) = elections.changed() => self.refresh_edge(),
+                Ok(()) = edge_rules.changed() => self.refresh_edge(),
                 _ = keep.tick(), if self.has_unsaved_changes => self.keep(),
                 _ = paths.tick() => {
                     let is_asked = self.parts.settings.config.load().may_send_plain();
@@ -367,6 +378,7 @@ impl Director {
             self.journal.record(&self.parts.events, &event, name, now);
             self.policy_event(&event);
             self.gate_event(&event, now);
+            self.edge.handle_event(&event, self.parts.host_facts.id, now);
             cut.extend(self.membership_event(&event));
         }
         if served {
@@ -384,6 +396,7 @@ impl Director {
             self.rebuild();
         } else if outdated.gates {
             self.swap_gates();
+            self.refresh_edge();
         }
         for (host, endpoint) in outdated.moved {
             self.move_path(host, endpoint);
@@ -461,7 +474,9 @@ impl Director {
         let known =
             Known { rib: &rib, networks: &networks, identities: &identities, services, kind, gateways: &gateways };
         let mut rebuilt = rebuild(&parts, &config, &inputs, known);
-        rebuilt.snapshot.tables.policy = rebuilt.snapshot.tables.policy.with_gates(self.gates.current());
+        let policy = rebuilt.snapshot.tables.policy.with_exposed(&self.edge.public.exposed);
+        rebuilt.snapshot.tables.policy = policy.with_gates(self.gates.current());
+        rebuilt.snapshot.tables.egress = self.edge.table.clone();
         self.kubernetes.unmoved = rebuilt.listed_unmoved;
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
@@ -487,10 +502,10 @@ impl Director {
         let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
         // The kernel leads to virtual addresses only while there are some.
         let virtuals = parts.packet_path.shared.services.load().ranges().to_vec();
-        let external_ports = (kind == HostKind::Node).then(|| Arc::clone(self.kubernetes.frontends.external_ports()));
-        let routes = LearnedRoutes { announced, networks: options, virtuals, external_ports, ..rebuilt.learned };
+        let routes = self.with_edge(LearnedRoutes { announced, networks: options, virtuals, ..rebuilt.learned });
         let host_policy = self.gated_host_policy(rebuilt.host_policy);
         self.apply_to_host(routes, host_policy);
+        self.refresh_edge();
     }
 
     /// Tells the fast path which configuration file and policy are in force.
@@ -542,8 +557,13 @@ impl Director {
                 self.drain(false);
                 let _ = done.send(());
             }
+            Change::Edge(done) => {
+                self.refresh_edge();
+                let _ = done.send(());
+            }
             Change::Kubernetes(done) => {
                 self.apply_kubernetes();
+                self.refresh_edge();
                 let _ = done.send(());
             }
             Change::Gates(done) => self.request_gates(done),
@@ -698,56 +718,5 @@ impl Director {
         if suppressed > 0 {
             self.parts.events.warn("policy-log", None, format!("{suppressed} more decisions were not logged"));
         }
-    }
-
-    /// Sends one probe to every member whose address is known.
-    fn probe(&mut self) {
-        self.probe_some(|_| true);
-    }
-
-    /// Members whose last echo is late, or that were lost, are probed more often: others are to take over soon, and they are to
-    /// be used as soon as they are back.
-    fn probe_lost(&mut self) {
-        let (now, lost) = (Instant::now(), self.services.lost.clone());
-        let peers = self.parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
-        let late = peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None });
-        let wanted: BTreeSet<HostId> =
-            late.take(services::MAX_LOST).chain(lost.iter().copied().take(services::MAX_LOST)).collect();
-        if wanted.is_empty() {
-            return;
-        }
-        self.probe_some(|host| wanted.contains(&host));
-        let back: Vec<HostId> = lost.difference(&self.services.lost).copied().collect();
-        if !back.is_empty() {
-            back.iter().for_each(|host| self.gossip.check(*host, now));
-            self.gossip.handle_timeout(now);
-            self.drain(false);
-        }
-    }
-
-    fn probe_some(&mut self, wanted: impl Fn(HostId) -> bool) {
-        let now = Instant::now();
-        let view = self.parts.gossip_view.view.load_full();
-        for member in view.members.iter().filter(|member| wanted(member.host)) {
-            let Some(peer) = self.parts.peer_table.find_peer(&PeerKind::Member(member.host)) else { continue };
-            let Some((from, to)) = echo_ends(&self.parts.host_facts, member) else { continue };
-            let (sequence, before) = {
-                let mut probes = peer.probes.lock();
-                let before = probes.state();
-                (probes.send(now), before)
-            };
-            let after = peer.probes.lock().state();
-            self.services.note_data_path(member, after, now);
-            self.note_data_path(member, after, now);
-            if before != after && after == DataState::Down {
-                self.parts.events.warn("data-down", Some(&member.name), "three data-path probes in a row were lost");
-            }
-            if let Some(packet) =
-                probe::echo_request(from, to, self.parts.packet_path.shared.probe_id, sequence, probe::PAYLOAD)
-            {
-                self.parts.packet_path.workers.inject(packet);
-            }
-        }
-        self.transmit();
     }
 }

@@ -40,6 +40,8 @@ pub enum Change {
     Networks(oneshot::Sender<Result<(), ApiError>>),
     /// Publish the services registered here, and reply once this host uses them.
     Services(oneshot::Sender<()>),
+    /// Put the definitions of edge addresses in force, and reply once this host has acted on them.
+    Edge(oneshot::Sender<()>),
     /// Put the Kubernetes tables in force, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
     /// Put the compiled network policies in force. The reply is as for `Labels`.

@@ -9,6 +9,7 @@ mod control_socket;
 pub mod director;
 pub mod director_handle;
 pub mod discovery;
+mod edge;
 mod errors;
 mod fast_path;
 mod gossip_sockets;

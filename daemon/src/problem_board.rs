@@ -28,6 +28,8 @@ pub(crate) enum Reporter {
     Epoch,
     /// The services of this host.
     Services,
+    /// Public addresses and egress rules.
+    Edge,
     /// `overlay-kubernetes`, or its silence.
     KubernetesAgent,
     /// The Service ranges of Kubernetes.

@@ -125,7 +125,7 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
         tuple.src,
         owner_words(tables, notes.source.flatten()),
         tuple.dst,
-        owner_words(tables, notes.target.flatten()),
+        owner_words(tables, notes.target.flatten().filter(|_| tables.owner(tuple.dst).is_some())),
     );
     if let Some(reason) = outcome.reason() {
         return match origin {
@@ -135,8 +135,8 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
     }
     let way = match (origin, notes.target.flatten(), notes.ends) {
         (_, Some(Route::Peer(peer)), _) => format!("goes to {}", tables.peer_name(Route::Peer(peer))),
-        (Origin::Peer(_), ..) => "is for this host".to_owned(),
         (_, _, Some((_, End::Outside))) => "leaves through this host".to_owned(),
+        (Origin::Peer(_), ..) => "is for this host".to_owned(),
         _ => "stays on this host".to_owned(),
     };
     format!("{owners}: {way}")

@@ -55,7 +55,8 @@ impl Interface {
     pub fn find(index: u32) -> Option<Self> {
         let mut question = LinkMessage::default();
         question.header.index = index;
-        let Ok(Some(RouteNetlinkMessage::NewLink(link))) = netlink::ask(RouteNetlinkMessage::GetLink(question), 0) else {
+        let Ok(Some(RouteNetlinkMessage::NewLink(link))) = netlink::ask(RouteNetlinkMessage::GetLink(question), 0)
+        else {
             return None;
         };
         let (mut name, mut mac) = (None, None);

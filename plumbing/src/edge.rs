@@ -4,6 +4,7 @@
 //! takeover therefore changes nothing here: the packet path lets containers out only where the address is announced.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use overlay_wire::edge::Exit;
 
 use super::PlumbingConfig;
 use super::nft::{line, list_of, prefix_set};
+use super::ports::visit_flows;
 
 /// The containers that leave with one egress address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +52,18 @@ impl EdgeRules {
     pub fn translates(&self, source: IpAddr, address: IpAddr) -> bool {
         self.translations.iter().any(|it| it.address == address && it.sources.contains(&source))
     }
+}
+
+/// Those of these addresses to which the kernel tracks a flow. It goes on tracking a closed connection for two minutes.
+///
+/// # Errors
+/// When the kernel cannot be asked.
+pub fn destinations_in_use(addresses: &[IpAddr]) -> io::Result<BTreeSet<IpAddr>> {
+    let mut found = BTreeSet::new();
+    for ipv4 in [true, false].into_iter().filter(|ipv4| addresses.iter().any(|it| it.is_ipv4() == *ipv4)) {
+        visit_flows(ipv4, |flow| found.extend(addresses.iter().filter(|address| **address == flow.to.ip())))?;
+    }
+    Ok(found)
 }
 
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.

@@ -83,8 +83,9 @@ impl fmt::Display for Foreign<'_> {
 
 /// The filter chains at a hook that IP packets pass, outside the tables named after `ours`.
 fn chains_at<'a>(hook: &'a str, tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = Foreign<'a>> {
-    let is_foreign =
-        move |table: &&Table<'_>| !matches!(table.name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge"));
+    let is_foreign = move |table: &&Table<'_>| {
+        !matches!(table.name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge"))
+    };
     let of_ip = tables.iter().filter(is_foreign).filter(|table| table.sees(true) || table.sees(false));
     of_ip.flat_map(move |table| table.chains_at(hook).map(move |(name, chain)| Foreign { table, name, chain }))
 }

@@ -10,7 +10,7 @@ pub mod table;
 pub(crate) mod tracked;
 
 pub use recent::{Ended, Recent};
-pub use tracked::{Flow, forget};
+pub use tracked::{Flow, forget, visit_flows};
 
 use std::io::ErrorKind;
 use std::net::IpAddr;

@@ -146,7 +146,8 @@ impl EdgeDefinition {
         }
         let len = postcard::to_extend(&(name, self), Vec::new()).map_or(usize::MAX, |bytes| bytes.len());
         if len > MAX_DEFINITION_BYTES {
-            let why = format!("it takes {len} bytes of the {MAX_DEFINITION_BYTES} that fit; use fewer labels or ranges");
+            let why =
+                format!("it takes {len} bytes of the {MAX_DEFINITION_BYTES} that fit; use fewer labels or ranges");
             return Err(SpecError::new("definition", why));
         }
         Ok(())
@@ -337,6 +338,9 @@ mod tests {
         assert_eq!(field(|it| it.exit.gateways.clear()), Some("gateways"));
         assert_eq!(field(|it| it.exit.addresses.push([192, 0, 2, 10].into())), Some("address"));
         assert_eq!(field(|it| it.exit.addresses = vec![[224, 0, 0, 1].into()]), Some("address"));
-        assert_eq!(field(|it| it.labels.extend((0..16).map(|n| (format!("k{n}"), "v".repeat(63))))), Some("definition"));
+        assert_eq!(
+            field(|it| it.labels.extend((0..16).map(|n| (format!("k{n}"), "v".repeat(63))))),
+            Some("definition")
+        );
     }
 }

@@ -172,7 +172,9 @@ impl Frame {
             Kind::Reply { to: Some(IpAddr::V6(to)) } => {
                 ((ADVERTISEMENT, SOLICITED | OVERRIDE), address, to, Some(TARGET_MAC))
             }
-            Kind::Reply { .. } | Kind::Announcement => ((ADVERTISEMENT, OVERRIDE), address, ALL_NODES, Some(TARGET_MAC)),
+            Kind::Reply { .. } | Kind::Announcement => {
+                ((ADVERTISEMENT, OVERRIDE), address, ALL_NODES, Some(TARGET_MAC))
+            }
         };
         let mut message = [&[head.0, 0, 0, 0, head.1, 0, 0, 0][..], &address.octets()].concat();
         if let Some(option) = option {

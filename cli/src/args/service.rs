@@ -64,6 +64,8 @@ pub(crate) struct ServiceWords {
     /// The most new connections from one host in a second; 0: no limit.
     #[arg(long, value_name = "COUNT")]
     pub(crate) connects_per_sec: Option<u32>,
+    #[command(flatten)]
+    pub(crate) public: super::PublicWords,
 }
 
 /// When near instances are preferred.

@@ -156,7 +156,7 @@ fn attach(context: &mut Context<'_>, add: EndpointAdd) -> Outcome {
 }
 
 /// Parses labels from the command line.
-fn labels(words: Vec<String>) -> Result<Labels, ApiError> {
+pub(super) fn labels(words: Vec<String>) -> Result<Labels, ApiError> {
     let pair = |word: String| match word.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => Err(no_label(&word, "a label is KEY=VALUE")),

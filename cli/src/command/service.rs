@@ -4,7 +4,7 @@ use overlay_control::api::{
     ApiError, CheckInfo, Choice, InstanceInfo, Request, Response, ServiceInfo, ServiceRequest, ServiceResponse,
 };
 use overlay_control::codes::{Code, exit};
-use overlay_wire::service::{CheckSpec, Definition, Probe, Registration, ServiceMode, ServicePort};
+use overlay_wire::service::{CheckSpec, Probe, Registration, ServiceMode, ServicePort};
 
 use super::{Context, not_listed};
 use crate::args::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
@@ -14,11 +14,10 @@ use crate::units;
 
 pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     match verb {
-        Service::Add(words) => define(context, *words, Definition::default()),
+        Service::Add(words) => define(context, *words, None),
         Service::Set(words) => {
             let known = services(context, ServiceRequest::Show { name: words.name.clone() })?;
-            let before = known.into_iter().next().map(|service| service.definition).unwrap_or_default();
-            define(context, *words, before)
+            define(context, *words, known.into_iter().next())
         }
         Service::Rm { name } => {
             let done = format!("service {name} is no more");
@@ -72,8 +71,10 @@ fn services(context: &mut Context<'_>, request: ServiceRequest) -> Result<Vec<Se
     }
 }
 
-fn define(context: &mut Context<'_>, words: ServiceWords, before: Definition) -> Outcome {
-    let mut definition = before;
+fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<ServiceInfo>) -> Outcome {
+    let (before, public) = before.map_or((None, None), |service| (Some(service.definition), service.public));
+    let public = words.public.are_given().then(|| words.public.request(&words.name, public)).transpose()?;
+    let mut definition = before.clone().unwrap_or_default();
     if !words.ports.is_empty() {
         definition.ports = words.ports;
     }
@@ -94,7 +95,14 @@ fn define(context: &mut Context<'_>, words: ServiceWords, before: Definition) ->
     limits.connects_per_sec = words.connects_per_sec.unwrap_or(limits.connects_per_sec);
     let name = words.name;
     let done = format!("service {name} is defined; `overlayctl service show {name}` shows its address");
-    context.change(Request::Service(ServiceRequest::Define { name, definition: Box::new(definition) }), &done)
+    let is_same = before.as_ref() == Some(&definition);
+    let define = Request::Service(ServiceRequest::Define { name: name.clone(), definition: Box::new(definition) });
+    let Some(public) = public else { return context.change(define, &done) };
+    // A service that has only instances stays undefined, so that it keeps following their ports.
+    if !is_same {
+        context.call(define)?;
+    }
+    context.change(public, &format!("service {name} has no public address any more"))
 }
 
 fn table(services: &[ServiceInfo]) -> Table {
@@ -103,7 +111,9 @@ fn table(services: &[ServiceInfo]) -> Table {
         let healthy = service.instances.iter().filter(|instance| is_healthy(instance)).count();
         table.row(vec![
             service.name.clone(),
-            units::list(&service.vips),
+            units::list(
+                &service.vips.iter().chain(service.public.iter().flat_map(|it| &it.addresses)).collect::<Vec<_>>(),
+            ),
             units::list(&service.ports),
             if service.vips.is_empty() { String::new() } else { service.definition.lb.to_string() },
             format!("{healthy}/{}", service.instances.len()),
@@ -128,6 +138,9 @@ fn show(context: &mut Context<'_>, service: &ServiceInfo) -> Result<(), Failure>
             units::list(&service.vips)
         },
     );
+    if let Some(public) = &service.public {
+        line("public", super::edge::public_summary(public));
+    }
     line("ports", units::list(&service.ports));
     if !service.vips.is_empty() {
         line("balancing", service.definition.lb.to_string());

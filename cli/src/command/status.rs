@@ -88,6 +88,9 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     if let Some(traffic) = &status.service_traffic {
         field(output, "services", &super::kubernetes::traffic_summary(traffic))?;
     }
+    if !status.edge.is_empty() {
+        field(output, "edge", &super::edge::summary(&status.edge))?;
+    }
     output.line("")?;
     let mut table = peer_table(&status.peers);
     DETAILS.iter().for_each(|column| table.remove_column(column));

@@ -156,7 +156,23 @@ fn status() -> Status {
         }],
         fallbacks: vec![problem("PATH_MTU")],
         service_traffic: Some(service_traffic()),
+        edge: edge().addresses,
     }
+}
+
+/// A public address that this host announces, and an egress address that another machine uses.
+fn edge() -> overlay_control::api::EdgeReport {
+    let report = serde_json::json!({
+        "addresses": [
+            { "address": "192.0.2.80", "purpose": "public", "name": "web", "announcer": "h1", "standbys": ["h3", "h2"],
+              "here": "announcing", "note": "on eth0" },
+            { "address": "192.0.2.90", "purpose": "egress", "name": "mail", "announcer": null, "standbys": ["h2"],
+              "here": "not_a_candidate", "note": "the machine with the hardware address 02:00:00:00:00:07 uses it" },
+        ],
+        "egress": [{ "name": "mail", "labels": { "role": "mail" }, "addresses": ["192.0.2.90"], "gateways": ["h2"],
+                     "to": [], "except": ["10.0.0.0/8"], "chosen": ["10.42.1.5"] }],
+    });
+    serde_json::from_value(report).expect("a report")
 }
 
 /// A node whose kube-proxy has stopped and left its rules.
@@ -356,6 +372,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             changed: true,
             notes: vec!["0.0.0.0:8080/tcp to 10.42.1.4:80 is not published any more".into()],
         },
+        Request::Edge(_) => Response::Edge(edge()),
         Request::Dns(DnsRequest::Status) => Response::Dns(DnsStatus {
             cluster_domain: None,
             enabled: true,
@@ -537,6 +554,7 @@ fn web() -> ServiceInfo {
         ejected: false,
     };
     ServiceInfo {
+        public: Some(overlay_wire::edge::Public { addresses: vec![[192, 0, 2, 80].into()], ..Default::default() }),
         name: "web".into(),
         vips: Vec::new(),
         ports: Vec::new(),

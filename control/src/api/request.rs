@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::address::{AddressBook, AddressHold, HeldAddress};
 use super::capture::{CaptureRequest, Captured};
 use super::dns::{DnsRequest, DnsStatus};
+use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
 use super::limit::{LimitInfo, LimitRequest};
@@ -176,6 +177,8 @@ requests! {
         Dns(request: DnsRequest) => changes: request.is_change(),
         /// Services. Answer: `Service`, or `Done`.
         Service(request: ServiceRequest) => changes: request.is_change(),
+        /// Public addresses and egress rules. Answer: `Edge`, or `Done`.
+        Edge(request: EdgeRequest) => changes: request.is_change(),
         /// The tables of a Kubernetes cluster.
         Kubernetes(request: KubernetesRequest) => changes: request.is_change(),
         /// Networks of the cluster. Answer: `Networks`, or `Done`.
@@ -296,6 +299,8 @@ pub enum Response {
     Dns(DnsStatus),
     /// Services, checks, choices.
     Service(Box<ServiceResponse>),
+    /// Public addresses and egress rules.
+    Edge(EdgeReport),
     /// The Kubernetes tables in force.
     Kubernetes(KubernetesStatus),
     /// What changed policies would do to the flows of this node.
@@ -365,6 +370,7 @@ impl Response {
             Self::PublishedPorts(_) => "published_ports",
             Self::Dns(_) => "dns",
             Self::Service(_) => "service",
+            Self::Edge(_) => "edge",
             Self::Kubernetes(_) => "kubernetes",
             Self::PolicyTrial(_) => "policy_trial",
             Self::Networks(_) => "networks",

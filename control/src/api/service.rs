@@ -147,6 +147,9 @@ pub struct ServiceInfo {
     pub name: String,
     /// Its own addresses.
     pub vips: Vec<IpAddr>,
+    /// Its public addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public: Option<overlay_wire::edge::Public>,
     /// Its ports.
     pub ports: Vec<ServicePort>,
     /// What it is.

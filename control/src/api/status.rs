@@ -208,4 +208,7 @@ pub struct Status {
     /// Who handles which traffic for the Services of Kubernetes; absent on a host that is not a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_traffic: Option<super::ServiceTraffic>,
+    /// The public addresses and egress addresses of the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub edge: Vec<super::EdgeAddress>,
 }

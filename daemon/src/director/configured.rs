@@ -8,8 +8,8 @@ use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
-    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_TRACE,
-    FEATURE_UNFINISHED_UDP,
+    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_EDGE, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS,
+    FEATURE_TRACE, FEATURE_UNFINISHED_UDP,
 };
 
 use crate::host_facts::HostFacts;
@@ -66,6 +66,7 @@ pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr
             | FEATURE_ON_FAIL
             | FEATURE_LABEL_REQUESTS
             | FEATURE_PODS
+            | FEATURE_EDGE
             | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
         software: env!("CARGO_PKG_VERSION").to_owned(),
         prefixes: config.node.prefixes.clone(),

@@ -135,6 +135,11 @@ impl GateDriver {
         self.basis().is_some_and(|basis| basis.policies.needs_counterparts(Gate::Ingress))
     }
 
+    /// Who has this node's addresses, if it has gates.
+    pub(super) fn own_pods(&self) -> Option<&OwnPods> {
+        self.basis().map(|basis| &basis.own)
+    }
+
     /// When gathered news is due.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.gathered_until

@@ -90,9 +90,9 @@ impl Director {
         self.kubernetes.frontends.update(receiver.tables(), changed, node)
     }
 
-    /// What tells a node's clients apart; nothing on a host that has no Services of its own to translate.
+    /// What tells clients apart; nothing on a host that has neither Services nor public addresses to translate.
     pub(super) fn node_addresses(&self) -> NodeAddresses {
-        if self.kubernetes.frontends.ranges().is_empty() {
+        if self.kubernetes.frontends.ranges().is_empty() && self.edge.public.entrances.is_none() {
             return NodeAddresses::default();
         }
         let config = self.parts.settings.config.load();

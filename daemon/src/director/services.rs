@@ -40,7 +40,7 @@ pub(super) const MAX_LOST: usize = 64;
 pub(crate) struct ServiceDriver {
     tables: TableBuilder,
     /// The table of the overlay's own services, without those of Kubernetes.
-    table: ServiceTable,
+    pub(super) table: ServiceTable,
     assembler: Assembler,
     /// When the catalogue is to be put together anew.
     pub(super) due: Option<Instant>,
@@ -225,6 +225,8 @@ impl Director {
         }
         if must_rebuild {
             self.rebuild();
+        } else {
+            self.refresh_edge();
         }
         if self.is_settled(now) {
             self.tell_refused(&config, &catalogue);
@@ -254,7 +256,7 @@ impl Director {
     }
 
     /// Whether what is not known now is not there.
-    fn is_settled(&self, now: Instant) -> bool {
+    pub(super) fn is_settled(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.parts.packet_path.shared.start) > SETTLES_AFTER
     }
 
@@ -293,11 +295,12 @@ impl Director {
         have_ranges_moved
     }
 
-    /// Gives the packet path the overlay's own services together with those of Kubernetes.
+    /// Gives the packet path the overlay's own services together with their public addresses and the Services of Kubernetes.
     pub(super) fn publish_service_table(&self) {
         let (path, kubernetes) = (&self.parts.packet_path, &self.kubernetes.frontends);
         let revision = path.shared.services.load().revision + 1;
-        let table = self.services.table.joined(kubernetes.ranges(), kubernetes.all(), revision);
+        let further = kubernetes.all().chain(self.edge.public.frontends());
+        let table = self.services.table.joined(kubernetes.ranges(), further, revision);
         path.apply_services(table.on_node(self.node_addresses()));
     }
 }

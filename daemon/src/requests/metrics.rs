@@ -8,12 +8,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, UNIX_EPOCH};
 
 use blake2::{Blake2s256, Digest};
+use overlay_control::api::EdgePart;
 use overlay_control::api::{ControlState, DataState};
 use overlay_dataplane::service::{CONNECT_BOUNDS_US, Frontend, FrontendState, ServiceTable};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::shared::WorkerReport;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::PlumbingHandle;
+use overlay_wire::edge::Purpose;
 use overlay_wire::policy::PolicySet;
 
 use super::pod_names::is_kubernetes;
@@ -21,6 +23,7 @@ use super::status::{control_state, data_state, foreign_state};
 use crate::cluster_policy::ClusterPolicy;
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
+use crate::edge::EdgeState;
 use crate::gossip_view::GossipView;
 use crate::health::metrics::{HttpFigures, Metric, Page, Source};
 use crate::host_facts::HostFacts;
@@ -39,6 +42,8 @@ const MAX_KUBERNETES_ENDPOINTS: usize = 20;
 /// Makes the page of metrics.
 #[derive(Debug)]
 pub(crate) struct MetricsPage {
+    /// Edge addresses.
+    pub(super) edge: Arc<EdgeState>,
     /// The flows that this node has seen.
     pub(super) flow_history: Arc<FlowHistory>,
     /// What saving the flow table did.
@@ -90,6 +95,7 @@ impl Source for MetricsPage {
         self.put_conntrack(&mut page);
         self.put_names(&mut page).await;
         self.put_services(&mut page);
+        self.put_edge(&mut page);
         self.put_gossip(&mut page);
         page.text().ok()
     }
@@ -161,6 +167,19 @@ impl MetricsPage {
             page.count(Metric::HttpRequests, &[code], count);
         }
         page.count(Metric::HttpWaiting, &[], self.http_figures.waiting());
+    }
+
+    fn put_edge(&self, page: &mut Page) {
+        let report = self.edge.report.load();
+        for purpose in [Purpose::Public, Purpose::Egress] {
+            let (name, all) = (purpose.to_string(), report.addresses.iter().filter(|it| it.purpose == purpose));
+            for part in EdgePart::ALL {
+                let count = all.clone().filter(|it| it.here == part).count();
+                page.count(Metric::EdgeAddresses, &[&name, part.name()], count as u64);
+            }
+            page.count(Metric::EdgeUnannounced, &[&name], all.filter(|it| it.announcer.is_none()).count() as u64);
+        }
+        page.count(Metric::EdgeTakeovers, &[], self.edge.takeovers.load(Relaxed));
     }
 
     fn put_services(&self, page: &mut Page) {

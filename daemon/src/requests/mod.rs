@@ -8,6 +8,7 @@ mod cluster_policy;
 mod custody;
 mod dns;
 mod doctor;
+mod edge;
 mod endpoints;
 mod fallbacks;
 mod flows;
@@ -34,6 +35,7 @@ mod services;
 mod status;
 mod trace;
 mod trace_answer;
+mod trace_edge;
 mod trace_gates;
 mod trace_service;
 mod trial;
@@ -55,6 +57,7 @@ use crate::requests::change::ConfigRequests;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
+use crate::requests::edge::EdgeRequests;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::flows::FlowRequests;
 use crate::requests::kubernetes::KubernetesRequests;
@@ -88,6 +91,8 @@ pub(crate) struct Api {
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
     /// Answers requests about the configuration and peers.
     pub(crate) configuration: Arc<ConfigRequests>,
+    /// Answers requests about edge addresses.
+    pub(crate) edge_requests: Arc<EdgeRequests>,
     /// Answers requests about endpoints and their addresses.
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     /// Runs `doctor`.
@@ -183,6 +188,7 @@ impl Backend for Api {
             Request::Nat(request) => self.ports.nat(request).await,
             Request::Dns(request) => self.name_requests.dns(request).await,
             Request::Service(request) => self.service_requests.service(request).await,
+            Request::Edge(request) => self.edge_requests.handle(request).await,
             Request::Kubernetes(request) => self.kubernetes.handle(request).await,
             Request::Network(request) => self.network_requests.network(request).await,
             Request::Ipam(request) => self.endpoint_requests.ipam(request).await,

@@ -12,6 +12,7 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Frontend, ServiceTable};
 use overlay_plumbing::PlumbingHandle;
 use overlay_services::catalogue::{Author, Member, Presence, Service};
+use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::gossip::services::{MAX_SKEW, next_definition_time};
 use overlay_wire::service::{Definition, Registration};
 
@@ -23,6 +24,7 @@ use crate::errors::ended;
 use crate::health::events::EventLog;
 use crate::packet_path::PacketPath;
 use crate::requests::ask::Prober;
+use crate::requests::edge::EdgeRequests;
 use crate::settings::Settings;
 
 /// The most instances of one container, and reasons told about one.
@@ -49,6 +51,8 @@ impl From<RegistryError> for ApiError {
 /// Answers requests about services.
 #[derive(Debug)]
 pub(crate) struct ServiceRequests {
+    /// Knows public addresses.
+    pub(super) edge_requests: Arc<EdgeRequests>,
     /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
     /// Events.
@@ -90,10 +94,13 @@ impl ServiceRequests {
             ServiceRequest::Define { name, definition } => self.define(&name, Some(*definition)).await?,
             ServiceRequest::Remove { name } => {
                 let watched = self.service_state.catalogue.load();
-                if watched.catalogue.services.get(name.as_str()).is_none_or(|service| service.author.is_none()) {
+                let is_defined = watched.catalogue.services.get(name.as_str()).is_some_and(|it| it.author.is_some());
+                let was_public = self.edge_requests.write(Purpose::Public, &name, None).await?;
+                if is_defined {
+                    self.define(&name, None).await?;
+                } else if !was_public {
                     return Err(not_found("defined service", &name, "overlayctl service list"));
                 }
-                self.define(&name, None).await?;
             }
             ServiceRequest::Register(registration) => {
                 self.may_register(&registration)?;
@@ -246,7 +253,7 @@ impl ServiceRequests {
     fn service_info(&self, service: &Arc<Service>) -> ServiceInfo {
         let shared = &self.packet_path.shared;
         let (table, now_ms) = (shared.services.load(), shared.translator.now_ms(std::time::Instant::now()));
-        let frontends = frontends(&table, service);
+        let frontends: Vec<_> = table.all_frontends().filter(|it| it.service == service.name).collect();
         // Its ports share what only grows.
         let counts = frontends.first().map(|frontend| Arc::clone(&frontend.state.counts)).unwrap_or_default();
         let instance = |member: &Member| {
@@ -263,7 +270,12 @@ impl ServiceRequests {
             }
         };
         let said = |author: &Author| SaidBy { host: author.node.to_string(), at_ms: author.at_ms };
+        let public = match self.edge_requests.state.book.lock().get(Purpose::Public, &service.name) {
+            Some(EdgeDefinition::Public(public)) => Some(public.clone()),
+            _ => None,
+        };
         ServiceInfo {
+            public,
             name: service.name.to_string(),
             vips: service.vips.clone(),
             ports: service.ports.clone(),
@@ -311,7 +323,7 @@ impl ServiceRequests {
 
 /// Refuses to say anything new where most of the others' clocks, by how many seconds they are ahead, are too far from this one: the newest
 /// word counts, and one from the future counts later.
-fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
+pub(super) fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
     let is_far = |ahead: i64| ahead.unsigned_abs() * 1000 > u64::from(MAX_SKEW.as_millis());
     let far: Vec<&(String, i64)> = ahead.iter().filter(|(_, ahead)| is_far(*ahead)).collect();
     let Some((host, by)) = far.first().filter(|_| far.len() * 2 > ahead.len()) else { return Ok(()) };
@@ -320,7 +332,7 @@ fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
         Code::Clock,
         "the service was not changed",
         format!(
-            "the newest word about a service counts, and this clock is not that of {} of {} hosts asked: that of {host} is {} s {way}",
+            "the newest definition counts, and this clock is not that of {} of {} hosts asked: that of {host} is {} s {way}",
             far.len(),
             ahead.len(),
             by.unsigned_abs()
@@ -331,7 +343,8 @@ fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
 
 /// The frontends of a service, by address.
 fn frontends(table: &ServiceTable, service: &Service) -> Vec<Arc<Frontend>> {
-    let mut found: Vec<Arc<Frontend>> = table.frontends().filter(|it| it.service == service.name).cloned().collect();
+    let is_its = |it: &&Arc<Frontend>| it.service == service.name && table.is_virtual(it.vip.ip());
+    let mut found: Vec<Arc<Frontend>> = table.frontends().filter(is_its).cloned().collect();
     found.sort_by_key(|frontend| (frontend.vip, frontend.protocol));
     found
 }

@@ -24,6 +24,7 @@ use overlay_wire::Mtu;
 use super::{fallbacks, networks, no_path};
 use crate::clock::{EARLIEST_UNIX, unix_ms};
 use crate::discovery::names::NameState;
+use crate::edge::EdgeState;
 use crate::gossip_view::GossipView;
 use crate::host_facts::HostFacts;
 use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
@@ -50,6 +51,8 @@ pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 /// Says how this host is.
 #[derive(Debug)]
 pub(crate) struct StatusReport {
+    /// Edge addresses.
+    pub(super) edge: Arc<EdgeState>,
     /// What gossip last reported.
     pub(super) gossip_view: Arc<GossipView>,
     /// This host.
@@ -121,6 +124,7 @@ impl StatusReport {
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
         problems.extend(self.problem_board.of(&[
             Reporter::Services,
+            Reporter::Edge,
             Reporter::KubernetesAgent,
             Reporter::KubernetesRanges,
             Reporter::KubernetesFile,
@@ -235,6 +239,7 @@ impl StatusReport {
         }
         Status {
             health,
+            edge: self.edge.report.load().addresses.clone(),
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {

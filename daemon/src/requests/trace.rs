@@ -24,8 +24,9 @@ use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, gossip};
 
 use super::pod_names::{Directory, Named, pod_of};
-use super::{label_lookup, not_found, trace_answer, trace_gates};
+use super::{label_lookup, not_found, trace_answer, trace_edge, trace_gates};
 use crate::director_handle::{Change, DirectorHandle};
+use crate::edge::EdgeState;
 use crate::gossip_view::GossipView;
 use crate::host_facts::{HostFacts, host_address};
 use crate::kubernetes::KubernetesState;
@@ -58,6 +59,8 @@ enum End {
 /// Traces packets.
 #[derive(Debug)]
 pub(crate) struct Tracer {
+    /// Edge addresses.
+    pub(super) edge: Arc<EdgeState>,
     /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
@@ -110,12 +113,17 @@ impl Tracer {
             label_lookup::fetch_pods(&self.director, &self.packet_path, &addresses),
         );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
-        let (steps, missing) = match lead {
-            None => self.both_parts(&packet, &leases).await?,
-            Some((step, None)) => (vec![step], None),
+        let (steps, missing) = match (self.arrival(&packet), lead) {
+            (Some(trace_edge::Arrival { steps, led: None, missing }), _) => (steps, missing),
+            (Some(trace_edge::Arrival { steps, led: Some(led), .. }), _) => {
+                let (rest, missing) = self.both_parts(&led, &leases).await?;
+                ([steps, rest].concat(), missing)
+            }
+            (None, None) => self.both_parts(&packet, &leases).await?,
+            (None, Some((step, None))) => (vec![step], None),
             // It comes back to its sender, which the packet path hides from it.
-            Some((step, Some(backend))) if backend.ip() == from => (vec![step], None),
-            Some((step, Some(backend))) => {
+            (None, Some((step, Some(backend)))) if backend.ip() == from => (vec![step], None),
+            (None, Some((step, Some(backend)))) => {
                 let led = gossip::TracedPacket { dst: backend.ip(), dst_port: backend.port(), ..packet };
                 let (mut steps, missing) = self.both_parts(&led, &leases).await?;
                 steps.insert(0, step);
@@ -244,7 +252,7 @@ impl Tracer {
                 let mut path = self.part(packet, Part::Source, leases);
                 let mut missing = None;
                 if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
-                    match target {
+                    match self.egress_gateway(packet).map(Owner::Member).or(target) {
                         Some(Owner::Member(host)) => {
                             let (more, why) = self.ask_part(host, packet).await;
                             path.extend(more);
@@ -309,7 +317,7 @@ impl Tracer {
             let passes = outcome == TraceOutcome::Pass;
             path.push(shown);
             if is_path && passes && part == Part::Source {
-                goes_to = self.route_steps(dst, tables, &mut path, &step);
+                goes_to = self.route_steps((src, dst), tables, &mut path, &step);
             }
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
@@ -324,11 +332,15 @@ impl Tracer {
     /// The claims on the destination, and what is rewritten on the way; the peer it goes to.
     fn route_steps(
         &self,
-        dst: IpAddr,
+        (src, dst): (IpAddr, IpAddr),
         tables: &Tables,
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
+        if let Some((text, peer)) = trace_edge::egress_words(tables, (src, dst)) {
+            path.push(step("egress", TraceOutcome::Pass, text));
+            return peer;
+        }
         let why = self.gossip_view.view.load().rib.why_ip(dst);
         let lost = why.covering.iter().map(|claim| format!("{} of {} is shorter", claim.prefix, shown(&claim.name)));
         let refused = why.refused.iter().map(|claim| {
@@ -409,6 +421,9 @@ impl Tracer {
                 Some("attach the container (`overlayctl endpoint add`), or use the address it has".to_owned());
             return refused;
         }
+        if let Some(way) = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst)) {
+            return step(name, TraceOutcome::Pass, format!("out of the overlay, with the source {}", way.address));
+        }
         if tables.is_on_flannel(dst) {
             return step(name, TraceOutcome::Pass, "to flannel, which carries it unencrypted".to_owned());
         }
@@ -469,6 +484,10 @@ impl Tracer {
             }
             (_, DropReason::NoOwner) => {
                 format!("a container with {dst}, or a host that announces it: `overlayctl route why {dst}`")
+            }
+            (_, DropReason::NoGateway) => self.gateway_advice(tables, (src, dst))?,
+            (_, DropReason::IdentityUnknown) => {
+                format!("the labels of {src}, which egress rules need: `overlayctl endpoint list` shows them")
             }
             (_, DropReason::UnknownPeer) => {
                 "the peer that owns the destination is gone; `overlayctl peer list`".to_owned()
@@ -534,8 +553,11 @@ impl Tracer {
     /// Answers the question of a member: only about packets between it and this host.
     pub(crate) async fn answer_trace(&self, asker: HostId, packet: &gossip::TracedPacket) -> gossip::TraceAnswer {
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
+        let report = self.edge.report.load_full();
+        let own = self.settings.config.load().node.name.clone();
+        let is_gateway = target.is_none() && report.egress.iter().any(|rule| rule.exit.gateways.contains(&own));
         let part = match (source, target) {
-            (Some(Owner::Member(host)), Some(Owner::Local)) if host == asker => {
+            (Some(Owner::Member(host)), _) if host == asker && (target == Some(Owner::Local) || is_gateway) => {
                 let peer = self.peer_table.find_peer(&PeerKind::Member(host));
                 peer.map(|peer| Part::Destination(peer.index))
             }
@@ -599,7 +621,7 @@ fn outcome_of(outcome: Outcome) -> TraceOutcome {
             | R::NetworkPolicy
             | R::IdentityUnknown,
         ) => TraceOutcome::Denied,
-        Some(R::NoOwner | R::Transit) => TraceOutcome::NoRoute,
+        Some(R::NoOwner | R::Transit | R::NoGateway) => TraceOutcome::NoRoute,
         Some(R::UnknownPeer) => TraceOutcome::PathDown,
         Some(R::TooBig) => TraceOutcome::TooBig,
         Some(R::SpoofedSource | R::ForeignSource) => TraceOutcome::AntiSpoof,

@@ -23,6 +23,7 @@ impl Tracer {
         let table = self.packet_path.shared.services.load();
         let mut found: Vec<IpAddr> =
             table.frontends().filter(|it| *it.service == *name).map(|it| it.vip.ip()).collect();
+        found.retain(|address| table.is_virtual(*address));
         found.sort_unstable();
         found.dedup();
         found
@@ -106,7 +107,9 @@ impl Tracer {
             });
         }
         let choices = self.service_requests.explain(service, packet.src).unwrap_or_default();
-        let choice = choices.into_iter().find(|choice| choice.vip == vip);
+        // A public address leads where the service's own address of that family does.
+        let is_alike = |other: SocketAddr| (other.port(), other.is_ipv4()) == (vip.port(), vip.is_ipv4());
+        let choice = choices.into_iter().find(|choice| is_alike(choice.vip));
         let usable = |candidate: &&Candidate| candidate.share > 0 && candidate.note.is_empty();
         let found = choice.as_ref().and_then(|choice| {
             let all = || choice.candidates.iter();

@@ -9,6 +9,7 @@ use crate::cluster_policy::ClusterPolicy;
 use crate::director_handle::DirectorHandle;
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
+use crate::edge::EdgeState;
 use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpFigures;
@@ -26,6 +27,7 @@ use crate::requests::change::ConfigRequests;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
+use crate::requests::edge::EdgeRequests;
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::flows::FlowRequests;
 use crate::requests::in_force::InForce;
@@ -74,6 +76,8 @@ pub(crate) struct Parts {
     pub(crate) kubernetes: Arc<KubernetesState>,
     /// The flows that this node has seen.
     pub(crate) flow_history: Arc<FlowHistory>,
+    /// Edge addresses.
+    pub(crate) edge: Arc<EdgeState>,
     /// Limits on rates.
     pub(crate) limits: Arc<Limits>,
     /// What the HTTP server did.
@@ -209,7 +213,16 @@ impl Api {
             layer_editor: Arc::clone(&layer_editor),
             member_requests: Arc::clone(&member_requests),
         });
+        let edge_requests = Arc::new(EdgeRequests {
+            director: parts.director.clone(),
+            gossip_view: parts.gossip_view.clone(),
+            prober: Arc::clone(&prober),
+            service_state: parts.service_state.clone(),
+            settings: parts.settings.clone(),
+            state: parts.edge.clone(),
+        });
         let service_requests = Arc::new(ServiceRequests {
+            edge_requests: Arc::clone(&edge_requests),
             director: parts.director.clone(),
             events: parts.events.clone(),
             packet_path: parts.packet_path.clone(),
@@ -219,6 +232,7 @@ impl Api {
             prober: Arc::clone(&prober),
         });
         let tracer = Arc::new(Tracer {
+            edge: parts.edge.clone(),
             director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
@@ -231,6 +245,7 @@ impl Api {
             service_requests: Arc::clone(&service_requests),
         });
         let status_report = Arc::new(StatusReport {
+            edge: parts.edge.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
             kubernetes: parts.kubernetes.clone(),
@@ -258,6 +273,7 @@ impl Api {
             status_report: Arc::clone(&status_report),
         });
         let metrics_page = Arc::new(MetricsPage {
+            edge: parts.edge.clone(),
             kubernetes: parts.kubernetes.clone(),
             flow_history: parts.flow_history.clone(),
             flow_saves: parts.flow_saves.clone(),
@@ -281,6 +297,7 @@ impl Api {
             captures,
             cluster_requests,
             configuration,
+            edge_requests,
             endpoint_requests,
             examiner,
             flows,

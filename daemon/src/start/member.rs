@@ -48,6 +48,7 @@ use crate::director::{
 use crate::director::{GateDriver, WaysIn, behind_gates, first_gates};
 use crate::director_handle::Change;
 use crate::discovery::services::{Registry, ServiceFlowFile};
+use crate::edge::EdgeState;
 use crate::errors::{device_error, internal, key_remedy, plumbing_error};
 use crate::fast_path::{self, Offloader};
 use crate::health::events::EventLog;
@@ -189,6 +190,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         registry: open_registry(process, &config, &events, start)?,
         changes: change.clone(),
         limits,
+        edge: EdgeState::open(process.store.directory()).map_err(|error| error.to_api())?,
         events,
         plumbing: plumbing.clone(),
         kubernetes,
@@ -244,6 +246,7 @@ impl Running {
         threads.finish(&parts.packet_path).await;
         learned_file(parts).finish(&parts.packet_path.shared.learned, &parts.events).await;
         if *end == End::Left {
+            parts.edge.erase();
             fast_path::remove(&parts.settings.config.load().overlay.interface);
         }
         if leaves {
@@ -610,6 +613,7 @@ fn director(
     gossip.publish_labels(&labels_published.known, now);
     let parts = Arc::new(DirectorParts {
         director: parts.director.clone(),
+        edge: parts.edge.clone(),
         events: parts.events.clone(),
         gossip_view: parts.gossip_view.clone(),
         host_facts: parts.host_facts.clone(),
@@ -635,6 +639,7 @@ fn director(
         services: crate::director::ServiceDriver::default(),
         kubernetes: crate::director::KubernetesDriver::default(),
         gates,
+        edge: crate::director::EdgeDriver::default(),
         labels_left_out: 0,
         answer_trace,
         policy: PolicyDriver::new(&parts),

@@ -21,6 +21,7 @@ use crate::cluster_policy::{ClusterPolicy, PolicyState};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::{NameState, Upstreams};
 use crate::discovery::services::{self, Registry, ServiceState};
+use crate::edge::EdgeState;
 use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
 use crate::host_facts::{HostFacts, host_addresses};
@@ -46,6 +47,7 @@ pub(super) struct Ingredients {
     pub(super) registry: Arc<Registry>,
     pub(super) changes: mpsc::Sender<Change>,
     pub(super) limits: Limits,
+    pub(super) edge: EdgeState,
     pub(super) events: EventLog,
     pub(super) plumbing: PlumbingHandle,
     pub(super) kubernetes: KubernetesState,
@@ -67,6 +69,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         registry,
         changes,
         limits,
+        edge,
         events,
         plumbing,
         kubernetes,
@@ -126,6 +129,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
         peer_table: Arc::default(),
         problem_board: Arc::default(),
         limits: Arc::new(limits),
+        edge: Arc::new(edge),
         http_figures: Arc::default(),
         flow_saves: Arc::default(),
         flow_history: Arc::default(),

@@ -20,8 +20,11 @@ pub(super) fn path(conntrack: &Conntrack, input: &Input<'_>, bytes: &[u8]) -> Op
     if is_leaving == tables.is_outside(headers.src) {
         return None;
     }
-    let (container, (from, to)) =
-        if is_leaving { (headers.src, (End::Member, End::Outside)) } else { (headers.dst, (End::Outside, End::Member)) };
+    let (container, (from, to)) = if is_leaving {
+        (headers.src, (End::Member, End::Outside))
+    } else {
+        (headers.dst, (End::Outside, End::Member))
+    };
     let owner = tables.owner(container)?;
     let path = |exit| Ok(Path { exit, from, to, labels: label_use(tables, [Some(owner), None]) });
     // A later fragment goes wherever the first one went.

@@ -348,8 +348,17 @@ impl Frontend {
     ) -> Self {
         let Self { algorithm, affinity, retries, outlier, limits, slow_start, unlisted, .. } = *self;
         let max_backends = self.backends.len();
-        let options =
-            FrontendOptions { algorithm, affinity, retries, outlier, limits, slow_start, max_backends, unlisted, clients };
+        let options = FrontendOptions {
+            algorithm,
+            affinity,
+            retries,
+            outlier,
+            limits,
+            slow_start,
+            max_backends,
+            unlisted,
+            clients,
+        };
         let backends = self.backends.iter().filter(|backend| keeps(backend)).cloned().collect();
         Self::new(Arc::clone(&self.service), vip, self.protocol, &options, backends, state)
     }

@@ -217,6 +217,7 @@ fn tables(revision: u64, policy: &str) -> Tables {
             ..LocalAddresses::default()
         },
         rates: RateTable::default(),
+        egress: Default::default(),
         protected: Fib::default(),
     }
 }

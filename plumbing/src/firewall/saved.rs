@@ -41,7 +41,8 @@ fn judge(file: &str, text: &str, ours: &str, kernel: impl Fn() -> AbsentDevices)
     let mut inside = false;
     let is_refused = |line: &str| {
         if let ["table", _, name, ..] = line.split_whitespace().collect::<Vec<_>>().as_slice() {
-            inside = matches!(name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge" | "-shortcut"));
+            inside =
+                matches!(name.strip_prefix(ours), Some("" | "-host" | "-nat" | "-services" | "-edge" | "-shortcut"));
         }
         // Tables of older releases have the first two.
         inside

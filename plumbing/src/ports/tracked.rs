@@ -45,19 +45,13 @@ const BUFFER: usize = 64 * 1024;
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
 pub fn forget(ipv4: bool, protocol: PortProtocol, is_meant: impl Fn(&Flow) -> bool) -> io::Result<usize> {
-    let family = if ipv4 { libc::AF_INET } else { libc::AF_INET6 } as u8;
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&sys::SocketAddr::new(0, 0))?;
     let mut meant = Vec::new();
-    ask(&socket, &message(GET, REQUEST | DUMP, family, &[]), |entry| {
-        if let Some(flow) = Flow::parse(entry)
-            && flow.protocol == protocol.number()
-            && is_meant(&flow)
-        {
+    visit_flows(ipv4, |flow| {
+        if flow.protocol == protocol.number() && is_meant(&flow) {
             meant.push(flow.key);
         }
     })?;
+    let (socket, family) = (connect()?, family(ipv4));
     for key in &meant {
         match ask(&socket, &message(DELETE, REQUEST | ACK, family, key), |_| {}) {
             // It has ended by itself.
@@ -66,6 +60,26 @@ pub fn forget(ipv4: bool, protocol: PortProtocol, is_meant: impl Fn(&Flow) -> bo
         }
     }
     Ok(meant.len())
+}
+
+/// Calls `visit` for each flow of a family that has ports.
+///
+/// # Errors
+/// When the kernel cannot be asked, or refuses.
+pub fn visit_flows(ipv4: bool, mut visit: impl FnMut(Flow)) -> io::Result<()> {
+    let request = message(GET, REQUEST | DUMP, family(ipv4), &[]);
+    ask(&connect()?, &request, |entry| Flow::parse(entry).into_iter().for_each(&mut visit))
+}
+
+fn family(ipv4: bool) -> u8 {
+    (if ipv4 { libc::AF_INET } else { libc::AF_INET6 }) as u8
+}
+
+fn connect() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.connect(&sys::SocketAddr::new(0, 0))?;
+    Ok(socket)
 }
 
 /// Sends a request and hands out the attributes of each message that answers it.

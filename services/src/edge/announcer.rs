@@ -132,7 +132,8 @@ impl Announcer {
         });
         for (&address, &candidacy) in wanted {
             let state = State::Standby { holder: Holder::Unknown, heard: now };
-            let election = self.elections.entry(address).or_insert(Election { address, candidacy, state, probe_at: now });
+            let election =
+                self.elections.entry(address).or_insert(Election { address, candidacy, state, probe_at: now });
             let has_crossed = (election.candidacy.turn < WATCHERS) != (candidacy.turn < WATCHERS);
             if has_crossed && matches!(election.state, State::Standby { .. }) {
                 election.state = state;

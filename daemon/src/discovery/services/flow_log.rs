@@ -40,7 +40,7 @@ pub(super) fn write(gossip_view: &GossipView, packet_path: &PacketPath, path: &P
     let table = packet_path.shared.services.load();
     let identities = Arc::clone(&gossip_view.view.load().identities);
     let (mut text, mut left, mut lost) = (Vec::new(), MAX_LINES_PER_SECOND, 0);
-    for frontend in table.frontends() {
+    for frontend in table.all_frontends() {
         let (ended, dropped) = frontend.state.log.take();
         lost += dropped + ended.len().saturating_sub(left) as u64;
         for flow in ended.iter().take(left) {

@@ -262,6 +262,16 @@ metrics! {
         HttpWaiting = Gauge "overlay_http_blocking_queries" "" []
             "HTTP requests that are waiting for a change.";
     }
+    "Edge addresses" {
+        EdgeAddresses = Gauge "overlay_edge_addresses" "" ["purpose" "state"]
+            "Public and egress addresses, by this host's part in them."
+            manual: "`public` and `egress` addresses, by this host's part in them: `announcing`, `standby`, `blocked`, \
+                     `not_a_candidate`.";
+        EdgeUnannounced = Gauge "overlay_edge_unannounced" "" ["purpose"]
+            "Addresses that no reachable host announces.";
+        EdgeTakeovers = Counter "overlay_edge_takeovers" "" []
+            "Times that this host began to announce an address.";
+    }
     "Gossip" {
         GossipReceived = Counter "overlay_gossip_received" "datagrams" []
             "Gossip datagrams accepted.";

@@ -388,6 +388,23 @@ function drawServices() {
   return show('services', sorted.map((service) => drawService(service, services.length <= 6)));
 }
 
+// -- Edge addresses -----------------------------------------------------------------------------------------------
+
+function drawEdge({ edge = [] }) {
+  byId('edge-section').hidden = !edge.length;
+  const vacant = edge.filter(({ announcer }) => !announcer);
+  show('edge-sum', [count(edge.length), vacant.length && `${count(vacant.length)} not announced`].filter(Boolean).join(', '));
+  const head = ['Address', 'For', 'Announced by', 'Standbys'].map((name) => make('th', { scope: 'col' }, name));
+  const row = ({ address, purpose, name, announcer, standbys, note }) => make('tr', { 'data-key': address },
+    make('td', null, address),
+    make('td', null, `${purpose} address of ${name}`),
+    make('td', null, make('span.state', null, mark(announcer ? 'good' : 'bad'), announcer ?? 'nobody'),
+      !announcer && make('span.why', null, note)),
+    make('td', null, standbys.join(', ') || 'no standby'));
+  const rows = [...vacant, ...edge.filter(({ announcer }) => announcer)].map(row);
+  show('edge', make('div.scroll', null, make('table', null, make('thead', null, make('tr', null, head)), make('tbody', null, rows))));
+}
+
 // -- Drops and flows ----------------------------------------------------------------------------------------------
 
 /** A width that is seen even where it is almost nothing. */
@@ -505,6 +522,7 @@ function draw() {
   drawHost(state.status);
   drawPeers(state.status);
   drawServices();
+  drawEdge(state.status);
   drawDrops(state.status);
   drawFlows();
 }

@@ -48,6 +48,7 @@ fn filled(flows: u16) -> Arc<Conntrack> {
         peers: vec![peer],
         local: LocalAddresses::default(),
         rates: overlay_dataplane::RateTable::default(),
+        egress: Default::default(),
     };
     let mut engine = Engine::for_worker(&table, now);
     for port in 1..=flows {

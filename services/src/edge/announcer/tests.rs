@@ -112,7 +112,10 @@ impl Link {
     /// Who answers a client's request.
     fn ask(&mut self) -> Vec<Mac> {
         let source = if self.address.is_ipv4() { "192.0.2.7" } else { "2001:db8::7" }.parse().ok();
-        self.carry(0, Frame { kind: Kind::Request { source }, address: self.address, from: CLIENT, to: None, tag: None });
+        self.carry(
+            0,
+            Frame { kind: Kind::Request { source }, address: self.address, from: CLIENT, to: None, tag: None },
+        );
         self.run(10);
         std::mem::take(&mut self.answers)
     }

@@ -1,0 +1,92 @@
+//! The words of `overlayctl edge` and `egress`, and those of `service` that are about public addresses.
+
+use std::net::IpAddr;
+
+use clap::{Subcommand, ValueEnum};
+use overlay_wire::Prefix;
+use overlay_wire::edge::TrafficPolicy;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Edge {
+    /// Every public address and egress address, and the host that announces it.
+    List,
+    /// One address.
+    Show {
+        /// The address.
+        address: IpAddr,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Egress {
+    /// Make containers leave the cluster with a fixed address. A rule of the same name is replaced.
+    Add(Box<EgressWords>),
+    /// Remove a rule. Its containers leave with their host's address again.
+    Rm {
+        /// Its name.
+        name: String,
+    },
+    /// Every rule. Of those that fit a packet, the first counts.
+    List,
+    /// One rule, with the containers of this host that it chooses.
+    Show {
+        /// Its name.
+        name: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct EgressWords {
+    /// The rule's name.
+    pub(crate) name: String,
+    /// A label that a container must have; with several, it must have all.
+    #[arg(long = "label", value_name = "KEY=VALUE", required = true)]
+    pub(crate) labels: Vec<String>,
+    /// The source address: a free one in the gateways' network. One of each family, with a comma.
+    #[arg(long = "address", value_name = "ADDRESS", value_delimiter = ',', required = true)]
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The hosts that may be the gateway, with commas. One of them is at a time.
+    #[arg(long, value_name = "HOST", value_delimiter = ',', required = true)]
+    pub(crate) via: Vec<String>,
+    /// Only for these destinations; default: all outside the cluster.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    pub(crate) to: Vec<Prefix>,
+    /// Not for these destinations.
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    pub(crate) except: Vec<Prefix>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Public address")]
+pub(crate) struct PublicWords {
+    /// A free address in the hosts' own network, at which machines outside reach it. One of each family, with a comma.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    pub(crate) public: Vec<IpAddr>,
+    /// The hosts that may announce it, with commas, or `all` (the default).
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) public_hosts: Vec<String>,
+    /// Which instances its clients get.
+    #[arg(long, value_enum, value_name = "WHICH")]
+    pub(crate) public_traffic: Option<TrafficWord>,
+    /// Take the public address away.
+    #[arg(long, conflicts_with_all = ["public", "public_hosts", "public_traffic"])]
+    pub(crate) no_public: bool,
+}
+
+/// Which instances the clients of a public address get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TrafficWord {
+    /// Any instance. It sees an address of the announcing host (the default).
+    Cluster,
+    /// Containers on the announcing host. They see the client's address.
+    Local,
+}
+
+impl From<TrafficWord> for TrafficPolicy {
+    fn from(word: TrafficWord) -> Self {
+        match word {
+            TrafficWord::Cluster => Self::Cluster,
+            TrafficWord::Local => Self::Local,
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! `overlayctl edge` and `egress`, and the public addresses of `service`.
+
+use overlay_control::api::{ApiError, EdgeAddress, EdgePart, EdgeReport, EdgeRequest, EgressInfo, Request, Response};
+use overlay_control::codes::{Code, exit};
+use overlay_wire::edge::{self, EdgeDefinition, Exit, Public, Purpose, TrafficPolicy};
+
+use super::{Context, endpoint, not_listed};
+use crate::args::{Edge, Egress, EgressWords, PublicWords};
+use crate::output::{Failure, Outcome, unexpected};
+use crate::table::Table;
+use crate::units;
+
+pub(super) fn edge(context: &mut Context<'_>, verb: Edge) -> Outcome {
+    let addresses = report(context)?.addresses;
+    let output = &mut *context.output;
+    match verb {
+        Edge::List if output.json => output.object("edge-list", &serde_json::json!({ "addresses": addresses }))?,
+        Edge::List => output.table(&address_table(&addresses), "no edge addresses")?,
+        Edge::Show { address } => {
+            let found = addresses.into_iter().find(|it| it.address == address);
+            let found = found.ok_or_else(|| not_listed("edge", &address.to_string()))?;
+            if output.json {
+                output.object("edge", &found)?;
+            } else {
+                let EdgeAddress { purpose, name, announcer, standbys, here, note, .. } = found;
+                let announcer = announcer.unwrap_or_else(|| "nobody".to_owned());
+                let lines = [
+                    ("announced by", announcer),
+                    ("standbys", units::list(&standbys)),
+                    ("here", part(here)),
+                    ("note", note),
+                ];
+                output.text(&fields(&format!("{address}: the {purpose} address of {name}"), &lines))?;
+            }
+        }
+    }
+    Ok(exit::OK)
+}
+
+pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
+    match verb {
+        Egress::Add(words) => {
+            let EgressWords { name, labels, addresses, via, to, except } = *words;
+            let exit = Exit { addresses, gateways: via, to, except };
+            let definition = Box::new(EdgeDefinition::Egress(edge::Egress { labels: endpoint::labels(labels)?, exit }));
+            return context.change(Request::Edge(EdgeRequest::Define { name, definition }), "the rule is in force");
+        }
+        Egress::Rm { name } => {
+            let done = format!("the egress rule {name} is removed");
+            return context.change(Request::Edge(EdgeRequest::Remove { purpose: Purpose::Egress, name }), &done);
+        }
+        Egress::List => {
+            let report = report(context)?;
+            if context.output.json {
+                context.output.object("egress-list", &serde_json::json!({ "rules": report.egress }))?;
+            } else {
+                context.output.table(&rule_table(&report), "no egress rules")?;
+            }
+        }
+        Egress::Show { name } => {
+            let report = report(context)?;
+            let rule = report.egress.iter().find(|rule| rule.name == name);
+            let rule = rule.ok_or_else(|| not_listed("egress", &name))?;
+            if context.output.json {
+                context.output.object("egress", rule)?;
+            } else {
+                let lines = [
+                    ("chooses", chooses(rule)),
+                    ("to", destinations(&rule.exit)),
+                    ("address", units::list(&rule.exit.addresses)),
+                    ("gateway", gateway(rule, &report)),
+                    ("via", units::list(&rule.exit.gateways)),
+                    ("chosen here", units::list(&rule.chosen)),
+                ];
+                context.output.text(&fields(&format!("egress rule {name}"), &lines))?;
+            }
+        }
+    }
+    Ok(exit::OK)
+}
+
+impl PublicWords {
+    /// Whether any of them is given.
+    pub(super) fn are_given(&self) -> bool {
+        self.no_public || !self.public.is_empty() || !self.public_hosts.is_empty() || self.public_traffic.is_some()
+    }
+
+    /// The request that changes a service's public address from what it was.
+    pub(super) fn request(&self, name: &str, before: Option<Public>) -> Result<Request, ApiError> {
+        let name = name.to_owned();
+        if self.no_public {
+            return Ok(Request::Edge(EdgeRequest::Remove { purpose: Purpose::Public, name }));
+        }
+        let mut public = before.unwrap_or_default();
+        if !self.public.is_empty() {
+            public.addresses.clone_from(&self.public);
+        }
+        if !self.public_hosts.is_empty() {
+            public.hosts = if self.public_hosts == ["all"] { Vec::new() } else { self.public_hosts.clone() };
+        }
+        public.traffic = self.public_traffic.map_or(public.traffic, Into::into);
+        if public.addresses.is_empty() {
+            let why = format!("{name} has no public address");
+            return Err(ApiError::new(Code::Usage, "nothing was changed", why, "give it one with --public ADDRESS"));
+        }
+        Ok(Request::Edge(EdgeRequest::Define { name, definition: Box::new(EdgeDefinition::Public(public)) }))
+    }
+}
+
+/// A service's public addresses, for `service show`.
+pub(super) fn public_summary(public: &Public) -> String {
+    let hosts = if public.hosts.is_empty() { "any host".to_owned() } else { units::list(&public.hosts) };
+    let local = if public.traffic == TrafficPolicy::Local { " with an instance" } else { "" };
+    format!("{}, announced by {hosts}{local}", units::list(&public.addresses))
+}
+
+/// The edge addresses in one line, for `status`.
+pub(super) fn summary(addresses: &[EdgeAddress]) -> String {
+    let here: Vec<_> = addresses.iter().filter(|it| it.here == EdgePart::Announcing).map(|it| it.address).collect();
+    let vacant = addresses.iter().filter(|it| it.announcer.is_none()).count();
+    let count = format!("{} {}", addresses.len(), if addresses.len() == 1 { "address" } else { "addresses" });
+    let vacant = if vacant > 0 { format!(", {vacant} not announced") } else { String::new() };
+    let here = match here.len() {
+        0 => "none".to_owned(),
+        1..=3 => units::list(&here),
+        many => many.to_string(),
+    };
+    format!("{count}{vacant}; this host announces {here}")
+}
+
+fn report(context: &mut Context<'_>) -> Result<EdgeReport, Failure> {
+    match context.call(Request::Edge(EdgeRequest::List))? {
+        Response::Edge(report) => Ok(report),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn fields(title: &str, lines: &[(&str, String)]) -> String {
+    lines.iter().fold(format!("{title}\n"), |text, (name, value)| format!("{text}  {name:<12} {value}\n"))
+}
+
+fn part(part: EdgePart) -> String {
+    part.name().replace('_', " ")
+}
+
+fn address_table(addresses: &[EdgeAddress]) -> Table {
+    let mut table = Table::new(&["ADDRESS", "FOR", "NAME", "ANNOUNCER", "STANDBYS", "HERE", "NOTE"]);
+    for it in addresses {
+        table.row(vec![
+            it.address.to_string(),
+            it.purpose.to_string(),
+            it.name.clone(),
+            it.announcer.clone().unwrap_or_default(),
+            units::list(&it.standbys),
+            part(it.here),
+            it.note.clone(),
+        ]);
+    }
+    table
+}
+
+fn rule_table(report: &EdgeReport) -> Table {
+    let mut table = Table::new(&["RULE", "CHOOSES", "TO", "ADDRESS", "GATEWAY", "VIA", "CHOSEN HERE"]);
+    for rule in &report.egress {
+        table.row(vec![
+            rule.name.clone(),
+            chooses(rule),
+            destinations(&rule.exit),
+            units::list(&rule.exit.addresses),
+            gateway(rule, report),
+            units::list(&rule.exit.gateways),
+            rule.chosen.len().to_string(),
+        ]);
+    }
+    table
+}
+
+fn chooses(rule: &EgressInfo) -> String {
+    let Some(labels) = &rule.labels else { return "pods of its EgressAddress".to_owned() };
+    units::list(&labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
+}
+
+fn destinations(exit: &Exit) -> String {
+    let to = if exit.to.is_empty() { "outside".to_owned() } else { units::list(&exit.to) };
+    if exit.except.is_empty() { to } else { format!("{to} except {}", units::list(&exit.except)) }
+}
+
+/// The announcer of each of its addresses.
+fn gateway(rule: &EgressInfo, report: &EdgeReport) -> String {
+    let own = report.addresses.iter().filter(|it| it.purpose == Purpose::Egress && it.name == rule.name);
+    let mut hosts: Vec<&str> = own.map(|it| it.announcer.as_deref().unwrap_or("none")).collect();
+    hosts.dedup();
+    units::list(&hosts)
+}

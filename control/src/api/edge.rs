@@ -1,0 +1,104 @@
+//! Edge addresses: the public addresses of services, and egress rules.
+
+use std::net::IpAddr;
+
+use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
+use serde::{Deserialize, Serialize};
+
+use super::request_table::requests;
+
+requests! {
+    /// Requests about edge addresses.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum EdgeRequest {
+        /// All addresses and egress rules. Answer: `Edge`.
+        List => changes: false,
+        /// Replaces a definition for the whole cluster. Answer: `Done`, once the addresses are announced or it is clear why not.
+        Define {
+            /// The name of the service or of the rule.
+            name: String,
+            /// The definition.
+            definition: Box<EdgeDefinition>,
+        } => changes: true,
+        /// Removes a definition. Answer: `Done`.
+        Remove {
+            /// Which kind.
+            purpose: Purpose,
+            /// The name of the service or of the rule.
+            name: String,
+        } => changes: true,
+    }
+}
+
+/// This host's part in an edge address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EdgePart {
+    /// It announces the address.
+    Announcing,
+    /// It would take the address over.
+    Standby,
+    /// It has found that another machine uses the address.
+    Blocked,
+    /// It cannot or may not announce the address.
+    NotACandidate,
+}
+
+impl EdgePart {
+    /// All four.
+    pub const ALL: [Self; 4] = [Self::Announcing, Self::Standby, Self::Blocked, Self::NotACandidate];
+
+    /// Its name in JSON and in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Announcing => "announcing",
+            Self::Standby => "standby",
+            Self::Blocked => "blocked",
+            Self::NotACandidate => "not_a_candidate",
+        }
+    }
+}
+
+/// One edge address, as this host sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EdgeAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// What it is for.
+    pub purpose: Purpose,
+    /// The service or the rule that has it.
+    pub name: String,
+    /// The host that announces it.
+    pub announcer: Option<String>,
+    /// The first hosts that would take it over, in their order.
+    pub standbys: Vec<String>,
+    /// This host's part.
+    pub here: EdgePart,
+    /// Why nobody announces it, or else why this host is no candidate, or else this host's interface for it.
+    pub note: String,
+}
+
+/// An egress rule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EgressInfo {
+    /// Its name.
+    pub name: String,
+    /// The labels of the containers that it chooses; absent for an EgressAddress of Kubernetes.
+    pub labels: Option<std::collections::BTreeMap<String, String>>,
+    /// How they leave.
+    #[serde(flatten)]
+    pub exit: Exit,
+    /// The addresses of this host's containers that it chooses.
+    pub chosen: Vec<IpAddr>,
+}
+
+/// Everything about edge addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EdgeReport {
+    /// The addresses, ascending.
+    pub addresses: Vec<EdgeAddress>,
+    /// The egress rules, in the order in which they are asked.
+    pub egress: Vec<EgressInfo>,
+}

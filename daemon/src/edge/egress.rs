@@ -1,0 +1,178 @@
+//! Egress rules: which of this host's containers they choose, and what that means to the packet path and the kernel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_control::api::EgressInfo;
+use overlay_dataplane::egress::{EgressTable, Gateway, WayOut};
+use overlay_plumbing::edge::Translation;
+use overlay_plumbing::lease::OwnLabels;
+use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
+use overlay_wire::gossip::Labels;
+use overlay_wire::kubernetes::Cluster;
+use overlay_wire::kubernetes::policy::{Namespaces, Occupant, PodSet, PolicyTables};
+
+use super::WantedAddresses;
+use crate::kubernetes::OwnPods;
+
+/// Containers, each with the egress addresses that it uses.
+pub(crate) type Sources = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
+
+/// One egress rule.
+#[derive(Debug)]
+pub(crate) struct Rule {
+    name: Arc<str>,
+    chooser: Chooser,
+    exit: Arc<Exit>,
+    /// Those of its addresses that no other definition has taken.
+    usable: Vec<IpAddr>,
+}
+
+#[derive(Debug)]
+enum Chooser {
+    Labels(Labels),
+    Pods(PodSet),
+}
+
+/// The rules of Kubernetes and of commands, in the order of their names.
+pub(crate) fn rules(
+    cluster: &Cluster,
+    definitions: &[(String, EdgeDefinition)],
+    wanted: &WantedAddresses,
+) -> Vec<Rule> {
+    let rule = |name: &str, chooser, exit: &Exit| {
+        let usable = exit.addresses.iter().copied().filter(|it| wanted.belongs_to(*it, Purpose::Egress, name));
+        Rule { name: name.into(), chooser, exit: Arc::new(exit.clone()), usable: usable.collect() }
+    };
+    let of_pods = cluster.egress.iter().map(|(name, it)| rule(name, Chooser::Pods(it.pods.clone()), &it.exit));
+    let of_commands = definitions.iter().filter_map(|(name, definition)| match definition {
+        EdgeDefinition::Egress(it) => Some(rule(name, Chooser::Labels(it.labels.clone()), &it.exit)),
+        EdgeDefinition::Public(_) => None,
+    });
+    let mut rules: Vec<Rule> = of_pods.chain(of_commands).collect();
+    rules.sort_by(|a, b| a.name.cmp(&b.name));
+    rules
+}
+
+impl Rule {
+    /// The hosts that may be its gateway.
+    pub(crate) fn gateways(&self) -> &[String] {
+        &self.exit.gateways
+    }
+
+    /// Its address for a container; `None` if it leaves that family alone. An invalid rule holds for both, and has no gateway.
+    fn address_for(&self, container: IpAddr) -> Option<IpAddr> {
+        let found = self.exit.addresses.iter().copied().find(|it| it.is_ipv4() == container.is_ipv4());
+        found.or_else(|| self.exit.check().is_err().then_some(container))
+    }
+}
+
+/// Which rules choose each container, by their places.
+#[derive(Debug, Default)]
+pub(crate) struct Choice {
+    /// This host's containers. Those whose labels are not known yet are left out.
+    own: BTreeMap<IpAddr, Vec<usize>>,
+    /// Those of other hosts that this host may be the gateway of.
+    others: BTreeMap<IpAddr, Vec<usize>>,
+}
+
+impl Choice {
+    /// Asks the rules about this host's containers.
+    pub(crate) fn new(rules: &[Rule], labels: &OwnLabels, pods: Option<(&OwnPods, &PolicyTables)>) -> Self {
+        let of_pods: BTreeSet<&IpAddr> = labels.pods.values().flat_map(|(_, addresses)| addresses).collect();
+        let chooses = |rule: &Rule, address: &IpAddr, has: &Labels| match &rule.chooser {
+            Chooser::Labels(wanted) => Some(wanted.iter().all(|(key, value)| has.get(key) == Some(value))),
+            Chooser::Pods(_) if !of_pods.contains(address) => Some(false),
+            Chooser::Pods(set) => {
+                let (pods, tables) = pods?;
+                let Occupant::Pod(pod) = pods.occupants.get(address)? else { return Some(false) };
+                let is_in_namespace = match &set.namespaces {
+                    Namespaces::Named(name) => *name == pod.namespace,
+                    Namespaces::Selected(selector) => selector.matches(tables.namespaces.get(&pod.namespace)?),
+                };
+                Some(is_in_namespace && set.pods.matches(&pod.labels))
+            }
+        };
+        let places = |address: &IpAddr, has: &Labels| {
+            let mut places = Vec::new();
+            for (place, rule) in rules.iter().enumerate().filter(|(_, it)| it.address_for(*address).is_some()) {
+                places.extend(chooses(rule, address, has)?.then_some(place));
+            }
+            Some((*address, places))
+        };
+        let known = labels.known.iter().filter(|(address, _)| !rules.is_empty() && !labels.awaited.contains(address));
+        Self { own: known.filter_map(|(address, has)| places(address, has)).collect(), others: BTreeMap::new() }
+    }
+
+    /// Adds a container of another host, for those of its rules that name this host.
+    pub(crate) fn add_other(
+        &mut self,
+        rules: &[Rule],
+        this_host: &str,
+        (container, uses): (IpAddr, &BTreeSet<IpAddr>),
+    ) {
+        let is_meant = |rule: &Rule| {
+            rule.usable.iter().any(|address| uses.contains(address)) && rule.gateways().iter().any(|it| it == this_host)
+        };
+        let places: Vec<usize> = (0..rules.len()).filter(|place| is_meant(&rules[*place])).collect();
+        if !places.is_empty() {
+            self.others.insert(container, places);
+        }
+    }
+
+    /// What gateways have to know about this host's containers.
+    pub(crate) fn sources(&self, rules: &[Rule]) -> Sources {
+        let uses = |container: &IpAddr, places: &[usize]| {
+            let addresses = places.iter().flat_map(|place| &rules[*place].usable).copied();
+            addresses.filter(|address| address.is_ipv4() == container.is_ipv4()).collect::<BTreeSet<_>>()
+        };
+        self.own.iter().map(|(it, places)| (*it, uses(it, places))).filter(|(_, uses)| !uses.is_empty()).collect()
+    }
+
+    /// The rules as `overlayctl` shows them.
+    pub(crate) fn infos(&self, rules: &[Rule]) -> Vec<EgressInfo> {
+        let info = |(place, rule): (usize, &Rule)| EgressInfo {
+            name: rule.name.to_string(),
+            labels: if let Chooser::Labels(labels) = &rule.chooser { Some(labels.clone()) } else { None },
+            exit: Exit::clone(&rule.exit),
+            chosen: self.own.iter().filter(|(_, places)| places.contains(&place)).map(|(it, _)| *it).collect(),
+        };
+        rules.iter().enumerate().map(info).collect()
+    }
+}
+
+/// The packet path's table, without its direct destinations. `gateway` gets a container and a usable egress address.
+pub(crate) fn table(rules: &[Rule], choice: &Choice, gateway: impl Fn(IpAddr, IpAddr) -> Gateway) -> EgressTable {
+    let ways = |container: IpAddr, places: &[usize]| {
+        let way = |rule: &Rule| {
+            let address = rule.address_for(container)?;
+            let gateway = if rule.usable.contains(&address) { gateway(container, address) } else { Gateway::Missing };
+            Some(WayOut { rule: Arc::clone(&rule.name), exit: Arc::clone(&rule.exit), address, gateway })
+        };
+        places.iter().filter_map(|place| way(&rules[*place])).collect::<Vec<_>>()
+    };
+    let own = choice.own.iter().map(|(it, places)| (*it, ways(*it, places)));
+    let others = choice.others.iter().map(|(it, places)| {
+        (*it, ways(*it, places).into_iter().filter(|way| way.gateway == Gateway::Here).collect::<Vec<_>>())
+    });
+    let unchosen = choice.own.iter().filter(|(_, places)| places.is_empty()).map(|(it, _)| *it);
+    EgressTable {
+        chosen: own.chain(others).filter(|(_, ways)| !ways.is_empty()).collect(),
+        unchosen: (!rules.is_empty()).then(|| unchosen.collect()),
+        direct: BTreeSet::new(),
+    }
+}
+
+/// The kernel's translations for the rules that name this host as a gateway.
+pub(crate) fn kernel_rules(rules: &[Rule], choice: &Choice, this_host: &str) -> Vec<Translation> {
+    let mut translations = Vec::new();
+    for (place, rule) in rules.iter().enumerate().filter(|(_, it)| it.gateways().iter().any(|it| it == this_host)) {
+        for address in &rule.usable {
+            let chosen = choice.own.iter().chain(&choice.others).filter(|(_, places)| places.contains(&place));
+            let sources = chosen.map(|(it, _)| *it).filter(|it| it.is_ipv4() == address.is_ipv4()).collect();
+            translations.push(Translation { address: *address, exit: Arc::clone(&rule.exit), sources });
+        }
+    }
+    translations
+}

@@ -1,0 +1,65 @@
+//! The questions to the kernel about edge addresses. They have a thread of their own, because they can wait for the kernel's locks
+//! longer than a standby waits for an answer.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_forwarder::neighbours::Interface;
+use overlay_forwarder::underlay::route::{Whereabouts, whereabouts};
+use overlay_plumbing::edge::destinations_in_use;
+
+/// How long an address is surplus before it is handed over. Hosts that have just come may go again.
+const SETTLE: Duration = Duration::from_secs(5);
+/// The pause after a handover, in which its records spread, and after a search that found only busy addresses.
+const AFTER_HANDOVER: Duration = Duration::from_secs(2);
+const AFTER_NONE_IDLE: Duration = Duration::from_secs(30);
+
+/// Where this host could announce an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Place {
+    /// On this interface.
+    Link(Interface),
+    /// The host has the address on an interface, so its kernel announces it.
+    Own,
+    /// Nowhere, for this reason.
+    Nowhere(String),
+}
+
+/// Finds the place of each address, by the routes of packets with the daemon's mark.
+pub(super) fn places(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Place> {
+    let mut interfaces = BTreeMap::new();
+    let mut place = |address| match whereabouts(address, mark) {
+        Whereabouts::Here => Place::Own,
+        Whereabouts::Elsewhere => Place::Nowhere("no interface of this host is in its network".to_owned()),
+        Whereabouts::OnLink(index) => match interfaces.entry(index).or_insert_with(|| Interface::find(index)) {
+            Some(interface) if interface.is_running => Place::Link(interface.clone()),
+            Some(interface) => Place::Nowhere(format!("{} has no carrier", interface.name)),
+            None => Place::Nowhere("this host's interface in its network is not Ethernet".to_owned()),
+        },
+    };
+    addresses.iter().map(|address| (*address, place(*address))).collect()
+}
+
+/// Chooses addresses to hand over, so that they are spread evenly. A move would end their connections, so only idle ones move.
+#[derive(Debug, Default)]
+pub(super) struct Spreader {
+    due: Option<Instant>,
+}
+
+impl Spreader {
+    /// The address to hand over now, given those that this host has too many.
+    pub(super) fn choose(&mut self, surplus: &[IpAddr], now: Instant) -> Option<IpAddr> {
+        if surplus.is_empty() {
+            self.due = None;
+            return None;
+        }
+        if now < *self.due.get_or_insert(now + SETTLE) {
+            return None;
+        }
+        let busy = destinations_in_use(surplus).ok();
+        let idle = busy.and_then(|busy| surplus.iter().copied().find(|address| !busy.contains(address)));
+        self.due = Some(now + if idle.is_some() { AFTER_HANDOVER } else { AFTER_NONE_IDLE });
+        idle
+    }
+}

@@ -1,0 +1,250 @@
+//! The thread that holds the elections on the links and answers ARP and neighbour discovery. It exists only while this host is a
+//! candidate for an address. A busy director does not delay it.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use overlay_forwarder::neighbours::{NeighbourSocket, wait};
+use overlay_services::edge::{Announcer, Candidacy, Standing};
+use overlay_wire::HostId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::links::{self, Place, Spreader};
+
+/// How often routes and interfaces are looked at.
+const SCAN_EVERY: Duration = Duration::from_secs(1);
+
+/// What the director says about an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Order {
+    /// How many hosts should take it before this one.
+    pub(crate) turn: u8,
+    /// Whether this host announces it, and should hand it over when it is idle.
+    pub(crate) is_surplus: bool,
+}
+
+/// The addresses that this host may announce, and how many other members it reaches.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Orders {
+    pub(crate) addresses: BTreeMap<IpAddr, Order>,
+    pub(crate) reach: u8,
+}
+
+/// What has become of an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// This host takes part in its election, on the interface with this name.
+    OnLink(String, Standing),
+    /// This host has it on an interface.
+    Own,
+    /// This host cannot announce it, for this reason.
+    Unfit(String),
+}
+
+/// What has become of each address.
+pub(crate) type Outcomes = BTreeMap<IpAddr, Outcome>;
+
+/// What the director and both threads share.
+#[derive(Debug)]
+struct Shared {
+    input: Mutex<Input>,
+    /// A datagram on it wakes the thread of the elections.
+    wake: UnixDatagram,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Input {
+    orders: Orders,
+    places: BTreeMap<IpAddr, Place>,
+    hand_over: Option<IpAddr>,
+    is_stopping: bool,
+}
+
+impl Shared {
+    fn change(&self, change: impl FnOnce(&mut Input)) {
+        change(&mut self.input.lock());
+        // A full socket wakes it too.
+        let _ = self.wake.send(&[0]);
+    }
+}
+
+/// The handle to the threads. Dropping it releases all addresses.
+#[derive(Debug)]
+pub(crate) struct Neighbours {
+    shared: Arc<Shared>,
+    elections: Option<JoinHandle<()>>,
+    scanner: JoinHandle<()>,
+}
+
+impl Neighbours {
+    /// Starts the threads. `mark` is that of the daemon's sockets.
+    ///
+    /// # Errors
+    /// When no descriptor or thread is left.
+    pub(crate) fn start(host: HostId, mark: u32, outcomes: watch::Sender<Outcomes>) -> io::Result<Self> {
+        let (wake, woken) = UnixDatagram::pair()?;
+        wake.set_nonblocking(true)?;
+        woken.set_nonblocking(true)?;
+        let shared = Arc::new(Shared { input: Mutex::default(), wake });
+        let (first, second) = (Arc::clone(&shared), Arc::clone(&shared));
+        let scanner = std::thread::Builder::new().name("edge-links".into()).spawn(move || scan(&first, mark))?;
+        let mut neighbours = Self { shared, elections: None, scanner };
+        let announcer = Announcer::new(host, Instant::now());
+        let elections = Elections { announcer, sockets: BTreeMap::new(), fixed: BTreeMap::new() };
+        let run = move || elections.run(&second, &woken, &outcomes);
+        neighbours.elections = Some(std::thread::Builder::new().name("edge".into()).spawn(run)?);
+        Ok(neighbours)
+    }
+
+    /// Whether both threads run.
+    pub(crate) fn is_running(&self) -> bool {
+        !self.scanner.is_finished() && self.elections.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
+    /// Replaces the orders.
+    pub(crate) fn order(&self, orders: Orders) {
+        let (is_same, has_same_addresses) = {
+            let known = &self.shared.input.lock().orders;
+            (*known == orders, known.addresses.keys().eq(orders.addresses.keys()))
+        };
+        if !is_same {
+            self.shared.change(|input| input.orders = orders);
+        }
+        if !has_same_addresses {
+            self.scanner.thread().unpark();
+        }
+    }
+}
+
+impl Drop for Neighbours {
+    fn drop(&mut self) {
+        self.shared.change(|input| input.is_stopping = true);
+        self.scanner.thread().unpark();
+        let _ = self.elections.take().map(JoinHandle::join);
+    }
+}
+
+fn scan(shared: &Shared, mark: u32) {
+    let mut spreader = Spreader::default();
+    loop {
+        let Input { orders, places: before, is_stopping, .. } = shared.input.lock().clone();
+        if is_stopping {
+            return;
+        }
+        let places = links::places(&orders.addresses.keys().copied().collect::<Vec<_>>(), mark);
+        if places != before {
+            shared.change(|input| input.places = places);
+        }
+        let surplus: Vec<IpAddr> = orders.addresses.iter().filter(|(_, it)| it.is_surplus).map(|(at, _)| *at).collect();
+        if let Some(address) = spreader.choose(&surplus, Instant::now()) {
+            shared.change(|input| input.hand_over = Some(address));
+        }
+        std::thread::park_timeout(SCAN_EVERY);
+    }
+}
+
+struct Elections {
+    announcer: Announcer,
+    /// By the number of the interface, and whether they are for IPv4.
+    sockets: BTreeMap<(u32, bool), NeighbourSocket>,
+    /// The outcomes, apart from the standings in them.
+    fixed: Outcomes,
+}
+
+impl Elections {
+    fn run(mut self, shared: &Shared, woken: &UnixDatagram, outcomes: &watch::Sender<Outcomes>) {
+        let mut standings = Vec::new();
+        loop {
+            let is_woken = std::iter::from_fn(|| woken.recv(&mut [0]).ok()).count() > 0;
+            if is_woken {
+                let input = {
+                    let mut input = shared.input.lock();
+                    Input { hand_over: input.hand_over.take(), ..input.clone() }
+                };
+                if input.is_stopping {
+                    self.announcer.set_candidacies(&BTreeMap::new(), 0, Instant::now());
+                    return self.transmit();
+                }
+                self.apply(&input);
+            }
+            for ((link, _), socket) in &self.sockets {
+                socket.receive().iter().for_each(|frame| self.announcer.handle_frame(*link, frame, Instant::now()));
+            }
+            self.announcer.handle_timeout(Instant::now());
+            self.transmit();
+            if is_woken || !self.announcer.standings().eq(standings.iter().copied()) {
+                standings = self.announcer.standings().collect();
+                let next = self.outcomes();
+                outcomes.send_if_modified(|known| std::mem::replace(known, next) != *known);
+            }
+            let left = self.announcer.poll_timeout().map(|due| due.saturating_duration_since(Instant::now()));
+            wait(self.sockets.values(), woken.as_raw_fd(), left.unwrap_or(Duration::MAX));
+        }
+    }
+
+    fn apply(&mut self, input: &Input) {
+        let (mut candidacies, mut listening) = (BTreeMap::new(), BTreeMap::<_, Vec<IpAddr>>::new());
+        self.fixed.clear();
+        for (address, order) in &input.orders.addresses {
+            let outcome = match input.places.get(address) {
+                None => continue,
+                Some(Place::Own) => Outcome::Own,
+                Some(Place::Nowhere(why)) => Outcome::Unfit(why.clone()),
+                Some(Place::Link(interface)) => {
+                    let key = (interface.index, address.is_ipv4());
+                    let opened = match self.sockets.entry(key) {
+                        Entry::Occupied(_) => Ok(()),
+                        Entry::Vacant(entry) => NeighbourSocket::open(key.0, *address).map(|it| _ = entry.insert(it)),
+                    };
+                    match opened {
+                        Ok(()) => {
+                            candidacies
+                                .insert(*address, Candidacy { link: key.0, mac: interface.mac, turn: order.turn });
+                            listening.entry(key).or_default().push(*address);
+                            Outcome::OnLink(interface.name.clone(), Standing::Standby)
+                        }
+                        Err(error) => Outcome::Unfit(format!("no packet socket opens on {}: {error}", interface.name)),
+                    }
+                }
+            };
+            self.fixed.insert(*address, outcome);
+        }
+        let now = Instant::now();
+        self.announcer.set_candidacies(&candidacies, input.orders.reach, now);
+        input.hand_over.into_iter().for_each(|address| self.announcer.release(address, now));
+        // Releases leave by sockets that may be closed next.
+        self.transmit();
+        self.sockets.retain(|key, socket| {
+            let Some(addresses) = listening.get(key) else { return false };
+            if let Err(error) = socket.listen_for(addresses) {
+                tracing::warn!(cause = %error, "requests for an IPv6 edge address may not arrive");
+            }
+            true
+        });
+    }
+
+    fn transmit(&mut self) {
+        while let Some((link, frame)) = self.announcer.poll_transmit() {
+            // The election copes with lost frames.
+            let _ = self.sockets.get(&(link, frame.address.is_ipv4())).map(|socket| socket.send(&frame));
+        }
+    }
+
+    fn outcomes(&self) -> Outcomes {
+        let mut outcomes = self.fixed.clone();
+        for (address, standing) in self.announcer.standings() {
+            if let Some(Outcome::OnLink(_, known)) = outcomes.get_mut(&address) {
+                *known = standing;
+            }
+        }
+        outcomes
+    }
+}

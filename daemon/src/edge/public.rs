@@ -1,0 +1,106 @@
+//! Leads the public addresses of the overlay's own services to their instances, the way a node leads a load balancer's address.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use overlay_dataplane::Opening;
+use overlay_dataplane::service::{Backend, Clients, Frontend, FrontendState, ServiceTable};
+use overlay_plumbing::external_ports::{Destination, Entrance};
+use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
+use overlay_wire::kubernetes::ServiceProtocol;
+
+use super::WantedAddresses;
+
+type Key = (SocketAddr, u8, Clients);
+
+/// The frontends and the kernel's entrances for all public addresses.
+#[derive(Debug, Default)]
+pub(crate) struct PublicPorts {
+    /// Each frontend, with the service's own that it was made from.
+    frontends: HashMap<Key, (Arc<Frontend>, Arc<Frontend>)>,
+    /// `None` if no service has a public address.
+    pub(crate) entrances: Option<BTreeMap<(ServiceProtocol, Entrance), Destination>>,
+    /// The instances on this host that see the addresses of their clients.
+    pub(crate) exposed: Vec<Opening>,
+}
+
+impl PublicPorts {
+    /// All frontends.
+    pub(crate) fn frontends(&self) -> impl Iterator<Item = &Arc<Frontend>> {
+        self.frontends.values().map(|(_, frontend)| frontend)
+    }
+
+    /// Whether the packet path has the same frontends with the other.
+    pub(crate) fn has_frontends_of(&self, other: &Self) -> bool {
+        let is_there = |(key, (_, it)): (&Key, &(_, Arc<Frontend>))| {
+            other.frontends.get(key).is_some_and(|(_, theirs)| Arc::ptr_eq(it, theirs))
+        };
+        self.entrances.is_some() == other.entrances.is_some()
+            && self.frontends.len() == other.frontends.len()
+            && self.frontends.iter().all(is_there)
+    }
+
+    /// The ports for these definitions and services. It notes in `wanted` where an address lacks an instance.
+    pub(crate) fn next(
+        &self,
+        (definitions, services): (&[(String, EdgeDefinition)], &ServiceTable),
+        wanted: &mut WantedAddresses,
+        is_own_container: impl Fn(IpAddr) -> bool,
+    ) -> Self {
+        let mut next = Self::default();
+        let mut by_service: HashMap<&str, Vec<&Arc<Frontend>>> = HashMap::new();
+        for frontend in services.frontends().filter(|_| !definitions.is_empty()) {
+            by_service.entry(&frontend.service).or_default().push(frontend);
+        }
+        for (name, definition) in definitions {
+            let EdgeDefinition::Public(Public { addresses, traffic, .. }) = definition else { continue };
+            next.entrances.get_or_insert_default();
+            let is_local = *traffic == TrafficPolicy::Local;
+            let serves = |backend: &Backend| !is_local || is_own_container(backend.address.ip());
+            for address in addresses {
+                let is_its = wanted.belongs_to(*address, Purpose::Public, name);
+                let Some(wanted) = wanted.usable.get_mut(address).filter(|_| is_its) else { continue };
+                let ports = by_service.get(name.as_str()).into_iter().flatten();
+                let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
+                for port in &ports {
+                    let at = SocketAddr::new(*address, port.vip.port());
+                    next.add(self, port, (at, Clients::InsideAtExternalAddress), |_| true);
+                    let protocol = ServiceProtocol::ALL.into_iter().find(|it| it.number() == port.protocol);
+                    let Some(protocol) = protocol.filter(|_| wanted.obstacle.is_none()) else { continue };
+                    let clients = if is_local { Clients::Outside } else { Clients::OutsideMasked };
+                    next.add(self, port, (port.vip, clients), serves);
+                    let destination = Destination { address: port.vip, sources: None };
+                    next.entrances.get_or_insert_default().insert((protocol, Entrance::Address(at)), destination);
+                    let exposed = port.backends().iter().filter(|it| is_local && serves(it));
+                    next.exposed.extend(exposed.map(|it| (port.protocol, it.address.ip(), it.address.port())));
+                }
+                let usable = || ports.iter().flat_map(|it| it.backends()).filter(|it| it.weight > 0 && !it.draining);
+                wanted.is_unserved = usable().next().is_none();
+                if is_local && !usable().any(serves) {
+                    wanted
+                        .obstacle
+                        .get_or_insert("its traffic is local, and no healthy container of it is on this host");
+                }
+            }
+        }
+        next.exposed.sort_unstable();
+        next
+    }
+
+    fn add(
+        &mut self,
+        before: &Self,
+        port: &Arc<Frontend>,
+        to: (SocketAddr, Clients),
+        keeps: impl Fn(&Backend) -> bool,
+    ) {
+        let key = (to.0, port.protocol, to.1);
+        let frontend = match before.frontends.get(&key).filter(|(base, _)| base.service == port.service) {
+            Some((base, frontend)) if Arc::ptr_eq(base, port) => Arc::clone(frontend),
+            Some((_, frontend)) => Arc::new(port.variant(to, keeps, Arc::clone(&frontend.state))),
+            None => Arc::new(port.variant(to, keeps, Arc::new(FrontendState::new(Arc::clone(&port.state.counts))))),
+        };
+        self.frontends.insert(key, (Arc::clone(port), frontend));
+    }
+}

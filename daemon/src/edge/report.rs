@@ -1,0 +1,126 @@
+//! Says where each edge address is, and what is wrong with it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::{EdgeAddress, EdgePart, Problem};
+use overlay_routing::gossip::MemberView;
+use overlay_services::edge::{Placement, Standing};
+use overlay_wire::HostId;
+use overlay_wire::edge::Purpose;
+use overlay_wire::gossip::body::FEATURE_EDGE;
+
+use super::wanted::Wanted;
+use super::{Outcome, Outcomes, WantedAddresses};
+
+/// How long an address may be without an announcer before that is a problem. An election takes less.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The most standbys, and the most problems, that are shown.
+const MAX_STANDBYS: usize = 3;
+const MAX_PROBLEMS: usize = 8;
+
+/// Remembers since when addresses have no announcer.
+#[derive(Debug, Default)]
+pub(crate) struct Reporting {
+    vacant_since: BTreeMap<IpAddr, Instant>,
+}
+
+impl Reporting {
+    /// The addresses as this host sees them, and their problems.
+    pub(crate) fn report(
+        &mut self,
+        (wanted, outcomes): (&WantedAddresses, &Outcomes),
+        placements: &BTreeMap<IpAddr, Placement>,
+        name_of: impl Fn(HostId) -> String,
+        now: Instant,
+    ) -> (Vec<EdgeAddress>, Vec<Problem>) {
+        let (before, mut problems) = (std::mem::take(&mut self.vacant_since), wanted.problems.clone());
+        let mut addresses = Vec::new();
+        for (address, wanted) in &wanted.usable {
+            let Some(placement) = placements.get(address) else { continue };
+            let (here, mut note) = own_part(wanted, outcomes.get(address));
+            if placement.announcer.is_none() {
+                let since = *self.vacant_since.entry(*address).or_insert(before.get(address).copied().unwrap_or(now));
+                let problem = vacancy(*address, wanted, placement, &note);
+                note.clone_from(&problem.why);
+                let is_lasting = !wanted.is_unserved && now.saturating_duration_since(since) >= PATIENCE;
+                if (is_lasting || placement.blocked_by.is_some()) && problems.len() < MAX_PROBLEMS {
+                    problems.push(problem);
+                }
+            } else if wanted.is_unserved {
+                note = UNSERVED.to_owned();
+            }
+            addresses.push(EdgeAddress {
+                address: *address,
+                purpose: wanted.purpose,
+                name: wanted.name.clone(),
+                announcer: placement.announcer.map(&name_of),
+                standbys: placement.standbys.iter().take(MAX_STANDBYS).map(|host| name_of(*host)).collect(),
+                here,
+                note,
+            });
+        }
+        (addresses, problems)
+    }
+}
+
+const UNSERVED: &str = "the service has no healthy instance of this family";
+
+fn own_part(wanted: &Wanted, outcome: Option<&Outcome>) -> (EdgePart, String) {
+    match (wanted.obstacle, outcome) {
+        (Some(why), _) => (EdgePart::NotACandidate, why.to_owned()),
+        (None, None) => (EdgePart::NotACandidate, "this host is looking for its interface".to_owned()),
+        (None, Some(Outcome::Unfit(why))) => (EdgePart::NotACandidate, why.clone()),
+        (None, Some(Outcome::Own)) => (EdgePart::Announcing, "this host has it on an interface".to_owned()),
+        (None, Some(Outcome::OnLink(interface, standing))) => {
+            let part = match standing {
+                Standing::Announcing => EdgePart::Announcing,
+                Standing::Standby => EdgePart::Standby,
+                Standing::Blocked(_) => EdgePart::Blocked,
+            };
+            (part, format!("on {interface}"))
+        }
+    }
+}
+
+/// Why nobody announces an address. `note` is about this host.
+fn vacancy(address: IpAddr, wanted: &Wanted, placement: &Placement, note: &str) -> Problem {
+    let Wanted { purpose, name, hosts, .. } = wanted;
+    let effect = if *purpose == Purpose::Egress { ", so its containers do not reach the outside" } else { "" };
+    let what = format!("no host announces {address}, the {purpose} address of {name}{effect}");
+    if let Some(mac) = placement.blocked_by {
+        return Problem {
+            code: ProblemCode::AddressInUse.into(),
+            what,
+            why: format!("the machine with the hardware address {mac} uses it"),
+            next: "choose another address, or take it off that machine and out of your DHCP server's range".to_owned(),
+        };
+    }
+    let (why, next) = if !placement.standbys.is_empty() {
+        let next = "if it stays so, the announcer does not answer this host: `overlayctl doctor`";
+        ("its candidates are electing one".to_owned(), next.to_owned())
+    } else if wanted.is_unserved {
+        (UNSERVED.to_owned(), "start one".to_owned())
+    } else {
+        let place = if hosts.is_empty() { "each host".to_owned() } else { hosts.join(", ") };
+        let next = format!(
+            "`overlayctl edge list` on {place} says why; a host needs an Ethernet interface in the address's network"
+        );
+        (format!("no reachable host is a candidate; here, {note}"), next)
+    };
+    Problem { code: ProblemCode::AddressUnannounced.into(), what, why, next }
+}
+
+/// The problem of members whose release knows no egress rules.
+pub(crate) fn ignoring_members(members: &[MemberView]) -> Option<Problem> {
+    let ignores = |member: &&MemberView| member.host_record.as_ref().is_some_and(|it| it.features & FEATURE_EDGE == 0);
+    let names: Vec<&str> = members.iter().filter(ignores).map(|it| it.name.as_str()).take(MAX_PROBLEMS).collect();
+    (!names.is_empty()).then(|| Problem {
+        code: ProblemCode::EgressIgnored.into(),
+        what: format!("egress rules do not hold on {}", names.join(", ")),
+        why: "an older release runs there, so its containers leave with their host's address".to_owned(),
+        next: "upgrade those hosts, or run the chosen containers elsewhere".to_owned(),
+    })
+}

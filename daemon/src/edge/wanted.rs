@@ -1,0 +1,170 @@
+//! Which edge addresses there are, from Kubernetes' tables and from definitions, and whether this host may announce each.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_services::kubernetes::Tables;
+use overlay_wire::Prefix;
+use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose, TrafficPolicy, is_announceable};
+use overlay_wire::kubernetes::EndpointState;
+
+/// The most unusable addresses that `status` names.
+const MAX_SHOWN: usize = 8;
+
+/// One edge address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    pub(crate) purpose: Purpose,
+    /// The service or the rule that has it.
+    pub(crate) name: String,
+    /// The hosts that may announce it; all if empty.
+    pub(crate) hosts: Vec<String>,
+    /// Why this host may not.
+    pub(crate) obstacle: Option<&'static str>,
+    /// Whether its service has nothing to send clients to, on any host.
+    pub(crate) is_unserved: bool,
+}
+
+/// What makes an address unusable, or this host no candidate.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Surroundings<'a> {
+    /// This host's name.
+    pub(crate) name: &'a str,
+    /// The ranges of containers and of virtual addresses.
+    pub(crate) overlay: &'a [Prefix],
+}
+
+/// All edge addresses. Of two that want the same address, the first has it.
+#[derive(Debug, Default)]
+pub(crate) struct WantedAddresses {
+    pub(crate) usable: BTreeMap<IpAddr, Wanted>,
+    pub(crate) problems: Vec<Problem>,
+}
+
+impl WantedAddresses {
+    /// Those of Kubernetes come first, and then the definitions in their order.
+    pub(crate) fn new(tables: &Tables, definitions: &[(String, EdgeDefinition)], here: Surroundings<'_>) -> Self {
+        let mut all = Self::default();
+        let of = |purpose, name: &str, hosts: &[String]| {
+            let is_named = hosts.is_empty() || hosts.iter().any(|host| host == here.name);
+            let obstacle = (!is_named).then_some("this host is not among those named for it");
+            Wanted { purpose, name: name.to_owned(), hosts: hosts.to_vec(), obstacle, is_unserved: false }
+        };
+        for (name, egress) in tables.cluster().egress.iter().filter(|(_, it)| it.exit.check().is_ok()) {
+            for address in &egress.exit.addresses {
+                all.insert(*address, of(Purpose::Egress, name, &egress.exit.gateways), here);
+            }
+        }
+        all.insert_balancers(tables, here);
+        for (name, definition) in definitions {
+            for address in definition.addresses() {
+                all.insert(*address, of(definition.purpose(), name, definition.hosts()), here);
+            }
+        }
+        all
+    }
+
+    /// Whether an address is usable and belongs to this service or rule.
+    pub(crate) fn belongs_to(&self, address: IpAddr, purpose: Purpose, name: &str) -> bool {
+        self.usable.get(&address).is_some_and(|wanted| wanted.purpose == purpose && wanted.name == name)
+    }
+
+    fn insert_balancers(&mut self, tables: &Tables, here: Surroundings<'_>) {
+        let cluster = tables.cluster();
+        if cluster.balancer_ranges.is_empty() {
+            return;
+        }
+        let is_ours = |address: &&IpAddr| cluster.balancer_ranges.iter().any(|range| range.contains(**address));
+        for (key, external) in tables.all_services().filter_map(|(key, it)| Some((key, it.external.as_deref()?))) {
+            for address in external.balancer_addresses.iter().filter(is_ours) {
+                let endpoints = tables.slices(key).flat_map(|slice| &slice.endpoints);
+                let ready = endpoints.filter(|it| it.state == EndpointState::Ready);
+                let ready = ready.filter(|it| it.address.is_ipv4() == address.is_ipv4());
+                let is_local = ready.map(|it| it.is_local).max();
+                let obstacle = if cluster.is_excluded {
+                    Some("this node has the label node.kubernetes.io/exclude-from-external-load-balancers")
+                } else {
+                    let lacks_endpoint = external.traffic == TrafficPolicy::Local && is_local != Some(true);
+                    lacks_endpoint.then_some("externalTrafficPolicy is Local, and this node has no ready endpoint")
+                };
+                let (name, is_unserved) = (key.to_owned(), is_local.is_none());
+                self.insert(
+                    *address,
+                    Wanted { purpose: Purpose::Public, name, hosts: Vec::new(), obstacle, is_unserved },
+                    here,
+                );
+            }
+        }
+    }
+
+    fn insert(&mut self, address: IpAddr, wanted: Wanted, here: Surroundings<'_>) {
+        let why = if let Some(first) = self.usable.get(&address) {
+            format!("it is the {} address of {} already", first.purpose, first.name)
+        } else if let Some(range) = here.overlay.iter().find(|range| range.contains(address)) {
+            format!("it lies in {range}, which belongs to the overlay")
+        } else if !is_announceable(address) {
+            "it is reserved".to_owned()
+        } else if self.usable.len() >= MAX_ADDRESSES {
+            format!("a cluster has at most {MAX_ADDRESSES} edge addresses")
+        } else {
+            self.usable.insert(address, wanted);
+            return;
+        };
+        if self.problems.len() < MAX_SHOWN {
+            self.problems.push(Problem {
+                code: ProblemCode::AddressInvalid.into(),
+                what: format!("{address} cannot be the {} address of {}", wanted.purpose, wanted.name),
+                why,
+                next: "choose a free address in the hosts' own network; `overlayctl edge list` shows those in use"
+                    .into(),
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::edge::Public;
+
+    use super::*;
+
+    fn wanted(tables: &str, definitions: &[(&str, &str)]) -> WantedAddresses {
+        let mut all = Tables::default();
+        all.apply(serde_json::from_str(tables).unwrap());
+        let definition = |(name, address): &(&str, &str)| {
+            let public = Public { addresses: vec![address.parse().unwrap()], ..Public::default() };
+            ((*name).to_owned(), EdgeDefinition::Public(public))
+        };
+        let overlay = ["10.42.0.0/16".parse().unwrap()];
+        let definitions: Vec<_> = definitions.iter().map(definition).collect();
+        WantedAddresses::new(&all, &definitions, Surroundings { name: "h1", overlay: &overlay })
+    }
+
+    #[test]
+    fn first_definition_keeps_an_address_and_the_overlays_own_are_refused() {
+        let found = wanted("{}", &[("old", "192.0.2.80"), ("new", "192.0.2.80"), ("inner", "10.42.1.9")]);
+        assert!(found.usable.len() == 1 && found.belongs_to([192, 0, 2, 80].into(), Purpose::Public, "old"));
+        let whys: Vec<_> = found.problems.iter().map(|it| it.why.as_str()).collect();
+        assert_eq!(
+            whys,
+            ["it is the public address of old already", "it lies in 10.42.0.0/16, which belongs to the overlay"]
+        );
+    }
+
+    #[test]
+    fn node_stands_only_for_addresses_of_the_pools_and_with_local_only_with_an_endpoint() {
+        let obstacles = |is_local: bool| {
+            let tables = serde_json::json!({
+                "cluster": { "service_ranges": [], "balancer_ranges": ["192.0.2.80/28"] },
+                "services": { "a/web": { "addresses": [], "ports": [],
+                    "external": { "balancer_addresses": ["192.0.2.81", "203.0.113.1"], "traffic": "local" } } },
+                "slices": { "a/web-1": { "service": "a/web", "ports": [],
+                    "endpoints": [{ "address": "10.42.1.5", "state": "ready", "is_local": is_local }] } },
+            });
+            wanted(&tables.to_string(), &[]).usable.values().map(|it| it.obstacle.is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!([obstacles(true), obstacles(false)], [[false], [true]]);
+    }
+}

@@ -1,0 +1,139 @@
+//! Requests about public addresses and egress rules.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use overlay_control::api::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response};
+use overlay_control::{ApiError, Code};
+use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
+
+use super::ask::Prober;
+use super::services::check_clocks;
+use super::{done, not_found};
+use crate::clock::unix_ms;
+use crate::director_handle::{Change, DirectorHandle};
+use crate::discovery::services::ServiceState;
+use crate::edge::EdgeState;
+use crate::errors::ended;
+use crate::gossip_view::GossipView;
+use crate::settings::Settings;
+
+/// How long a command waits for the election of a new address, and how often it looks.
+const ELECTION: Duration = Duration::from_secs(4);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+const UNCHANGED: &str = "nothing was changed";
+
+/// Answers requests about edge addresses.
+#[derive(Debug)]
+pub(crate) struct EdgeRequests {
+    /// The way to the director.
+    pub(super) director: Arc<DirectorHandle>,
+    /// What gossip last reported.
+    pub(super) gossip_view: Arc<GossipView>,
+    /// Asks members for their clocks.
+    pub(super) prober: Arc<Prober>,
+    /// Services.
+    pub(super) service_state: Arc<ServiceState>,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+    /// Definitions, and where the addresses are.
+    pub(super) state: Arc<EdgeState>,
+}
+
+impl EdgeRequests {
+    pub(super) async fn handle(&self, request: EdgeRequest) -> Result<Response, ApiError> {
+        match request {
+            EdgeRequest::List => Ok(Response::Edge(EdgeReport::clone(&self.state.report.load()))),
+            EdgeRequest::Define { name, definition } => {
+                self.check(&name, &definition)?;
+                let addresses = definition.addresses().to_vec();
+                let has_changed = self.write(definition.purpose(), &name, Some(*definition)).await?;
+                Ok(done(has_changed, self.await_election(&addresses).await))
+            }
+            EdgeRequest::Remove { purpose, name } => match (self.write(purpose, &name, None).await?, purpose) {
+                (false, Purpose::Egress) => Err(not_found("egress rule of a command", &name, "overlayctl egress list")),
+                (has_changed, _) => Ok(done(has_changed, Vec::new())),
+            },
+        }
+    }
+
+    /// Puts a definition or a removal in force, and returns whether that is a change.
+    pub(super) async fn write(
+        &self,
+        purpose: Purpose,
+        name: &str,
+        definition: Option<EdgeDefinition>,
+    ) -> Result<bool, ApiError> {
+        if self.state.book.lock().get(purpose, name) == definition.as_ref() {
+            return Ok(false);
+        }
+        if !self.service_state.may_define.load(Relaxed) {
+            return Err(ApiError::new(
+                Code::Permission,
+                UNCHANGED,
+                "this host's certificate does not give it the right to write for the whole cluster",
+                "run this on a host with the right `policy`: `overlayctl cert list` shows them",
+            ));
+        }
+        check_clocks(&self.prober.ask_clocks().await).map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
+        let (state, key) = (Arc::clone(&self.state), (purpose, name.to_owned()));
+        let written = tokio::task::spawn_blocking(move || state.write(key, definition, unix_ms())).await;
+        if !written.map_err(|_| ended("writer of edge addresses"))?.map_err(|error| error.to_api())? {
+            return Err(too_many());
+        }
+        self.director.call(Change::Edge).await?;
+        Ok(true)
+    }
+
+    fn check(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
+        let refuse = |why: String, next: &str| Err(ApiError::new(Code::Invalid, UNCHANGED, why, next));
+        if let Err(error) = definition.check(name) {
+            return refuse(error.to_string(), "correct the value and try again");
+        }
+        let (config, view) = (self.settings.config.load(), self.gossip_view.view.load());
+        let is_known = |host: &String| *host == config.node.name || view.members.iter().any(|it| it.name == *host);
+        if let Some(host) = definition.hosts().iter().find(|host| !is_known(host)) {
+            return Err(not_found("member", host, "overlayctl peer list"));
+        }
+        let report = self.state.report.load();
+        let is_other = |it: &&EdgeAddress| (it.purpose, it.name.as_str()) != (definition.purpose(), name);
+        let others: Vec<&EdgeAddress> = report.addresses.iter().filter(is_other).collect();
+        let next = "choose a free address in the hosts' own network; `overlayctl edge list` shows those in use";
+        for address in definition.addresses() {
+            let mut overlay = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
+            if let Some(range) = overlay.find(|range| range.contains(*address)) {
+                return refuse(format!("{address} lies in {range}, which belongs to the overlay"), next);
+            }
+            if let Some(other) = others.iter().find(|other| other.address == *address) {
+                return refuse(format!("{address} is the {} address of {}", other.purpose, other.name), next);
+            }
+        }
+        if others.len() + definition.addresses().len() > MAX_ADDRESSES { Err(too_many()) } else { Ok(()) }
+    }
+
+    /// Waits until the addresses are announced or blocked, and says what has become of each.
+    async fn await_election(&self, addresses: &[IpAddr]) -> Vec<String> {
+        let current = || {
+            let report = self.state.report.load();
+            report.addresses.iter().filter(|it| addresses.contains(&it.address)).cloned().collect::<Vec<_>>()
+        };
+        let settled = async {
+            while !current().iter().all(|it| it.announcer.is_some() || it.here == EdgePart::Blocked) {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        let _ = tokio::time::timeout(ELECTION, settled).await;
+        let note = |EdgeAddress { address, purpose, name, announcer, note, .. }: EdgeAddress| match announcer {
+            Some(host) => format!("{host} announces {address}, the {purpose} address of {name}"),
+            None => format!("{address} is the {purpose} address of {name}, but no host announces it: {note}"),
+        };
+        current().into_iter().map(note).collect()
+    }
+}
+
+fn too_many() -> ApiError {
+    let why = format!("a cluster has at most {MAX_ADDRESSES} edge addresses");
+    ApiError::new(Code::Busy, UNCHANGED, why, "remove some that are not used; `overlayctl edge list` shows them")
+}

@@ -1,0 +1,107 @@
+//! The steps that edge addresses add to the path of a packet.
+
+use std::net::IpAddr;
+
+use overlay_control::api::{EdgeAddress, EdgePart, TraceOutcome, TraceStep};
+use overlay_dataplane::egress::Gateway;
+use overlay_dataplane::service::Clients;
+use overlay_dataplane::{Route, Tables};
+use overlay_forwarder::peers::PeerKind;
+use overlay_wire::HostId;
+use overlay_wire::edge::Purpose;
+use overlay_wire::gossip::TracedPacket;
+
+use super::pod_names::takes_connections;
+use super::trace::Tracer;
+
+/// How a packet from outside comes in by a public address.
+pub(super) struct Arrival {
+    pub(super) steps: Vec<TraceStep>,
+    /// The packet as it goes on from this host.
+    pub(super) led: Option<TracedPacket>,
+    /// Why the rest of its path is not known here.
+    pub(super) missing: Option<String>,
+}
+
+impl Tracer {
+    /// The first steps of a packet from outside to a public address; `None` for any other packet.
+    pub(super) fn arrival(&self, packet: &TracedPacket) -> Option<Arrival> {
+        let report = self.edge.report.load();
+        let found = report.addresses.iter().find(|it| it.address == packet.dst && it.purpose == Purpose::Public);
+        let EdgeAddress { address, name, announcer, here, note, .. } =
+            found.filter(|_| self.owner(packet.src).is_none())?;
+        let host = self.settings.config.load().node.name.clone();
+        let step = |step: &str, outcome, text, permit: Option<&str>| TraceStep {
+            host: host.clone(),
+            step: step.to_owned(),
+            outcome,
+            text,
+            permit: permit.map(str::to_owned),
+        };
+        let mut arrival = Arrival { steps: Vec::new(), led: None, missing: None };
+        let Some(announcer) = announcer else {
+            let text = format!("{address} is the public address of {name}, and no host announces it: {note}");
+            arrival.steps.push(step("edge", TraceOutcome::NoRoute, text, Some("`overlayctl status` says what to do")));
+            return Some(arrival);
+        };
+        let text = format!("{address} is the public address of {name}; {announcer} announces it");
+        arrival.steps.push(step("edge", TraceOutcome::Pass, text, None));
+        if *here != EdgePart::Announcing {
+            arrival.missing =
+                Some(format!("the packet arrives at {announcer}; run `overlayctl trace` there for the rest"));
+            return Some(arrival);
+        }
+        let table = self.packet_path.shared.services.load();
+        let frontend = table.all_frontends().find(|it| {
+            (&*it.service, it.protocol, it.vip.port()) == (name.as_str(), packet.protocol, packet.dst_port)
+                && it.clients.are_outside()
+                && it.vip.is_ipv4() == address.is_ipv4()
+        });
+        let backend = frontend.and_then(|it| it.backends().iter().find(|backend| takes_connections(backend)));
+        arrival.steps.push(match (frontend, backend) {
+            (Some(frontend), Some(backend)) => {
+                let mask = table.gateway_address(packet.src).filter(|_| frontend.clients == Clients::OutsideMasked);
+                let (src, dst) = (mask.unwrap_or(packet.src), backend.address);
+                arrival.led = Some(TracedPacket { src, dst: dst.ip(), dst_port: dst.port(), ..*packet });
+                let text = format!("{name} leads to an instance such as {} at {dst}, which sees {src}", backend.id);
+                step("service", TraceOutcome::Pass, text, None)
+            }
+            (Some(_), None) => {
+                let text = format!("{name} has no instance that takes connections from outside here");
+                step("service", TraceOutcome::NoRoute, text, Some("a healthy instance"))
+            }
+            (None, _) => {
+                let text = format!("{name} serves nothing at this port; a public address does not answer ping");
+                step("service", TraceOutcome::NoRoute, text, Some("ask at a port of the service: -p, --dport"))
+            }
+        });
+        Some(arrival)
+    }
+
+    /// The member through which a local container's packet leaves the cluster.
+    pub(super) fn egress_gateway(&self, packet: &TracedPacket) -> Option<HostId> {
+        let snapshot = self.packet_path.shared.snapshot.load();
+        let way =
+            snapshot.tables.egress.way_out(packet.src, packet.dst).filter(|_| snapshot.tables.is_outside(packet.dst));
+        let Gateway::Peer(index) = way?.gateway else { return None };
+        let peer = self.peer_table.all_peers().into_iter().find(|peer| peer.index == index)?;
+        if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }
+    }
+
+    /// What would give a container a gateway.
+    pub(super) fn gateway_advice(&self, tables: &Tables, (src, dst): (IpAddr, IpAddr)) -> Option<String> {
+        let way = tables.egress.way_out(src, dst)?;
+        let report = self.edge.report.load();
+        let found = report.addresses.iter().find(|it| it.address == way.address);
+        let why = found.map_or("the rule is invalid, see `overlayctl status`", |it| &it.note);
+        Some(format!("a host that announces {} for the egress rule {}: {why}", way.address, way.rule))
+    }
+}
+
+/// The words for the egress rule that holds for a packet, and the peer that it goes to.
+pub(super) fn egress_words(tables: &Tables, (src, dst): (IpAddr, IpAddr)) -> Option<(String, Option<String>)> {
+    let way = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
+    let peer = if let Gateway::Peer(peer) = way.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };
+    let through = peer.as_deref().unwrap_or("this host");
+    Some((format!("rule {}: it leaves through {through} with the source {}", way.rule, way.address), peer))
+}
