@@ -177,7 +177,7 @@ impl Drop for Capture {
 }
 
 /// Binds a packet socket to a device of the calling thread's namespace, for one protocol or, with 0, to send alone.
-pub(crate) fn bind_device(socket: &Socket, device: &str, protocol: u16) -> Result<()> {
+pub fn bind_device(socket: &Socket, device: &str, protocol: u16) -> Result<()> {
     let name = std::ffi::CString::new(device)?;
     // SAFETY: the name is NUL-terminated, and the address is plain data that outlives the call.
     let result = unsafe {
