@@ -15,9 +15,10 @@ use std::time::{Duration, Instant};
 /// The directory of the package whose tests make clusters.
 const SYSTEM: &str = "tests";
 /// System tests that check times and rates against a limit, or need both processors, and so must run alone.
-const ALONE: [&str; 11] = [
+const ALONE: [&str; 12] = [
     "containers_figures",
     "crash",
+    "edge",
     "harness",
     "interop_wireguard",
     "kubernetes",
@@ -28,6 +29,8 @@ const ALONE: [&str; 11] = [
     "startup",
     "streams",
 ];
+/// Those among them that wait nearly all the time, and so run beside each other.
+const QUIET: [&str; 2] = ["edge", "interop_wireguard"];
 /// System tests that take longest begin first, so that no lane waits long for the other.
 const SLOWEST: [&str; 12] = [
     "docker",
@@ -172,9 +175,12 @@ impl Built {
         self.in_lanes(shared, LANES, report)
     }
 
-    /// Runs the tests that make clusters and measure, one by one.
-    pub(crate) fn measuring(&self, report: impl FnMut(TestRun)) -> Result<()> {
-        self.in_lanes(self.with_clusters().filter(|program| program.runs_alone()).cloned().collect(), 1, report)
+    /// Runs the tests that make clusters and measure: the quiet ones together, and then the others one by one.
+    pub(crate) fn measuring(&self, mut report: impl FnMut(TestRun)) -> Result<()> {
+        let all = self.with_clusters().filter(|program| program.runs_alone()).cloned();
+        let (quiet, busy) = all.partition(|program| QUIET.contains(&program.name.as_str()));
+        self.in_lanes(quiet, QUIET.len(), &mut report)?;
+        self.in_lanes(busy, 1, report)
     }
 
     fn with_clusters(&self) -> impl Iterator<Item = &Program> {

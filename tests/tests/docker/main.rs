@@ -5,6 +5,7 @@
 mod calls;
 mod chaos;
 mod compose;
+mod edge;
 mod engine;
 mod faults;
 mod labels;

@@ -71,6 +71,11 @@ impl Hosts {
         Ok(made)
     }
 
+    /// Puts all three on one Ethernet segment as well, where `office` is 192.0.2.67.
+    pub(crate) fn add_lan(&self) -> Result<()> {
+        overlay_tests::Lan::new(&self.lab).map(drop)
+    }
+
     /// Runs a script that sets up what a page takes for granted.
     pub(crate) fn prepare(&self, host: &str, script: &str) -> Result<()> {
         let ended = self.shell(host, script)?;

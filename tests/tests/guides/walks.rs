@@ -41,6 +41,16 @@ cp /bin/busybox image/bin
 for program in sh httpd wget sleep ping; do ln -sf busybox image/bin/$program; done
 tar -C image -c . | docker import - busybox";
 
+/// A web server that says whom it sees.
+const WHO: &str = r#"
+mkdir -p www/cgi-bin
+printf '#!/bin/sh\necho; echo $REMOTE_ADDR\n' > www/cgi-bin/who
+chmod +x www/cgi-bin/who
+busybox httpd -p 8000 -h www"#;
+
+/// This page needs hosts on one Ethernet segment.
+const PUBLIC_ADDRESSES: &str = "docs/guide/public-addresses.md";
+
 /// One way through the manual.
 pub(crate) struct Walk {
     parts: &'static [Part],
@@ -75,6 +85,11 @@ walks! {
         walk(&[FIRST_SERVICE, ("docs/guide/names.md", &[]), ("docs/guide/services.md", &[])]);
     networks_work_as_written: "gn", walk(&[FIRST_SERVICE, ("docs/guide/networks.md", &[])]);
     policy_works_as_written: "gp", walk(&[FIRST_SERVICE, ("docs/guide/policy.md", &[])]);
+    edge_addresses_work_as_written: "ge", Walk {
+        parts: &[FIRST_SERVICE, (PUBLIC_ADDRESSES, &[]), ("docs/guide/egress.md", &[])],
+        tools: &[],
+        given: &[("office", WHO)],
+    };
     troubleshooting_and_firewalls_work_as_written: "gt", Walk {
         parts: &[FIRST_SERVICE, ("docs/guide/troubleshooting.md", &[]), ("docs/guide/firewalls.md", &[])],
         tools: &[],
@@ -121,6 +136,9 @@ impl Walk {
             return Ok(());
         }
         let mut hosts = Hosts::start(lab)?;
+        if self.parts.iter().any(|(page, _)| *page == PUBLIC_ADDRESSES) {
+            hosts.add_lan()?;
+        }
         let mut given = self.given;
         for block in self.blocks(&NotRun::load()?)? {
             if block.page != INSTALL {

@@ -142,6 +142,23 @@ fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
 }
 
 #[test]
+fn edge_addresses_are_shown_only_while_there_are_some() {
+    let Some(overlay) = overlay() else { return };
+    let lab = &overlay.lab;
+    let _logs = lab.logs_on_failure();
+    let browser = open(lab, "b9");
+    let is_hidden = || browser.run("return document.getElementById('edge-section').hidden") == true;
+    until(&browser, "#live", &["Live"]);
+    assert!(is_hidden());
+    let own = lab.host("h2").unwrap().underlay_v4().to_string();
+    lab.ctl_ok("h1", &["egress", "add", "mail", "--label", "a=b", "--address", &own, "--via", "h2"]).unwrap();
+    until(&browser, "#edge", &[&own, "egress address of mail", "h2"]);
+    assert!(!is_hidden());
+    lab.ctl_ok("h1", &["egress", "rm", "mail"]).unwrap();
+    wait_for("the section to go", LIMIT, || is_hidden().then_some(())).unwrap();
+}
+
+#[test]
 fn daemon_that_stops_is_named_and_the_page_goes_on_with_the_next_one() {
     let Some(overlay) = overlay() else { return };
     let lab = &overlay.lab;

@@ -1,0 +1,130 @@
+//! Containers that leave with a fixed address.
+
+use overlay_netns_harness::netns::View;
+use overlay_netns_harness::{run_in, wait_for};
+use overlay_tests::{Capture, Lan};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
+
+const SURELY: Duration = Duration::from_secs(5);
+
+fn attach(site: &Site, host: &str, name: &str) -> View {
+    let view = site.lab().add_namespace(name).unwrap();
+    site.ctl(host, &format!("endpoint add {name} --netns {} --label role=mail", view.namespace()));
+    view
+}
+
+fn seen_as(view: &View, server: IpAddr) -> Option<IpAddr> {
+    Client::connect(view, (server, PORT), SURELY).map(|client| client.seen_as)
+}
+
+#[test]
+fn chosen_containers_have_the_address_from_their_first_packet_and_never_another() {
+    let Some(site) = Site::start("eout", "wireguard") else { return };
+    let _logs = site.lab().logs_on_failure();
+    let (fixed, server, _server) = (Lan::addresses(90), Lan::addresses(OUTSIDE), Server::start(&site.outside));
+    let exempt = site.lan.add_machine(site.lab(), "exempt", 101).unwrap();
+    let (_exempt, [v4, v6]) = (Server::start(&exempt), fixed);
+    site.ctl("h3", &format!("egress add mail --label role=mail --address {v4},{v6} --via h2 --except 192.0.2.101/32"));
+    assert_eq!(fixed.map(|address| site.announcer(address, 1)), ["h2"; 2]);
+
+    let mut chosen = Vec::new();
+    for host in ["h1", "h2"] {
+        let view = attach(&site, host, &format!("mail{host}"));
+        assert_eq!(server.map(|server| seen_as(&view, server)), fixed.map(Some), "on {host}");
+        assert!(Client::soon(&view, (server[0], PORT)).echoes(300_000));
+        assert!(overlay_netns_harness::ping(&view, "-c 1 -W 5 -s 3000", &server[0].to_string()).unwrap().is_lossless());
+        let own = Some(Lan::addresses(number(host))[0]);
+        assert_eq!([seen_as(&site.container(host).view, server[0]), seen_as(&view, Lan::addresses(101)[0])], [own; 2]);
+        chosen.push(view);
+    }
+    let traced = site.ctl("h1", &format!("trace mailh1 {} --dport {PORT}", server[0]));
+    assert!(
+        traced.contains("through h2") && traced.contains("out of the overlay, with the source 192.0.2.90"),
+        "{traced}"
+    );
+
+    // A client from outside is answered the way it came.
+    let _inside = Server::start(&chosen[0]);
+    site.ctl("h1", &format!("nat publish 2525 mailh1:{PORT}"));
+    assert_eq!(Client::soon(&site.outside, (Lan::addresses(65)[0], 2525)).seen_as, server[0]);
+
+    // Without its gateway, and also over a restart of its own host, nothing leaves.
+    site.lab().stop_daemon("h2").unwrap();
+    let openings = || Capture::start_on(site.outside.namespace(), "lan0", is_syn).unwrap();
+    let capture = openings();
+    site.lab().kill_daemon("h1").unwrap();
+    site.lab().start_daemon("h1").unwrap();
+    assert!(Client::connect(&chosen[0], (server[0], PORT), Duration::from_millis(1500)).is_none());
+    assert!(site.problem("h1", "ADDRESS_UNANNOUNCED").what.contains("do not reach the outside"));
+    assert!(site.overlay.drops("h1", "no_gateway") > 0);
+    assert!(site.refused("h1", &format!("trace mailh1 {} --why-not", server[0])).contains("the egress rule mail"));
+    assert_eq!(capture.finish().matches, 0);
+
+    // Labels and rules count at once.
+    let own = Some(Lan::addresses(65)[0]);
+    let capture = openings();
+    site.ctl("h1", "endpoint label mailh1 role=other");
+    assert_eq!(seen_as(&chosen[0], server[0]), own);
+    assert!(capture.finish().matches > 0, "the control");
+    site.ctl("h1", "endpoint label mailh1 role=mail");
+    site.lab().start_daemon("h2").unwrap();
+    assert_eq!(Client::soon(&chosen[0], (server[0], PORT)).seen_as, v4);
+    site.ctl("h1", "egress rm mail");
+    assert_eq!(seen_as(&chosen[0], server[0]), own);
+    let has_table =
+        |host: &&str| run_in(&site.lab().view(host).unwrap(), &["nft", "list", "tables"]).unwrap().contains("-edge");
+    wait_for("the tables to go", LIMIT, || (!HOSTS.iter().any(has_table)).then_some(())).unwrap();
+}
+
+/// Whether an Ethernet frame opens a TCP connection over IPv4.
+fn is_syn(frame: &[u8]) -> bool {
+    frame.len() >= 54 && frame[12..14] == [8, 0] && frame[23] == 6 && frame[47] == 2
+}
+
+#[test]
+fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
+    let Some(site) = Site::start("egw", "ipip") else { return };
+    let _logs = site.lab().logs_on_failure();
+    let ([fixed, _], server, _server) = (Lan::addresses(90), Lan::addresses(OUTSIDE)[0], Server::start(&site.outside));
+    let view = attach(&site, "h1", "mail");
+    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h2,h3"));
+    site.announcer(fixed, 2);
+    let [mut asking, mut listening] = [(); 2].map(|()| Client::soon(&view, (server, PORT)));
+    assert_eq!([asking.seen_as, listening.seen_as], [fixed; 2]);
+    listening.say("talk");
+    let (began, mut heard) = (Instant::now(), 0);
+    // Reads until it has caught up with what the server has sent by now.
+    let mut catch_up = || {
+        let sent = began.elapsed().as_millis() / 60;
+        while heard <= sent {
+            assert_eq!(listening.hear(), Some(heard.to_string()));
+            heard += 1;
+        }
+    };
+    // The second fault brings the connections back to a host that has seen their beginning.
+    for is_frozen in [true, false] {
+        let host = site.announcer(fixed, 2);
+        catch_up();
+        let failed = Instant::now();
+        if is_frozen {
+            site.signal(host, libc::SIGSTOP)
+        } else {
+            _ = site.lab().kill_daemon(host).unwrap()
+        }
+        assert_eq!(Client::soon(&view, (server, PORT)).seen_as, fixed);
+        let took = failed.elapsed();
+        catch_up();
+        assert!(asking.echoes(300_000));
+        println!("new connections after {took:?}, old ones after {:?}", failed.elapsed());
+        assert!(took <= Duration::from_secs(3), "{took:?}");
+        if is_frozen { site.signal(host, libc::SIGCONT) } else { _ = site.lab().start_daemon(host).unwrap() }
+    }
+    // Also if the container's own host becomes the gateway.
+    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h1"));
+    assert_eq!(site.announcer(fixed, 1), "h1");
+    catch_up();
+    assert!(asking.echoes(300_000));
+}

@@ -1,0 +1,9 @@
+//! Public addresses and egress addresses on real daemons, with clients and servers on the hosts' Ethernet segment.
+
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+
+mod egress;
+mod failover;
+mod public;
+mod site;
+mod witness;
