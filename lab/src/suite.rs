@@ -26,6 +26,10 @@ const LINTS: [(&str, Lint); 3] = [
     }),
 ];
 
+/// How much of a panic is repeated at the end.
+const PANIC_LINES: usize = 12;
+const PANIC_COLUMNS: usize = 300;
+
 type Lint = fn(&mut Command) -> &mut Command;
 
 #[derive(Debug, Args)]
@@ -42,6 +46,8 @@ struct Tally {
     failed: u32,
     skipped: u32,
     failures: Vec<String>,
+    /// The first panic of each test program that failed. Later ones often only follow from it.
+    panics: Vec<String>,
 }
 
 impl Tally {
@@ -79,6 +85,9 @@ impl Tally {
                 self.failures.push(format!("{}: {test}", result.name));
             }
         }
+        if !result.succeeded {
+            self.panics.extend(first_panic(&result.output));
+        }
         // A test program that crashes prints no result line.
         if !result.succeeded && self.failed == before {
             self.fail(format!("{} did not run to its end", result.name));
@@ -104,6 +113,8 @@ impl Tally {
                 self.failures.push("a skipped test counts as a failure here".to_owned());
             }
         }
+        // Repeated here, because a log may be cut to its end.
+        self.panics.iter().for_each(|panic| println!("{panic}"));
         for failure in &self.failures {
             println!("failed: {failure}");
         }
@@ -202,6 +213,14 @@ fn quiet(command: &mut Command) -> Result<()> {
     overlay_netns_harness::run(command).map(drop)
 }
 
+/// The beginning of the first panic in what a test program printed. Failures are printed in the order in which they happened.
+fn first_panic(output: &str) -> Option<String> {
+    let is_start = |line: &&str| line.contains(" panicked at ") || line.starts_with("Error: ");
+    let lines = output.lines().skip_while(|line| !is_start(line)).take(PANIC_LINES);
+    let cut = lines.map(|line| line.chars().take(PANIC_COLUMNS).collect::<String>());
+    Some(cut.collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
+}
+
 /// Passed, failed and ignored of a line as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
 fn result_line(line: &str) -> Option<[u32; 3]> {
     let rest = line.strip_prefix("test result: ")?;
@@ -215,6 +234,14 @@ fn result_line(line: &str) -> Option<[u32; 3]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_first_panic_is_repeated() {
+        let output =
+            format!("log\nthread 'a' panicked at a.rs:1:\nwhy\n{}thread 'b' panicked at b.rs:1:", "\n".repeat(20));
+        assert_eq!(first_panic(&output).unwrap().trim_end(), "thread 'a' panicked at a.rs:1:\nwhy");
+        assert_eq!(first_panic("test result: ok."), None);
+    }
 
     #[test]
     fn result_line_gives_its_counts() {
