@@ -98,7 +98,9 @@ fn plugin_and_daemon_killed_at_any_instant_leak_nothing_and_give_nothing_twice()
     assert!(docker.fetch("asker", &docker.address("last", "hit")).ends_with("the page"), "seed {seed}");
     docker.run("rm -f last asker");
     docker.run("network rm hit");
+    let removed = Instant::now();
     nothing_left(&overlay, "h1");
+    println!("nothing left after {:?}", removed.elapsed());
     let view = overlay.lab.view("h1").unwrap();
     let rules = run_in(&view, &["nft", "list", "ruleset"]).unwrap();
     assert!(!rules.contains("docker/"), "seed {seed}: rules are left: {rules}");

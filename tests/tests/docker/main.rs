@@ -25,8 +25,9 @@ use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
 pub(crate) const LIMIT: Duration = Duration::from_secs(20);
-/// Plugin, daemon and dockerd are compared every half minute; what only that finds is gone after it.
-const COMPARED: Duration = Duration::from_secs(45);
+/// How long a leftover of a lost call may last. Plugin, daemon and dockerd are compared every 30 s, anything younger than 30 s is
+/// spared, and a comparison is skipped while a release is pending.
+const COMPARED: Duration = Duration::from_secs(100);
 
 /// Two hosts with daemons, and Docker installed.
 pub(crate) fn overlay() -> Option<MutexGuard<'static, Overlay>> {
