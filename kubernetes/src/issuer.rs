@@ -1,6 +1,7 @@
 //! `overlay-kubernetes issuer`: keeps the issuer's state in a Secret, lends it to the overlayd of its node, admits nodes,
-//! removes the deleted ones and chooses the gateways.
+//! removes the deleted ones, chooses the gateways and gives load balancers their addresses.
 
+mod balancers;
 mod clock;
 mod cluster;
 mod founding;
@@ -115,6 +116,7 @@ async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) 
     tokio::select! {
         outcome = save_changes(cluster, &daemon, vault, session) => outcome,
         () = upkeep::run(cluster, published.clone()) => Ok(()),
+        () = balancers::run(cluster) => Ok(()),
     }
 }
 

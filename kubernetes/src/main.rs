@@ -9,6 +9,7 @@ mod admission;
 mod agent;
 mod api;
 mod daemon;
+mod edge;
 mod events;
 mod issuer;
 mod join;
@@ -42,7 +43,7 @@ struct Arguments {
 enum Command {
     /// Join this node to the overlay and keep its overlayd supplied with the cluster's Services.
     Agent,
-    /// Admit nodes to the overlay. One runs in each cluster.
+    /// Admit nodes to the overlay and give load balancers their addresses. One runs in each cluster.
     Issuer,
     /// Copy the CNI plugin to the node and find the API server's address.
     Install,

@@ -5,6 +5,7 @@
 
 mod batch;
 mod budget;
+mod edge;
 mod list;
 mod object;
 mod store;

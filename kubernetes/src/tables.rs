@@ -14,4 +14,4 @@ pub(crate) mod tests;
 
 pub(crate) use findings::{Findings, Kind};
 pub(crate) use flaw::Flaw;
-pub(crate) use store::{HealthCheck, Store, Update};
+pub(crate) use store::{Edge, HealthCheck, Store, Update};

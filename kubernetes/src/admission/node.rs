@@ -70,7 +70,7 @@ pub(crate) fn label(uid: &str) -> String {
 
 /// A Node's name as a host. A name with dots or more than 63 characters becomes its first part, two hyphens and a digest.
 /// So does a name that has this form already, which keeps it from being taken for another Node's.
-fn host_name(node: &str) -> String {
+pub(crate) fn host_name(node: &str) -> String {
     let looks_derived = node.rsplit_once("--").is_some_and(|(_, end)| end.len() == DIGITS);
     if node.len() <= MAX_NAME && !node.contains('.') && !looks_derived {
         return node.to_owned();

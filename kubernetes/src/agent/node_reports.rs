@@ -41,6 +41,7 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
                 Some(ProblemCode::KubernetesObject | ProblemCode::KubernetesPolicy) => false,
                 // Every node sees a member that is down.
                 Some(ProblemCode::MemberDown | ProblemCode::MemberUnheard) => speaks_for_cluster,
+                _ if is_about_an_address(problem) => speaks_for_cluster,
                 _ => true,
             }
         });
@@ -54,6 +55,12 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
     }
 }
 
+/// Whether a problem is about an edge address. Every node has those, and their texts may differ only in the address.
+fn is_about_an_address(problem: &Problem) -> bool {
+    use ProblemCode::{AddressInUse, AddressInvalid, AddressUnannounced};
+    matches!(ProblemCode::from_name(&problem.code), Some(AddressInUse | AddressInvalid | AddressUnannounced))
+}
+
 fn problems_of(status: Status) -> Vec<Found> {
     let of_peers = status
         .peers
@@ -65,7 +72,7 @@ fn problems_of(status: Status) -> Vec<Found> {
 /// Follows problems over time. One whose text changes only in its numbers, such as a duration, stays the same problem.
 #[derive(Debug, Default)]
 struct Tracker {
-    /// By code, peer and text without digits.
+    /// By code, peer and text. Only the text about an edge address keeps its digits.
     problems: BTreeMap<(String, Option<String>, String), Tracked>,
 }
 
@@ -82,7 +89,9 @@ impl Tracker {
     fn replace(&mut self, current: impl Iterator<Item = Found>, now: Instant) -> Vec<Problem> {
         let mut former = std::mem::take(&mut self.problems);
         for (peer, problem) in current {
-            let key = (problem.code.clone(), peer, problem.what.replace(|c: char| c.is_ascii_digit(), ""));
+            let keeps_digits = is_about_an_address(&problem);
+            let text = problem.what.replace(|c: char| c.is_ascii_digit() && !keeps_digits, "");
+            let key = (problem.code.clone(), peer, text);
             let tracked = match former.remove(&key) {
                 Some(tracked) if tracked.has_event => tracked,
                 other => Tracked { problem, since: other.map_or(now, |tracked| tracked.since), has_event: false },
@@ -121,6 +130,17 @@ mod tests {
         let (mut tracker, start) = (Tracker::default(), Instant::now());
         assert_eq!(step(&mut tracker, start, &[("n2", "down")]), (vec![], vec![]));
         assert_eq!(step(&mut tracker, start + GRACE, &[]), (vec![], vec![]));
+    }
+
+    #[test]
+    fn problems_of_two_addresses_get_an_event_each() {
+        let problem = |what: &str| {
+            let code = ProblemCode::AddressInUse.into();
+            (None, Problem { code, what: what.into(), why: String::new(), next: String::new() })
+        };
+        let (mut tracker, start) = (Tracker::default(), Instant::now());
+        tracker.replace(["192.0.2.8 of web-1", "192.0.2.9 of web-2"].map(problem).into_iter(), start);
+        assert_eq!(tracker.lasting(start + GRACE).count(), 2);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Follows network policies and what they select into the policy store, and releases new pods.
+//! Follows network policies, what they select, AddressPools and EgressAddresses into the policy store, and releases new pods.
 
 mod collection;
 mod follower;
@@ -19,8 +19,8 @@ use self::collection::{CLUSTER_POLICY_VERSIONS, Collection};
 use self::follower::Follower;
 use super::state::State;
 use super::watches::ABSENT_PAUSE;
-use crate::api;
-use crate::policies::{News, PolicyStore, Source};
+use crate::policies::{News, PolicyStore, Reduce, Source};
+use crate::{api, edge};
 
 /// How long a new CRD may take to be served. With several API servers, Kubernetes waits 5 s before it establishes one.
 const ESTABLISHING: Duration = Duration::from_secs(15);
@@ -28,10 +28,12 @@ const ESTABLISHING: Duration = Duration::from_secs(15);
 const ESTABLISHING_PAUSE: Duration = Duration::from_millis(500);
 /// How often it is asked afterwards, while the CRD exists and is not served.
 const UNSERVED_PAUSE: Duration = Duration::from_secs(60);
+/// How often it is asked for one of the overlay's own kinds while their CRD is missing. The manifest has both.
+const MISSING_PAUSE: Duration = Duration::from_secs(20);
 
 /// Asks the watch of a [`Source`] to list again. A request is lost if the watch is listing at that moment.
 #[derive(Default)]
-struct Restarts([Notify; 3]);
+struct Restarts([Notify; 4]);
 
 impl Restarts {
     fn of(&self, source: Source) -> &Notify {
@@ -49,12 +51,16 @@ pub(super) async fn run(client: &Client, state: &State) -> Infallible {
         let namespaces = follower("watch Namespaces", Source::Namespaces);
         let policies = follower("watch NetworkPolicies", Source::NetworkPolicies);
         let cluster_policies = follower("watch ClusterNetworkPolicies", Source::ClusterPolicies);
+        let egress = follower("watch EgressAddresses", Source::EgressAddresses);
+        let pools = Follower::new(client, state, "watch AddressPools");
         let (definition, is_defined) = watch::channel(false);
         tokio::select! {
             never = namespaces.run(Collection::namespaces(), PolicyStore::update_namespaces) => never,
             never = policies.run(Collection::network_policies(), PolicyStore::update_network_policies) => never,
             never = follow_definition(client, state, &definition) => never,
             never = follow_cluster_policies(cluster_policies, state, is_defined) => never,
+            never = follow_ours(egress, state, edge::EGRESS_ADDRESSES, PolicyStore::update_egress) => never,
+            never = follow_ours(pools, state, edge::POOLS, PolicyStore::update_pools) => never,
             never = follow_nodes(client, state) => never,
             never = release::run(client, state, &restarts) => never,
         }
@@ -63,6 +69,30 @@ pub(super) async fn run(client: &Client, state: &State) -> Infallible {
     tokio::select! {
         never = pods.run(Collection::pods_of(&state.node_name), PolicyStore::update_pods) => never,
         never = others => never,
+    }
+}
+
+/// Follows one of the overlay's own kinds. Without its CRD there are no such objects.
+async fn follow_ours<T: Reduce + 'static>(
+    mut follower: Follower<'_>,
+    state: &State,
+    plural: &'static str,
+    update: fn(&mut PolicyStore, News<T>),
+) -> Infallible {
+    let tell = |news| state.change_policies(|store| update(store, news));
+    let collection = Collection::ours(plural);
+    loop {
+        let failure = match follower.list(&collection, &tell).await {
+            Ok(version) => follower.watch(&collection, version, &tell).await,
+            Err(error) if api::status_code(&error) == Some(404) => {
+                tell(News::All(BTreeMap::new(), String::new()));
+                follower.report(None);
+                follower.pause(MISSING_PAUSE).await;
+                None
+            }
+            Err(error) => Some(error),
+        };
+        follower.recover(failure).await;
     }
 }
 

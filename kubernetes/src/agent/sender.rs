@@ -113,10 +113,20 @@ impl Sender<'_> {
     }
 
     async fn send_changes(&mut self) -> Result<(), ApiError> {
+        let edge = self.state.take_policies(PolicyStore::take_edge);
+        let has_edge_changed = edge.is_some();
+        if let Some(edge) = edge {
+            self.state.store.lock().set_edge(edge);
+        }
         if let Some(position) = self.position {
-            let services = self.state.store.lock().take_difference().into_iter().flat_map(pieces::split);
+            let mut changes = self.state.store.lock().take_difference().unwrap_or_default();
+            // A new pod must not arrive before the EgressAddress that selects it.
+            let cluster = changes.cluster.take_if(|_| has_edge_changed);
+            let first = cluster.map(|cluster| TableChanges { cluster: Some(cluster), ..TableChanges::default() });
+            let services =
+                Some(changes).filter(|it| *it != TableChanges::default()).into_iter().flat_map(pieces::split);
             let policies = policy_pieces(self.state.take_policies(PolicyStore::take_difference));
-            return self.send_difference(position, policies.chain(services)).await;
+            return self.send_difference(position, first.into_iter().chain(policies).chain(services)).await;
         }
         // They would pile up for as long as the daemon is away, and the whole tables include them.
         self.state.store.lock().forget_changes();

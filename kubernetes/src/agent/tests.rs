@@ -1,5 +1,6 @@
 //! The agent's loop between a mock API server and a mock daemon.
 
+mod edge;
 mod mock_api;
 mod mock_daemon;
 mod policies;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::object::Entry;
+use crate::tables::{Findings, Kind};
 
 /// What a watch has to say.
 #[derive(Debug)]
@@ -89,6 +90,17 @@ impl<T: PartialEq> List<T> {
 
     pub(super) fn values(&self) -> impl Iterator<Item = (&String, &Arc<T>)> {
         self.entries.iter().filter_map(|(key, entry)| Some((key, entry.value.as_ref()?)))
+    }
+
+    pub(super) fn uid(&self, key: &str) -> Option<&str> {
+        self.entries.get(key)?.uid.as_deref()
+    }
+
+    /// Adds the flaws that the objects have by themselves.
+    pub(super) fn add_flaws(&self, findings: &mut Findings, kind: Kind) {
+        for (key, entry) in &self.entries {
+            entry.flaws.iter().for_each(|flaw| findings.add(kind, key, entry.uid.as_deref(), flaw));
+        }
     }
 
     /// Counts every value as changed, and nothing else.

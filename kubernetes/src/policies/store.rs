@@ -9,9 +9,11 @@ use overlay_wire::kubernetes::policy::{ObjectLabels, Party, Pod, Policy, Selecta
 
 use super::batch::Batch;
 use super::budget::Budget;
+use super::edge::EdgeLists;
 use super::list::{Census, List, News};
 use super::object::OwnPod;
-use crate::tables::{Findings, Flaw, Kind};
+use crate::edge::{EgressRule, Pool};
+use crate::tables::{Edge, Findings, Flaw};
 
 /// A kind of object that must be up to date before a new pod is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,6 +21,7 @@ pub(crate) enum Source {
     Namespaces,
     NetworkPolicies,
     ClusterPolicies,
+    EgressAddresses,
 }
 
 /// What is known of the cluster's policies.
@@ -32,6 +35,7 @@ pub(crate) struct PolicyStore {
     /// The keys of the policies that select nodes.
     node_selectors: BTreeSet<String>,
     nodes: List<SelectableNode>,
+    edge: EdgeLists,
     pods: List<OwnPod>,
     /// The namespaces of the pods that are not released yet, by the pods' UIDs.
     waiting: BTreeMap<String, String>,
@@ -87,6 +91,23 @@ impl PolicyStore {
         self.nodes.is_complete = false;
     }
 
+    /// Applies news about AddressPools.
+    pub(crate) fn update_pools(&mut self, news: News<Pool>) {
+        self.edge.pools.apply(news);
+        self.revision += 1;
+    }
+
+    /// Applies news about EgressAddresses.
+    pub(crate) fn update_egress(&mut self, news: News<EgressRule>) {
+        self.edge.egress.apply(news);
+        self.revision += 1;
+    }
+
+    /// What the AddressPools and EgressAddresses come to, if any has changed since the last call.
+    pub(crate) fn take_edge(&mut self) -> Option<Edge> {
+        self.edge.take()
+    }
+
     /// Applies news about this node's pods. Those of the first list need no release, so the other kinds must be listed after it.
     pub(crate) fn update_pods(&mut self, news: News<OwnPod>) {
         let is_first_list = !self.pods.is_complete;
@@ -121,6 +142,7 @@ impl PolicyStore {
             Source::Namespaces => self.namespaces.has_reached(census),
             Source::NetworkPolicies => self.network_policies.has_reached(census),
             Source::ClusterPolicies => self.cluster_policies.has_reached(census),
+            Source::EgressAddresses => self.edge.egress.has_reached(census),
         }
     }
 
@@ -133,7 +155,7 @@ impl PolicyStore {
     pub(crate) fn is_complete(&self) -> bool {
         let has_policies = self.network_policies.is_complete && self.cluster_policies.is_complete;
         let has_nodes = self.nodes.is_complete || !self.selects_nodes();
-        has_policies && has_nodes && self.namespaces.is_complete && self.pods.is_complete
+        has_policies && has_nodes && self.edge.is_complete() && self.namespaces.is_complete && self.pods.is_complete
     }
 
     /// The whole tables, from which differences then count. The caller has checked [`Self::is_complete`].
@@ -182,17 +204,18 @@ impl PolicyStore {
     /// Adds what there is to say about the objects.
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
-        add_flaws(findings, cluster_policy, &self.cluster_policies);
+        self.cluster_policies.add_flaws(findings, cluster_policy);
         let network_policy = ("networking.k8s.io/v1", "NetworkPolicy");
         for (key, isolates_namespace) in self.budget.cut_policies() {
             if let Some(entry) = self.network_policies.entries.get(key) {
                 findings.add(network_policy, key, entry.uid.as_deref(), &Flaw::OverBudget { isolates_namespace });
             }
         }
-        add_flaws(findings, network_policy, &self.network_policies);
-        add_flaws(findings, ("v1", "Namespace"), &self.namespaces);
-        add_flaws(findings, ("v1", "Node"), &self.nodes);
-        add_flaws(findings, ("v1", "Pod"), &self.pods);
+        self.network_policies.add_flaws(findings, network_policy);
+        self.edge.add_findings(findings);
+        self.namespaces.add_flaws(findings, ("v1", "Namespace"));
+        self.nodes.add_flaws(findings, ("v1", "Node"));
+        self.pods.add_flaws(findings, ("v1", "Pod"));
     }
 
     fn settle_budget(&mut self) {
@@ -216,11 +239,5 @@ impl PolicyStore {
         let removed = before.keys().filter(|uid| !self.taken_pods.contains_key(*uid)).map(|uid| (uid.clone(), None));
         let changed = self.taken_pods.iter().filter(|(uid, pod)| before.get(*uid) != Some(*pod));
         removed.chain(changed.map(|(uid, pod)| (uid.clone(), Some(Arc::clone(pod))))).collect()
-    }
-}
-
-fn add_flaws<T>(findings: &mut Findings, kind: Kind, list: &List<T>) {
-    for (key, entry) in &list.entries {
-        entry.flaws.iter().for_each(|flaw| findings.add(kind, key, entry.uid.as_deref(), flaw));
     }
 }

@@ -1,6 +1,7 @@
 //! From objects, as JSON, to policy tables and problems.
 
 mod budget;
+mod edge;
 mod objects;
 
 use overlay_control::frame::MAX_REQUEST_BYTES;
@@ -31,6 +32,15 @@ pub(crate) fn cluster_policy(name: &str, peer: Value) -> Value {
     json!({"metadata": {"name": name}, "spec": {"tier": "Admin", "priority": 5, "subject": {"namespaces": {}}, "egress": egress}})
 }
 
+/// An EgressAddress of all pods, with the gateway `n1`.
+pub(crate) fn egress_address(name: &str, address: &str) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"addresses": [address], "gateways": ["n1"], "namespaceSelector": {}}})
+}
+
+pub(crate) fn address_pool(name: &str, range: &str) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"addresses": [range]}})
+}
+
 fn with(mut object: Value, path: &[&str], value: Value) -> Value {
     *path.iter().fold(&mut object, |place, field| &mut place[*field]) = value;
     object
@@ -58,6 +68,8 @@ fn gone<T>(key: &str, version: u32) -> News<T> {
 fn store(pods: &[Value], policies: &[Value]) -> PolicyStore {
     let mut store = PolicyStore::default();
     store.update_pods(all(pods));
+    store.update_pools(all(&[]));
+    store.update_egress(all(&[]));
     store.update_namespaces(all(&[namespace("shop")]));
     store.update_network_policies(all(policies));
     assert!(!store.is_complete());

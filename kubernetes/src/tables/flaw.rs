@@ -6,7 +6,7 @@ use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use overlay_wire::kubernetes::objects;
 
-use super::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_RULE_PORTS};
+use super::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_POOLS, MAX_RULE_PORTS};
 
 /// A reason why an object, or a part of it, is not in the tables as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +53,12 @@ pub(crate) enum Flaw {
     OverBudget { isolates_namespace: bool },
     /// It is a pod, a namespace or a node that does not fit into a request to overlayd.
     TooManyLabels,
+    /// It is an AddressPool beyond their limit.
+    TooManyPools,
+    /// It is an EgressAddress whose pods are known, but not how they are to leave. Holds the reason.
+    NoGateway(String),
+    /// It is an EgressAddress that does not fit into a request to overlayd beside the older ones.
+    EgressTooLarge,
 }
 
 impl Flaw {
@@ -166,6 +172,21 @@ impl Flaw {
                  selects such a node"
                     .to_owned(),
                 "remove some of them",
+            ),
+            Self::TooManyPools => (
+                format!("{object} is left out"),
+                format!("a cluster has at most {MAX_POOLS} AddressPools, and the others are older"),
+                "move its ranges into another pool",
+            ),
+            Self::NoGateway(why) => (
+                format!("{object} has no gateway, so its pods cannot reach its destinations"),
+                why.clone(),
+                "correct or delete the object",
+            ),
+            Self::EgressTooLarge => (
+                format!("{object} is left out, so its pods leave with the addresses of their nodes"),
+                "it does not fit into overlayd's tables beside the older EgressAddresses".to_owned(),
+                "shorten the selectors of the EgressAddresses, or delete some",
             ),
         };
         let is_policy =

@@ -1,4 +1,7 @@
-//! How large network policies may be. Beyond these limits they fail closed, and get a [`Flaw`](super::Flaw).
+//! How large network policies and the objects about edge addresses may be. Beyond these limits they get a [`Flaw`](super::Flaw), and
+//! policies fail closed.
+
+use super::pieces::MAX_ENTRY_BYTES;
 
 /// The most ports and port ranges of one rule.
 pub(crate) const MAX_RULE_PORTS: usize = 1024;
@@ -6,3 +9,7 @@ pub(crate) const MAX_RULE_PORTS: usize = 1024;
 pub(crate) const MAX_NAMESPACE_ENTRIES: usize = 200_000;
 /// The most entries that all NetworkPolicies take. overlayd holds a million, with Services and their endpoints.
 pub(crate) const MAX_CLUSTER_ENTRIES: usize = 400_000;
+/// The most AddressPools. Their ranges take at most 84 KiB.
+pub(crate) const MAX_POOLS: usize = 64;
+/// The most bytes of JSON that all EgressAddresses take. They share one request to overlayd with the cluster's ranges.
+pub(crate) const MAX_EGRESS_BYTES: usize = MAX_ENTRY_BYTES / 3 * 2;

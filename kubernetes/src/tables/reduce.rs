@@ -33,6 +33,8 @@ pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The label of a Node that names its zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The label of a Node that is to announce no load balancer's address. Its value does not matter.
+const EXCLUSION_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The taint with which the cluster autoscaler announces that it will delete a Node.
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 /// The most addresses of a Node at which NodePorts are served.
@@ -102,6 +104,8 @@ pub(crate) struct ReducedNode {
     pub(super) zone: Option<String>,
     /// Whether it is being deleted, or is about to be.
     pub(super) is_leaving: bool,
+    /// Whether it is labelled to announce no load balancer's address.
+    pub(super) is_excluded: bool,
 }
 
 /// A kind of object that is watched.
@@ -301,6 +305,7 @@ impl Reduce for core_v1::Node {
             addresses: outermost(usable.take(MAX_NODE_ADDRESSES)),
             zone: label(&self.metadata, ZONE_LABEL).cloned(),
             is_leaving: self.metadata.deletion_timestamp.is_some() || taints.any(|taint| taint.key == DELETION_TAINT),
+            is_excluded: label(&self.metadata, EXCLUSION_LABEL).is_some(),
         })
     }
 }

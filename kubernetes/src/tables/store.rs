@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, Service, TableChanges};
+use overlay_wire::edge::AddressRange;
+use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, PodEgress, Service, TableChanges};
 
 use super::entrances::{Entrance, Entrances};
 use super::findings::Findings;
@@ -73,6 +74,15 @@ pub(crate) struct HealthCheck {
     pub(crate) local_endpoints: usize,
 }
 
+/// What the AddressPools and EgressAddresses come to.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Edge {
+    /// The ranges of all pools.
+    pub(crate) balancer_ranges: Vec<AddressRange>,
+    /// The EgressAddresses by name.
+    pub(crate) egress: BTreeMap<String, PodEgress>,
+}
+
 /// What is known of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
@@ -89,6 +99,7 @@ pub(crate) struct Store {
     unmoved: Option<Vec<Prefix>>,
     /// Whether the tables wait for that. Without it, they would cut those nodes off.
     awaits_unmoved: bool,
+    edge: Edge,
     entrances: Entrances,
     /// The Services that have each ClusterIP, as creation time and key. The first one keeps it.
     claims: BTreeMap<IpAddr, BTreeSet<(i64, String)>>,
@@ -172,6 +183,7 @@ impl Store {
             self.changed_slices.extend(hinted.map(|(key, _)| key.clone()));
         }
         self.has_cluster_changed |= self.node_port_setting.is_empty() && node.addresses != before.addresses;
+        self.has_cluster_changed |= node.is_excluded != before.is_excluded;
         self.revision += u64::from(node != before);
         self.node = Some(node);
     }
@@ -201,6 +213,12 @@ impl Store {
     pub(crate) fn set_unmoved(&mut self, unmoved: Option<Vec<Prefix>>) {
         self.has_cluster_changed |= unmoved != self.unmoved;
         (self.unmoved, self.awaits_unmoved) = (unmoved, false);
+    }
+
+    /// Sets what the AddressPools and EgressAddresses come to.
+    pub(crate) fn set_edge(&mut self, edge: Edge) {
+        self.has_cluster_changed |= edge != self.edge;
+        self.edge = edge;
     }
 
     /// Whether the cluster is moving over from flannel.
@@ -391,6 +409,9 @@ impl Store {
             service_ranges: self.ranges.clone(),
             node_port_ranges: self.node_port_ranges().to_vec(),
             unmoved: self.unmoved.clone(),
+            balancer_ranges: self.edge.balancer_ranges.clone(),
+            is_excluded: self.node.as_ref().is_some_and(|node| node.is_excluded),
+            egress: self.edge.egress.clone(),
         }
     }
 

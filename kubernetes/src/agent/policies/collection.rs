@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::{PAGE_OBJECTS, WATCH_S};
+use crate::edge;
 use crate::policies::Scope;
 
 /// The versions of ClusterNetworkPolicy that are understood, the newest first.
@@ -64,6 +65,11 @@ impl Collection {
 
     pub(super) fn cluster_policies(version: &str) -> Self {
         Self::new(&format!("/apis/policy.networking.k8s.io/{version}"), "clusternetworkpolicies")
+    }
+
+    /// One of the overlay's own kinds.
+    pub(super) fn ours(plural: &'static str) -> Self {
+        Self::new(&format!("/apis/{}", edge::API_VERSION), plural)
     }
 
     /// The CRD of ClusterNetworkPolicy. The agent's role allows only this name.

@@ -1,4 +1,4 @@
-//! Releases a new pod once the store has its namespace and every policy that is older than the pod.
+//! Releases a new pod once the store has its namespace, and every policy and EgressAddress that is older than the pod.
 //!
 //! Separate watches keep no order among themselves. So after pods have appeared, the server is asked for the versions of the
 //! objects that concern them, and the pods wait until the watches have got that far. Pods that appear meanwhile share the next round.
@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use futures_util::future::try_join3;
+use futures_util::future::try_join4;
 use kube::Client;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -17,8 +17,8 @@ use super::Restarts;
 use super::collection::{CLUSTER_POLICY_VERSIONS, Collection};
 use crate::agent::state::State;
 use crate::agent::watches::{FIRST_PAUSE, spread};
-use crate::api;
 use crate::policies::{Census, PolicyStore, Scope, Source, key_of};
+use crate::{api, edge};
 
 /// Completes "cannot …", and names the source of the problems.
 const ACTION: &str = "read the policies of a new pod";
@@ -100,20 +100,22 @@ async fn read(client: &Client, namespaces: &BTreeSet<&String>) -> kube::Result<V
         }
         kube::Result::<_>::Ok(censuses)
     };
-    let (mut all, policies, cluster_policies) = try_join3(
+    let (mut all, policies, cluster_policies, egress) = try_join4(
         read_each(Source::Namespaces, Collection::namespaces(), Scope::Name),
         read_each(Source::NetworkPolicies, Collection::network_policies(), Scope::Namespace),
-        read_cluster_policies(client),
+        read_first_served(client, CLUSTER_POLICY_VERSIONS.map(Collection::cluster_policies)),
+        read_first_served(client, [Collection::ours(edge::EGRESS_ADDRESSES)]),
     )
     .await?;
     all.extend(policies);
-    all.push((Source::ClusterPolicies, cluster_policies));
+    all.extend([(Source::ClusterPolicies, cluster_policies), (Source::EgressAddresses, egress)]);
     Ok(all)
 }
 
-async fn read_cluster_policies(client: &Client) -> kube::Result<Census> {
-    for version in CLUSTER_POLICY_VERSIONS {
-        match census(client, Collection::cluster_policies(version), Scope::All).await {
+/// Reads a custom kind in the first of these versions that the server has. If it has none, there are no such objects.
+async fn read_first_served(client: &Client, versions: impl IntoIterator<Item = Collection>) -> kube::Result<Census> {
+    for collection in versions {
+        match census(client, collection, Scope::All).await {
             Err(error) if api::status_code(&error) == Some(404) => {}
             outcome => return outcome,
         }

@@ -18,7 +18,7 @@ impl Bed {
     }
 
     /// The tables as they were when a pod first came into them.
-    async fn until_pod(&self, name: &str) -> PolicyTables {
+    pub(super) async fn until_pod(&self, name: &str) -> PolicyTables {
         let uid = format!("uid-{name}");
         self.until(&uid, || self.daemon.get().arrivals.contains_key(&uid)).await;
         self.daemon.get().arrivals[&uid].clone()

@@ -65,3 +65,12 @@ fn hints_are_seen_from_this_node_and_follow_its_zone() {
         assert_eq!((hints(&changes), changes.slices.len()), (expected(first, "here"), 1));
     }
 }
+
+#[test]
+fn label_excludes_the_node_from_load_balancers_whatever_its_value() {
+    let mut store = store(&[], &[]);
+    assert!(!store.take_whole().unwrap().cluster.unwrap().is_excluded);
+    let path = ["metadata", "labels", "node.kubernetes.io/exclude-from-external-load-balancers"];
+    store.update_node(one::<Node>(&with(node("192.0.2.1"), &path, json!(""))));
+    assert!(store.take_difference().unwrap().cluster.unwrap().is_excluded);
+}

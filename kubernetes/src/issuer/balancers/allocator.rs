@@ -1,0 +1,335 @@
+//! Decides which Service has which address. Nothing here does input or output, or reads a clock.
+//!
+//! Services first keep what they have, then get what they ask for, and then get any address; the older Service always comes first.
+//! An address is given out only while no status shows it and no write that may still succeed has it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use overlay_wire::edge::{AddressRange, MAX_ADDRESSES, is_announceable};
+
+use super::claim::{Claim, Wish};
+use super::refusal::{Family, Refusal};
+use crate::edge::Pool;
+
+/// How many freed addresses are remembered.
+const REMEMBERED: usize = 1024;
+/// How many addresses of one range are looked at. A range may have no usable one among billions.
+const SEARCHED: usize = 1 << 16;
+
+/// The objects that a plan is made from.
+pub(super) struct Facts<'a> {
+    /// The pools in force by name, the oldest first.
+    pub(super) pools: Vec<(&'a str, &'a Pool)>,
+    /// The names of EgressAddresses, by address.
+    pub(super) egress: BTreeMap<IpAddr, &'a str>,
+    /// The names of Nodes, by address.
+    pub(super) nodes: BTreeMap<IpAddr, &'a str>,
+    /// The Services by key.
+    pub(super) services: &'a BTreeMap<String, Claim>,
+}
+
+/// What is to be written and said.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) changes: Vec<Change>,
+    /// The Services that lack an address, the oldest first.
+    pub(super) refusals: Vec<(ObjectReference, Refusal)>,
+}
+
+/// A new status for one version of a Service.
+#[derive(Debug)]
+pub(super) struct Change {
+    pub(super) service: ObjectReference,
+    /// All its addresses, in the order of its families.
+    pub(super) addresses: Vec<IpAddr>,
+    /// The new ones among them.
+    pub(super) assigned: Vec<IpAddr>,
+    /// The addresses that it loses, each with the reason.
+    pub(super) released: Vec<(IpAddr, String)>,
+}
+
+/// Remembers what the objects do not show.
+#[derive(Debug, Default)]
+pub(super) struct Allocator {
+    /// By Service, a version and the addresses of all changes that were planned for it. Until the watch shows another version, any
+    /// of those changes may have been written.
+    planned: BTreeMap<String, (String, Vec<IpAddr>)>,
+    /// The addresses that our Services had at the last plan.
+    held: BTreeSet<IpAddr>,
+    /// The addresses that they have given up, the latest last. Clients may still use them, so they are given out last.
+    freed: VecDeque<IpAddr>,
+}
+
+/// A Service whose status is ours to write, and what it has been granted so far.
+struct Applicant<'a> {
+    key: &'a str,
+    claim: &'a Claim,
+    granted: Vec<IpAddr>,
+    released: Vec<(IpAddr, String)>,
+    refusals: Vec<Refusal>,
+}
+
+impl Applicant<'_> {
+    fn has(&self, family: Family) -> bool {
+        self.granted.iter().any(|address| Family::of(*address) == family)
+    }
+}
+
+impl Allocator {
+    /// Plans the changes that these objects call for. Planning again from the same objects gives the same addresses.
+    pub(super) fn plan(&mut self, facts: &Facts<'_>) -> Plan {
+        self.planned.retain(|key, (version, _)| facts.services.get(key).is_some_and(|it| it.version == *version));
+        let (mut round, mut applicants) = Round::begin(facts);
+        self.note_freed(applicants.iter().flat_map(|it| &it.claim.assigned).copied().collect());
+        for applicant in &mut applicants {
+            round.keep(applicant, &applicant.claim.ingress);
+        }
+        for applicant in &mut applicants {
+            round.keep(applicant, self.planned.get(applicant.key).map_or(&[], |(_, addresses)| addresses));
+        }
+        for applicant in &mut applicants {
+            round.grant_requested(applicant);
+        }
+        for applicant in &mut applicants {
+            round.grant_any(applicant, &self.freed);
+        }
+        let mut plan = Plan::default();
+        for Applicant { key, claim, mut granted, released, refusals } in applicants {
+            // A cluster without pools does not use this, and may have another controller that is yet to answer.
+            let refusals = refusals.into_iter().filter(|_| !facts.pools.is_empty());
+            plan.refusals.extend(refusals.map(|refusal| (claim.reference(), refusal)));
+            let primary = claim.wish.as_ref().and_then(|wish| wish.families.first().copied());
+            granted.sort_by_key(|address| Some(Family::of(*address)) != primary);
+            if granted != claim.ingress || granted != claim.assigned {
+                let (_, planned) = self.planned.entry(key.to_owned()).or_insert((claim.version.clone(), Vec::new()));
+                planned.retain(|address| !granted.contains(address));
+                planned.splice(0..0, granted.iter().copied());
+                let assigned = granted.iter().filter(|address| !claim.assigned.contains(address)).copied().collect();
+                plan.changes.push(Change { service: claim.reference(), addresses: granted, assigned, released });
+            }
+        }
+        plan
+    }
+
+    fn note_freed(&mut self, held: BTreeSet<IpAddr>) {
+        self.freed.retain(|address| !held.contains(address));
+        self.freed.extend(self.held.difference(&held));
+        self.freed.drain(..self.freed.len().saturating_sub(REMEMBERED));
+        self.held = held;
+    }
+}
+
+/// The addresses while one plan is made.
+struct Round<'a> {
+    facts: &'a Facts<'a>,
+    /// The Service that has each address for good: one that is not ours, or one that was granted it.
+    owners: BTreeMap<IpAddr, &'a str>,
+    /// The addresses that a Service is giving up. They are free once its status shows that.
+    leaving: BTreeSet<IpAddr>,
+    /// The Services that have each address in `externalIPs`.
+    external: BTreeMap<IpAddr, Vec<&'a str>>,
+    /// How many more addresses may be granted.
+    room: usize,
+    /// By pool and family, free addresses in the order of their use, each with the place at which it was freed.
+    free: BTreeMap<(&'a str, Family), VecDeque<(Option<usize>, IpAddr)>>,
+}
+
+impl<'a> Round<'a> {
+    /// Sets aside what is not ours, and returns the Services that are, the oldest first.
+    fn begin(facts: &'a Facts<'a>) -> (Self, Vec<Applicant<'a>>) {
+        let is_pooled = |address: &IpAddr| facts.pools.iter().any(|(_, pool)| pool.contains(*address));
+        let (mut owners, mut external) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut applicants = Vec::new();
+        for (key, claim) in facts.services {
+            let key = key.as_str();
+            for address in claim.external.iter().filter(|address| is_pooled(address)) {
+                external.entry(*address).or_default().push(key);
+            }
+            let is_ours = |address| claim.assigned.contains(address) || (claim.wish.is_some() && is_pooled(address));
+            if claim.has_other_ingress || !claim.ingress.iter().all(is_ours) {
+                owners.extend(claim.ingress.iter().filter(|address| is_pooled(address)).map(|address| (*address, key)));
+            } else {
+                let (granted, released, refusals) = Default::default();
+                applicants.push(Applicant { key, claim, granted, released, refusals });
+            }
+        }
+        applicants.sort_by_key(|applicant| &applicant.claim.created);
+        // The nodes announce every address in the pools, whoever has assigned it.
+        let room = MAX_ADDRESSES.saturating_sub(facts.egress.len() + owners.len());
+        (Self { facts, owners, leaving: BTreeSet::new(), external, room, free: BTreeMap::new() }, applicants)
+    }
+
+    /// Lets a Service keep those of these addresses that it may still have.
+    fn keep(&mut self, applicant: &mut Applicant<'a>, addresses: &[IpAddr]) {
+        for &address in addresses {
+            if applicant.granted.contains(&address) {
+                continue;
+            }
+            match self.objection_to_keeping(applicant, address) {
+                None => self.grant(applicant, address),
+                Some(why) => {
+                    let is_news = applicant.released.iter().all(|(other, _)| *other != address);
+                    if is_news && applicant.claim.ingress.contains(&address) {
+                        applicant.released.push((address, why));
+                    }
+                    self.leaving.insert(address);
+                }
+            }
+        }
+    }
+
+    fn objection_to_keeping(&self, applicant: &Applicant<'a>, address: IpAddr) -> Option<String> {
+        let Some(wish) = &applicant.claim.wish else {
+            return Some("the Service is no longer a load balancer of the overlay".to_owned());
+        };
+        let family = Family::of(address);
+        let requested = match self.requested(wish) {
+            Ok(requested) => requested,
+            Err(refusal) => return Some(refusal.why()),
+        };
+        if !wish.families.contains(&family) {
+            return Some(Refusal::OtherFamily(address).why());
+        }
+        if applicant.has(family) || requested.iter().any(|other| Family::of(*other) == family && *other != address) {
+            return Some("the Service asks for another address".to_owned());
+        }
+        self.check(wish, address).err().map(|refusal| refusal.why())
+    }
+
+    fn grant_requested(&mut self, applicant: &mut Applicant<'a>) {
+        let Some(wish) = &applicant.claim.wish else { return };
+        let requested = match self.requested(wish) {
+            Ok(requested) => requested,
+            Err(refusal) => return applicant.refusals.push(refusal),
+        };
+        for &address in requested {
+            if applicant.granted.contains(&address) {
+                continue;
+            }
+            let rival = self.external.get(&address).into_iter().flatten().find(|key| **key != applicant.key);
+            match (self.check(wish, address), rival) {
+                (Err(refusal), _) => applicant.refusals.push(refusal),
+                (Ok(()), Some(key)) => applicant.refusals.push(Refusal::Taken(address, "Service", (*key).to_owned())),
+                (Ok(()), None) if self.leaving.contains(&address) => {}
+                (Ok(()), None) => self.grant(applicant, address),
+            }
+        }
+    }
+
+    /// Gives a Service an address in each family in which it has none and asks for none.
+    fn grant_any(&mut self, applicant: &mut Applicant<'a>, freed: &VecDeque<IpAddr>) {
+        let Some(wish) = &applicant.claim.wish else { return };
+        let Ok(requested) = self.requested(wish) else { return };
+        let mut without_pool = Vec::new();
+        for &family in &wish.families {
+            if applicant.has(family) || requested.iter().any(|address| Family::of(*address) == family) {
+                continue;
+            }
+            match self.pick(wish, family, freed) {
+                Ok(address) => self.grant(applicant, address),
+                Err(refusal @ Refusal::NoPool(..)) => without_pool.push(refusal),
+                Err(refusal) => applicant.refusals.push(refusal),
+            }
+        }
+        if !wish.is_flexible || without_pool.len() == wish.families.len() {
+            applicant.refusals.extend(without_pool);
+        }
+        applicant.refusals.dedup();
+    }
+
+    /// The addresses that a Service asks for, unless it asks for something that makes no sense.
+    fn requested(&self, wish: &'a Wish) -> Result<&'a [IpAddr], Refusal> {
+        match &wish.pool {
+            Some(name) if self.facts.pools.iter().all(|(other, _)| other != name) => {
+                Err(Refusal::UnknownPool(name.clone()))
+            }
+            _ => wish.addresses.as_deref().map_err(Refusal::clone),
+        }
+    }
+
+    /// Whether a Service may have an address. `externalIPs` do not count here: anybody may write them, and they must not take a
+    /// load balancer's address away.
+    fn check(&self, wish: &Wish, address: IpAddr) -> Result<(), Refusal> {
+        let mut pools = self.facts.pools.iter().filter(|(name, _)| wish.pool.as_ref().is_none_or(|it| it == name));
+        if !pools.any(|(_, pool)| pool.contains(address)) {
+            return Err(Refusal::Outside(address, wish.pool.clone()));
+        }
+        if !is_usable(address) {
+            return Err(Refusal::Unusable(address));
+        }
+        if let Some((kind, name)) = self.owner(address) {
+            return Err(Refusal::Taken(address, kind, name.to_owned()));
+        }
+        if self.room == 0 { Err(Refusal::Limit) } else { Ok(()) }
+    }
+
+    /// The kind and the name of the object that has an address.
+    fn owner(&self, address: IpAddr) -> Option<(&'static str, &'a str)> {
+        let all = [("Node", &self.facts.nodes), ("EgressAddress", &self.facts.egress), ("Service", &self.owners)];
+        all.into_iter().find_map(|(kind, names)| Some((kind, *names.get(&address)?)))
+    }
+
+    /// The free address that has been free for longest, in the pools that a Service may use.
+    fn pick(&mut self, wish: &Wish, family: Family, freed: &VecDeque<IpAddr>) -> Result<IpAddr, Refusal> {
+        let facts = self.facts;
+        let is_eligible = |(name, pool): &&(&str, &Pool)| {
+            wish.pool.as_ref().map_or(pool.is_automatic, |it| it == name) && ranges(pool, family).next().is_some()
+        };
+        let pools: Vec<_> = facts.pools.iter().filter(is_eligible).collect();
+        if pools.is_empty() {
+            return Err(Refusal::NoPool(family, wish.pool.clone()));
+        }
+        if self.room == 0 {
+            return Err(Refusal::Limit);
+        }
+        let mut firsts = Vec::new();
+        for (name, pool) in pools {
+            let mut free = self.free.remove(&(*name, family)).unwrap_or_else(|| self.list_free(pool, family, freed));
+            while free.front().is_some_and(|(_, address)| self.owners.contains_key(address)) {
+                free.pop_front();
+            }
+            firsts.extend(free.front().copied());
+            self.free.insert((*name, family), free);
+        }
+        let best = firsts.into_iter().min_by_key(|(place, _)| *place);
+        best.map(|(_, address)| address).ok_or_else(|| Refusal::Exhausted(family, wish.pool.clone()))
+    }
+
+    /// As many free addresses of a pool as one plan can use.
+    fn list_free(&self, pool: &Pool, family: Family, freed: &VecDeque<IpAddr>) -> VecDeque<(Option<usize>, IpAddr)> {
+        let is_free = |address: &IpAddr| {
+            let is_in_use = self.leaving.contains(address) || self.external.contains_key(address);
+            is_usable(*address) && !is_in_use && self.owner(*address).is_none()
+        };
+        let places: BTreeMap<_, _> = freed.iter().enumerate().map(|(place, address)| (*address, place)).collect();
+        let (mut free, mut seen) = (Vec::new(), BTreeSet::new());
+        let all = ranges(pool, family).flat_map(|range| range.iter().take(SEARCHED));
+        for address in all.filter(is_free).filter(|address| seen.insert(*address)).take(self.room + places.len()) {
+            free.push((places.get(&address).copied(), address));
+        }
+        free.sort_by_key(|(place, _)| *place);
+        free.into()
+    }
+
+    fn grant(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
+        self.owners.insert(address, applicant.key);
+        self.room -= 1;
+        applicant.granted.push(address);
+    }
+}
+
+fn ranges(pool: &Pool, family: Family) -> impl Iterator<Item = &AddressRange> {
+    pool.ranges.iter().filter(move |range| range.is_ipv4() == (family == Family::Ipv4))
+}
+
+/// Whether an address is ever given out. Some equipment takes .0 and .255 for broadcast addresses, and the first address of an IPv6
+/// subnet belongs to its routers (RFC 4291 section 2.6.1).
+fn is_usable(address: IpAddr) -> bool {
+    is_announceable(address)
+        && match address {
+            IpAddr::V4(v4) => !matches!(v4.octets(), [.., 0 | 255]),
+            IpAddr::V6(v6) => !matches!(v6.segments(), [.., 0, 0, 0, 0]),
+        }
+}

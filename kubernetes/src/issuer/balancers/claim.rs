@@ -1,0 +1,153 @@
+//! What a Service asks of the address pools, what its status holds, and how that status is written.
+//!
+//! A condition in the status names the addresses that the issuer assigned. That tells them from another controller's, also after
+//! a restart and once their pool is gone.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use serde_json::{Value, json};
+
+use super::refusal::{Family, Refusal};
+use crate::edge::{created, texts};
+use crate::problems::printable;
+use crate::tables::reduce::{PROXY_NAME_LABEL, QUOTED_BYTES};
+
+/// The `loadBalancerClass` that asks for the overlay by name.
+const CLASS: &str = "overlay.internal/edge";
+/// The annotation that asks for certain addresses. It replaces `spec.loadBalancerIP`.
+const ADDRESSES_ANNOTATION: &str = "overlay/addresses";
+/// The annotation that asks for a certain pool.
+const POOL_ANNOTATION: &str = "overlay/pool";
+/// The type of the condition. Its message is the addresses, separated by commas. `overlayctl kubernetes remove` reads it too.
+const CONDITION: &str = "overlay.internal/AddressAssigned";
+
+/// A Service that wants an address or stands in the way of one. The others are not kept.
+#[derive(Debug, Clone)]
+pub(super) struct Claim {
+    namespace: String,
+    name: String,
+    uid: String,
+    /// Its `resourceVersion`.
+    pub(super) version: String,
+    /// When it was created, in a form that sorts by time.
+    pub(super) created: String,
+    /// What it asks for; `None` unless it is a load balancer of ours.
+    pub(super) wish: Option<Wish>,
+    /// The addresses in its status.
+    pub(super) ingress: Vec<IpAddr>,
+    /// Whether its status also has an entry that is no address, such as a host name.
+    pub(super) has_other_ingress: bool,
+    /// The addresses that its condition names.
+    pub(super) assigned: Vec<IpAddr>,
+    /// Its `externalIPs`.
+    pub(super) external: Vec<IpAddr>,
+}
+
+/// What a load balancer asks for.
+#[derive(Debug, Clone)]
+pub(super) struct Wish {
+    /// Its families, the primary one first.
+    pub(super) families: Vec<Family>,
+    /// Whether it is content with one of two families.
+    pub(super) is_flexible: bool,
+    /// The addresses that it asks for, at most one of each of its families.
+    pub(super) addresses: Result<Vec<IpAddr>, Refusal>,
+    /// The pool that it asks for.
+    pub(super) pool: Option<String>,
+}
+
+impl Claim {
+    /// Reads a Service; `None` if it is of no concern.
+    pub(super) fn of(object: &Value) -> Option<Self> {
+        let (metadata, spec, status) = (&object["metadata"], &object["spec"], &object["status"]);
+        let class = &spec["loadBalancerClass"];
+        // The nodes do not serve a Service with that label, so its address would lead nowhere.
+        let is_served = metadata["labels"][PROXY_NAME_LABEL].is_null();
+        let is_ours = spec["type"] == "LoadBalancer" && (class.is_null() || class == CLASS) && is_served;
+        let entries = || status["loadBalancer"]["ingress"].as_array().into_iter().flatten();
+        let ingress: Vec<IpAddr> = entries().filter_map(|entry| entry["ip"].as_str()?.parse().ok()).collect();
+        let condition = status["conditions"].as_array().into_iter().flatten().find(|it| it["type"] == CONDITION);
+        let assigned = condition.and_then(|it| it["message"].as_str()).unwrap_or_default();
+        let text = |field: &str| metadata[field].as_str().unwrap_or_default().to_owned();
+        let claim = Self {
+            namespace: text("namespace"),
+            name: text("name"),
+            uid: text("uid"),
+            version: text("resourceVersion"),
+            created: created(object),
+            wish: is_ours.then(|| Wish::of(&metadata["annotations"], spec)),
+            has_other_ingress: entries().count() > ingress.len(),
+            ingress,
+            assigned: assigned.split(',').filter_map(|text| text.trim().parse().ok()).collect(),
+            external: texts(&spec["externalIPs"]).filter_map(|text| text.parse().ok()).collect(),
+        };
+        (is_ours || [&claim.ingress, &claim.assigned, &claim.external].iter().any(|it| !it.is_empty())).then_some(claim)
+    }
+
+    /// A reference to this version of the Service.
+    pub(super) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Service".to_owned()),
+            namespace: Some(self.namespace.clone()),
+            name: Some(self.name.clone()),
+            uid: Some(self.uid.clone()),
+            resource_version: Some(self.version.clone()),
+            field_path: None,
+        }
+    }
+}
+
+impl Wish {
+    fn of(annotations: &Value, spec: &Value) -> Self {
+        let given = |value: &Value| value.as_str().map(str::trim).filter(|text| !text.is_empty()).map(str::to_owned);
+        let family = |name| [Family::Ipv4, Family::Ipv6].into_iter().find(|family| family.name() == name);
+        let families: Vec<_> = texts(&spec["ipFamilies"]).filter_map(family).collect();
+        let requested = given(&annotations[ADDRESSES_ANNOTATION]).or_else(|| given(&spec["loadBalancerIP"]));
+        Self {
+            is_flexible: spec["ipFamilyPolicy"] == "PreferDualStack",
+            addresses: requested.map_or(Ok(Vec::new()), |text| parse_request(&text, &families)),
+            pool: given(&annotations[POOL_ANNOTATION]).map(|name| printable(&name, QUOTED_BYTES)),
+            families,
+        }
+    }
+}
+
+fn parse_request(text: &str, families: &[Family]) -> Result<Vec<IpAddr>, Refusal> {
+    let malformed = || Refusal::Malformed(printable(text, QUOTED_BYTES));
+    let mut addresses: Vec<IpAddr> = Vec::new();
+    for part in text.split(',') {
+        let address = part.trim().parse().map_err(|_| malformed())?;
+        if addresses.iter().any(|other| Family::of(*other) == Family::of(address)) {
+            return Err(malformed());
+        }
+        if !families.contains(&Family::of(address)) {
+            return Err(Refusal::OtherFamily(address));
+        }
+        addresses.push(address);
+    }
+    Ok(addresses)
+}
+
+/// The strategic merge patch that gives one version of a Service these addresses. It leaves other conditions alone.
+pub(super) fn patch(version: &str, addresses: &[IpAddr], now: &Time) -> Value {
+    let (ingress, condition) = if addresses.is_empty() {
+        (Value::Null, json!({"type": CONDITION, "$patch": "delete"}))
+    } else {
+        let condition = json!({
+            "type": CONDITION, "status": "True", "reason": "Assigned", "message": list(addresses), "lastTransitionTime": now,
+        });
+        (addresses.iter().map(|address| json!({"ip": address, "ipMode": "VIP"})).collect(), condition)
+    };
+    json!({
+        "metadata": {"resourceVersion": version},
+        "status": {"loadBalancer": {"ingress": ingress}, "conditions": [condition]},
+    })
+}
+
+/// Addresses separated by commas.
+pub(super) fn list(addresses: &[IpAddr]) -> String {
+    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

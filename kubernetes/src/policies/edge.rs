@@ -1,0 +1,87 @@
+//! The AddressPools and EgressAddresses of the cluster, within the limits of overlayd's tables.
+//!
+//! They are kept with the policies, because a new pod waits for the EgressAddresses as it does for its policies.
+
+use std::collections::BTreeSet;
+
+use overlay_wire::edge::MAX_ADDRESSES;
+use serde_json::Value;
+
+use super::list::List;
+use super::object::Reduce;
+use crate::edge::{API_VERSION, EgressRule, Pool, pools_in_force};
+use crate::tables::limits::MAX_EGRESS_BYTES;
+use crate::tables::pieces::json_bytes;
+use crate::tables::{Edge, Findings, Flaw, Kind};
+
+const POOL: Kind = (API_VERSION, "AddressPool");
+const EGRESS: Kind = (API_VERSION, "EgressAddress");
+
+impl Reduce for Pool {
+    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
+        Ok(Some(Self::of(object, flaws)))
+    }
+}
+
+impl Reduce for EgressRule {
+    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
+        Self::of(object, flaws).map(Some)
+    }
+}
+
+/// The objects of both kinds.
+#[derive(Debug, Default)]
+pub(super) struct EdgeLists {
+    pub(super) pools: List<Pool>,
+    pub(super) egress: List<EgressRule>,
+}
+
+impl EdgeLists {
+    pub(super) fn is_complete(&self) -> bool {
+        self.pools.is_complete && self.egress.is_complete
+    }
+
+    /// What the objects come to, if any has changed since the last call.
+    pub(super) fn take(&mut self) -> Option<Edge> {
+        let changed = self.pools.take_changed().len() + self.egress.take_changed().len();
+        (changed > 0).then(|| self.settle(|_, _, _| {}))
+    }
+
+    pub(super) fn add_findings(&self, findings: &mut Findings) {
+        self.egress.add_flaws(findings, EGRESS);
+        self.pools.add_flaws(findings, POOL);
+        self.settle(|kind, name, flaw| {
+            let uid = if kind == POOL { self.pools.uid(name) } else { self.egress.uid(name) };
+            findings.add(kind, name, uid, &flaw);
+        });
+    }
+
+    /// Fills the tables, the oldest object first, and tells `report` about each one that does not fit.
+    fn settle(&self, mut report: impl FnMut(Kind, &str, Flaw)) -> Edge {
+        let [pools, beyond] = pools_in_force(self.pools.values().map(|(name, pool)| (name.as_str(), &**pool)));
+        beyond.iter().for_each(|(name, _)| report(POOL, name, Flaw::TooManyPools));
+        let balancer_ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges).copied().collect();
+        let mut edge = Edge { balancer_ranges, ..Edge::default() };
+        let mut rules: Vec<_> = self.egress.values().collect();
+        rules.sort_by_key(|(_, rule)| &rule.created);
+        let (mut bytes, mut addresses) = (0, BTreeSet::new());
+        for (name, rule) in rules {
+            let mut entry = rule.entry.clone();
+            let needed = json_bytes(&(name, &entry));
+            if bytes + needed > MAX_EGRESS_BYTES {
+                report(EGRESS, name, Flaw::EgressTooLarge);
+                continue;
+            }
+            bytes += needed;
+            let new = entry.exit.addresses.iter().filter(|address| !addresses.contains(*address)).count();
+            if addresses.len() + new > MAX_ADDRESSES {
+                let why = format!("older EgressAddresses use up the cluster's {MAX_ADDRESSES} edge addresses");
+                report(EGRESS, name, Flaw::NoGateway(why));
+                entry.exit.addresses.clear();
+            }
+            addresses.extend(entry.exit.addresses.iter().copied());
+            edge.egress.insert(name.clone(), entry);
+        }
+        edge
+    }
+}
