@@ -1,9 +1,10 @@
-//! `overlayctl kubernetes remove`: stops the overlay's pods, clears each node with a pod of the same image, and deletes the
-//! objects of the manifest.
+//! `overlayctl kubernetes remove`: stops the overlay's pods, clears each node with a pod of the same image, deletes the
+//! objects of the manifest, and takes back the addresses of load balancers.
 //!
 //! It can be interrupted and run again at any point. What it needs from the DaemonSet is noted on the namespace first, and the
 //! namespace goes last, once every node is clear.
 
+mod addresses;
 mod pods;
 
 use std::collections::BTreeMap;
@@ -23,13 +24,15 @@ use pods::{Installation, Progress};
 /// The annotation of the namespace that holds an [`Installation`] once the DaemonSet is gone.
 const ANNOTATION: &str = "overlay/removal";
 /// The manifest's objects outside its namespace, each with its own namespace.
-const OTHER_OBJECTS: [(&str, &str); 6] = [
+const OTHER_OBJECTS: [(&str, &str); 8] = [
     ("clusterrolebinding/overlayd", "default"),
     ("clusterrolebinding/overlay-issuer", "default"),
     ("clusterrole/overlayd", "default"),
     ("clusterrole/overlay-issuer", "default"),
     ("rolebinding/overlay-issuer", "kube-system"),
     ("role/overlay-issuer", "kube-system"),
+    ("customresourcedefinition/addresspools.overlay.internal", "default"),
+    ("customresourcedefinition/egressaddresses.overlay.internal", "default"),
 ];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,12 +57,15 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
         installation.get_or_insert_default().image.clone_from(image);
     }
     let has_namespace = installation.is_some() || !namespace.is_null();
-    let changed = has_namespace || has_other_objects(kubectl)?;
+    let changed = has_namespace || has_other_objects(kubectl)? || addresses::are_assigned(kubectl)?;
     if changed && !removal.yes {
         let effect = if has_namespace {
-            format!("the pods of {} nodes lose their network, and the authority's key is deleted", nodes.len())
+            let deleted = "the authority's key, the AddressPools and the EgressAddresses are deleted";
+            format!("the pods of {} nodes lose their network, and {deleted}", nodes.len())
         } else {
-            format!("its roles and their bindings are deleted; there is no namespace {NAMESPACE}")
+            format!(
+                "its roles, custom resources and load balancer addresses are deleted; there is no namespace {NAMESPACE}"
+            )
         };
         confirm(kubectl, &effect)?;
     }
@@ -72,6 +78,10 @@ pub(super) fn run(output: &mut Output, removal: &Removal) -> Outcome {
     }
     for (object, namespace) in OTHER_OBJECTS {
         kubectl.run(&["delete", object, "--namespace", namespace, "--ignore-not-found", "--wait=false"])?;
+    }
+    // Without its role, even an issuer on a silent node cannot assign them again.
+    if changed {
+        addresses::release(kubectl)?;
     }
     if !outcome.not_cleared.is_empty() {
         // The next attempt needs the namespace's annotation and pull secrets.
