@@ -17,6 +17,7 @@ mod restarts;
 pub mod rollout;
 mod scale;
 pub mod sctp;
+pub mod segment;
 pub mod site;
 mod speed;
 mod upgrade;

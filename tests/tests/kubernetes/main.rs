@@ -14,6 +14,7 @@ mod step4_policy;
 mod step4_policy_try;
 mod step4_policy_ways;
 mod step4_sctp;
+mod step5_edge;
 mod step5_outside;
 mod step5_with_kube_proxy;
 mod step6_faults;

@@ -3,8 +3,11 @@
 use anyhow::ensure;
 use overlay_netns_harness::kubernetes::{API_HOST, NAMESPACE};
 use overlay_tests::Snapshot;
+use overlay_tests::kubernetes::objects::SERVICES;
+use serde_json::json;
 
 use crate::shared::in_turn;
+use crate::step5_edge::{create_balancer, create_pool, wait_assigned};
 
 #[test]
 fn removal_leaves_nothing_on_any_node() {
@@ -25,13 +28,19 @@ fn removal_leaves_nothing_on_any_node() {
             Ok(kernel.lines().filter(is_ours).map(|line| format!("{line}\n")).collect::<String>() + &files)
         };
         ensure!(leftovers("n1")?.contains("overlay-cni"), "the control fails");
+        create_pool(shared, 70, 70)?;
+        create_balancer(shared, "last", json!({}))?;
+        wait_assigned(shared, "last")?;
         cluster.host(API_HOST).run(&["overlayctl", "kubernetes", "remove", "--yes"])?;
         for node in cluster.spec().node_names() {
             let left = leftovers(&node)?;
             ensure!(left.is_empty(), "on {node}:\n{left}");
         }
-        let objects = shared.kubectl("get namespaces,clusterroles,clusterrolebindings -o name")?;
-        ensure!(!objects.contains("overlay"), "{NAMESPACE} or a role is left:\n{objects}");
+        let objects =
+            shared.kubectl("get namespaces,clusterroles,clusterrolebindings,customresourcedefinitions -o name")?;
+        ensure!(!objects.contains("overlay"), "{NAMESPACE}, a role or a CRD is left:\n{objects}");
+        let status = cluster.api().get(&format!("{SERVICES}/last"))?["status"].take();
+        ensure!(status == json!({ "loadBalancer": {} }), "a Service is left with {status}");
         Ok(())
     });
 }
