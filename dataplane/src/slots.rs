@@ -38,7 +38,8 @@ pub struct SlotSide {
     pub bytes: AtomicU64,
     /// The kernel carries this direction only while this is the current generation, which is never 0.
     pub generation: AtomicU32,
-    pub(crate) end: AtomicU32,
+    /// The sequence number that follows all that this side has sent.
+    pub end: AtomicU32,
     pub(crate) max_end: AtomicU32,
     pub(crate) max_window: AtomicU32,
     pub(crate) max_ack: AtomicU32,

@@ -193,6 +193,32 @@ INLINE int find(const struct settings *settings, struct packet *packet, struct f
 	return flow->sender->generation == settings->generation;
 }
 
+// Replaces a word if it still has the expected value, and returns what it had. The compiler has this instruction only with
+// 32-bit registers, so it is spelled out: `r0 = cmpxchg32(r1, r0, r2)`. See `without_exchange` for kernels that lack it.
+INLINE u32 exchange(volatile u32 *word, u32 expected, u32 value)
+{
+	register u64 r0 asm("r0") = expected;
+	register volatile u32 *r1 asm("r1") = word;
+	register u64 r2 asm("r2") = value;
+	asm volatile(".byte 0xc3, 0x21, 0, 0, 0xf1, 0, 0, 0" : "+r"(r0) : "r"(r1), "r"(r2) : "memory");
+	return r0;
+}
+
+// Moves a sequence number forward, never back: other processors and the daemon move it at the same time. Returns whether
+// it has reached the value.
+INLINE int advance(volatile u32 *number, u32 value)
+{
+	u32 known = *number;
+#pragma unroll
+	for (int attempt = 0; attempt < 2; attempt++) {
+		if (!is_before(known, value))
+			return 1;
+		u32 found = exchange(number, known, value);
+		known = found == known ? value : found;
+	}
+	return !is_before(known, value);
+}
+
 // Checks a segment against the windows and moves them, as `TcpTrack::segment` does.
 INLINE int tracks(const struct packet *packet, const struct flow *flow)
 {
@@ -209,14 +235,7 @@ INLINE int tracks(const struct packet *packet, const struct flow *flow)
 	}
 	if (window > max_window)
 		sender->max_window = window;
-	if (is_before(sent, end))
-		sender->end = end;
-	if (is_before(sender->max_ack, ack))
-		sender->max_ack = ack;
-	u32 allowed = ack + (window ? window : 1);
-	if (is_before(receiver->max_end, allowed))
-		receiver->max_end = allowed;
-	return 1;
+	return advance(&sender->end, end) && advance(&sender->max_ack, ack) && advance(&receiver->max_end, ack + (window ? window : 1));
 }
 
 INLINE void count(const struct packet *packet, const struct flow *flow)

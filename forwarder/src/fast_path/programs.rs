@@ -19,6 +19,9 @@ const LOAD_WIDE: u64 = 0x18;
 const MAP_MAGIC: u64 = 0x4f56_4d41;
 /// In the source register: the constant is the descriptor of a map (`BPF_PSEUDO_MAP_FD`).
 const IS_DESCRIPTOR: u64 = 1 << 12;
+/// `r0 = cmpxchg32(r1, r0, r2)` (`exchange` in `program.c`), and `*(u32 *)r1 = r2`.
+const EXCHANGE: u64 = 0xf1_0000_21c3;
+const STORE: u64 = 0x2163;
 
 /// What holds for all flows: `struct settings` in `program.c`.
 #[derive(Debug)]
@@ -73,8 +76,12 @@ impl Programs {
         let ways = HashTable::new(2 * capacity)?;
         let slots = SharedArray::<Slot>::new(capacity)?;
         let maps = [settings.as_fd(), ways.as_fd(), slots.as_fd()];
-        let outbound = ebpf::load(Kind::Classifier, "overlay_out", &with_maps(OUTBOUND, &maps))?;
-        let inbound = ebpf::load(Kind::Classifier, "overlay_in", &with_maps(INBOUND, &maps))?;
+        let load = |name, instructions| {
+            let instructions = with_maps(instructions, &maps);
+            ebpf::load(Kind::Classifier, name, &instructions)
+                .or_else(|_| ebpf::load(Kind::Classifier, name, &without_exchange(&instructions)))
+        };
+        let (outbound, inbound) = (load("overlay_out", OUTBOUND)?, load("overlay_in", INBOUND)?);
         let (slots, fingerprint, firewall_changed_ms) = (Slots::new(Arc::new(slots)), 0.into(), 0.into());
         let programs = Self { settings, ways, slots, capacity, outbound, inbound, fingerprint, firewall_changed_ms };
         programs.next_generation();
@@ -110,4 +117,29 @@ fn with_maps(instructions: &[u64], maps: &[BorrowedFd<'_>]) -> Vec<u64> {
         }
     }
     all
+}
+
+/// The program for a kernel without compare-and-exchange: before Linux 5.12, or 5.18 on arm64. A plain store leaves the expected
+/// value in `r0`, as an exchange does that succeeds. A race can then move a window back, which costs a retransmission.
+fn without_exchange(instructions: &[u64]) -> Vec<u64> {
+    instructions.iter().map(|&instruction| if instruction == EXCHANGE { STORE } else { instruction }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn programs_also_load_without_the_exchange() {
+        let Ok(settings) = SharedArray::<Settings>::new(1) else {
+            return assert!(std::env::var_os("CI").is_none(), "eBPF is not permitted");
+        };
+        let (ways, slots) = (HashTable::<KEY_BYTES, WAY_BYTES>::new(2).unwrap(), SharedArray::<Slot>::new(1).unwrap());
+        for program in [OUTBOUND, INBOUND] {
+            let program = with_maps(program, &[settings.as_fd(), ways.as_fd(), slots.as_fd()]);
+            let older = without_exchange(&program);
+            assert_ne!(older, program);
+            ebpf::load(Kind::Classifier, "overlay_test", &older).unwrap();
+        }
+    }
 }

@@ -4,9 +4,11 @@ mod host;
 mod traffic;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::{FlowSelector, Traffic};
+use overlay_wire::offload::VnetHeader;
 
 use super::{FastPath, Programs, REVIEWED_AT_ONCE};
 use host::{Host, Output, PEERS};
@@ -49,7 +51,7 @@ impl Twins {
     fn give(&mut self, arrival: &Arrival) -> (Output, bool) {
         self.now += Duration::from_millis(1);
         let is_trusted = matches!(arrival, Arrival::Tun(.., true));
-        self.fast_path().programs.settings().trusts_packet_sockets.store(is_trusted.into(), super::SeqCst);
+        self.fast_path().programs.settings().trusts_packet_sockets.store(is_trusted.into(), SeqCst);
         let (before, now) = (self.in_kernel(), self.now);
         let [slow, fast] = [&mut self.slow, &mut self.fast].map(|host| match arrival {
             Arrival::Tun(vnet, packet, _) => host.send(vnet, packet, now),
@@ -168,9 +170,59 @@ fn without_word_from_the_daemon_the_programs_carry_nothing() {
     Twins::test(4, |twins| {
         let mut conversation = twins.established(0, 1000);
         let left = &twins.fast_path().programs.settings().valid_until_ns;
-        let ahead = Duration::from_nanos(left.load(super::SeqCst)) - crate::clock::since_boot();
+        let ahead = Duration::from_nanos(left.load(SeqCst)) - crate::clock::since_boot();
         assert!(ahead <= Duration::from_secs(10), "{ahead:?}");
-        left.fetch_sub(ahead.as_nanos() as u64, super::SeqCst);
+        left.fetch_sub(ahead.as_nanos() as u64, SeqCst);
         assert_eq!(twins.step(&mut conversation), (true, false));
+    });
+}
+
+#[test]
+fn window_never_moves_back_while_another_processor_moves_it_on() {
+    Twins::test(5, |twins| {
+        let conversation = twins.established(0, 1000);
+        let programs = &twins.fast_path().programs;
+        programs.settings().trusts_packet_sockets.store(1, SeqCst);
+        let slots = programs.slots();
+        let slot = (0..1024).filter_map(|number| slots.get(number)).find(|slot| slot.is_started()).expect("a slot");
+        let (end, is_over) = (&slot.0[0].end, AtomicBool::new(false));
+        let (start, before) = (end.load(SeqCst), twins.in_kernel());
+        // It goes back and forth around the packet's number, so that every packet can meet a race.
+        let other = || {
+            let mut losses = 0;
+            while !is_over.load(SeqCst) {
+                for value in [start, start.wrapping_add(2)] {
+                    end.store(value, SeqCst);
+                    (0..20).for_each(|_| std::hint::spin_loop());
+                }
+                losses += u32::from(end.load(SeqCst) != start.wrapping_add(2));
+            }
+            losses
+        };
+        let packet = conversation.acknowledgement(start.wrapping_add(1), &mut twins.dice);
+        let losses = std::thread::scope(|scope| {
+            let other = scope.spawn(other);
+            (0..50_000).for_each(|_| twins.fast.write(&VnetHeader::default(), &packet));
+            is_over.store(true, SeqCst);
+            other.join().expect("it ends")
+        });
+        assert_eq!((losses, twins.in_kernel() - before), (0, 50_000));
+    });
+}
+
+#[test]
+fn packet_of_another_vlan_is_not_taken() {
+    Twins::test(6, |twins| {
+        let mut conversation = twins.established(0, 1000);
+        for _ in 0..20 {
+            let (arrival, _) = conversation.next(&mut twins.dice, NEVER);
+            if let Arrival::Underlay(_, packet) = &arrival {
+                let tagged = [&[0x81, 0, 0, 7, 0x08, 0][..], packet].concat();
+                assert_eq!(twins.fast.receive_frame(&tagged, twins.now), Output::default());
+                return assert!(twins.give(&arrival).1, "without the tag it is");
+            }
+            twins.give(&arrival);
+        }
+        panic!("the server never spoke");
     });
 }

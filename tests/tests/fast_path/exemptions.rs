@@ -70,6 +70,23 @@ fn capture_sees_every_packet_of_a_flow_that_was_in_the_kernel() {
 }
 
 #[test]
+fn live_trace_shows_the_packets_of_a_flow_that_was_in_the_kernel() {
+    let Some(site) = site::gre() else { return };
+    let _logs = site.lab.logs_on_failure();
+    let pair = site.carried_pair(Protocol::Udp);
+    let [from, to] = pair.ends;
+    let ports = format!("--sport {} --dport {}", from.port(), to.port());
+    let line = format!("trace {} {} -p udp {ports} --live --for 2s", from.ip(), to.ip());
+    let traced = std::thread::scope(|scope| {
+        let trace = scope.spawn(|| site.ctl("h1", &line));
+        wait_for("the trace to end", LIMIT, || (pair.tries_exchange() && trace.is_finished()).then_some(())).unwrap();
+        trace.join().unwrap()
+    });
+    assert!(traced.contains("live  out") && traced.contains("live  in"), "{traced}");
+    site.await_kernel(BOTH, &pair);
+}
+
+#[test]
 fn ipsec_policy_keeps_flows_to_peers_with_the_daemon() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();

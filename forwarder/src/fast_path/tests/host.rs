@@ -146,15 +146,25 @@ impl Host {
 
     /// A container sends a packet.
     pub(super) fn send(&mut self, vnet: &VnetHeader, packet: &[u8], now: Instant) -> Output {
+        self.write(vnet, packet);
+        self.settle(now)
+    }
+
+    /// The same, but the worker does not run.
+    pub(super) fn write(&mut self, vnet: &VnetHeader, packet: &[u8]) {
         // The kernel refuses some, and does so on both hosts.
         let _ = self.to_tun.write(&[&vnet.emit()[..], packet].concat());
-        self.settle(now)
     }
 
     /// A packet arrives on the underlay.
     pub(super) fn receive(&mut self, is_ipv4: bool, packet: &[u8], now: Instant) -> Output {
         let kind: [u8; 2] = if is_ipv4 { [0x08, 0x00] } else { [0x86, 0xdd] };
-        let _ = self.underlay.write(&[&OWN_MAC[..], &[2, 0, 0, 0, 0, 2], &kind, packet].concat());
+        self.receive_frame(&[&kind, packet].concat(), now)
+    }
+
+    /// The same for what follows the two addresses of a frame.
+    pub(super) fn receive_frame(&mut self, rest: &[u8], now: Instant) -> Output {
+        let _ = self.underlay.write(&[&OWN_MAC[..], &[2, 0, 0, 0, 0, 2], rest].concat());
         self.settle(now)
     }
 

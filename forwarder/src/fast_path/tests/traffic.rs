@@ -140,6 +140,11 @@ impl Conversation {
         (Arrival::Underlay(is_ipv4, [outer, packet].concat()), true)
     }
 
+    /// A bare acknowledgement from the client, with any sequence number.
+    pub(super) fn acknowledgement(&self, seq: u32, dice: &mut Dice) -> Vec<u8> {
+        self.build(0, (TcpFlags::ACK, seq, self.next[1]), 0, dice)
+    }
+
     fn build(&self, side: usize, (flags, seq, ack): (u8, u32, u32), len: usize, dice: &mut Dice) -> Vec<u8> {
         let Kind { place, is_ipv4, is_tcp, is_by_vip } = self.kind;
         let client = SocketAddr::new(container(PEERS, 5, is_ipv4), self.port);
