@@ -59,6 +59,9 @@ problem_codes! {
     AddressInvalid "ADDRESS_INVALID" Host
         "Not through this edge address. It belongs to the overlay, to another service or to another rule."
         "Choose a free address in the hosts' own network.";
+    AddressSplit "ADDRESS_SPLIT" Host
+        "Perhaps not through this edge address. Two hosts announce it, because they do not hear each other in its network."
+        "Check their switch ports and VLANs. Meanwhile, set that interface down on the host that is cut off.";
     AddressUnannounced "ADDRESS_UNANNOUNCED" Host
         "Not through this edge address. No reachable host can announce it."
         "Run `overlayctl edge list` on the hosts that should. See [Public addresses](../guide/public-addresses.md).";

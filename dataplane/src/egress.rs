@@ -34,6 +34,13 @@ pub struct WayOut {
     pub gateway: Gateway,
 }
 
+/// A rule's address for a container; `None` if it leaves that family alone. An invalid rule holds for both, and has no gateway.
+#[must_use]
+pub fn address_for(exit: &Exit, container: IpAddr) -> Option<IpAddr> {
+    let found = exit.addresses.iter().copied().find(|it| it.is_ipv4() == container.is_ipv4());
+    found.or_else(|| exit.check().is_err().then_some(container))
+}
+
 /// What egress rules mean to the packet path.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EgressTable {
@@ -41,6 +48,8 @@ pub struct EgressTable {
     pub chosen: BTreeMap<IpAddr, Vec<WayOut>>,
     /// The addresses of this host that no rule chooses; `None` if there are no rules.
     pub unchosen: Option<BTreeSet<IpAddr>>,
+    /// The rules' destinations.
+    pub exits: Vec<Arc<Exit>>,
     /// The destinations that are always reached directly: the addresses of the cluster's hosts.
     pub direct: BTreeSet<IpAddr>,
 }
@@ -66,6 +75,7 @@ impl EgressTable {
         self.unchosen.as_ref().is_some_and(|unchosen| !unchosen.contains(&container))
             && !self.chosen.contains_key(&container)
             && !self.direct.contains(&destination)
+            && self.exits.iter().any(|exit| exit.covers(destination) && address_for(exit, container).is_some())
     }
 
     /// Whether any of a container's ways goes through this gateway.

@@ -47,10 +47,10 @@ impl EdgeRules {
         (!self.direct.iter().any(|direct| direct.contains(destination))).then_some(found.address)
     }
 
-    /// Whether a container can get this address.
+    /// Whether a container gets this address for the destinations of this rule.
     #[must_use]
-    pub fn translates(&self, source: IpAddr, address: IpAddr) -> bool {
-        self.translations.iter().any(|it| it.address == address && it.sources.contains(&source))
+    pub fn translates(&self, source: IpAddr, address: IpAddr, exit: &Exit) -> bool {
+        self.translations.iter().any(|it| it.address == address && *it.exit == *exit && it.sources.contains(&source))
     }
 }
 
@@ -83,7 +83,7 @@ pub fn script(config: &PlumbingConfig, rules: &EdgeRules) -> String {
     line(&mut text, 0, format_args!("table inet {name} {{"));
     prefix_set(&mut text, "addresses", rules.addresses.iter().copied().map(Prefix::host));
     prefix_set(&mut text, "direct", config.pool.iter().chain(&config.own_prefixes).chain(&rules.direct).copied());
-    let (mut untracked, mut sources) = (Vec::new(), Vec::new());
+    let (mut unused, mut untracked, mut sources) = (Vec::new(), Vec::new(), Vec::new());
     for (number, Translation { address, exit, sources: chosen }) in rules.translations.iter().enumerate() {
         let (ip, kind, n) = if address.is_ipv4() { ("ip", "ipv4_addr", 4) } else { ("ip6", "ipv6_addr", 6) };
         let elements: Vec<String> = chosen.iter().map(ToString::to_string).collect();
@@ -95,16 +95,18 @@ pub fn script(config: &PlumbingConfig, rules: &EdgeRules) -> String {
                 fits = format!("{fits} {ip} daddr {comparison}@{set}{number}_{n}");
             }
         }
+        // The policy took it for a packet to the outside, but this host's own programs would get it.
+        unused.push(format!("  iifname \"{tun}\" {fits} fib daddr type {{ local, broadcast, anycast }} counter drop"));
         // The kernel does not translate such a packet, so it would leave with the container's own address.
         untracked.push(format!("  iifname \"{tun}\" ct state invalid {fits} counter drop"));
         sources.push(format!("  iifname \"{tun}\" {fits} snat {ip} to {address}"));
     }
     // The kernel would send an untranslated packet back to the link it came from, with a redirect.
-    let unused = [("ip", 4), ("ip6", 6)].map(|(ip, n)| {
+    unused.extend([("ip", 4), ("ip6", 6)].map(|(ip, n)| {
         format!("  {ip} daddr @addresses{n} fib daddr . iif oif != 0 counter drop comment \"nothing at this port\"")
-    });
+    }));
     let chains = [
-        ("unused", "filter hook prerouting priority dstnat + 10", unused.to_vec()),
+        ("unused", "filter hook prerouting priority dstnat + 10", unused),
         ("untracked", "filter hook forward priority filter", untracked),
         ("sources", "nat hook postrouting priority srcnat - 5", sources),
     ];

@@ -190,6 +190,8 @@ impl Plumber {
         self.endpoints.prune_names(outcome);
         let restrictions = self.restrictions();
         self.publisher.reconcile(scope, self.endpoints.journal(), &restrictions, outcome);
+        // Before the guard, whose masquerading would give chosen containers the host's address.
+        self.edge.reconcile(scope, outcome);
         let inputs = GuardInputs {
             learned: self.routing.learned(),
             virtuals: self.routing.virtuals(),
@@ -199,7 +201,6 @@ impl Plumber {
         };
         self.guards.reconcile_guard(scope, inputs, outcome);
         self.external.reconcile(scope, self.routing.host_addresses(), outcome);
-        self.edge.reconcile(scope, outcome);
     }
 
     /// Makes packets flow: sets links up, adds routes and rules, and plans the shortcut.

@@ -10,6 +10,7 @@ pub mod table;
 pub(crate) mod tracked;
 
 pub use recent::{Ended, Recent};
+pub(crate) use tracked::forget_of_any_protocol;
 pub use tracked::{Flow, forget, visit_flows};
 
 use std::io::ErrorKind;

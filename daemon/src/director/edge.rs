@@ -15,10 +15,10 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_plumbing::LearnedRoutes;
 use overlay_plumbing::edge::EdgeRules;
 use overlay_plumbing::external_ports::ExternalPorts;
-use overlay_routing::gossip::{GossipEvent, MemberView};
+use overlay_routing::gossip::{Gossip, GossipEvent, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_services::edge::{Candidate, DefinitionKey, Placement, Standing, plan};
-use overlay_wire::edge::{Purpose, Stance};
+use overlay_wire::edge::{Exit, Purpose, Stance};
 use overlay_wire::gossip::body::FEATURE_EDGE;
 use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table as _, TimedEdgeDefinition};
 use overlay_wire::{HostId, Prefix};
@@ -35,6 +35,8 @@ use crate::problem_board::Reporter;
 
 /// Records that arrive within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);
+/// How often members' lists of containers are read at most, because each change costs a gateway a run of `nft`.
+const SOURCES_EVERY: Duration = Duration::from_millis(250);
 /// How often everything is looked at while there are edge addresses.
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// How many hosts publish all definitions.
@@ -67,6 +69,11 @@ pub(crate) struct EdgeDriver {
     members: BTreeMap<HostId, Records>,
     /// The members whose records have changed since they were read.
     changed: BTreeSet<HostId>,
+    /// The same for their lists of containers, and when those may be read next.
+    changed_sources: BTreeSet<HostId>,
+    sources_due: Option<Instant>,
+    /// The addresses that machines outside the cluster use.
+    blocked: BTreeSet<IpAddr>,
     /// The last announcer of each egress address with its term, and the prompts that are still to be sent.
     gateways: BTreeMap<IpAddr, (HostId, u32)>,
     prompts: BTreeMap<IpAddr, (u8, Instant)>,
@@ -80,9 +87,37 @@ impl EdgeDriver {
             && [Stances::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
             && key.owner != own
         {
-            self.changed.insert(key.owner);
-            self.due = Some(self.due.map_or(now + GATHER, |due| due.min(now + GATHER)));
+            if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
+                .insert(key.owner);
+            self.refresh_by(now + GATHER);
         }
+    }
+
+    fn refresh_by(&mut self, at: Instant) {
+        self.due = Some(self.due.map_or(at, |due| due.min(at)));
+    }
+
+    /// Reads the members' records that have changed, and forgets those of hosts that are gone.
+    fn read_records(&mut self, gossip: &Gossip, members: &[MemberView], now: Instant) {
+        if !self.members.is_empty() {
+            let present: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
+            for host in self.members.keys().filter(|host| !present.contains(host)) {
+                self.changed.insert(*host);
+                self.changed_sources.insert(*host);
+            }
+        }
+        for host in std::mem::take(&mut self.changed) {
+            let records = self.members.entry(host).or_default();
+            records.stances = gossip.table_of::<Stances>(host);
+            records.definitions = gossip.table_of::<EdgeDefinitions>(host);
+        }
+        if !self.changed_sources.is_empty() && self.sources_due.is_none_or(|due| due <= now) {
+            self.sources_due = Some(now + SOURCES_EVERY);
+            for host in std::mem::take(&mut self.changed_sources) {
+                self.members.entry(host).or_default().sources = gossip.table_of::<EgressSources>(host);
+            }
+        }
+        self.members.retain(|_, records| *records != Records::default());
     }
 }
 
@@ -91,6 +126,7 @@ impl Director {
     pub(super) fn refresh_edge(&mut self) {
         let (parts, now) = (Arc::clone(&self.parts), Instant::now());
         let (config, view) = (parts.settings.config.load_full(), parts.gossip_view.view.load_full());
+        self.edge.read_records(&self.gossip, &view.members, now);
         self.exchange_definitions(&view.members, now);
         let definitions = parts.edge.book.lock().in_force();
         let (mut wanted, rules) = {
@@ -105,6 +141,9 @@ impl Director {
         let is_in_use = !wanted.usable.is_empty() || !wanted.problems.is_empty() || !rules.is_empty();
         let was_in_use = self.edge.kernel.is_some();
         self.edge.due = is_in_use.then_some(now + REFRESH_EVERY);
+        if let Some(at) = self.edge.sources_due.filter(|_| !self.edge.changed_sources.is_empty()) {
+            self.edge.refresh_by(at);
+        }
         if !is_in_use && !was_in_use {
             return;
         }
@@ -113,16 +152,30 @@ impl Director {
             config.node.prefixes.iter().any(|own| own.contains(address))
                 && !parts.host_facts.addresses.contains(&address)
         };
-        let public = self.edge.public.next((&definitions, &self.services.table), &mut wanted, is_own_container);
+        let public = self.edge.public.next(
+            (&definitions, &self.services.table),
+            (&mut wanted, &self.edge.blocked),
+            is_own_container,
+        );
         let before = std::mem::replace(&mut self.edge.public, public);
         self.stale.outdated.snapshot |= before.exposed != self.edge.public.exposed;
         if !before.has_frontends_of(&self.edge.public) {
             self.publish_service_table();
         }
 
+        let in_kernel = Arc::clone(&parts.plumbing.edge_rules().borrow());
+        for (_, wanted) in wanted.usable.iter_mut().filter(|(address, _)| !in_kernel.addresses.contains(address)) {
+            wanted.obstacle.get_or_insert("its nft rules are not in force on this host");
+        }
         let outcomes = self.edge.outcomes.borrow().clone();
-        let stances = self.own_stances(&wanted, &outcomes);
+        let stances = self.own_stances(&wanted, &outcomes, &view.members);
         let placements = self.placements(&wanted, &stances, (&config.node.name, &view.members));
+        let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
+        let blocked: BTreeSet<IpAddr> = blocked.map(|(address, _)| *address).collect();
+        if blocked != self.edge.blocked {
+            self.edge.blocked = blocked;
+            self.edge.refresh_by(now + GATHER);
+        }
         self.order_elections(&wanted, &placements, &view.members);
         let choice = self.choose_containers(&rules, &config, &view);
         let direct = self.direct_destinations(&rules, &view.members);
@@ -164,16 +217,8 @@ impl Director {
         LearnedRoutes { external_ports, edge: self.edge.kernel.clone(), ..routes }
     }
 
-    /// Reads the records that have changed, takes in newer definitions, and publishes this host's share of them.
+    /// Takes in newer definitions and publishes this host's share of them.
     fn exchange_definitions(&mut self, members: &[MemberView], now: Instant) {
-        for host in std::mem::take(&mut self.edge.changed) {
-            let records = Records {
-                stances: self.gossip.table_of::<Stances>(host),
-                sources: self.gossip.table_of::<EgressSources>(host),
-                definitions: self.gossip.table_of::<EdgeDefinitions>(host),
-            };
-            self.edge.members.insert(host, records);
-        }
         let (state, own, now_ms) = (Arc::clone(&self.parts.edge), self.parts.host_facts.id, unix_ms());
         let mut book = state.book.lock();
         let mut has_changed = false;
@@ -212,21 +257,28 @@ impl Director {
         }
     }
 
-    fn own_stances(&self, wanted: &WantedAddresses, outcomes: &Outcomes) -> BTreeMap<IpAddr, Stance> {
+    fn own_stances(
+        &self,
+        wanted: &WantedAddresses,
+        outcomes: &Outcomes,
+        members: &[MemberView],
+    ) -> BTreeMap<IpAddr, Stance> {
         let term_of = |records: &Records, address| match records.stances.get(&address) {
             Some(Stance::Announcing { term }) => Some(*term),
             _ => None,
         };
-        let next_term = |address| {
-            let known = self.edge.members.values().filter_map(|records| term_of(records, address)).max();
+        // Only the hosts that may announce it count, or any member could use up the terms.
+        let next_term = |address, hosts: &[String]| {
+            let allowed = members.iter().filter(|member| hosts.is_empty() || hosts.contains(&member.name));
+            let known = allowed.filter_map(|member| term_of(self.edge.members.get(&member.host)?, address)).max();
             known.unwrap_or(0).saturating_add(1)
         };
         let stance = |(&address, outcome): (&IpAddr, &Outcome)| {
-            wanted.usable.get(&address).filter(|wanted| wanted.obstacle.is_none())?;
+            let hosts = &wanted.usable.get(&address).filter(|wanted| wanted.obstacle.is_none())?.hosts;
             let stance = match outcome {
-                Outcome::Own | Outcome::OnLink(_, Standing::Announcing) => {
-                    Stance::Announcing { term: term_of(&self.edge.own, address).unwrap_or_else(|| next_term(address)) }
-                }
+                Outcome::Own | Outcome::OnLink(_, Standing::Announcing) => Stance::Announcing {
+                    term: term_of(&self.edge.own, address).unwrap_or_else(|| next_term(address, hosts)),
+                },
                 Outcome::OnLink(_, Standing::Standby) => Stance::Standby,
                 Outcome::OnLink(_, Standing::Blocked(mac)) => Stance::Blocked { by: mac.0 },
                 Outcome::Unfit(_) => return None,
@@ -345,9 +397,9 @@ impl Director {
         direct: BTreeSet<IpAddr>,
     ) {
         let (parts, in_kernel) = (&self.parts, Arc::clone(&self.parts.plumbing.edge_rules().borrow()));
-        let gateway = |container, address| {
+        let gateway = |container, address, exit: &Exit| {
             if let Some(Stance::Announcing { .. }) = stances.get(&address) {
-                return if in_kernel.translates(container, address) { Gateway::Here } else { Gateway::Missing };
+                return if in_kernel.translates(container, address, exit) { Gateway::Here } else { Gateway::Missing };
             }
             let announcer = placements.get(&address).and_then(|placement| placement.announcer);
             let peer = announcer.and_then(|host| parts.peer_table.find_peer(&PeerKind::Member(host)));

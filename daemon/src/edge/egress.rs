@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::api::EgressInfo;
-use overlay_dataplane::egress::{EgressTable, Gateway, WayOut};
+use overlay_dataplane::egress::{EgressTable, Gateway, WayOut, address_for};
 use overlay_plumbing::edge::Translation;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
@@ -60,12 +60,6 @@ impl Rule {
     pub(crate) fn gateways(&self) -> &[String] {
         &self.exit.gateways
     }
-
-    /// Its address for a container; `None` if it leaves that family alone. An invalid rule holds for both, and has no gateway.
-    fn address_for(&self, container: IpAddr) -> Option<IpAddr> {
-        let found = self.exit.addresses.iter().copied().find(|it| it.is_ipv4() == container.is_ipv4());
-        found.or_else(|| self.exit.check().is_err().then_some(container))
-    }
 }
 
 /// Which rules choose each container, by their places.
@@ -96,7 +90,7 @@ impl Choice {
         };
         let places = |address: &IpAddr, has: &Labels| {
             let mut places = Vec::new();
-            for (place, rule) in rules.iter().enumerate().filter(|(_, it)| it.address_for(*address).is_some()) {
+            for (place, rule) in rules.iter().enumerate().filter(|(_, it)| address_for(&it.exit, *address).is_some()) {
                 places.extend(chooses(rule, address, has)?.then_some(place));
             }
             Some((*address, places))
@@ -142,12 +136,17 @@ impl Choice {
     }
 }
 
-/// The packet path's table, without its direct destinations. `gateway` gets a container and a usable egress address.
-pub(crate) fn table(rules: &[Rule], choice: &Choice, gateway: impl Fn(IpAddr, IpAddr) -> Gateway) -> EgressTable {
+/// The packet path's table, without its direct destinations. `gateway` gets a container, a usable egress address and its rule.
+pub(crate) fn table(
+    rules: &[Rule],
+    choice: &Choice,
+    gateway: impl Fn(IpAddr, IpAddr, &Exit) -> Gateway,
+) -> EgressTable {
     let ways = |container: IpAddr, places: &[usize]| {
         let way = |rule: &Rule| {
-            let address = rule.address_for(container)?;
-            let gateway = if rule.usable.contains(&address) { gateway(container, address) } else { Gateway::Missing };
+            let address = address_for(&rule.exit, container)?;
+            let gateway =
+                if rule.usable.contains(&address) { gateway(container, address, &rule.exit) } else { Gateway::Missing };
             Some(WayOut { rule: Arc::clone(&rule.name), exit: Arc::clone(&rule.exit), address, gateway })
         };
         places.iter().filter_map(|place| way(&rules[*place])).collect::<Vec<_>>()
@@ -160,6 +159,7 @@ pub(crate) fn table(rules: &[Rule], choice: &Choice, gateway: impl Fn(IpAddr, Ip
     EgressTable {
         chosen: own.chain(others).filter(|(_, ways)| !ways.is_empty()).collect(),
         unchosen: (!rules.is_empty()).then(|| unchosen.collect()),
+        exits: rules.iter().map(|rule| Arc::clone(&rule.exit)).collect(),
         direct: BTreeSet::new(),
     }
 }

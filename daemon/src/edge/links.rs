@@ -14,6 +14,9 @@ const SETTLE: Duration = Duration::from_secs(5);
 /// The pause after a handover, in which its records spread, and after a search that found only busy addresses.
 const AFTER_HANDOVER: Duration = Duration::from_secs(2);
 const AFTER_NONE_IDLE: Duration = Duration::from_secs(30);
+/// An address that is back within this time was not taken by its standby. Then nothing is handed over for a long while.
+const RETURN_TIME: Duration = Duration::from_secs(15);
+const AFTER_RETURN: Duration = Duration::from_secs(1800);
 
 /// Where this host could announce an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,21 +48,44 @@ pub(super) fn places(addresses: &[IpAddr], mark: u32) -> BTreeMap<IpAddr, Place>
 #[derive(Debug, Default)]
 pub(super) struct Spreader {
     due: Option<Instant>,
+    /// The addresses that were handed over lately.
+    handed: BTreeMap<IpAddr, Instant>,
+    paused_until: Option<Instant>,
 }
 
 impl Spreader {
     /// The address to hand over now, given those that this host has too many.
     pub(super) fn choose(&mut self, surplus: &[IpAddr], now: Instant) -> Option<IpAddr> {
-        if surplus.is_empty() {
+        if surplus.is_empty() || self.paused_until.is_some_and(|until| now < until) {
             self.due = None;
             return None;
         }
         if now < *self.due.get_or_insert(now + SETTLE) {
             return None;
         }
+        self.handed.retain(|_, at| now < *at + RETURN_TIME);
+        if surplus.iter().any(|address| self.handed.contains_key(address)) {
+            self.paused_until = Some(now + AFTER_RETURN);
+            return None;
+        }
         let busy = destinations_in_use(surplus).ok();
         let idle = busy.and_then(|busy| surplus.iter().copied().find(|address| !busy.contains(address)));
         self.due = Some(now + if idle.is_some() { AFTER_HANDOVER } else { AFTER_NONE_IDLE });
+        self.handed.extend(idle.map(|address| (address, now)));
         idle
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_that_its_standby_does_not_take_is_not_offered_again_soon() {
+        let (start, address) = (Instant::now(), IpAddr::from([192, 0, 2, 80]));
+        let mut spreader = Spreader { handed: [(address, start)].into(), ..Spreader::default() };
+        let offers = (1..600).filter_map(|seconds| spreader.choose(&[address], start + Duration::from_secs(seconds)));
+        assert_eq!(offers.count(), 0);
+        assert!(spreader.paused_until.is_some());
     }
 }

@@ -1,6 +1,6 @@
 //! Leads the public addresses of the overlay's own services to their instances, the way a node leads a load balancer's address.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -42,10 +42,11 @@ impl PublicPorts {
     }
 
     /// The ports for these definitions and services. It notes in `wanted` where an address lacks an instance.
+    /// The `blocked` addresses get no ports, so that the machines that use them stay within reach.
     pub(crate) fn next(
         &self,
         (definitions, services): (&[(String, EdgeDefinition)], &ServiceTable),
-        wanted: &mut WantedAddresses,
+        (wanted, blocked): (&mut WantedAddresses, &BTreeSet<IpAddr>),
         is_own_container: impl Fn(IpAddr) -> bool,
     ) -> Self {
         let mut next = Self::default();
@@ -63,7 +64,7 @@ impl PublicPorts {
                 let Some(wanted) = wanted.usable.get_mut(address).filter(|_| is_its) else { continue };
                 let ports = by_service.get(name.as_str()).into_iter().flatten();
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
-                for port in &ports {
+                for port in ports.iter().filter(|_| !blocked.contains(address)) {
                     let at = SocketAddr::new(*address, port.vip.port());
                     next.add(self, port, (at, Clients::InsideAtExternalAddress), |_| true);
                     let protocol = ServiceProtocol::ALL.into_iter().find(|it| it.number() == port.protocol);

@@ -21,10 +21,11 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const MAX_STANDBYS: usize = 3;
 const MAX_PROBLEMS: usize = 8;
 
-/// Remembers since when addresses have no announcer.
+/// Remembers since when addresses have no announcer, or two.
 #[derive(Debug, Default)]
 pub(crate) struct Reporting {
     vacant_since: BTreeMap<IpAddr, Instant>,
+    doubled_since: BTreeMap<IpAddr, Instant>,
 }
 
 impl Reporting {
@@ -37,7 +38,7 @@ impl Reporting {
         now: Instant,
     ) -> (Vec<EdgeAddress>, Vec<Problem>) {
         let (before, mut problems) = (std::mem::take(&mut self.vacant_since), wanted.problems.clone());
-        let mut addresses = Vec::new();
+        let (doubled, mut addresses) = (std::mem::take(&mut self.doubled_since), Vec::new());
         for (address, wanted) in &wanted.usable {
             let Some(placement) = placements.get(address) else { continue };
             let (here, mut note) = own_part(wanted, outcomes.get(address));
@@ -51,6 +52,12 @@ impl Reporting {
                 }
             } else if wanted.is_unserved {
                 note = UNSERVED.to_owned();
+            }
+            if let Some(both) = placement.announcer.zip(placement.rival) {
+                let since = *self.doubled_since.entry(*address).or_insert(doubled.get(address).copied().unwrap_or(now));
+                if now.saturating_duration_since(since) >= PATIENCE && problems.len() < MAX_PROBLEMS {
+                    problems.push(split(*address, [both.0, both.1].map(&name_of)));
+                }
             }
             addresses.push(EdgeAddress {
                 address: *address,
@@ -111,6 +118,17 @@ fn vacancy(address: IpAddr, wanted: &Wanted, placement: &Placement, note: &str) 
         (format!("no reachable host is a candidate; here, {note}"), next)
     };
     Problem { code: ProblemCode::AddressUnannounced.into(), what, why, next }
+}
+
+/// The problem of two hosts that announce one address and do not hear each other.
+fn split(address: IpAddr, [newer, older]: [String; 2]) -> Problem {
+    Problem {
+        code: ProblemCode::AddressSplit.into(),
+        what: format!("both {newer} and {older} announce {address}"),
+        why: "they do not hear each other in its network, so one of them may be cut off from it".to_owned(),
+        next: "check their switch ports and VLANs; meanwhile, set that interface down on the one that is cut off"
+            .to_owned(),
+    }
 }
 
 /// The problem of members whose release knows no egress rules.

@@ -77,10 +77,11 @@ pub(super) mod tests {
 
     fn choose(world: &mut World, container: &str, gateway: Gateway) {
         let exit = Arc::new(edge::Exit { except: vec![prefix("203.0.113.0/24")], ..edge::Exit::default() });
-        let way = WayOut { rule: "mail".into(), exit, address: ip("192.0.2.90"), gateway };
+        let way = WayOut { rule: "mail".into(), exit: Arc::clone(&exit), address: ip("192.0.2.90"), gateway };
         world.tables.egress = EgressTable {
             chosen: [(ip(container), vec![way])].into(),
             unchosen: Some([ip(UNCHOSEN)].into()),
+            exits: vec![exit],
             direct: [ip(A_HOST)].into(),
         };
     }
@@ -106,6 +107,7 @@ pub(super) mod tests {
             assert_eq!(way(from, to), Verdict::Deliver, "{from} {to}");
         }
         assert_eq!(way("10.42.1.77", SERVER), Verdict::Drop(DropReason::IdentityUnknown));
+        assert_eq!(way("10.42.1.77", "203.0.113.9"), Verdict::Deliver, "no rule could choose it for this");
     }
 
     #[test]

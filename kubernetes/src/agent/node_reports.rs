@@ -57,8 +57,11 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
 
 /// Whether a problem is about an edge address. Every node has those, and their texts may differ only in the address.
 fn is_about_an_address(problem: &Problem) -> bool {
-    use ProblemCode::{AddressInUse, AddressInvalid, AddressUnannounced};
-    matches!(ProblemCode::from_name(&problem.code), Some(AddressInUse | AddressInvalid | AddressUnannounced))
+    use ProblemCode::{AddressInUse, AddressInvalid, AddressSplit, AddressUnannounced};
+    matches!(
+        ProblemCode::from_name(&problem.code),
+        Some(AddressInUse | AddressInvalid | AddressSplit | AddressUnannounced)
+    )
 }
 
 fn problems_of(status: Status) -> Vec<Found> {

@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
-use overlay_control::api::PortProtocol;
-
 use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
 use crate::edge::{self, EdgeRules};
 use crate::nft::Installation;
-use crate::ports::{Flow, forget};
+use crate::ports::{Flow, forget_of_any_protocol};
 
 /// The rules for edge addresses and their nft table.
 #[derive(Debug)]
@@ -17,13 +15,15 @@ pub(super) struct Edge {
     table: Installation,
     /// The rules and their script. Until they are set, the table of an earlier run stays as it is.
     wanted: Option<(Arc<EdgeRules>, String)>,
+    /// The rules that were installed last, and those that can be relied on. After a failure, none can.
+    installed: Arc<EdgeRules>,
     in_force: Arc<EdgeRules>,
 }
 
 impl Edge {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = Installation::new("install the rules for edge addresses", vec![("inet", edge::table(&config))]);
-        Self { config, table, wanted: None, in_force: Arc::default() }
+        Self { config, table, wanted: None, installed: Arc::default(), in_force: Arc::default() }
     }
 
     /// Sets the rules for the next reconcile; `None` if the cluster has no edge addresses.
@@ -52,42 +52,48 @@ impl Edge {
     /// Installs or removes the table.
     pub(super) fn reconcile(&mut self, scope: Scope, outcome: &mut Reconciled) {
         let name = edge::table(&self.config);
-        let next = match &self.wanted {
+        let (next, is_new) = match &self.wanted {
             Some((rules, script)) => {
                 let result = self.table.ensure(script, scope.verification());
-                let next = if result.is_ok() { Arc::clone(rules) } else { Arc::default() };
+                let is_new = result.as_ref().ok().copied();
                 outcome.note_if_changed(result, || format!("installed the rules for edge addresses in {name}"));
-                next
+                (Arc::clone(rules), is_new)
             }
             None if self.table.is_installed() => {
                 outcome.note(self.table.remove(), || format!("removed the nft table {name}"));
-                Arc::default()
+                (Arc::default(), Some(true))
             }
             None => return,
         };
-        if !Arc::ptr_eq(&next, &self.in_force) {
-            forget_stale_flows(&self.in_force, &next);
-            self.in_force = next;
+        let Some(is_new) = is_new else {
+            self.in_force = Arc::default();
+            return;
+        };
+        // A table that was missing for a while has let flows begin with the host's address.
+        if is_new || !next.elsewhere.is_subset(&self.installed.elsewhere) {
+            self.forget_stale_flows(&next);
         }
+        (self.installed, self.in_force) = (Arc::clone(&next), next);
     }
-}
 
-/// The kernel translates a flow as it did its first packet. It would also judge a connection that comes back from another gateway by
-/// the windows that it saw last.
-fn forget_stale_flows(before: &EdgeRules, now: &EdgeRules) {
-    if before.translations == now.translations && now.elsewhere.is_subset(&before.elsewhere) {
-        return;
-    }
-    let is_stale = |flow: &Flow| {
-        let [old, new] = [before, now].map(|rules| rules.address_for(flow.from, flow.answers.ip()));
-        flow.seen_as != flow.from && (now.elsewhere.contains(&flow.seen_as) || old != new && new != Some(flow.seen_as))
-    };
-    for ipv4 in [true, false] {
-        if !before.translations.iter().chain(&now.translations).any(|it| it.address.is_ipv4() == ipv4) {
-            continue;
-        }
-        for protocol in [PortProtocol::Tcp, PortProtocol::Udp] {
-            if let Err(error) = forget(ipv4, protocol, is_stale) {
+    /// The kernel translates a flow as it did its first packet. It would also judge a connection that comes back from another gateway
+    /// by the windows that it saw last.
+    fn forget_stale_flows(&self, now: &EdgeRules) {
+        let before = &self.installed;
+        let is_stale = |flow: &Flow| {
+            let server = flow.answers.ip();
+            let is_inside = self.config.pool.iter().chain(&self.config.own_prefixes).any(|it| it.contains(server));
+            match now.address_for(flow.from, server) {
+                // The second kind went to a port of this host.
+                _ if is_inside || flow.to != flow.answers && flow.seen_as == flow.from => false,
+                Some(address) => flow.seen_as != address || now.elsewhere.contains(&address),
+                None => before.address_for(flow.from, server) == Some(flow.seen_as),
+            }
+        };
+        for ipv4 in [true, false] {
+            if before.translations.iter().chain(&now.translations).any(|it| it.address.is_ipv4() == ipv4)
+                && let Err(error) = forget_of_any_protocol(ipv4, is_stale)
+            {
                 tracing::warn!(cause = %error, "flows keep their source address until they end by themselves");
             }
         }

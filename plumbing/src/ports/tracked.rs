@@ -45,9 +45,14 @@ const BUFFER: usize = 64 * 1024;
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
 pub fn forget(ipv4: bool, protocol: PortProtocol, is_meant: impl Fn(&Flow) -> bool) -> io::Result<usize> {
+    forget_of_any_protocol(ipv4, |flow| flow.protocol == protocol.number() && is_meant(flow))
+}
+
+/// The same for all protocols.
+pub(crate) fn forget_of_any_protocol(ipv4: bool, is_meant: impl Fn(&Flow) -> bool) -> io::Result<usize> {
     let mut meant = Vec::new();
     visit_flows(ipv4, |flow| {
-        if flow.protocol == protocol.number() && is_meant(&flow) {
+        if is_meant(&flow) {
             meant.push(flow.key);
         }
     })?;
@@ -62,7 +67,7 @@ pub fn forget(ipv4: bool, protocol: PortProtocol, is_meant: impl Fn(&Flow) -> bo
     Ok(meant.len())
 }
 
-/// Calls `visit` for each flow of a family that has ports.
+/// Calls `visit` for each flow of a family. Protocols without ports have port 0.
 ///
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
@@ -156,7 +161,7 @@ fn end(tuple: &[u8], end: End) -> Option<SocketAddr> {
         (None, Some(v6)) => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(v6).ok()?)),
         (None, None) => return None,
     };
-    let port = u16::from_be_bytes(*find(protocol, SOURCE_PORT + end)?.first_chunk()?);
+    let port = find(protocol, SOURCE_PORT + end).and_then(<[u8]>::first_chunk).map_or(0, |it| u16::from_be_bytes(*it));
     Some(SocketAddr::new(ip, port))
 }
 

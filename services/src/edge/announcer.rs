@@ -108,6 +108,8 @@ pub struct Announcer {
     elections: BTreeMap<IpAddr, Election>,
     voice: Voice,
     called_at: Instant,
+    /// When this host last probed for all its addresses at once.
+    swept_at: Option<Instant>,
 }
 
 impl Announcer {
@@ -115,7 +117,12 @@ impl Announcer {
     #[must_use]
     pub fn new(host: HostId, now: Instant) -> Self {
         let host = host.0.first_chunk().copied().unwrap_or_default();
-        Self { elections: BTreeMap::new(), voice: Voice { host, reach: 0, outbox: VecDeque::new() }, called_at: now }
+        Self {
+            elections: BTreeMap::new(),
+            voice: Voice { host, reach: 0, outbox: VecDeque::new() },
+            called_at: now,
+            swept_at: None,
+        }
     }
 
     /// Replaces the addresses, and says how many other members this host reaches. Addresses that are left out are released.
@@ -167,6 +174,12 @@ impl Announcer {
         self.notice_stall(now);
         let count = self.elections.values().filter(|it| matches!(it.state, State::Announcing(_))).count();
         let check_every = CHECK_EVERY.max(CHECK_PAUSE * count as u32);
+        // With many addresses, the probes take turns, so that a second announcer of them is soon found.
+        let newest = self.elections.values().filter_map(Election::probed_at).max();
+        if check_every > CHECK_EVERY && newest.is_some_and(|at| at + WATCH_EVERY <= now) {
+            let announced = self.elections.values_mut().filter(|it| it.probed_at().is_some());
+            announced.min_by_key(|it| it.probed_at()).into_iter().for_each(|oldest| oldest.probe_at = now);
+        }
         self.elections.values_mut().for_each(|election| election.handle_timeout(&mut self.voice, check_every, now));
     }
 
@@ -193,8 +206,13 @@ impl Announcer {
 
     fn dispatch(&mut self, link: u32, frame: &Frame, now: Instant) {
         let is_meant = |it: &&mut Election| it.candidacy.link == link && it.candidacy.mac != frame.from;
-        if let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) {
-            election.handle_frame(&mut self.voice, frame, now);
+        let Some(election) = self.elections.get_mut(&frame.address).filter(is_meant) else { return };
+        let has_rival = election.probed_at().is_some() && frame.tag.is_some_and(|tag| tag.role == Role::Announcing);
+        election.handle_frame(&mut self.voice, frame, now);
+        // A link that was split has two announcers for the other addresses too.
+        if has_rival && self.swept_at.is_none_or(|at| at + SILENCE <= now) {
+            self.swept_at = Some(now);
+            self.elections.values_mut().filter(|it| it.probed_at().is_some()).for_each(|it| it.probe_at = now);
         }
     }
 
@@ -213,6 +231,11 @@ impl Announcer {
 }
 
 impl Election {
+    /// When this host last probed for the address; `None` unless it announces it.
+    fn probed_at(&self) -> Option<Instant> {
+        if let State::Announcing(tenure) = self.state { Some(tenure.probed_at) } else { None }
+    }
+
     fn poll_timeout(&self) -> Option<Instant> {
         match self.state {
             State::Standby { .. } => self.claim_at().map(|at| at.min(self.probe_at)),

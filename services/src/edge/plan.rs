@@ -29,6 +29,8 @@ pub struct Candidate<'a> {
 pub struct Placement {
     /// The reachable host that has announced it last.
     pub announcer: Option<HostId>,
+    /// Another reachable host that announces it too.
+    pub rival: Option<HostId>,
     /// The greatest term that any host has published for it.
     pub term: u32,
     /// The other reachable candidates, in the order in which they would take over.
@@ -74,7 +76,11 @@ fn gather(address: IpAddr, allowed: &[String], candidates: &[Candidate<'_>]) -> 
             continue;
         }
         match *stance {
-            Stance::Announcing { term } => newest = newest.max(Some((term, Reverse(candidate.host)))),
+            Stance::Announcing { term } => {
+                let this = Some((term, Reverse(candidate.host)));
+                placement.rival = newest.min(this).map(|(_, Reverse(host))| host);
+                newest = newest.max(this);
+            }
             Stance::Standby => placement.standbys.push(candidate.host),
             Stance::Blocked { by } => {
                 placement.standbys.push(candidate.host);

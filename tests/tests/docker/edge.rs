@@ -12,7 +12,7 @@ use super::engine::{DRIVER, Docker};
 #[test]
 fn containers_are_reached_at_a_public_address_and_leave_with_an_egress_address() {
     // That installs Docker. The segment stays with its lab, so this test has one of its own.
-    let Some(_) = super::overlay() else { return };
+    let Some(_turn) = super::overlay() else { return };
     let (name, binaries) = (lab_name("dedge"), Binaries::for_tests().unwrap());
     let Overlay { lab, .. } = Overlay::start(&name, binaries, &HostSpec::numbered(2), 0, "wireguard", |_| {}).unwrap();
     let _logs = lab.logs_on_failure();

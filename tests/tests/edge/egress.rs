@@ -1,9 +1,9 @@
 //! Containers that leave with a fixed address.
 
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{run_in, wait_for};
+use overlay_netns_harness::{netns, run_in, wait_for};
 use overlay_tests::{Capture, Lan};
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
@@ -77,6 +77,53 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
     let has_table =
         |host: &&str| run_in(&site.lab().view(host).unwrap(), &["nft", "list", "tables"]).unwrap().contains("-edge");
     wait_for("the tables to go", LIMIT, || (!HOSTS.iter().any(has_table)).then_some(())).unwrap();
+}
+
+#[test]
+fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_network() {
+    let Some(site) = Site::start("egw", "wireguard") else { return };
+    let _logs = site.lab().logs_on_failure();
+    let (fixed, server) = (Lan::addresses(90)[0], Lan::addresses(OUTSIDE)[0]);
+    let rule = format!("egress add mail --label role=mail --address {fixed} --via");
+    site.ctl("h1", &format!("{rule} h2"));
+    site.announcer(fixed, 1);
+    let views = ["h1", "h2"].map(|host| attach(&site, host, &format!("mail{host}")));
+    let gateway = site.lab().view("h2").unwrap();
+    let socket = |view: &View| {
+        let socket = netns::within(view.namespace(), || Ok(UdpSocket::bind(("0.0.0.0", PORT))?)).unwrap();
+        socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+        socket
+    };
+    let [far, near, outside, on_gateway] = [&views[0], &views[1], &site.outside, &gateway].map(socket);
+    let await_source = |from: &UdpSocket, source: IpAddr| {
+        wait_for(&format!("the flow to come from {source}"), LIMIT, || {
+            from.send_to(b"x", (server, PORT)).unwrap();
+            outside.recv_from(&mut [0; 8]).ok().filter(|(_, from)| from.ip() == source)
+        })
+        .unwrap();
+    };
+
+    // The worker lets this flow begin before the table is back.
+    site.signal("h2", libc::SIGSTOP);
+    run_in(&gateway, &["nft", "delete", "table", "inet", "overlay-edge"]).unwrap();
+    near.send_to(b"x", (server, PORT)).unwrap();
+    site.signal("h2", libc::SIGCONT);
+    await_source(&near, fixed);
+
+    // Only the gateway is in this network, so the container's host takes its broadcast address for the outside.
+    run_in(&gateway, &["ip", "address", "add", "198.51.100.1/24", "brd", "+", "dev", "lan0"]).unwrap();
+    await_source(&far, fixed);
+    far.send_to(b"x", ("198.51.100.255", PORT)).unwrap();
+    let dropped = || run_in(&gateway, &["nft", "list", "chain", "inet", "overlay-edge", "unused"]).unwrap();
+    wait_for("the broadcast to be dropped", LIMIT, || dropped().contains("anycast } counter packets 1 ").then_some(()))
+        .unwrap();
+    assert!(on_gateway.recv(&mut [0; 8]).is_err());
+
+    // The daemons reach each other over another network.
+    site.ctl("h1", &format!("{rule} h2,h3"));
+    site.announcer(fixed, 2);
+    site.lan.isolate("h3").unwrap();
+    assert!(site.problem("h1", "ADDRESS_SPLIT").what.contains("h3 and h2"));
 }
 
 /// Whether an Ethernet frame opens a TCP connection over IPv4.

@@ -1,8 +1,8 @@
 //! Public addresses while all hosts are well.
 
-use overlay_netns_harness::{run_in, wait_for};
+use overlay_netns_harness::{netns, run_in, wait_for};
 use overlay_tests::{Lan, udp_socket};
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
@@ -101,7 +101,7 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
     let Some(site) = Site::start("eoth", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
     let ([v4, v6], _server) = (Lan::addresses(80), Server::start(&site.container("h1").view));
-    site.lan.add_machine(site.lab(), "other", 80).unwrap();
+    let other = site.lan.add_machine(site.lab(), "other", 80).unwrap();
     site.serve("h1", "web");
     let (witness, began) = (Witness::start(&site.outside, v4), Instant::now());
     let said = site.ctl("h1", &format!("service set web --public {v4},{v6}"));
@@ -111,6 +111,11 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
     assert!(site.problem("h2", "ADDRESS_UNANNOUNCED").why.contains("no interface of this host is in its network"));
     assert!(site.problem("h3", "ADDRESS_IN_USE").why.contains("02:00:00:00:00:50"));
     assert_eq!(witness.answerers(began), [80].into());
+    // Containers still reach that machine, also at the service's port.
+    let listener = netns::within(other.namespace(), || Ok(TcpListener::bind((v4, 80))?)).unwrap();
+    let _call = netns::within(site.container("h2").view.namespace(), || Ok(TcpStream::connect((v4, 80))?)).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    wait_for("the call to arrive there", LIMIT, || listener.accept().ok()).unwrap();
 
     site.lan.isolate("other").unwrap();
     let host = site.announcer(v4, 3);

@@ -235,3 +235,17 @@ fn many_hosts_send_no_more_than_a_few() {
     link.run(10_000);
     assert!(link.sent - before <= 230, "{}", link.sent - before);
 }
+
+#[test]
+fn two_announcers_of_many_addresses_part_within_a_second() {
+    let mut link = Link::new(2, "192.0.2.0");
+    for (n, host) in link.hosts.iter_mut().enumerate() {
+        let candidacy = |last| (IpAddr::from([192, 0, 2, last]), Candidacy { link: 1, mac: mac(n), turn: 0 });
+        host.announcer.set_candidacies(&(0..100).map(candidacy).collect(), 1, link.now);
+        host.side = n as u8;
+    }
+    link.run(5000);
+    assert_eq!(link.announcers(), [0, 1]);
+    link.hosts[1].side = 0;
+    assert!(link.until(&[1]) < 1000);
+}
