@@ -39,7 +39,7 @@ pub(crate) use tree::{parse, tree, usage_error};
 
 /// Shows and changes the overlay network of this host.
 #[derive(Debug, Parser)]
-#[command(name = "overlayctl", version, max_term_width = 100, infer_subcommands = false)]
+#[command(name = "overlayctl", version = overlay_commit::version!(), max_term_width = 100, infer_subcommands = false)]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) global: Global,

@@ -88,13 +88,27 @@ fn compare(file: &str, have: &str) {
     assert_eq!(have, want, "{file} differs; if that is wanted, UPDATE_GOLDEN=1 writes it anew");
 }
 
+/// Replaces the program's own commit, which `--version` names, with a text that never changes.
+fn without_commit(daemon: &Daemon, text: &str) -> String {
+    if !text.contains("protocol") {
+        return text.to_owned();
+    }
+    let version = stdout(&daemon.ctl(&["--version"]));
+    match version.trim().strip_suffix(')').and_then(|rest| rest.split_once("(commit ")).expect("a commit").1 {
+        "unknown" => text
+            .replace("(commit unknown,", "(commit OWN,")
+            .replace("\"program\": {\n    \"commit\": null", "\"program\": {\n    \"commit\": \"OWN\""),
+        commit => text.replace(commit, "OWN"),
+    }
+}
+
 #[test]
 fn tables_are_as_committed() {
     let daemon = Daemon::current(answers::answer);
     for (name, arguments, exit) in CASES {
         let output = daemon.ctl(arguments);
         assert_eq!((code(&output), stderr(&output).as_str()), (*exit, ""), "{name}");
-        compare(&format!("{name}.txt"), &stdout(&output));
+        compare(&format!("{name}.txt"), &without_commit(&daemon, &stdout(&output)));
     }
 }
 
@@ -115,7 +129,7 @@ fn json_is_as_committed_and_names_its_schema() {
             objects += 1;
         }
         assert!(objects > 0, "{name} printed nothing");
-        compare(&format!("{name}.json"), &text);
+        compare(&format!("{name}.json"), &without_commit(&daemon, &text));
     }
 }
 

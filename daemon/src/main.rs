@@ -7,7 +7,7 @@ use clap::Parser;
 
 /// The overlay network daemon: carries container packets to other hosts.
 #[derive(Debug, Parser)]
-#[command(name = "overlayd", version)]
+#[command(name = "overlayd", version = overlay_commit::version!())]
 struct Arguments {
     /// Configuration file.
     #[arg(long, value_name = "FILE", default_value = "/etc/overlay/overlayd.toml")]
@@ -22,6 +22,9 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if let Some(commit) = overlay_commit::commit!() {
+        overlay_daemon::release::set_commit(commit);
+    }
     if arguments.remove_plumbing {
         let outcome = overlay_daemon::start::remove_plumbing(&arguments.config);
         println!("{}", serde_json::json!(outcome));

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay_netns_harness::image::{OVERLAYD_IMAGE, build_programs, overlayd_image};
+use overlay_netns_harness::image::{CRATES, OVERLAYD_IMAGE, build_programs, foreign_image, overlayd_image};
+use overlay_netns_harness::platform::Architecture;
 use overlay_netns_harness::{Profile, target_directory, workspace};
 
 use crate::packages::{self, Need};
@@ -22,6 +23,9 @@ pub(crate) struct Options {
     /// The image's name, such as `registry.example/overlayd:1`. The manifest beside the archive names it too.
     #[arg(long, default_value = OVERLAYD_IMAGE)]
     name: String,
+    /// The architecture, x86_64 or aarch64.
+    #[arg(long, default_value = Architecture::OWN.name())]
+    arch: Architecture,
     /// Use the development build, which is quick to compile and slow to run.
     #[arg(long)]
     dev: bool,
@@ -34,9 +38,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         None => target_directory()?.join("dist"),
     };
     packages::provide(NEEDS)?;
-    let binaries = build_programs(if options.dev { Profile::Dev } else { Profile::Release })?;
-    let (archive, manifest) = (out.join("overlayd-image.tar"), out.join("overlayd.yaml"));
-    overlayd_image(&binaries, &options.name, &archive)?;
+    packages::provide_for(options.arch)?;
+    let profile = if options.dev { Profile::Dev } else { Profile::Release };
+    let suffix = if options.arch.is_foreign() { format!("-{}", options.arch.name()) } else { String::new() };
+    let (archive, manifest) = (out.join(format!("overlayd-image{suffix}.tar")), out.join("overlayd.yaml"));
+    if options.arch.is_foreign() {
+        foreign_image(&options.arch.build_static(profile, &CRATES)?, options.arch, &options.name, &archive)?;
+    } else {
+        overlayd_image(&build_programs(profile)?, &options.name, &archive)?;
+    }
     let text = fs::read_to_string(workspace().join("dist/kubernetes/overlayd.yaml"))?;
     fs::write(&manifest, text.replace(OVERLAYD_IMAGE, &options.name))
         .with_context(|| format!("cannot write {}", manifest.display()))?;

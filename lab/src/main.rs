@@ -4,6 +4,7 @@ mod bench;
 mod checks;
 mod demo;
 mod dist;
+mod emulated;
 mod image;
 mod instructions;
 mod kubernetes;
@@ -69,7 +70,7 @@ enum Action {
     Programs(instructions::Options),
     /// Measure against wireguard-go, boringtun-cli, nebula, the kernel's VXLAN and a plain veth.
     Bench(bench::Options),
-    /// Write the tarball and the Debian package.
+    /// Write the tarball, the Debian package and the RPM package.
     Dist(dist::Options),
     /// Write the container image for Kubernetes, and a manifest that runs it.
     Image(image::Options),

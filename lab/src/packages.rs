@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use overlay_netns_harness::packages::{exists, install, installed};
+use overlay_netns_harness::platform::Architecture;
 
 /// A program and the package that has it. A package is named twice where it has no program, or others have the same one.
 pub(crate) type Need = (&'static str, &'static str);
@@ -43,9 +44,12 @@ pub(crate) const TEST: &[Need] = &[
     ("kmod", "kmod"),
     ("debootstrap", "debootstrap"),
     ("dpkg-shlibdeps", "dpkg-dev"),
+    ("rpmbuild", "rpm"),
 ];
 /// What builds the Debian package.
-pub(crate) const DIST: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
+pub(crate) const DEB: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
+/// What builds the RPM package.
+pub(crate) const RPM: &[Need] = &[("rpmbuild", "rpm")];
 /// What counts instructions.
 pub(crate) const STAGES: &[Need] = &[("valgrind", "valgrind")];
 /// What the measurements need; each of the other programs that are measured has a package of its own.
@@ -74,14 +78,23 @@ fn is_root() -> bool {
 
 /// Installs what is missing, or says what to install.
 pub(crate) fn provide(needs: &[Need]) -> Result<()> {
-    let missing = missing(needs);
+    provide_missing(&missing(needs))
+}
+
+/// Installs the tools for programs of an architecture, or says what to install.
+pub(crate) fn provide_for(architecture: Architecture) -> Result<()> {
+    let packages = architecture.packages();
+    provide_missing(&packages.iter().map(String::as_str).filter(|package| !installed(package)).collect::<Vec<_>>())
+}
+
+fn provide_missing(missing: &[&str]) -> Result<()> {
     if !missing.is_empty() {
         let list = missing.join(" ");
         if !is_root() || !exists("apt-get") {
             bail!("these Debian packages are missing: {list}\nnext: apt-get install {list}");
         }
         println!("installing {list}");
-        install(&missing)?;
+        install(missing)?;
     }
     Ok(())
 }

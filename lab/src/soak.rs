@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::machine::Machine;
 use crate::measurement::{Measurement, measured};
-use crate::{packages, rows, saving, signals, sim, upgrade};
+use crate::{dist, emulated, packages, rows, saving, signals, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -31,6 +31,10 @@ enum Name {
     Saving,
     /// A cluster of an older release, upgraded host by host while it is used. Give `--from`.
     Upgrade,
+    /// Static packages on booted hosts: the RPM package, host names, and the examples for Ansible and cloud-init.
+    Packages,
+    /// The unit tests of the programs, built for arm64 and run by qemu-user.
+    Arm64,
     /// Every `sim-...` that has no result of this source yet: after an interruption it goes on where it was.
     Sim,
     /// A thousand hosts, simulated: how soon all know a change of routes.
@@ -82,7 +86,8 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `membership`, `containers`, `services` or `kubernetes`.
+    /// Only this row of `membership`, `containers`, `services` or `kubernetes`; or of `packages` or `arm64`, which then
+    /// write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -136,11 +141,21 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             }
             upgrade::run(&options.from)?
         }
+        (None, Name::Packages) => {
+            packages::ensure(packages::DEMO)?;
+            signals::clean_on_interrupt();
+            dist::soak::run(options.row.as_deref())?
+        }
+        (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),
     };
-    let path = options.json.clone().unwrap_or_else(|| result_path(&name));
-    let held = record(&name, &path, options, measurements)?;
+    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Arm64);
+    let held = if is_part {
+        measurements.iter().all(|measurement| measurement.error.is_none())
+    } else {
+        record(&name, &options.json.clone().unwrap_or_else(|| result_path(&name)), options, measurements)?
+    };
     Ok(if held { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

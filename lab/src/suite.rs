@@ -222,7 +222,7 @@ fn first_panic(output: &str) -> Option<String> {
 }
 
 /// Passed, failed and ignored of a line as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
-fn result_line(line: &str) -> Option<[u32; 3]> {
+pub(crate) fn result_line(line: &str) -> Option<[u32; 3]> {
     let rest = line.strip_prefix("test result: ")?;
     let number = |word: &str| {
         let part = rest.split(['.', ';']).find(|part| part.trim_end().ends_with(word))?;

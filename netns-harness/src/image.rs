@@ -3,6 +3,7 @@
 //! An image is written in the format of `docker save`, which `ctr`, `podman` and `docker` all load under the name inside it.
 //! The same files give the same bytes: names are sorted, and owners, modes and times are fixed.
 
+mod foreign;
 mod licences;
 mod system;
 
@@ -16,11 +17,16 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::binaries::{Binaries, Profile, target_directory, workspace};
+pub use self::licences::licences_of_crates;
+use crate::binaries::{Binaries, Profile, cargo, target_directory, workspace};
+use crate::platform::{Architecture, needed_libraries};
 use crate::process::run;
 
 /// The name of overlayd's image in `dist/kubernetes/overlayd.yaml`.
 pub const OVERLAYD_IMAGE: &str = concat!("localhost/overlayd:", env!("CARGO_PKG_VERSION"));
+
+/// The crates whose programs are in the image.
+pub const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins"];
 
 /// The time of every file, and of the image itself.
 const CREATED: &str = "2024-01-01T00:00:00Z";
@@ -64,15 +70,12 @@ pub fn build_programs(profile: Profile) -> Result<Binaries> {
 /// When a program is missing, the plugin is not static, or the machine lacks a Debian package that the image copies from.
 pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result<()> {
     check_name(name)?;
-    let programs = PROGRAMS.map(|(built, _)| PathBuf::from(binaries.path(built)));
-    for (path, (built, _)) in programs.iter().zip(PROGRAMS) {
-        ensure!(path.is_file(), "{} is missing; `cargo build --workspace --bin {built}` builds it", path.display());
-    }
+    let programs = programs(binaries)?;
     let directory = parent(archive)?;
     let lock = File::open(&directory)?;
     lock.lock()?;
     let system = system::Files::find(&programs)?;
-    let inputs = fingerprint(name, programs.iter().chain(system.paths()))?;
+    let inputs = fingerprint(name, programs.iter().chain(&system.sources()?))?;
     let stamp = directory.join(format!(".{}.inputs", archive.file_name().unwrap_or_default().display()));
     let state = || fingerprint(&inputs, [&archive.to_owned()]);
     if state().is_ok_and(|state| fs::read_to_string(&stamp).is_ok_and(|saved| saved == state)) {
@@ -80,15 +83,38 @@ pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result
     }
     let plugin = PathBuf::from(binaries.path(STATIC_PLUGIN));
     ensure!(
-        system::libraries([&plugin])?.is_empty(),
+        needed_libraries(&plugin)?.is_empty(),
         "{} is not static, because libc.a was missing when it was built; install libc6-dev, run `cargo clean -p \
          overlay-plugins`, and try again",
         plugin.display()
     );
     let tree = tempfile::tempdir_in(&directory)?;
-    fill(tree.path(), &programs, &system)?;
+    fill(tree.path(), &programs, &system, Architecture::OWN)?;
     write_archive(tree.path(), name, &["/usr/bin/overlayd"], archive)?;
     Ok(fs::write(&stamp, state()?)?)
+}
+
+/// Writes overlayd's image for another architecture, from static programs and from packages that are fetched for it.
+///
+/// # Errors
+/// When a program is missing or not static, or the packages cannot be fetched.
+pub fn foreign_image(binaries: &Binaries, architecture: Architecture, name: &str, archive: &Path) -> Result<()> {
+    check_name(name)?;
+    let programs = programs(binaries)?;
+    for program in &programs {
+        ensure!(needed_libraries(program)?.is_empty(), "{} is not static", program.display());
+    }
+    let (fetched, tree) = (tempfile::tempdir()?, tempfile::tempdir_in(parent(archive)?)?);
+    fill(tree.path(), &programs, &system::Files::fetch(architecture, fetched.path())?, architecture)?;
+    pack(tree.path(), name, architecture, json!({ "Cmd": ["/usr/bin/overlayd"] }), archive)
+}
+
+fn programs(binaries: &Binaries) -> Result<[PathBuf; 4]> {
+    let programs = PROGRAMS.map(|(built, _)| PathBuf::from(binaries.path(built)));
+    for (path, (built, _)) in programs.iter().zip(PROGRAMS) {
+        ensure!(path.is_file(), "{} is missing; `cargo build --workspace --bin {built}` builds it", path.display());
+    }
+    Ok(programs)
 }
 
 /// Packs a directory as an image of one layer, which runs `command` unless it is given another.
@@ -96,7 +122,7 @@ pub fn overlayd_image(binaries: &Binaries, name: &str, archive: &Path) -> Result
 /// # Errors
 /// When `name` is not a full image name, or a file cannot be read or written.
 pub fn write_archive(tree: &Path, name: &str, command: &[&str], archive: &Path) -> Result<()> {
-    pack(tree, name, json!({ "Cmd": command }), archive)
+    pack(tree, name, Architecture::OWN, json!({ "Cmd": command }), archive)
 }
 
 /// Like [`write_archive`], but the first word of `command` is the entrypoint: a container's `args` replace only the others.
@@ -105,11 +131,11 @@ pub fn write_archive(tree: &Path, name: &str, command: &[&str], archive: &Path) 
 /// As for [`write_archive`], and when `command` is empty.
 pub fn write_archive_with_entrypoint(tree: &Path, name: &str, command: &[&str], archive: &Path) -> Result<()> {
     let (program, arguments) = command.split_first().context("an entrypoint needs a program")?;
-    pack(tree, name, json!({ "Entrypoint": [program], "Cmd": arguments }), archive)
+    pack(tree, name, Architecture::OWN, json!({ "Entrypoint": [program], "Cmd": arguments }), archive)
 }
 
 /// Writes an archive. `start` has the keys of the image's configuration that say what it runs.
-fn pack(tree: &Path, name: &str, mut start: Value, archive: &Path) -> Result<()> {
+fn pack(tree: &Path, name: &str, architecture: Architecture, mut start: Value, archive: &Path) -> Result<()> {
     check_name(name)?;
     start["Env"] = json!(["PATH=/usr/sbin:/usr/bin:/sbin:/bin"]);
     let stage = tempfile::tempdir_in(parent(archive)?)?;
@@ -117,13 +143,8 @@ fn pack(tree: &Path, name: &str, mut start: Value, archive: &Path) -> Result<()>
     fs::create_dir(&parts)?;
     tar(tree, &parts.join("layer.tar"), &["."])?;
     let layer = sha256(&parts.join("layer.tar"))?;
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
     let config = json!({
-        "architecture": architecture,
+        "architecture": architecture.debian_name(),
         "os": "linux",
         "created": CREATED,
         "config": start,
@@ -157,13 +178,14 @@ fn check_name(name: &str) -> Result<()> {
 }
 
 /// Puts the content of overlayd's image into a directory.
-fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files) -> Result<()> {
+fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files, architecture: Architecture) -> Result<()> {
     for directory in ["usr/bin", "etc/overlay", "run", "tmp", "var/lib", "usr/share/doc/overlayd"] {
         fs::create_dir_all(tree.join(directory))?;
     }
     for (path, (_, name)) in programs.iter().zip(PROGRAMS) {
         let target = tree.join("usr/bin").join(name);
-        run(Command::new("strip").arg("-o").arg(&target).arg(path)).context("`strip` is in the package binutils")?;
+        run(Command::new(architecture.tool("strip")).arg("-o").arg(&target).arg(path))
+            .context("`strip` is in the package binutils")?;
         fs::set_permissions(&target, fs::Permissions::from_mode(0o755))?;
     }
     system.copy_to(tree)?;
@@ -174,8 +196,8 @@ fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files) -> Result<()>
     for licence in ["LICENSE-APACHE", "LICENSE-MIT"] {
         fs::copy(workspace().join(licence), own.join(licence))?;
     }
-    fs::write(own.join("CRATES"), licences::of_crates(cargo())?)?;
-    licences::copy_of_packages(system.paths(), &tree.join(DOCUMENTS), &tree.join("usr/share/common-licenses"))
+    fs::write(own.join("CRATES"), licences_of_crates(&CRATES, architecture)?)?;
+    licences::copy_of_packages(system, &tree.join(DOCUMENTS), &tree.join("usr/share/common-licenses"))
 }
 
 /// Sums up a text, this recipe, and the names, sizes and times of files.
@@ -208,12 +230,6 @@ fn sha256(file: &Path) -> Result<String> {
     let printed = Command::new("sha256sum").stdin(File::open(file)?).output().context("sha256sum did not start")?;
     let sum = String::from_utf8_lossy(&printed.stdout).split_whitespace().next().map(str::to_owned);
     sum.with_context(|| format!("sha256sum cannot read {}", file.display()))
-}
-
-pub(crate) fn cargo() -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.current_dir(workspace());
-    command
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ pub mod older;
 pub mod packages;
 mod ping;
 mod plain;
+pub mod platform;
 mod process;
 pub mod qemu;
 mod spec;

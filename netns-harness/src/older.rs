@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::binaries::{Binaries, target_directory, workspace};
-use crate::image::{PROGRAMS, cargo};
+use crate::binaries::{Binaries, cargo, target_directory, workspace};
+use crate::image::PROGRAMS;
 use crate::process::run;
 
 /// Builds `overlayd`, `overlayctl` and the plugins of a commit, unless that was done before.

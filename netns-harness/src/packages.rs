@@ -171,12 +171,12 @@ pub fn python_with(package: &str, version: &str) -> Result<PathBuf> {
     Ok(python)
 }
 
-/// Installs a package of conda-forge with py-rattler. The arguments are the package, the prefix and the cache.
+/// Installs packages of conda-forge with py-rattler. The arguments are the prefix, the cache and the packages.
 const RATTLER: &str = "
 import asyncio, os, sys, rattler
-async def main(wanted, prefix, cache):
+async def main(prefix, cache, *wanted):
     gateway, virtual = rattler.Gateway(cache_dir=cache), rattler.VirtualPackage.detect()
-    records = await rattler.solve(['conda-forge'], [wanted], gateway=gateway, virtual_packages=virtual)
+    records = await rattler.solve(['conda-forge'], list(wanted), gateway=gateway, virtual_packages=virtual)
     await rattler.install(records, prefix, cache_dir=cache, show_progress=False)
 asyncio.run(main(*sys.argv[1:]))
 os._exit(0)  # Its threads can crash an interpreter that shuts down.
@@ -184,7 +184,13 @@ os._exit(0)  # Its threads can crash an interpreter that shuts down.
 
 /// A program from conda-forge, installed into the build directory once: by micromamba where the machine has it, else by py-rattler.
 pub fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
-    let tools = target_directory()?.join("tools");
+    Ok(conda_packages(&[name], version)?.join("bin").join(name))
+}
+
+/// Installs packages of one version from conda-forge together, once, and returns their prefix. It is named after the first.
+pub(crate) fn conda_packages(names: &[&str], version: &str) -> Result<PathBuf> {
+    let name = names.first().context("no package is named")?;
+    let tools = std::path::absolute(target_directory()?)?.join("tools");
     let (root, cache) = (tools.join(format!("{name}-{version}")), tools.join("conda-cache"));
     let done = root.join("installed");
     // All of conda's programs share one cache.
@@ -194,20 +200,23 @@ pub fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
         if root.exists() {
             std::fs::remove_dir_all(&root).with_context(|| format!("removing {}", root.display()))?;
         }
-        let wanted = format!("{name}=={version}");
+        let wanted: Vec<String> = names.iter().map(|name| format!("{name}=={version}")).collect();
         if exists("micromamba") {
             let mut command = Command::new("micromamba");
-            command.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", &wanted]);
+            command
+                .args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"])
+                .args(&wanted);
             run(command.arg("--root-prefix").arg(&cache).arg("--prefix").arg(&root))?;
         } else {
             run(Command::new(python_with("py-rattler", "0.28.0")?)
-                .args(["-c", RATTLER, &wanted])
+                .args(["-c", RATTLER])
                 .arg(&root)
-                .arg(&cache))?;
+                .arg(&cache)
+                .args(&wanted))?;
         }
         File::create(&done).with_context(|| format!("writing {}", done.display()))?;
     }
-    Ok(root.join("bin").join(name))
+    Ok(root)
 }
 
 /// Options for a Java machine that runs for seconds: it starts with less work.

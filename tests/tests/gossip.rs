@@ -54,8 +54,9 @@ fn subnets_of_all_members_are_learned() {
 fn release_of_a_member_is_shown_by_others() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let runs = Some(overlay.status("h2").unwrap().daemon.version);
-    let shown = || (overlay.peer("h1", "h2").ok()?.version == runs).then_some(());
+    let daemon = overlay.status("h2").unwrap().daemon;
+    let runs = (Some(daemon.version), daemon.commit);
+    let shown = || overlay.peer("h1", "h2").ok().filter(|peer| (&peer.version, &peer.commit) == (&runs.0, &runs.1));
     wait_for("h1 to show the release of h2", LIMIT, shown).unwrap();
 }
 

@@ -1,6 +1,6 @@
 //! `overlayctl peer`.
 
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 
 use overlay_config::{Endpoint, ForeignKind, ForeignPeer};
 use overlay_control::api::{ApiError, EncapsulationSetting, PeerKind, PeerStatus, Request, Response};
@@ -171,7 +171,7 @@ fn looked_up(text: &str) -> Result<SocketAddr, Failure> {
     match text.parse::<Endpoint>() {
         Ok(Endpoint::Address(address)) => Ok(address),
         Ok(Endpoint::Name(name)) => {
-            let found = (name.host.as_str(), name.port).to_socket_addrs().map(|mut found| found.next());
+            let found = overlay_resolver::lookup(&name.host, name.port).map(|found| found.first().copied());
             found
                 .map_err(|error| error.to_string())
                 .and_then(|found| found.ok_or("it has no address".to_owned()))
@@ -214,6 +214,7 @@ fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), Failure> {
         ("received", format!("{} in {} packets", units::bytes(peer.rx_bytes), peer.rx_packets)),
         ("inner MTU", units::or_dash(peer.mtu)),
         ("version", units::or_dash(peer.version.as_ref())),
+        ("commit", units::or_dash(peer.commit.as_ref())),
     ] {
         output.line(&format!("  {name:<14} {value}"))?;
     }

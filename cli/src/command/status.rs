@@ -179,7 +179,7 @@ fn peer_table(peers: &[PeerStatus]) -> Table {
             units::bytes(peer.tx_bytes),
             units::bytes(peer.rx_bytes),
             units::or_dash(peer.mtu),
-            peer.version.clone().unwrap_or_default(),
+            peer.software().unwrap_or_default(),
         ]);
     }
     table

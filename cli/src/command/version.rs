@@ -7,8 +7,11 @@ use overlay_control::frame::PROTOCOL_VERSION;
 use super::Context;
 use crate::output::{Failure, Outcome, unexpected};
 
+/// Stands for the commit of a program that does not know it.
+const UNKNOWN: &str = "unknown";
+
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
-    let own = env!("CARGO_PKG_VERSION");
+    let (own, commit) = (env!("CARGO_PKG_VERSION"), overlay_commit::commit!());
     // Print this program's version even when the daemon is not running.
     let daemon = match context.call(Request::Version) {
         Ok(Response::Version(version)) => Ok(version),
@@ -17,16 +20,21 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
         Err(other) => return Err(other),
     };
     if context.output.json {
-        let program = serde_json::json!({ "version": own, "protocol": PROTOCOL_VERSION });
+        let program = serde_json::json!({ "version": own, "commit": commit, "protocol": PROTOCOL_VERSION });
         let value = serde_json::json!({ "program": program, "daemon": daemon.as_ref().ok() });
         context.output.object("version", &value)?;
         return Ok(exit::OK);
     }
-    context.output.line(&format!("overlayctl {own} (control protocol {PROTOCOL_VERSION})"))?;
+    let commit = commit.unwrap_or(UNKNOWN);
+    context.output.line(&format!("overlayctl {own} (commit {commit}, control protocol {PROTOCOL_VERSION})"))?;
     match daemon {
         Ok(daemon) => context.output.line(&format!(
-            "overlayd   {} (control protocol {}), process {}, since {}",
-            daemon.version, daemon.protocol, daemon.pid, daemon.started
+            "overlayd   {} (commit {}, control protocol {}), process {}, since {}",
+            daemon.version,
+            daemon.commit.as_deref().unwrap_or(UNKNOWN),
+            daemon.protocol,
+            daemon.pid,
+            daemon.started
         ))?,
         Err(error) => context.output.line(&format!("overlayd   -: {}", error.what))?,
     }

@@ -78,6 +78,7 @@ fn peers() -> Vec<PeerStatus> {
         rx_packets: 7,
         mtu: Some(1420),
         version: Some("0.1.0".into()),
+        commit: Some("1a2b3c4d5e".into()),
         problems: vec![],
     };
     let h3 = PeerStatus {
@@ -92,6 +93,7 @@ fn peers() -> Vec<PeerStatus> {
         loss_percent: Some(12.5),
         handshake_age_ms: None,
         version: Some("0.0.9".into()),
+        commit: None,
         problems: vec![problem("DATA_DOWN")],
         ..h2.clone()
     };
@@ -110,6 +112,7 @@ fn peers() -> Vec<PeerStatus> {
         arriving: DataState::Idle,
         mtu: None,
         version: None,
+        commit: None,
         problems: vec![],
         ..h3.clone()
     };
@@ -117,7 +120,13 @@ fn peers() -> Vec<PeerStatus> {
 }
 
 fn version() -> VersionInfo {
-    VersionInfo { version: "0.1.0".into(), protocol: 1, pid: 77, started: Timestamp::from_unix_ms(1_795_185_061_001) }
+    VersionInfo {
+        version: "0.1.0".into(),
+        commit: Some("1a2b3c4d5e".into()),
+        protocol: 1,
+        pid: 77,
+        started: Timestamp::from_unix_ms(1_795_185_061_001),
+    }
 }
 
 fn status() -> Status {

@@ -110,8 +110,20 @@ pub struct PeerStatus {
     /// The release that a member runs, as it says itself: up to 32 printable ASCII characters. None before it was heard of.
     #[serde(default)]
     pub version: Option<String>,
+    /// The abbreviated commit that a member was built from, where it says so.
+    #[serde(default)]
+    pub commit: Option<String>,
     /// What is wrong with this peer.
     pub problems: Vec<Problem>,
+}
+
+impl PeerStatus {
+    /// The release and the commit in one word, such as `0.1.0+772f268a1c`.
+    #[must_use]
+    pub fn software(&self) -> Option<String> {
+        let version = self.version.as_ref()?;
+        Some(self.commit.as_ref().map_or_else(|| version.clone(), |commit| format!("{version}+{commit}")))
+    }
 }
 
 /// This host.
@@ -172,6 +184,9 @@ pub struct FastPathStatus {
 pub struct VersionInfo {
     /// The release.
     pub version: String,
+    /// The abbreviated commit that it was built from, where it knows that.
+    #[serde(default)]
+    pub commit: Option<String>,
     /// The control protocol version.
     pub protocol: u32,
     /// The process id.

@@ -68,7 +68,7 @@ pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr
             | FEATURE_PODS
             | FEATURE_EDGE
             | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
-        software: env!("CARGO_PKG_VERSION").to_owned(),
+        software: crate::release::software(),
         prefixes: config.node.prefixes.clone(),
     }
 }

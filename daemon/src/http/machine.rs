@@ -19,6 +19,7 @@ use super::guest::By;
 use super::refusal::Refusal;
 use crate::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
+use crate::host_names;
 use crate::http::HttpParts;
 
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
@@ -57,8 +58,8 @@ impl Machine for ThisHost {
     fn resolve(&self, name: &str) -> Option<Vec<IpAddr>> {
         let look_up = async {
             let began = Instant::now();
-            match tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host((name, 0))).await.ok()? {
-                Ok(found) => Some(found.map(|found| found.ip()).collect()),
+            match tokio::time::timeout(RESOLVE_WITHIN, host_names::lookup(name, 0)).await.ok()? {
+                Ok(found) => Some(found.iter().map(|found| found.ip()).collect()),
                 Err(_) => (began.elapsed() < MIN_TIMEOUT).then(Vec::new),
             }
         };

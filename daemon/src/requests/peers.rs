@@ -62,7 +62,10 @@ impl PeerReport {
             status.id = Some(member.host);
             status.public_key = Some(PublicKey(*member.identity.as_bytes()));
             status.subnets = subnets(Owner::Member(member.host));
-            status.version = member.host_record.as_ref().map(|record| record.software.clone());
+            if let Some(record) = &member.host_record {
+                let (version, commit) = crate::release::parse(&record.software);
+                (status.version, status.commit) = (Some(version.to_owned()), commit.map(str::to_owned));
+            }
             status.control = control_state(member.state);
             self.add_probes(&mut status, &peer, now);
             status.arriving = match (self.data_heard(Some(member.host)), status.data) {
@@ -139,6 +142,7 @@ impl PeerReport {
             rx_packets: peer.counters.rx_packets.load(Relaxed),
             mtu: snapshot.tables.peer(peer.index).map(|info| info.inner_mtu.get()),
             version: None,
+            commit: None,
             problems: Vec::new(),
         }
     }

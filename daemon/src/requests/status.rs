@@ -177,6 +177,7 @@ impl StatusReport {
     pub(super) fn version(&self) -> VersionInfo {
         VersionInfo {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: crate::release::commit(),
             protocol: PROTOCOL_VERSION,
             pid: std::process::id(),
             started: self.host_facts.started.into(),

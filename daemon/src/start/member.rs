@@ -215,7 +215,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let tasks =
         Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, membership, service_flows })
             .await;
-    parts.events.info("started", None, format!("overlayd {} is up", env!("CARGO_PKG_VERSION")));
+    parts.events.info("started", None, format!("overlayd {} is up", crate::release::software()));
     notify(&[sd_notify::NotifyState::Ready]);
 
     let end = supervise(&mut process.signals, &parts, &change, left, &threads).await;

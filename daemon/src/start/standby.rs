@@ -202,6 +202,7 @@ impl Standby {
     fn version(&self) -> VersionInfo {
         VersionInfo {
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: crate::release::commit(),
             protocol: PROTOCOL_VERSION,
             pid: std::process::id(),
             started: self.started.into(),

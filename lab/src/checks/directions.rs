@@ -8,6 +8,8 @@ use crate::programs::cargo;
 
 /// The crates without input and output of their own, and the formats that all programs share.
 const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "config", "control"];
+/// The crates that any program may use, and that know no other.
+const STANDALONE: &[&str] = &["resolver", "commit"];
 /// The crates that make up overlayd. Other programs talk to it over the control socket only.
 const OVERLAYD: &[&str] = &["forwarder", "plumbing", "daemon"];
 /// The crates that test the product. They may depend on any other.
@@ -21,12 +23,14 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("services", &[&["wire"]]),
     ("config", &[&["wire"]]),
     ("control", &[&["wire", "config"]]),
+    ("resolver", &[]),
+    ("commit", &[]),
     ("forwarder", &[BASE]),
     ("plumbing", &[BASE]),
-    ("daemon", &[BASE, &["forwarder", "plumbing"]]),
+    ("daemon", &[BASE, STANDALONE, &["forwarder", "plumbing"]]),
     ("plugins", &[BASE]),
     ("kubernetes", &[BASE, &["plugins"]]),
-    ("cli", &[BASE, &["plugins"]]),
+    ("cli", &[BASE, STANDALONE, &["plugins"]]),
 ];
 
 /// A crate of the workspace, as `cargo metadata` describes it.

@@ -1,11 +1,21 @@
 //! Packages are built from the development binaries, installed into a throw-away tree, and removed again.
 
+use overlay_netns_harness::workspace;
+
 use super::*;
 
 mod systemd;
 
 fn sh(directory: &Path, command: &str) -> Result<String> {
     Ok(String::from_utf8(output(Command::new("sh").args(["-c", command]).current_dir(directory))?)?)
+}
+
+fn fill(directory: &Path) -> Result<()> {
+    Stage::fill(&Binaries::for_tests()?, Architecture::OWN, directory).map(drop)
+}
+
+fn pack(formats: &[Format], out: &Path) -> Result<Vec<PathBuf>> {
+    build(&Binaries::for_tests()?, Architecture::OWN, formats, out)
 }
 
 /// Every file and directory below a tree with mode and content sum.
@@ -16,7 +26,7 @@ fn tree(root: &Path) -> Result<String> {
 #[test]
 fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let out = tempfile::tempdir()?;
-    let packages = build(&Binaries::for_tests()?, out.path())?;
+    let packages = pack(&[Format::Tar, Format::Deb], out.path())?;
     assert_eq!(packages.len(), 3);
     sh(out.path(), "sha256sum --quiet -c SHA256SUMS")?;
     let content = output(Command::new("dpkg-deb").arg("--contents").arg(&packages[1]))?;
@@ -25,7 +35,11 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         "./usr/bin/overlayd",
         "./usr/bin/overlayctl",
         "./lib/systemd/system/overlayd.service",
+        "./usr/share/man/man1/overlayctl.1.gz",
+        "./usr/share/doc/overlayd/copyright",
+        "./usr/share/doc/overlayd/licenses/CRATES",
         "./usr/share/doc/overlayd/README.md",
+        "./usr/share/doc/overlayd/examples/ansible/overlay.yml",
         "./usr/share/doc/overlayd/docs/guide/operations.md",
         "./usr/share/doc/overlayd/examples/overlayd.toml",
         "./usr/share/doc/overlayd/dist/kubernetes/overlayd.yaml",
@@ -33,11 +47,11 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         assert!(content.contains(file), "{file} is missing: {content}");
     }
     assert!(content.lines().all(|line| line.contains("root/root")), "{content}");
-    let newest = "objdump -T overlayd-*/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1 | cut -d_ -f2";
-    let depends = sh(out.path(), "dpkg-deb --field *.deb Depends")?;
-    assert!(depends.contains(&format!("libc6 (>= {})", sh(out.path(), newest)?.trim())), "{depends}");
     let unpacked = tempfile::tempdir()?;
     sh(unpacked.path(), &format!("tar --strip-components=1 -xf {}", packages[0].display()))?;
+    let newest = "objdump -T bin/* | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1 | cut -d_ -f2";
+    let depends = sh(out.path(), "dpkg-deb --field *.deb Depends")?;
+    assert!(depends.contains(&format!("libc6 (>= {})", sh(unpacked.path(), newest)?.trim())), "{depends}");
     let root = tempfile::tempdir()?;
     // What a fresh host has; empty directories of its own must stay.
     sh(root.path(), "mkdir -p usr/local/bin etc/systemd/system var/lib; echo other > etc/other")?;
@@ -48,6 +62,10 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let installed = tree(root.path())?;
     for file in ["usr/local/bin/overlayd", "etc/systemd/system/overlayd.service", "etc/sysctl.d/60-overlayd.conf"] {
         assert!(installed.contains(file), "{file} is missing: {installed}");
+    }
+    for page in sh(unpacked.path(), "ls man")?.lines() {
+        let place = format!("share/man/man{}/{page}", page.rsplit('.').next().context("a section")?);
+        assert!(installed.contains(&place) && content.contains(&place), "{place} is missing");
     }
     let documentation = root.path().join("usr/local/share/doc/overlayd");
     for page in ["README.md", "docs/README.md"] {
@@ -79,7 +97,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
 #[test]
 fn damaged_archive_is_refused_before_anything_changes() -> Result<()> {
     let stage = tempfile::tempdir()?;
-    fill(&Binaries::for_tests()?, stage.path())?;
+    fill(stage.path())?;
     sh(stage.path(), "printf x >> overlayd.service")?;
     let root = tempfile::tempdir()?;
     let refused = sh(stage.path(), &format!("./install --root {}", root.path().display()));

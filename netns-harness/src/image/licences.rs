@@ -9,28 +9,25 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
+use super::system::Files;
+use crate::binaries::cargo;
+use crate::platform::Architecture;
 use crate::process::run;
 
-/// The crates whose programs are in the image.
-const ROOTS: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins"];
 /// Where Debian keeps the licences that its `copyright` files refer to.
 const COMMON: &str = "/usr/share/common-licenses";
 
 /// Copies the `copyright` file of each package that one of `files` is from, and the licences that those refer to. The file
 /// `PACKAGES` names the versions, by which their sources can be found.
-pub(super) fn copy_of_packages<'a>(
-    files: impl Iterator<Item = &'a PathBuf>,
-    documents: &Path,
-    common: &Path,
-) -> Result<()> {
+pub(super) fn copy_of_packages(files: &Files, documents: &Path, common: &Path) -> Result<()> {
     let packages = packages_of(files)?;
     fs::create_dir_all(common)?;
     let common_names: Vec<_> = fs::read_dir(COMMON)?.flatten().map(|entry| entry.file_name()).collect();
     for package in &packages {
         let name = package.split(':').next().unwrap_or(package);
-        let source = format!("/usr/share/doc/{name}/copyright");
+        let source = files.root.join(format!("usr/share/doc/{name}/copyright"));
         let text = fs::read(&source).with_context(|| {
-            format!("cannot read {source}; let dpkg install documentation, then `apt-get reinstall {name}`")
+            format!("cannot read {}; let dpkg install documentation, then `apt-get reinstall {name}`", source.display())
         })?;
         fs::create_dir_all(documents.join(name))?;
         fs::write(documents.join(name).join("copyright"), &text)?;
@@ -40,18 +37,24 @@ pub(super) fn copy_of_packages<'a>(
         }
     }
     let format = "${Package} ${Version} (source: ${source:Package}=${source:Version})\n";
-    let versions = run(Command::new("dpkg-query").args(["--show", "--showformat", format]).args(&packages))?;
-    let heading = "Files of these packages are in the image, unchanged. overlay-cni is linked statically with libc6 and\n\
-                   libgcc. `apt-get source SOURCE` fetches the sources of each.\n\n";
+    let versions = run(dpkg_query(files).args(["--show", "--showformat", format]).args(&packages))?;
+    let heading = "Files of these packages are in the image, unchanged. Those of our programs that are static contain\n\
+                   libc6 and libgcc. `apt-get source SOURCE` fetches the sources of each.\n\n";
     Ok(fs::write(documents.join("PACKAGES"), format!("{heading}{versions}"))?)
 }
 
-/// The packages that own the files. dpkg knows a file with or without the leading `/usr`, depending on the package.
-fn packages_of<'a>(files: impl Iterator<Item = &'a PathBuf>) -> Result<BTreeSet<String>> {
-    let without_usr = |path: &str| path.strip_prefix("/usr").unwrap_or(path).to_owned();
-    let real = |file: &PathBuf| Ok(without_usr(&file.canonicalize()?.to_string_lossy()));
-    let files: BTreeSet<String> = files.map(real).collect::<Result<_>>()?;
+fn dpkg_query(files: &Files) -> Command {
     let mut command = Command::new("dpkg-query");
+    command.arg("--admindir").arg(files.root.join("var/lib/dpkg"));
+    command
+}
+
+/// The packages that own the files. dpkg knows a file with or without the leading `/usr`, depending on the package.
+fn packages_of(files: &Files) -> Result<BTreeSet<String>> {
+    let without_usr = |path: &str| path.strip_prefix("/usr").unwrap_or(path).to_owned();
+    let inside = |file: &PathBuf| Ok(without_usr(&format!("/{}", file.strip_prefix(&files.root)?.display())));
+    let mut command = dpkg_query(files);
+    let files: BTreeSet<String> = files.sources()?.iter().map(inside).collect::<Result<_>>()?;
     command.arg("--search").args(files.iter().flat_map(|file| [file.clone(), format!("/usr{file}")]));
     // It fails for the spelling that it does not know.
     let output = command.env("LC_ALL", "C").stdin(Stdio::null()).output();
@@ -67,15 +70,18 @@ fn packages_of<'a>(files: impl Iterator<Item = &'a PathBuf>) -> Result<BTreeSet<
     files.iter().map(owner).collect()
 }
 
-/// Lists the crates that our programs are built from, followed by their licence texts. Equal texts are printed once.
-pub(super) fn of_crates(mut cargo: Command) -> Result<String> {
-    let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let printed = run(cargo.args(["metadata", "--quiet", "--format-version=1", "--filter-platform", &platform]))?;
+/// Lists the crates that the programs of `roots` are built from, followed by their licence texts. Equal texts are printed once.
+///
+/// # Errors
+/// When cargo cannot fetch the sources of the crates.
+pub fn licences_of_crates(roots: &[&str], architecture: Architecture) -> Result<String> {
+    let platform = architecture.target();
+    let printed = run(cargo().args(["metadata", "--quiet", "--format-version=1", "--filter-platform", &platform]))?;
     let metadata: Value = serde_json::from_str(&printed)?;
     let mut listing =
         "Our programs contain the Rust standard library (MIT OR Apache-2.0) and these crates.\n\n".to_owned();
     let mut texts: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-    for package in dependencies(&metadata)? {
+    for package in dependencies(&metadata, roots)? {
         let [name, version, licence, manifest] =
             ["name", "version", "license", "manifest_path"].map(|key| package[key].as_str().unwrap_or_default());
         let authors: Vec<&str> = list(&package["authors"]).filter_map(Value::as_str).collect();
@@ -95,13 +101,13 @@ pub(super) fn of_crates(mut cargo: Command) -> Result<String> {
     Ok(listing)
 }
 
-/// The packages from outside the workspace that [`ROOTS`] depend on at run time, ordered by their ids.
-fn dependencies(metadata: &Value) -> Result<Vec<&Value>> {
+/// The packages from outside the workspace that `wanted` depend on at run time, ordered by their ids.
+fn dependencies<'a>(metadata: &'a Value, wanted: &[&str]) -> Result<Vec<&'a Value>> {
     let by_id = |items| list(items).filter_map(|item| Some((item["id"].as_str()?, item))).collect::<BTreeMap<_, _>>();
     let (packages, nodes) = (by_id(&metadata["packages"]), by_id(&metadata["resolve"]["nodes"]));
-    let roots = packages.iter().filter(|(_, package)| ROOTS.iter().any(|root| package["name"] == *root));
+    let roots = packages.iter().filter(|(_, package)| wanted.iter().any(|root| package["name"] == *root));
     let mut pending: Vec<&str> = roots.map(|(id, _)| *id).collect();
-    ensure!(pending.len() == ROOTS.len(), "`cargo metadata` does not list all of {ROOTS:?}");
+    ensure!(pending.len() == wanted.len(), "`cargo metadata` does not list all of {wanted:?}");
     let mut reached = BTreeSet::new();
     while let Some(id) = pending.pop() {
         if let Some(node) = nodes.get(id).filter(|_| reached.insert(id)) {

@@ -1,4 +1,4 @@
-//! What overlayd's image takes from this machine: the programs that overlayd starts, and all libraries.
+//! What overlayd's image takes from Debian: the programs that overlayd starts, and all libraries.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+
+use super::foreign;
+use crate::platform::Architecture;
 
 /// Files and the Debian packages that have them.
 const FILES: [(&str, &str); 5] = [
@@ -28,51 +31,68 @@ const LINKS: [(&str, &str); 4] = [
     ("ip6tables", "xtables-nft-multi"),
 ];
 
-/// Files of this machine, which have the same paths in the image.
+/// Files of a Debian system, which have the same paths in the image.
 #[derive(Debug)]
-pub(super) struct Files(BTreeSet<PathBuf>);
+pub(super) struct Files {
+    /// The root of that system.
+    pub(super) root: PathBuf,
+    paths: BTreeSet<PathBuf>,
+}
 
 impl Files {
-    /// Finds the files, with the libraries that they and `own_programs` need.
+    /// Finds the files on this machine, with the libraries that they and `own_programs` need.
     pub(super) fn find(own_programs: &[PathBuf]) -> Result<Self> {
-        let mut files = BTreeSet::new();
-        for (path, package) in FILES {
-            ensure!(Path::new(path).is_file(), "the image needs {path}; `apt-get install {package}` provides it");
-            files.insert(PathBuf::from(path));
-        }
-        // nft and iptables load these to print rules that iptables has made.
-        let extensions = format!("/usr/lib/{}-linux-gnu/xtables", std::env::consts::ARCH);
-        for entry in fs::read_dir(&extensions).with_context(|| format!("cannot list {extensions}"))? {
-            let entry = entry?;
-            if ["libxt_", "libipt_", "libip6t_"]
-                .iter()
-                .any(|start| entry.file_name().to_string_lossy().starts_with(start))
-            {
-                files.insert(entry.path());
-            }
-        }
-        let needed = libraries(files.iter().chain(own_programs))?;
-        files.extend(needed);
-        Ok(Self(files))
+        let mut files = Self::without_libraries(Architecture::OWN, "/".into())?;
+        let needed = libraries(files.paths.iter().chain(own_programs))?;
+        files.paths.extend(needed);
+        Ok(files)
     }
 
-    pub(super) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        self.0.iter()
+    /// Fetches the files for another architecture into an empty directory, with the libraries that they need.
+    pub(super) fn fetch(architecture: Architecture, directory: &Path) -> Result<Self> {
+        let root = foreign::unpack(architecture, &FILES.map(|(_, package)| package), directory)?;
+        let mut files = Self::without_libraries(architecture, root.canonicalize()?)?;
+        let needed = foreign::libraries(architecture, &files.root, &files.paths)?;
+        files.paths.extend(needed);
+        Ok(files)
+    }
+
+    fn without_libraries(architecture: Architecture, root: PathBuf) -> Result<Self> {
+        let mut paths = BTreeSet::new();
+        for (path, package) in FILES {
+            let is_there = foreign::real_path(&root, Path::new(path)).is_ok();
+            ensure!(is_there, "the image needs {path}; `apt-get install {package}` provides it");
+            paths.insert(PathBuf::from(path));
+        }
+        // nft and iptables load these to print rules that iptables has made.
+        let extensions = PathBuf::from(format!("/usr/lib/{}-linux-gnu/xtables", architecture.name()));
+        for entry in fs::read_dir(foreign::real_path(&root, &extensions)?)? {
+            let name = entry?.file_name();
+            if ["libxt_", "libipt_", "libip6t_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
+                paths.insert(extensions.join(name));
+            }
+        }
+        Ok(Self { root, paths })
+    }
+
+    /// Where the files really are on this machine.
+    pub(super) fn sources(&self) -> Result<Vec<PathBuf>> {
+        self.paths.iter().map(|path| foreign::real_path(&self.root, path)).collect()
     }
 
     /// Copies the files into a tree. A link among them becomes the file that it leads to.
     pub(super) fn copy_to(&self, tree: &Path) -> Result<()> {
-        for path in &self.0 {
+        for (path, source) in self.paths.iter().zip(self.sources()?) {
             let target = tree.join(path.strip_prefix("/")?);
             fs::create_dir_all(target.parent().context("a file has a directory")?)?;
-            fs::copy(path, &target).with_context(|| format!("cannot copy {}", path.display()))?;
+            fs::copy(source, &target).with_context(|| format!("cannot copy {}", path.display()))?;
         }
         LINKS.iter().try_for_each(|(name, program)| Ok(symlink(program, tree.join("usr/sbin").join(name))?))
     }
 }
 
 /// The shared libraries that the files load, with the loader itself.
-pub(super) fn libraries<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Result<BTreeSet<PathBuf>> {
+fn libraries<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Result<BTreeSet<PathBuf>> {
     let mut command = Command::new("ldd");
     // Cargo puts its own directories there. The exit code is ignored, because a static file counts as a failure.
     command.env_remove("LD_LIBRARY_PATH").env_remove("LD_PRELOAD").env("LC_ALL", "C").args(files).stdin(Stdio::null());

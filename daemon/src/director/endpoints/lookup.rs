@@ -1,10 +1,10 @@
 //! Resolves endpoints that are given as names: at the start, and again while nothing answers at the last address.
 //!
-//! The system resolver can take half a minute and cannot be cancelled, so each lookup has its own thread, a few at a
+//! The resolver can take half a minute and cannot be cancelled, so each lookup has its own thread, a few at a
 //! time. A result triggers a scan of the underlay, which picks it up.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -208,8 +208,7 @@ fn standings(
 fn ask(name: HostName, answer: mpsc::Sender<Found>, wake: Arc<Notify>) {
     let (asked, refused) = (name.clone(), answer.clone());
     let resolve = move || {
-        let found = (name.host.as_str(), name.port).to_socket_addrs();
-        let found = found.map(Iterator::collect).map_err(|error| error.to_string());
+        let found = overlay_resolver::lookup(&name.host, name.port).map_err(|error| error.to_string());
         // The receiver is gone when this host leaves its cluster.
         let _ = answer.try_send((name, found));
         wake.notify_one();

@@ -14,6 +14,7 @@ snapshot() {
     nft list ruleset
     cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding
     getent passwd overlay || true
+    getent group overlay-admin || true
     find /usr/local /etc/overlay /etc/sysctl.d /etc/sysusers.d /etc/systemd /var/lib/overlay /run/overlay 2>/dev/null | sort
 }
 
@@ -70,6 +71,16 @@ confined() {
     test "$(stat -c '%U %a' /var/log/overlay)" = 'overlay 750'
 }
 
+# Members of `overlay` may look, and those who are in `overlay-admin` too may change.
+groups_work() {
+    useradd --no-create-home --no-user-group --groups overlay ann
+    runuser -u ann -- overlayctl status
+    fails runuser -u ann -- overlayctl config reload
+    usermod --append --groups overlay-admin ann
+    runuser -u ann -- overlayctl config reload
+    userdel ann
+}
+
 # Starts systemd-networkd with a file that matches the link `uplink` and, by accident, all of ours.
 start_networkd() {
     mkdir -p /run/systemd/network /run/systemd/system/systemd-networkd.service.d
@@ -112,6 +123,24 @@ stop_networkd() {
     ip link del uplink
 }
 
+# Installs the packages that were fetched for this machine, and starts none of their services.
+install_fetched() {
+    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
+    chmod +x /usr/sbin/policy-rc.d
+    set -- "$1"/*.deb
+    [ ! -e "$1" ] || DEBIAN_FRONTEND=noninteractive dpkg --force-confold --force-depends --no-triggers -i "$@" >/dev/null
+    DEBIAN_FRONTEND=noninteractive dpkg --configure --pending >/dev/null
+    rm /usr/sbin/policy-rc.d
+}
+
+# Waits for a file that another machine makes, and gives up when one of them has ended.
+await() {
+    until [ -e "$1" ]; do
+        [ ! -e /package/ended ] || [ -e "$1" ] || exit 1
+        sleep 0.5
+    done
+} 2>/dev/null
+
 ip link set lo up
 
 # Ends a probe. An ERROR in the daemon's journal fails it, unless the line has one of the given texts.
@@ -124,5 +153,7 @@ passed() {
         mv /tmp/others /tmp/errors
     done
     fails grep . /tmp/errors
+    set +x
     echo PASSED
+    exit
 }

@@ -44,6 +44,7 @@ runuser -u overlay -- overlayctl key generate --out /var/lib/overlay/identity.ke
 configure
 systemctl restart overlayd
 confined
+groups_work
 ip netns add one
 ip netns add two
 overlayctl endpoint add --netns one
@@ -81,7 +82,7 @@ test -s /etc/overlay/overlayd.toml
 test -s /var/lib/overlay/identity.key
 getent passwd overlay
 accept_ra 1
-snapshot | grep -v -e '^overlay:' -e overlay/ -e '/overlay$' >/tmp/after
+snapshot | grep -v -e '^overlay:' -e '^overlay-admin:' -e overlay/ -e '/overlay$' >/tmp/after
 diff /tmp/before /tmp/after
 
 # Installed over what was kept, it runs at once.

@@ -3,7 +3,14 @@
 
 snapshot >/tmp/before
 start_networkd
+# Something that the network has to wait for is named before the wait.
+mkdir -p /run/systemd/system/network-online.target.wants
+printf '[Unit]\nBefore=network-online.target\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/true\n' \
+    >/run/systemd/system/slow-link.service
+ln -s ../slow-link.service /run/systemd/system/network-online.target.wants/
+systemctl daemon-reload
 ./install | tee /tmp/said
+grep -q 'overlayd starts after slow-link.service' /tmp/said
 grep -q 'systemctl restart systemd-networkd' /tmp/said
 standby
 runuser -u overlay -- overlayctl key generate --out /var/lib/overlay/identity.key
@@ -30,7 +37,8 @@ sleep 0.2
 wait_active
 ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5
 lives_with_networkd
-./install
+./install >/tmp/said
+fails grep 'starts after' /tmp/said
 wait_active
 (overlayctl doctor || true) | grep 'systemd-networkd leaves'
 stop_networkd

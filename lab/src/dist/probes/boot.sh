@@ -1,5 +1,5 @@
-# Boots the systemd of this machine in namespaces of its own: boot.sh WORK. The root is an overlay over `/` that is thrown
-# away; WORK/package is seen inside as /package, and its probe.sh is run and may power off. Needs root.
+# Boots the systemd of this machine in namespaces of its own: boot.sh WORK PACKAGE NAME. The root is an overlay over `/` that is thrown
+# away; PACKAGE is seen inside as /package. Its probe.sh is run, with its output in NAME.result, and may power off. Needs root.
 set -e
 work=$1
 mount --make-rprivate /
@@ -16,9 +16,9 @@ for node in null zero full random urandom tty net/tun; do cp -a "/dev/$node" "$r
 # As udev does.
 chmod 0666 "$root/dev/net/tun"
 ln -s /proc/self/fd "$root/dev/fd"
-mount --bind "$work/package" "$root/package"
+mount --bind "$2" "$root/package"
 rm -rf "$root"/etc/systemd/system/*.wants "$root/etc/overlay" "$root/var/lib/overlay"
-cat >"$root/etc/systemd/system/probe.service" <<'UNIT'
+cat >"$root/etc/systemd/system/probe.service" <<UNIT
 [Unit]
 Requires=basic.target
 After=basic.target
@@ -26,9 +26,10 @@ After=basic.target
 Type=oneshot
 ExecStart=/bin/sh /package/probe.sh
 ExecStopPost=/usr/bin/systemctl poweroff --force --force
-StandardOutput=file:/package/result
-StandardError=file:/package/result
+StandardOutput=file:/package/$3.result
+StandardError=file:/package/$3.result
 UNIT
-hostname overlayd-probe
+rm -f "$root/etc/hostname"
+hostname "$3"
 exec env -i container=other PATH=/usr/sbin:/usr/bin:/sbin:/bin \
     chroot "$root" /lib/systemd/systemd --system --unit=probe.service --show-status=no

@@ -1,0 +1,87 @@
+//! `cargo lab soak packages`: packages of static programs on booted hosts, and the examples that install them.
+
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::platform::Architecture;
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, packages};
+
+use super::machine::{boot, boot_hosts};
+use super::stage::CRATES;
+use super::{Format, build};
+use crate::measurement::{Measurement, measured};
+
+/// A probe and what it needs.
+struct Row {
+    name: &'static str,
+    /// What holds when it passes.
+    claim: &'static str,
+    probe: &'static str,
+    hosts: usize,
+    /// Debian packages that are fetched into `/package/debs`, and installed on the booted hosts only.
+    fetched: &'static [&'static str],
+}
+
+const ROWS: [Row; 4] = [
+    Row {
+        name: "rpm",
+        claim: "the RPM package of static programs is installed, upgraded and erased",
+        probe: include_str!("probes/probe-rpm.sh"),
+        hosts: 1,
+        fetched: &[],
+    },
+    Row {
+        name: "names",
+        claim: "static programs run in an empty root, and find host names without NSS",
+        probe: include_str!("probes/probe-static.sh"),
+        hosts: 1,
+        fetched: &["dnsmasq-base"],
+    },
+    Row {
+        name: "ansible",
+        claim: "the playbook makes a cluster of three hosts, and a second run changes nothing",
+        probe: include_str!("probes/probe-ansible.sh"),
+        hosts: 3,
+        fetched: &["ansible-core", "openssh-server", "python3-apt", "sudo"],
+    },
+    Row {
+        name: "cloud-init",
+        claim: "the user data installs the tarball and joins a cluster",
+        probe: include_str!("probes/probe-cloud-init.sh"),
+        hosts: 2,
+        fetched: &["cloud-init"],
+    },
+];
+
+/// Runs all rows, or one.
+pub(crate) fn run(only: Option<&str>) -> Result<Vec<Measurement>> {
+    let rows: Vec<&Row> = ROWS.iter().filter(|row| only.is_none_or(|only| only == row.name)).collect();
+    ensure!(!rows.is_empty(), "there is no such row; the rows are {}", ROWS.map(|row| row.name).join(", "));
+    let binaries = Architecture::OWN.build_static(Profile::Dev, &CRATES)?;
+    let out = tempfile::tempdir()?;
+    let built = build(&binaries, Architecture::OWN, &[Format::Tar, Format::Rpm], out.path())?;
+    let measure = |row: &Row| {
+        let start = Instant::now();
+        row.run(&binaries, |package| {
+            for file in &built {
+                fs::copy(file, package.join(file.strip_prefix(out.path().canonicalize()?)?))?;
+            }
+            if row.fetched.is_empty() { Ok(()) } else { packages::fetch(row.fetched, &package.join("debs")) }
+        })?;
+        Ok(start.elapsed().as_secs_f64())
+    };
+    Ok(rows.into_iter().map(|row| measured(format!("{}: {}", row.name, row.claim), "s", || measure(row))).collect())
+}
+
+impl Row {
+    fn run(&self, binaries: &Binaries, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        if self.hosts == 1 {
+            return boot(self.probe, fill);
+        }
+        let name = format!("soak{}", std::process::id());
+        let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(self.hosts), binaries.clone())?;
+        boot_hosts(&lab, self.probe, fill)
+    }
+}

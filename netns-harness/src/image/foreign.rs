@@ -1,0 +1,86 @@
+//! Debian's packages for another architecture, unpacked into a directory. Nothing is installed, and none of their scripts runs.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::platform::{Architecture, needed_libraries};
+use crate::process::run;
+
+/// Unpacks the package `$1` into the current directory, and records it where `dpkg-query --admindir` finds it.
+const UNPACK: &str = r#"
+set -e
+name=$(dpkg-deb --field "$1" Package)
+dpkg-deb --fsys-tarfile "$1" | tar -xv --keep-directory-symlink >listed
+sed 's|^\.||; s|/$||; /^$/d' listed >"var/lib/dpkg/info/$name.list"
+{ dpkg-deb --field "$1"; printf 'Status: install ok unpacked\n\n'; } >>var/lib/dpkg/status
+"#;
+
+/// Fetches packages and all that they need from this machine's sources into `directory`, and returns the root that has them.
+pub(super) fn unpack(architecture: Architecture, packages: &[&str], directory: &Path) -> Result<PathBuf> {
+    let root = directory.join("root");
+    for part in ["lists/partial", "archives/partial", "root/var/lib/dpkg/info"] {
+        fs::create_dir_all(directory.join(part))?;
+    }
+    for merged in ["bin", "sbin", "lib"] {
+        fs::create_dir_all(root.join("usr").join(merged))?;
+        symlink(format!("usr/{merged}"), root.join(merged))?;
+    }
+    let (name, place) = (architecture.debian_name(), directory.display());
+    let options = [
+        format!("APT::Architecture={name}"),
+        format!("APT::Architectures={name}"),
+        format!("Dir::State={place}"),
+        format!("Dir::State::lists={place}/lists"),
+        "Dir::State::status=/dev/null".to_owned(),
+        format!("Dir::Cache={place}"),
+        format!("Dir::Cache::archives={place}/archives"),
+        "Debug::NoLocking=true".to_owned(),
+    ];
+    let apt = |words: &[&str]| {
+        run(Command::new("apt-get").arg("-qq").args(options.iter().flat_map(|option| ["-o", option])).args(words))
+    };
+    apt(&["update"])
+        .and_then(|_| apt(&[&["--no-install-recommends", "--download-only", "install"], packages].concat()))
+        .with_context(|| format!("this machine's sources for apt must have packages for {name}"))?;
+    for entry in fs::read_dir(directory.join("archives"))? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "deb") {
+            run(Command::new("sh").args(["-c", UNPACK, "sh"]).arg(&path).current_dir(&root))?;
+        }
+    }
+    Ok(root)
+}
+
+/// The shared libraries that files of a root load, with the loader itself. All paths are as seen from inside the root.
+pub(super) fn libraries(architecture: Architecture, root: &Path, files: &BTreeSet<PathBuf>) -> Result<Vec<PathBuf>> {
+    let directory = PathBuf::from(format!("/lib/{}-linux-gnu", architecture.name()));
+    let mut found = BTreeSet::new();
+    let mut pending: Vec<PathBuf> = files.iter().filter(|file| !file.starts_with("/etc")).cloned().collect();
+    while let Some(file) = pending.pop() {
+        let needed = needed_libraries(&real_path(root, &file)?)?;
+        pending.extend(needed.iter().map(|name| directory.join(name)).filter(|path| found.insert(path.clone())));
+    }
+    let loader = match architecture {
+        Architecture::X86_64 => "/lib64/ld-linux-x86-64.so.2",
+        Architecture::Aarch64 => "/lib/ld-linux-aarch64.so.1",
+    };
+    Ok(found.into_iter().chain([loader.into()]).collect())
+}
+
+/// Where a file of a root really is on this machine. An absolute link leads to a place inside the root.
+pub(super) fn real_path(root: &Path, file: &Path) -> Result<PathBuf> {
+    let mut path = root.join(file.strip_prefix("/")?);
+    // As many links as Linux follows.
+    for _ in 0..40 {
+        let Ok(target) = fs::read_link(&path) else {
+            return path.canonicalize().with_context(|| format!("cannot find {}", path.display()));
+        };
+        path = target.strip_prefix("/").map_or_else(|_| path.with_file_name(&target), |inside| root.join(inside));
+    }
+    bail!("{} is a loop of links", file.display())
+}

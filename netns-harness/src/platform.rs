@@ -1,0 +1,145 @@
+//! The machines that programs are built for, and the tools that build and run programs of another architecture.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::str::FromStr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::binaries::{Binaries, Profile, cargo, target_directory};
+use crate::packages;
+use crate::process::run;
+
+/// The release of conda-forge's Rust that builds for another architecture where the machine's own cannot.
+const RUST: &str = "1.94.0";
+
+/// A kind of processor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Architecture {
+    /// Also called amd64.
+    X86_64,
+    /// Also called arm64.
+    Aarch64,
+}
+
+impl Architecture {
+    /// This machine's.
+    pub const OWN: Self = if cfg!(target_arch = "aarch64") { Self::Aarch64 } else { Self::X86_64 };
+
+    /// The name that the kernel, Rust and rpm use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::X86_64 => "x86_64",
+            Self::Aarch64 => "aarch64",
+        }
+    }
+
+    /// The name that Debian and container images use.
+    pub fn debian_name(self) -> &'static str {
+        match self {
+            Self::X86_64 => "amd64",
+            Self::Aarch64 => "arm64",
+        }
+    }
+
+    /// The name of Rust's target.
+    pub fn target(self) -> String {
+        format!("{}-unknown-linux-gnu", self.name())
+    }
+
+    /// Whether this machine needs an emulator to run such programs.
+    pub fn is_foreign(self) -> bool {
+        self != Self::OWN
+    }
+
+    /// The name of a tool such as `strip` or `gcc` for programs of this architecture.
+    pub fn tool(self, name: &str) -> String {
+        if self.is_foreign() { format!("{}-linux-gnu-{name}", self.name()) } else { name.to_owned() }
+    }
+
+    /// A command that runs a static program of this architecture.
+    pub fn command(self, program: impl AsRef<OsStr>) -> Command {
+        if !self.is_foreign() {
+            return Command::new(program);
+        }
+        let mut command = Command::new(format!("qemu-{}", self.name()));
+        command.arg(program);
+        command
+    }
+
+    /// The Debian packages that link, strip and run programs of this architecture.
+    pub fn packages(self) -> Vec<String> {
+        if !self.is_foreign() {
+            return Vec::new();
+        }
+        let compiler = format!("gcc-{}-linux-gnu", self.name().replace('_', "-"));
+        vec![compiler, format!("libc6-dev-{}-cross", self.debian_name()), "qemu-user".to_owned()]
+    }
+
+    /// Cargo, set to run `verb` for static programs of this architecture, in a build directory of their own.
+    ///
+    /// # Errors
+    /// When no compiler for the architecture can be had.
+    pub fn static_cargo(self, verb: &str) -> Result<Command> {
+        let mut command = cargo();
+        command.args([verb, "--target", &self.target(), "--target-dir"]).arg(self.build_directory()?);
+        command.env("CARGO_ENCODED_RUSTFLAGS", "-Ctarget-feature=+crt-static");
+        command.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+        if self.is_foreign() {
+            let target = self.target().replace('-', "_").to_uppercase();
+            command.env(format!("CARGO_TARGET_{target}_LINKER"), self.tool("gcc"));
+            let libraries = run(Command::new("rustc").args(["--print", "target-libdir", "--target", &self.target()]))?;
+            if !Path::new(libraries.trim()).is_dir() {
+                let next = || format!("no Rust for {0} was found; `rustup target add {0}` installs it", self.target());
+                let library = format!("rust-std-{}", self.target());
+                let prefix = packages::conda_packages(&["rust", &library], RUST).with_context(next)?;
+                command.env("RUSTC", prefix.join("bin/rustc"));
+            }
+        }
+        Ok(command)
+    }
+
+    /// Builds static programs and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
+    ///
+    /// # Errors
+    /// When they do not compile.
+    pub fn build_static(self, profile: Profile, crates: &[&str]) -> Result<Binaries> {
+        if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
+            return Ok(Binaries::at(directory.into()));
+        }
+        let mut command = self.static_cargo("build")?;
+        command.arg("--bins").args(crates.iter().flat_map(|name| ["-p", name]));
+        command.args((profile == Profile::Release).then_some("--release"));
+        let status = command.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo did not start")?;
+        ensure!(status.success(), "building static programs failed ({status}); the compiler's messages are above");
+        let name = if profile == Profile::Release { "release" } else { "debug" };
+        Ok(Binaries::at(self.build_directory()?.join(self.target()).join(name)))
+    }
+
+    fn build_directory(self) -> Result<PathBuf> {
+        Ok(std::path::absolute(target_directory()?)?.join(self.name()))
+    }
+}
+
+impl FromStr for Architecture {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            "x86_64" | "x86-64" | "amd64" => Ok(Self::X86_64),
+            "aarch64" | "arm64" => Ok(Self::Aarch64),
+            _ => bail!("the architectures are x86_64 and aarch64"),
+        }
+    }
+}
+
+/// The names of the shared libraries that a program or library asks for, whatever its architecture.
+///
+/// # Errors
+/// When the file is no ELF file.
+pub fn needed_libraries(file: &Path) -> Result<Vec<String>> {
+    let printed = run(Command::new("readelf").env("LC_ALL", "C").arg("--dynamic").arg(file))?;
+    let lines = printed.lines().filter(|line| line.contains("(NEEDED)"));
+    Ok(lines.filter_map(|line| Some(line.split_once('[')?.1.strip_suffix(']')?.to_owned())).collect())
+}
