@@ -34,7 +34,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
             daemon.commit.as_deref().unwrap_or(UNKNOWN),
             daemon.protocol,
             daemon.pid,
-            daemon.started
+            daemon.started.to_short_string()
         ))?,
         Err(error) => context.output.line(&format!("overlayd   -: {}", error.what))?,
     }

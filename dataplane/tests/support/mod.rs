@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::policy::gates::{GateBuilder, Policies, Population};
-use overlay_dataplane::{
-    CompiledPolicy, Engine, Limits, LocalAddresses, PeerInfo, RateTable, Reply, Route, Tables, Verdict,
-};
+use overlay_dataplane::{CompiledPolicy, Engine, Limits, LocalAddresses, PeerInfo, Reply, Route, Tables, Verdict};
 use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Occupant, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
@@ -70,15 +68,8 @@ impl Node {
             ..LocalAddresses::default()
         };
         let policy = CompiledPolicy::compile(&set, &|_: &str| None);
-        let tables = Tables {
-            owners: Fib::build(owners),
-            policy,
-            revision: 1,
-            peers: vec![peer],
-            local,
-            rates: RateTable::default(),
-            protected: Fib::default(),
-        };
+        let tables =
+            Tables { owners: Fib::build(owners), policy, revision: 1, peers: vec![peer], local, ..Tables::default() };
         let start = Instant::now();
         let engine = Engine::new(Limits::default(), [3; 16], start);
         Self { tables, engine, reply: Reply::new(), now: start + Duration::from_secs(61) }
