@@ -121,6 +121,9 @@ impl Allocator {
     }
 }
 
+/// Addresses in the order in which they are given out, each with its place among the freed ones.
+type FreeAddresses = VecDeque<(Option<usize>, IpAddr)>;
+
 /// The addresses while one plan is made.
 struct Round<'a> {
     facts: &'a Facts<'a>,
@@ -133,7 +136,7 @@ struct Round<'a> {
     /// How many more addresses may be granted.
     room: usize,
     /// By pool and family, free addresses in the order of their use, each with the place at which it was freed.
-    free: BTreeMap<(&'a str, Family), VecDeque<(Option<usize>, IpAddr)>>,
+    free: BTreeMap<(&'a str, Family), FreeAddresses>,
 }
 
 impl<'a> Round<'a> {

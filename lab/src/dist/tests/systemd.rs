@@ -23,7 +23,7 @@ fn service_under_systemd_is_confined_survives_and_uninstalls_without_a_trace() -
     if !can_boot(&[("/usr/bin/curl", "curl")])? {
         return Ok(());
     }
-    boot(include_str!("../probes/probe.sh"), |package| fill(package))
+    boot(include_str!("../probes/probe.sh"), fill)
 }
 
 #[test]
