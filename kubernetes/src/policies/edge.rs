@@ -73,8 +73,10 @@ impl EdgeLists {
                 continue;
             }
             bytes += needed;
-            let new = entry.exit.addresses.iter().filter(|address| !addresses.contains(*address)).count();
-            if addresses.len() + new > MAX_ADDRESSES {
+            if let Some(address) = entry.exit.addresses.iter().find(|address| addresses.contains(*address)) {
+                report(EGRESS, name, Flaw::NoGateway(format!("an older EgressAddress has {address}")));
+                entry.exit.addresses.clear();
+            } else if addresses.len() + entry.exit.addresses.len() > MAX_ADDRESSES {
                 let why = format!("older EgressAddresses use up the cluster's {MAX_ADDRESSES} edge addresses");
                 report(EGRESS, name, Flaw::NoGateway(why));
                 entry.exit.addresses.clear();

@@ -1,7 +1,7 @@
 //! Decides which Service has which address. Nothing here does input or output, or reads a clock.
 //!
-//! Services first keep what they have, then get what they ask for, and then get any address; the older Service always comes first.
-//! An address is given out only while no status shows it and no write that may still succeed has it.
+//! Services first keep what they have, then get what they ask for, then what they had before, and then any address;
+//! the older Service always comes first. An address is given out only while no status shows it and no write that may still succeed has it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -56,10 +56,12 @@ pub(super) struct Allocator {
     /// By Service, a version and the addresses of all changes that were planned for it. Until the watch shows another version, any
     /// of those changes may have been written.
     planned: BTreeMap<String, (String, Vec<IpAddr>)>,
-    /// The addresses that our Services had at the last plan.
-    held: BTreeSet<IpAddr>,
+    /// The addresses that our Services had at the last plan, each with its Service.
+    held: BTreeMap<IpAddr, String>,
     /// The addresses that they have given up, the latest last. Clients may still use them, so they are given out last.
     freed: VecDeque<IpAddr>,
+    /// The Service that had each of those.
+    former: BTreeMap<IpAddr, String>,
 }
 
 /// A Service whose status is ours to write, and what it has been granted so far.
@@ -82,7 +84,9 @@ impl Allocator {
     pub(super) fn plan(&mut self, facts: &Facts<'_>) -> Plan {
         self.planned.retain(|key, (version, _)| facts.services.get(key).is_some_and(|it| it.version == *version));
         let (mut round, mut applicants) = Round::begin(facts);
-        self.note_freed(applicants.iter().flat_map(|it| &it.claim.assigned).copied().collect());
+        let held =
+            applicants.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
+        self.note_freed(held.collect());
         for applicant in &mut applicants {
             round.keep(applicant, &applicant.claim.ingress);
         }
@@ -92,13 +96,22 @@ impl Allocator {
         for applicant in &mut applicants {
             round.grant_requested(applicant);
         }
+        let former: BTreeSet<_> = self.former.iter().map(|(address, key)| (key.as_str(), *address)).collect();
+        for (key, address) in former {
+            if let Some(applicant) = applicants.iter_mut().find(|it| it.key == key) {
+                round.give_back(applicant, address);
+            }
+        }
         for applicant in &mut applicants {
             round.grant_any(applicant, &self.freed);
         }
-        let mut plan = Plan::default();
+        let (mut plan, is_automatic) = (Plan::default(), facts.pools.iter().any(|(_, pool)| pool.is_automatic));
         for Applicant { key, claim, mut granted, released, refusals } in applicants {
-            // A cluster without pools does not use this, and may have another controller that is yet to answer.
-            let refusals = refusals.into_iter().filter(|_| !facts.pools.is_empty());
+            // Another controller may be yet to answer a Service that does not ask for the overlay.
+            let is_for_us = is_automatic || claim.wish.as_ref().is_some_and(|wish| wish.is_explicit);
+            let is_told =
+                |refusal: &Refusal| is_for_us || !facts.pools.is_empty() && !matches!(refusal, Refusal::NoPool(..));
+            let refusals = refusals.into_iter().filter(is_told);
             plan.refusals.extend(refusals.map(|refusal| (claim.reference(), refusal)));
             let primary = claim.wish.as_ref().and_then(|wish| wish.families.first().copied());
             granted.sort_by_key(|address| Some(Family::of(*address)) != primary);
@@ -113,10 +126,14 @@ impl Allocator {
         plan
     }
 
-    fn note_freed(&mut self, held: BTreeSet<IpAddr>) {
-        self.freed.retain(|address| !held.contains(address));
-        self.freed.extend(self.held.difference(&held));
+    fn note_freed(&mut self, held: BTreeMap<IpAddr, String>) {
+        self.freed.retain(|address| !held.contains_key(address));
+        for (address, key) in self.held.iter().filter(|(address, _)| !held.contains_key(address)) {
+            self.freed.push_back(*address);
+            self.former.insert(*address, key.clone());
+        }
         self.freed.drain(..self.freed.len().saturating_sub(REMEMBERED));
+        self.former.retain(|address, _| self.freed.contains(address));
         self.held = held;
     }
 }
@@ -144,13 +161,19 @@ impl<'a> Round<'a> {
     fn begin(facts: &'a Facts<'a>) -> (Self, Vec<Applicant<'a>>) {
         let is_pooled = |address: &IpAddr| facts.pools.iter().any(|(_, pool)| pool.contains(*address));
         let (mut owners, mut external) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
-        let mut applicants = Vec::new();
+        let (mut applicants, mut uses) = (Vec::new(), BTreeMap::<IpAddr, usize>::new());
+        facts.services.values().flat_map(|claim| &claim.ingress).for_each(|it| *uses.entry(*it).or_default() += 1);
+        // Another controller's address is taken over only if the Service can keep it. That controller would write it back.
+        let is_adoptable = |address: &IpAddr| {
+            let is_taken = facts.nodes.contains_key(address) || facts.egress.contains_key(address);
+            is_pooled(address) && is_usable(*address) && !is_taken && uses.get(address) == Some(&1)
+        };
         for (key, claim) in facts.services {
             let key = key.as_str();
             for address in claim.external.iter().filter(|address| is_pooled(address)) {
                 external.entry(*address).or_default().push(key);
             }
-            let is_ours = |address| claim.assigned.contains(address) || (claim.wish.is_some() && is_pooled(address));
+            let is_ours = |address| claim.assigned.contains(address) || (claim.wish.is_some() && is_adoptable(address));
             if claim.has_other_ingress || !claim.ingress.iter().all(is_ours) {
                 owners.extend(claim.ingress.iter().filter(|address| is_pooled(address)).map(|address| (*address, key)));
             } else {
@@ -218,6 +241,14 @@ impl<'a> Round<'a> {
                 (Ok(()), None) if self.leaving.contains(&address) => {}
                 (Ok(()), None) => self.grant(applicant, address),
             }
+        }
+    }
+
+    /// Returns an address to the Service that had it, as after a mistake in its pool.
+    fn give_back(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
+        let is_in_use = self.leaving.contains(&address) || self.external.contains_key(&address);
+        if !is_in_use && self.objection_to_keeping(applicant, address).is_none() {
+            self.grant(applicant, address);
         }
     }
 

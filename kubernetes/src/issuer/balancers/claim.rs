@@ -50,6 +50,8 @@ pub(super) struct Claim {
 pub(super) struct Wish {
     /// Its families, the primary one first.
     pub(super) families: Vec<Family>,
+    /// Whether it names the overlay's class or has one of its annotations.
+    pub(super) is_explicit: bool,
     /// Whether it is content with one of two families.
     pub(super) is_flexible: bool,
     /// The addresses that it asks for, at most one of each of its families.
@@ -107,6 +109,8 @@ impl Wish {
         let families: Vec<_> = texts(&spec["ipFamilies"]).filter_map(family).collect();
         let requested = given(&annotations[ADDRESSES_ANNOTATION]).or_else(|| given(&spec["loadBalancerIP"]));
         Self {
+            is_explicit: spec["loadBalancerClass"] == CLASS
+                || [ADDRESSES_ANNOTATION, POOL_ANNOTATION].iter().any(|name| given(&annotations[name]).is_some()),
             is_flexible: spec["ipFamilyPolicy"] == "PreferDualStack",
             addresses: requested.map_or(Ok(Vec::new()), |text| parse_request(&text, &families)),
             pool: given(&annotations[POOL_ANNOTATION]).map(|name| printable(&name, QUOTED_BYTES)),

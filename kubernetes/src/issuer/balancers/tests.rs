@@ -111,12 +111,14 @@ fn service_gets_an_address_of_each_of_its_families_that_a_pool_has() {
 }
 
 #[test]
-fn cluster_without_pools_gets_no_writes_and_no_events() {
+fn cluster_without_pools_gets_no_writes_and_events_only_where_the_overlay_is_asked_for() {
     let mut bed = Bed::default();
     bed.put("web", json!({}));
     bed.put("asks", asking("overlay/pool", "lan"));
     bed.put("cloud", holding("203.0.113.1"));
-    assert_eq!((bed.settle(), bed.version), (vec![], 3));
+    assert_eq!((bed.settle(), bed.version), (vec![Refusal::UnknownPool("lan".to_owned())], 3));
+    bed.pool("lan", json!({"addresses": ["192.0.2.8"], "autoAssign": false}));
+    assert_eq!((bed.settle(), bed.addresses("web")), (vec![], String::new()));
 }
 
 #[test]
@@ -205,11 +207,24 @@ fn restarted_issuer_changes_nothing_but_takes_back_what_has_no_pool() {
 }
 
 #[test]
-fn older_service_keeps_an_address_that_two_have() {
+fn address_of_another_controller_is_left_to_it_if_it_is_shared_or_a_nodes() {
     let mut bed = Bed::with_pool(&["192.0.2.1-192.0.2.9"]);
-    ["old", "new"].into_iter().for_each(|name| bed.put(name, holding("192.0.2.5")));
-    bed.settle();
-    assert_eq!(["old", "new"].map(|name| bed.addresses(name)), ["192.0.2.5", "192.0.2.1"]);
+    bed.nodes.insert("n1".to_owned(), vec![ip("192.0.2.1")]);
+    ["tcp", "udp"].into_iter().for_each(|name| bed.put(name, holding("192.0.2.5")));
+    bed.put("of-node", holding("192.0.2.1"));
+    assert_eq!((bed.settle(), bed.version), (vec![], 3));
+}
+
+#[test]
+fn services_get_their_addresses_back_after_a_mistake_in_their_pool() {
+    let mut bed = Bed::with_pool(&["192.0.2.1-192.0.2.9"]);
+    bed.put("web", holding("192.0.2.5"));
+    bed.put("mail", json!({}));
+    for (range, addresses) in [("192.0.2.0/28", ["192.0.2.5", "192.0.2.1"]), ("192.0.2.1-9", ["", ""])].repeat(2) {
+        bed.pool("lan", json!({"addresses": [range]}));
+        bed.settle();
+        assert_eq!(["web", "mail"].map(|name| bed.addresses(name)), addresses);
+    }
 }
 
 #[test]

@@ -76,3 +76,12 @@ fn pool_keeps_its_other_ranges_beside_a_malformed_one() {
     assert_eq!(json!(edge.balancer_ranges), json!(["192.0.2.16-192.0.2.19"]));
     assert!(flaws[0].starts_with("a range of AddressPool lan is left out"), "{flaws:?}");
 }
+
+#[test]
+fn younger_egress_address_does_not_take_the_address_of_an_older_one() {
+    let young = egress_address("analytics", "192.0.2.9");
+    let young = with(young, &["metadata", "creationTimestamp"], json!("2027-01-01T00:00:00Z"));
+    let (edge, flaws) = settle(&[], &[young, egress_address("billing", "192.0.2.9")]);
+    assert!(edge.egress["analytics"].exit.addresses.is_empty() && edge.egress["billing"].exit.check().is_ok());
+    assert!(flaws.len() == 1 && flaws[0].contains("analytics") && flaws[0].contains("has 192.0.2.9"), "{flaws:?}");
+}
