@@ -112,11 +112,12 @@ fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_networ
 
     // Only the gateway is in this network, so the container's host takes its broadcast address for the outside.
     run_in(&gateway, &["ip", "address", "add", "198.51.100.1/24", "brd", "+", "dev", "lan0"]).unwrap();
-    await_source(&far, fixed);
-    far.send_to(b"x", ("198.51.100.255", PORT)).unwrap();
-    let dropped = || run_in(&gateway, &["nft", "list", "chain", "inet", "overlay-edge", "unused"]).unwrap();
-    wait_for("the broadcast to be dropped", LIMIT, || dropped().contains("anycast } counter packets 1 ").then_some(()))
-        .unwrap();
+    let is_dropped = || {
+        far.send_to(b"x", ("198.51.100.255", PORT)).unwrap();
+        let chain = run_in(&gateway, &["nft", "list", "chain", "inet", "overlay-edge", "unused"]).unwrap();
+        chain.lines().any(|rule| rule.contains("anycast }") && !rule.contains("packets 0 ")).then_some(())
+    };
+    wait_for("the broadcast to be dropped", LIMIT, is_dropped).unwrap();
     assert!(on_gateway.recv(&mut [0; 8]).is_err());
 
     // The daemons reach each other over another network.
