@@ -3,7 +3,7 @@
 //! No interface has an edge address. The daemon answers ARP for it, and the kernel translates its packets before it routes them. A
 //! takeover therefore changes nothing here: the packet path lets containers out only where the address is announced.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ pub struct EdgeRules {
     pub addresses: BTreeSet<IpAddr>,
     /// The egress addresses among them that another host announces.
     pub elsewhere: BTreeSet<IpAddr>,
+    /// How often another host turned out to have announced an address beside this one.
+    pub rivals: BTreeMap<IpAddr, u32>,
     /// The first one that fits a packet counts.
     pub translations: Vec<Translation>,
     /// The destinations for which none counts.

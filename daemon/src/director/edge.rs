@@ -180,7 +180,7 @@ impl Director {
         let choice = self.choose_containers(&rules, &config, &view);
         let direct = self.direct_destinations(&rules, &view.members);
         self.edge.kernel =
-            is_in_use.then(|| Arc::new(self.edge_rules(&wanted, &placements, (&rules, &choice), &direct)));
+            is_in_use.then(|| Arc::new(self.edge_rules(&wanted, (&outcomes, &placements), (&rules, &choice), &direct)));
         self.apply_edge_to_host();
         self.apply_egress((&rules, &choice), (&stances, &placements), direct);
         self.prompt_clients(&wanted, &placements, now);
@@ -273,11 +273,19 @@ impl Director {
             let known = allowed.filter_map(|member| term_of(self.edge.members.get(&member.host)?, address)).max();
             known.unwrap_or(0).saturating_add(1)
         };
+        let rivals = rivals(outcomes);
+        let has_met_rival =
+            |address| rivals.get(&address) > self.edge.kernel.as_ref().and_then(|rules| rules.rivals.get(&address));
         let stance = |(&address, outcome): (&IpAddr, &Outcome)| {
             let hosts = &wanted.usable.get(&address).filter(|wanted| wanted.obstacle.is_none())?.hosts;
             let stance = match outcome {
-                Outcome::Own | Outcome::OnLink(_, Standing::Announcing) => Stance::Announcing {
-                    term: term_of(&self.edge.own, address).unwrap_or_else(|| next_term(address, hosts)),
+                Outcome::Own | Outcome::OnLink(_, Standing::Announcing { .. }) => Stance::Announcing {
+                    term: match term_of(&self.edge.own, address) {
+                        // A new term makes the containers' hosts show their connections again.
+                        Some(term) if has_met_rival(address) => next_term(address, hosts).max(term.saturating_add(1)),
+                        Some(term) => term,
+                        None => next_term(address, hosts),
+                    },
                 },
                 Outcome::OnLink(_, Standing::Standby) => Stance::Standby,
                 Outcome::OnLink(_, Standing::Blocked(mac)) => Stance::Blocked { by: mac.0 },
@@ -362,7 +370,7 @@ impl Director {
     fn edge_rules(
         &self,
         wanted: &WantedAddresses,
-        placements: &BTreeMap<IpAddr, Placement>,
+        (outcomes, placements): (&Outcomes, &BTreeMap<IpAddr, Placement>),
         (rules, choice): (&[Rule], &Choice),
         direct: &BTreeSet<IpAddr>,
     ) -> EdgeRules {
@@ -376,6 +384,7 @@ impl Director {
             addresses: wanted.usable.keys().copied().collect(),
             elsewhere: translations.iter().map(|it| it.address).filter(is_elsewhere).collect(),
             direct: if translations.is_empty() { Vec::new() } else { direct.collect() },
+            rivals: rivals(outcomes),
             translations,
         }
     }
@@ -489,6 +498,15 @@ impl Director {
         self.gossip.publish_table::<Stances>(&stances, &waiting, now);
         self.edge.own.stances = stances;
     }
+}
+
+/// For each address that this host announces and has met a rival for, how often it has.
+fn rivals(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {
+    let count = |(address, outcome): (&IpAddr, &Outcome)| match outcome {
+        Outcome::OnLink(_, Standing::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),
+        _ => None,
+    };
+    outcomes.iter().filter_map(count).collect()
 }
 
 fn is_gateway(rules: &[Rule], member: &MemberView) -> bool {

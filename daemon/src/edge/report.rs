@@ -83,7 +83,7 @@ fn own_part(wanted: &Wanted, outcome: Option<&Outcome>) -> (EdgePart, String) {
         (None, Some(Outcome::Own)) => (EdgePart::Announcing, "this host has it on an interface".to_owned()),
         (None, Some(Outcome::OnLink(interface, standing))) => {
             let part = match standing {
-                Standing::Announcing => EdgePart::Announcing,
+                Standing::Announcing { .. } => EdgePart::Announcing,
                 Standing::Standby => EdgePart::Standby,
                 Standing::Blocked(_) => EdgePart::Blocked,
             };

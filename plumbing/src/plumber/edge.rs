@@ -70,7 +70,7 @@ impl Edge {
             return;
         };
         // A table that was missing for a while has let flows begin with the host's address.
-        if is_new || !next.elsewhere.is_subset(&self.installed.elsewhere) {
+        if is_new || !next.elsewhere.is_subset(&self.installed.elsewhere) || next.rivals != self.installed.rivals {
             self.forget_stale_flows(&next);
         }
         (self.installed, self.in_force) = (Arc::clone(&next), next);
@@ -80,13 +80,15 @@ impl Edge {
     /// by the windows that it saw last.
     fn forget_stale_flows(&self, now: &EdgeRules) {
         let before = &self.installed;
+        let was_away =
+            |address| now.elsewhere.contains(&address) || now.rivals.get(&address) > before.rivals.get(&address);
         let is_stale = |flow: &Flow| {
             let server = flow.answers.ip();
             let is_inside = self.config.pool.iter().chain(&self.config.own_prefixes).any(|it| it.contains(server));
             match now.address_for(flow.from, server) {
                 // The second kind went to a port of this host.
                 _ if is_inside || flow.to != flow.answers && flow.seen_as == flow.from => false,
-                Some(address) => flow.seen_as != address || now.elsewhere.contains(&address),
+                Some(address) => flow.seen_as != address || was_away(address),
                 None => before.address_for(flow.from, server) == Some(flow.seen_as),
             }
         };

@@ -51,7 +51,10 @@ pub enum Standing {
     /// It would take the address over.
     Standby,
     /// It announces the address.
-    Announcing,
+    Announcing {
+        /// How often it has found that another member announced it meanwhile.
+        rivals: u32,
+    },
     /// This machine outside the cluster uses the address.
     Blocked(Mac),
 }
@@ -81,6 +84,9 @@ struct Tenure {
     probed_at: Instant,
     /// When a stranger last claimed the address.
     stranger_at: Option<Instant>,
+    /// How often it has met another member that announced the address, and when last.
+    rivals: u32,
+    rival_at: Option<Instant>,
     /// Since when this host has been alone and a standby has not.
     alone_since: Option<Instant>,
 }
@@ -198,7 +204,7 @@ impl Announcer {
     /// This host's part in each address.
     pub fn standings(&self) -> impl Iterator<Item = (IpAddr, Standing)> {
         self.elections.iter().map(|(address, election)| match election.state {
-            State::Announcing(_) => (*address, Standing::Announcing),
+            State::Announcing(Tenure { rivals, .. }) => (*address, Standing::Announcing { rivals }),
             State::Standby { holder: Holder::Stranger(mac), .. } => (*address, Standing::Blocked(mac)),
             State::Standby { .. } | State::Claiming { .. } => (*address, Standing::Standby),
         })
@@ -271,8 +277,15 @@ impl Election {
                     self.probe(voice, Role::Watching, to, now + pause);
                 }
                 State::Claiming { probes_left: 0 } => {
-                    let tenure =
-                        Tenure { announced: 0, announce_at: now, probed_at: now, stranger_at: None, alone_since: None };
+                    let tenure = Tenure {
+                        announced: 0,
+                        announce_at: now,
+                        probed_at: now,
+                        stranger_at: None,
+                        rivals: 0,
+                        rival_at: None,
+                        alone_since: None,
+                    };
                     (self.state, self.probe_at) = (State::Announcing(tenure), now + CHECK_EVERY);
                 }
                 State::Claiming { probes_left } => {
@@ -333,6 +346,10 @@ impl Election {
             self.release(voice, now);
             self.state = State::Standby { holder: claimant.unwrap_or(Holder::Unknown), heard: now };
             return;
+        }
+        let is_rival = frame.tag.is_some_and(|tag| matches!(tag.role, Role::Announcing | Role::Releasing));
+        if is_rival && !tenure.rival_at.is_some_and(|at| within(at, SILENCE)) {
+            (tenure.rivals, tenure.rival_at) = (tenure.rivals.wrapping_add(1), Some(now));
         }
         match (frame.kind, frame.tag.map(|tag| tag.role)) {
             // Clients may have learned the other's hardware address.

@@ -1,5 +1,6 @@
 //! Containers that leave with a fixed address.
 
+use overlay_control::api::EdgePart;
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::{netns, run_in, wait_for};
 use overlay_tests::{Capture, Lan};
@@ -81,7 +82,7 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
 
 #[test]
 fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_network() {
-    let Some(site) = Site::start("egw", "wireguard") else { return };
+    let Some(site) = Site::start("efix", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
     let (fixed, server) = (Lan::addresses(90)[0], Lan::addresses(OUTSIDE)[0]);
     let rule = format!("egress add mail --label role=mail --address {fixed} --via");
@@ -175,4 +176,31 @@ fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
     assert_eq!(site.announcer(fixed, 1), "h1");
     catch_up();
     assert!(asking.echoes(300_000));
+}
+
+#[test]
+fn connection_outlives_the_return_of_a_gateway_that_never_knew_it_was_replaced() {
+    let Some(site) = Site::start("eback", "wireguard") else { return };
+    let _logs = site.lab().logs_on_failure();
+    let ([fixed, _], server, _server) = (Lan::addresses(90), Lan::addresses(OUTSIDE)[0], Server::start(&site.outside));
+    let view = attach(&site, "h1", "mail");
+    site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h2,h3"));
+    // The same host wins each time that both announce, so the second round at the latest cuts that one off.
+    for _ in 0..2 {
+        let host = site.announcer(fixed, 2);
+        let mut client = Client::soon(&view, (server, PORT));
+        assert!(client.echoes(10));
+        let other = if host == "h2" { "h3" } else { "h2" };
+        let announces = |host| site.edge(host).iter().any(|it| it.here == EdgePart::Announcing);
+        site.lan.isolate(host).unwrap();
+        // As late as possible, because a host that has noticed its isolation gives way.
+        std::thread::sleep(Duration::from_millis(1100));
+        site.lab().cut(host).unwrap();
+        wait_for("the takeover", LIMIT, || announces(other).then_some(())).unwrap();
+        assert!(client.echoes(10));
+        site.lan.rejoin(host).unwrap();
+        wait_for("one to give way", LIMIT, || (announces(host) != announces(other)).then_some(())).unwrap();
+        site.lab().heal(host).unwrap();
+        assert!(client.echoes(10), "{host} is back, and announces: {}", announces(host));
+    }
 }

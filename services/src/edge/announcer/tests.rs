@@ -57,7 +57,8 @@ impl Link {
     }
 
     fn announcers(&self) -> Vec<usize> {
-        let announces = |host: &Host| host.announcer.standings().any(|(_, it)| it == Standing::Announcing);
+        let announces =
+            |host: &Host| host.announcer.standings().any(|(_, it)| matches!(it, Standing::Announcing { .. }));
         (0..self.hosts.len()).filter(|n| self.hosts[*n].is_running && announces(&self.hosts[*n])).collect()
     }
 
@@ -248,4 +249,6 @@ fn two_announcers_of_many_addresses_part_within_a_second() {
     assert_eq!(link.announcers(), [0, 1]);
     link.hosts[1].side = 0;
     assert!(link.until(&[1]) < 1000);
+    link.run(100);
+    assert!(link.hosts[1].announcer.standings().all(|(_, it)| it == Standing::Announcing { rivals: 1 }));
 }
