@@ -66,6 +66,9 @@ pub(crate) struct UpOptions {
     /// Show the status page of h1 in a browser of this machine: at this port of loopback, or at any free one.
     #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "0")]
     page: Option<u16>,
+    /// Run release builds, as for profiling. Building them takes much longer.
+    #[arg(long)]
+    release: bool,
     /// Seed of the userspace wires.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -112,7 +115,7 @@ pub(crate) fn up(options: &UpOptions) -> Result<()> {
     });
     let page = page.transpose()?;
     println!("building overlayd and overlayctl");
-    let binaries = Binaries::build(Profile::Release)?;
+    let binaries = Binaries::build(if options.release { Profile::Release } else { Profile::Dev })?;
     let lab = start(options, binaries)?;
     if let Some(listener) = page {
         println!("status page of h1: http://{}/", lab.way_in(listener, "h1", PAGE)?);
