@@ -45,7 +45,7 @@ pub(crate) struct EgressWords {
     /// The source address: a free one in the gateways' network. One of each family, with a comma.
     #[arg(long = "address", value_name = "ADDRESS", value_delimiter = ',', required = true)]
     pub(crate) addresses: Vec<IpAddr>,
-    /// The hosts that may be the gateway, with commas. One of them is at a time.
+    /// The hosts that may be the gateway, with commas. Only one is active at a time.
     #[arg(long, value_name = "HOST", value_delimiter = ',', required = true)]
     pub(crate) via: Vec<String>,
     /// Only for these destinations; default: all outside the cluster.

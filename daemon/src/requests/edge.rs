@@ -53,7 +53,13 @@ impl EdgeRequests {
                 Ok(done(has_changed, self.await_election(&addresses).await))
             }
             EdgeRequest::Remove { purpose, name } => match (self.write(purpose, &name, None).await?, purpose) {
-                (false, Purpose::Egress) => Err(not_found("egress rule of a command", &name, "overlayctl egress list")),
+                (false, Purpose::Egress) => {
+                    let mut error = not_found("egress rule", &name, "overlayctl egress list");
+                    error.why =
+                        "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress"
+                            .to_owned();
+                    Err(error)
+                }
                 (has_changed, _) => Ok(done(has_changed, Vec::new())),
             },
         }
