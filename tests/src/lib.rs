@@ -14,6 +14,7 @@ mod lan;
 pub mod membership;
 mod outer;
 mod overlay;
+pub mod page;
 mod processors;
 pub mod services;
 mod shared;

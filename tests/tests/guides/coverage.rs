@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::workspace;
+use overlay_tests::page::{Block, Page, pages_below};
 
-use crate::page::{Block, Page, pages_below};
 use crate::walks::WALKS;
 
 const LIST: &str = "tests/tests/guides/not_run.txt";

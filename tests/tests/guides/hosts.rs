@@ -7,12 +7,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::engine::EngineHost;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, wait_slowly, workspace};
 use overlay_tests::lab_name;
+use overlay_tests::page::Step;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::Path;
 use std::time::Duration;
-
-use crate::page::Step;
 
 /// How long a command is repeated until it does what the page says. A reader takes seconds between two commands, and gossip and health
 /// checks need that time.

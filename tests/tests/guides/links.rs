@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 use overlay_netns_harness::workspace;
+use overlay_tests::page::{Page, pages_below};
 use std::path::Path;
-
-use crate::page::{Page, pages_below};
 
 /// The targets of a page's links and images, without those in code.
 fn targets(page: &Page) -> Vec<String> {

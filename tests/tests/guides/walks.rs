@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_tests::can_use;
+use overlay_tests::page::{Block, Page, Step};
 use std::time::Duration;
 
 use crate::coverage::NotRun;
 use crate::hosts::Hosts;
-use crate::page::{Block, Page, Step};
 
 /// A page, and the sections of it to follow; all if none is named.
 type Part = (&'static str, &'static [&'static str]);

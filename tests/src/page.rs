@@ -3,6 +3,7 @@
 //! The conventions are ordinary comments, which tell the reader the same as they tell the test:
 //!
 //! - Commands run on h1. A line `# on h2` or `# on h1 and h2` moves the rest of the block there.
+//! - A line that ends in `\` or `|` continues on the next.
 //! - A command must succeed, unless it ends in `# exits with 20`. With `# prints TEXT`, its output must contain the text.
 //! - A block in another language that begins with `# FILE, on h1` is appended to that file.
 
@@ -15,37 +16,61 @@ const SHELLS: [&str; 4] = ["sh", "bash", "shell", "console"];
 
 /// A fenced block.
 #[derive(Debug)]
-pub(crate) struct Block {
+pub struct Block {
     /// The page, as a path in the workspace.
-    pub(crate) page: String,
+    pub page: String,
     /// The line of the opening fence, from 1.
-    pub(crate) line: usize,
+    pub line: usize,
     /// The second-level heading above it.
-    pub(crate) section: String,
-    pub(crate) language: String,
-    pub(crate) lines: Vec<String>,
+    pub section: String,
+    /// The word after the opening fence.
+    pub language: String,
+    /// What is between the fences.
+    pub lines: Vec<String>,
 }
 
 /// One thing that the reader does on one host.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    Run { host: String, command: String, exit_code: i32, prints: String },
-    Append { host: String, file: String, text: String },
+pub enum Step {
+    /// Runs a command.
+    Run {
+        /// Where.
+        host: String,
+        /// The command, without its comment.
+        command: String,
+        /// How it must end.
+        exit_code: i32,
+        /// What its output must contain.
+        prints: String,
+    },
+    /// Appends to a file.
+    Append {
+        /// Where.
+        host: String,
+        /// The path of the file.
+        file: String,
+        /// The lines to append.
+        text: String,
+    },
 }
 
 /// A page, split into what is inside fences and what is not.
 #[derive(Debug)]
-pub(crate) struct Page {
-    pub(crate) blocks: Vec<Block>,
-    pub(crate) prose: Vec<String>,
+pub struct Page {
+    /// The fenced blocks, in order.
+    pub blocks: Vec<Block>,
+    /// All other lines.
+    pub prose: Vec<String>,
 }
 
 impl Page {
-    pub(crate) fn load(path: &str) -> Result<Page> {
+    /// Reads the page at a path in the workspace.
+    pub fn load(path: &str) -> Result<Page> {
         Page::parse(path, &fs::read_to_string(workspace().join(path)).with_context(|| format!("reading {path}"))?)
     }
 
-    pub(crate) fn parse(path: &str, text: &str) -> Result<Page> {
+    /// Splits the text of a page.
+    pub fn parse(path: &str, text: &str) -> Result<Page> {
         let mut page = Page { blocks: Vec::new(), prose: Vec::new() };
         let mut section = "";
         let mut open: Option<Block> = None;
@@ -74,18 +99,26 @@ impl Page {
 }
 
 impl Block {
+    /// The block of commands on a page whose first command begins with `start`. It fails unless there is exactly one.
+    pub fn find(page: &str, start: &str) -> Result<Block> {
+        let mut blocks = Page::load(page)?.blocks;
+        blocks.retain(|block| block.has_commands() && block.first_command().starts_with(start));
+        ensure!(blocks.len() == 1, "{page} has {} blocks that begin with `{start}`, instead of one", blocks.len());
+        Ok(blocks.remove(0))
+    }
+
     /// Whether it holds commands, as opposed to a file or some output.
-    pub(crate) fn has_commands(&self) -> bool {
+    pub fn has_commands(&self) -> bool {
         SHELLS.contains(&self.language.as_str())
     }
 
     /// Its first line that is no comment.
-    pub(crate) fn first_command(&self) -> &str {
+    pub fn first_command(&self) -> &str {
         self.lines.iter().map(|line| line.trim()).find(|line| !line.starts_with('#')).unwrap_or_default()
     }
 
     /// What the reader does with it: nothing, for output and for examples that name no file.
-    pub(crate) fn steps(&self) -> Result<Vec<Step>> {
+    pub fn steps(&self) -> Result<Vec<Step>> {
         if self.language == "sh" {
             return self.commands();
         }
@@ -99,7 +132,7 @@ impl Block {
     fn commands(&self) -> Result<Vec<Step>> {
         let mut hosts = vec!["h1".to_owned()];
         let mut steps = Vec::new();
-        for line in self.lines.join("\n").replace("\\\n", " ").lines().map(str::trim) {
+        for line in self.lines.join("\n").replace("\\\n", " ").replace("|\n", "| ").lines().map(str::trim) {
             if let Some(names) = line.strip_prefix("# on ") {
                 hosts = host_names(names);
             }
@@ -126,7 +159,7 @@ fn host_names(text: &str) -> Vec<String> {
 }
 
 /// The Markdown files in a directory of the workspace and below it.
-pub(crate) fn pages_below(directory: &str) -> Result<Vec<String>> {
+pub fn pages_below(directory: &str) -> Result<Vec<String>> {
     let mut pages = Vec::new();
     for entry in fs::read_dir(workspace().join(directory))? {
         let entry = entry?;
