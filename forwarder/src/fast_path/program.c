@@ -3,7 +3,8 @@
 //   outbound  at the exit of the TUN: sends the packet to a peer, or back in at the TUN's entry
 //   inbound   at the entry of an underlay device: takes the outer header off and sends the packet in at the TUN's entry
 //
-// A packet is either left exactly as it came, or leaves with the bytes that a worker would have given it.
+// A packet either goes on to the daemon, at most with its checksum finished, or leaves with the bytes that a worker would
+// have given it.
 //
 // After a change, run `cargo lab programs --write`. The file includes no headers, so that its instructions depend on the
 // compiler alone. Layouts are shared with `way.rs`, `maps.rs` and `dataplane/src/slots.rs`; numbers of helpers and flags are
@@ -33,6 +34,8 @@ enum { AF_INET = 2, AF_INET6 = 10, AF_PACKET = 17, SOCK_RAW = 3 };
 enum { PSH = 0x08, ACK = 0x10, ECE = 0x40, CWR = 0x80 };
 // As in `wire::offload` and `conntrack::tcp`.
 enum { MAX_SEGMENTS = 2048, MIN_ACK_WINDOW = 66000 };
+// The longest packet that is not a super-packet: a jumbo frame. Datagrams are summed in chunks.
+enum { MAX_SINGLE = 9216, CHUNK = 128 };
 
 // The fields of `struct bpf_sock` and `struct __sk_buff` that are used.
 struct socket {
@@ -52,6 +55,7 @@ static long (*const l4_csum_replace)(struct context *, u32 at, u64 from, u64 to,
 static long (*const redirect)(u32 device, u64 flags) = (void *)23;
 static long (*const load_bytes)(struct context *, u32 at, void *to, u32 len) = (void *)26;
 static long (*const csum_diff)(const void *from, u32 from_len, const void *to, u32 to_len, u32 seed) = (void *)28;
+static long (*const change_tail)(struct context *, u32 len, u64 flags) = (void *)38;
 static long (*const change_head)(struct context *, u32 len, u64 flags) = (void *)43;
 static long (*const adjust_room)(struct context *, int difference, u32 mode, u64 flags) = (void *)50;
 static struct socket *(*const full_socket)(struct socket *) = (void *)95;
@@ -244,8 +248,8 @@ INLINE void count(const struct packet *packet, const struct flow *flow)
 	__sync_fetch_and_add(&flow->sender->bytes, packet->length);
 }
 
-// Whether the kernel's own TCP or UDP made the packet. Anybody else can ask for a checksum to be filled in at any place, for
-// example over an address that was checked here. A program cannot read that request, so the daemon has to.
+// Whether the packet has a socket of the kernel's own TCP or UDP. Anybody else can ask for a checksum to be filled in at any
+// place, for example over a port that was checked here. A program cannot read that request, so the daemon has to.
 INLINE int is_from_socket(struct context *skb, const struct settings *settings, const struct packet *packet)
 {
 	struct socket *socket = skb->socket;
@@ -256,6 +260,53 @@ INLINE int is_from_socket(struct context *skb, const struct settings *settings, 
 	if (socket->family != AF_INET && socket->family != AF_INET6)
 		return 0;
 	return socket->type != SOCK_RAW && socket->protocol == (kind_of(packet) & 0xff);
+}
+
+// Finishes the checksum of a datagram, if it holds just the sum of the pseudo-header. Returns whether that failed.
+INLINE int finish_datagram(struct context *skb, const struct packet *packet)
+{
+	u32 length_and_checksum = packet->transport.word[1];
+	if (fold((u32)csum_diff(0, 0, packet->key.addresses, 32, BIG16(UDP) + (u16)length_and_checksum)) != length_and_checksum >> 16)
+		return 0;
+	// The last chunk comes first, while the buffer still has zeros to fill it up.
+	u64 chunk[CHUNK / 8] = {}, last = packet->payload + 8 - 1, whole = last & -CHUNK;
+	if (load_bytes(skb, packet->transport_at + whole, chunk, last % CHUNK + 1))
+		return 1;
+	u32 sum = csum_diff(0, 0, chunk, CHUNK, 0);
+	// Without CAP_PERFMON the verifier follows speculation, in which no loop ends.
+#pragma unroll
+	for (u64 at = 0; at < MAX_SINGLE; at += CHUNK) {
+		OPAQUE(whole);
+		if (at >= whole)
+			break;
+		if (load_bytes(skb, packet->transport_at + at, chunk, CHUNK))
+			return 1;
+		sum = csum_diff(0, 0, chunk, CHUNK, sum);
+	}
+	u64 checksum = (u16)~fold(sum) ?: 0xffff;
+	return store_bytes(skb, checksum_at(packet), &checksum, 2, RECOMPUTE_CSUM) != 0;
+}
+
+// A container with CAP_NET_ADMIN can move the checksum request of an ordinary socket's packet. The kernel forgets a request
+// that starts in bytes which are taken off the packet, so this takes the first bytes off and puts them back.
+//
+// For UDP those are both headers, and the checksum is then finished here. A TCP super-packet needs its request, so only the
+// source address is covered. That is enough, because one changed field cannot make a segment open a forbidden connection.
+INLINE int protect_headers(struct context *skb, const struct packet *packet)
+{
+	union headers headers = {};
+	u64 ip_len = packet->transport_at, len = !is_tcp(packet) ? ip_len + 8 : ip_len == 20 ? 16 : 24;
+	// The kernel insists that as much as an IP header remains.
+	u64 padded = len + ip_len;
+	if (skb->gso_size ? packet->length < padded : packet->length > MAX_SINGLE)
+		return TO_DAEMON;
+	if (load_bytes(skb, 0, &headers, len) || (packet->length < padded && change_tail(skb, padded, 0)))
+		return TO_DAEMON;
+	if (adjust_room(skb, -len, BEHIND_LINK, FIXED_GSO) || adjust_room(skb, len, BEHIND_LINK, FIXED_GSO))
+		return DROP;
+	if (store_bytes(skb, 0, &headers, len, RECOMPUTE_CSUM) || (packet->length < padded && change_tail(skb, packet->length, 0)))
+		return DROP;
+	return !is_tcp(packet) && finish_datagram(skb, packet) ? DROP : 0;
 }
 
 // Gives the packet at an offset the ends of its way. Returns whether that failed.
@@ -329,6 +380,9 @@ PROGRAM("outbound") int at_tun_exit(struct context *skb)
 		return TO_DAEMON;
 	if (!tracks(&packet, &flow))
 		return TO_DAEMON;
+	int verdict = protect_headers(skb, &packet);
+	if (verdict)
+		return verdict;
 	if (flow.way->device)
 		return encapsulate(skb, settings, &packet, &flow);
 	if (translate(skb, 0, &packet, flow.way))

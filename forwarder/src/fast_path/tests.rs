@@ -70,7 +70,10 @@ impl Twins {
 
     /// A TCP connection to a peer that the kernel carries.
     fn established(&mut self, place: u8, port: u16) -> Conversation {
-        let kind = Kind { place, is_ipv4: true, is_tcp: true, is_by_vip: false };
+        self.carried(Kind { place, is_ipv4: true, is_tcp: true, is_by_vip: false }, port)
+    }
+
+    fn carried(&mut self, kind: Kind, port: u16) -> Conversation {
         let mut conversation = Conversation::new(kind, port, &mut self.dice);
         assert!((0..20).any(|_| self.step(&mut conversation).1), "the kernel takes it over");
         conversation
@@ -207,6 +210,32 @@ fn window_never_moves_back_while_another_processor_moves_it_on() {
             other.join().expect("it ends")
         });
         assert_eq!((losses, twins.in_kernel() - before), (0, 50_000));
+    });
+}
+
+/// The packet socket stands for a container with `CAP_NET_ADMIN`, which can give any packet an ordinary socket.
+#[test]
+fn checksum_request_changes_no_source_and_no_header_of_a_datagram() {
+    Twins::test(7, |twins| {
+        // IPIP in IPv4, whose device has no offloads: the request is carried out before the test sees the packet.
+        for (kind, port) in kinds().into_iter().filter(|kind| kind.place == 0 && !kind.is_by_vip).zip(1000..) {
+            let conversation = twins.carried(kind, port);
+            twins.fast_path().programs.settings().trusts_packet_sockets.store(1, SeqCst);
+            let (source_end, ip_len) = if kind.is_ipv4 { (16, 20) } else { (24, 40) };
+            let protected = if kind.is_tcp { source_end } else { ip_len + 6 };
+            // A packet socket refuses a request that starts in the first 20 bytes.
+            let requests = (20..protected).flat_map(|field| (20..=field).map(move |start| (start, field - start)));
+            for ((csum_start, csum_offset), len) in requests.zip([0, 3, 700, 3000].into_iter().cycle()) {
+                let (vnet, packet) = conversation.unfinished(len, &mut twins.dice);
+                let before = twins.in_kernel();
+                let (_, sent) = twins.fast.send(&VnetHeader { csum_start, csum_offset, ..vnet }, &packet, twins.now);
+                let case = format!("{kind:?}: {csum_start} + {csum_offset}, {len} bytes");
+                assert!(len == 3000 || twins.in_kernel() > before && sent.len() == 1, "{case}");
+                // Each segment of a super-packet has a length of its own.
+                let range = if len == 3000 { 8 } else { 0 }..usize::from(protected);
+                sent.iter().for_each(|sent| assert_eq!(sent[20..][range.clone()], packet[range.clone()], "{case}"));
+            }
+        }
     });
 }
 

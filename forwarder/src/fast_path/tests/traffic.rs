@@ -145,6 +145,13 @@ impl Conversation {
         self.build(0, (TcpFlags::ACK, seq, self.next[1]), 0, dice)
     }
 
+    /// A packet of the client with so much payload, whose checksum is left to the device. A long one is a super-packet.
+    pub(super) fn unfinished(&self, len: usize, dice: &mut Dice) -> (VnetHeader, Vec<u8>) {
+        let mut packet = self.build(0, (TcpFlags::ACK, self.next[0], self.next[1]), len, dice);
+        let headers = Headers::parse(&packet).expect("a packet");
+        (unfinish(&mut packet, &headers, (len > 1200).then_some(1000)), packet)
+    }
+
     fn build(&self, side: usize, (flags, seq, ack): (u8, u32, u32), len: usize, dice: &mut Dice) -> Vec<u8> {
         let Kind { place, is_ipv4, is_tcp, is_by_vip } = self.kind;
         let client = SocketAddr::new(container(PEERS, 5, is_ipv4), self.port);
