@@ -71,7 +71,8 @@ pub(crate) fn load(kind: Kind, name: &str, instructions: &[u64]) -> io::Result<O
         Err(error) if error.raw_os_error() == Some(libc::EPERM) => return Err(error),
         Err(error) => error,
     };
-    let mut log = vec![0_u8; 64 << 10];
+    // The reason comes last, and before Linux 6.4 a full log loses its end.
+    let mut log = vec![0_u8; 8 << 20];
     (attributes.log_level, attributes.log_size, attributes.log) = (1, log.len() as u32, log.as_mut_ptr() as u64);
     match bpf(BPF_PROG_LOAD, &mut attributes) {
         Ok(program) => Ok(own(program)),
