@@ -4,6 +4,7 @@
 //! each other, is all that was set still there, does a change made on either release arrive on the other, and do programs
 //! written against the older release find every field of JSON that they knew.
 
+mod plain;
 mod recorded;
 
 use anyhow::{Context as _, Result, ensure};
@@ -63,8 +64,12 @@ pub(crate) fn record(from: &str, directory: &Path) -> Result<()> {
 pub(crate) fn run(from: &str) -> Result<Vec<Measurement>> {
     let old = older::build(from)?;
     let new = Binaries::build(Profile::Dev)?;
-    let lab = found(old)?;
     let mut all = Vec::new();
+    for kind in ["ipip", "gre"] {
+        let what = format!("{kind} between the releases, every byte compared: packets on the fast path");
+        all.push(measured(what, "", || plain::exchange(&old, &new, kind)));
+    }
+    let lab = found(old)?;
     lab.install(EARLY, new.clone())?;
     all.push(measured("a newer host joins a cluster of the older release".to_owned(), "s", || join(&lab, EARLY, "h1")));
     let before: BTreeMap<&str, Vec<Value>> =

@@ -78,12 +78,17 @@ pub struct Image {
 }
 
 impl Image {
-    /// The newest Debian cloud kernel, fetched and packed where that has not been done yet.
+    /// The newest Debian cloud kernel, fetched and packed where that has not been done yet. `OVERLAY_KERNEL_DEB` names the
+    /// package file of another one.
     pub fn prepare() -> Result<Image> {
         install_emulator()?;
         let directory = target_directory()?.join("qemu");
         fs::create_dir_all(&directory)?;
-        let package = packages::with_lists(newest_kernel)?;
+        let given = std::env::var_os("OVERLAY_KERNEL_DEB").map(PathBuf::from);
+        let package = match &given {
+            Some(deb) => run(Command::new("dpkg-deb").arg("--field").arg(deb).arg("Package"))?.trim().to_owned(),
+            None => packages::with_lists(newest_kernel)?,
+        };
         let version = package.trim_start_matches("linux-image-").to_owned();
         let image = Image {
             kernel: directory.join(format!("vmlinuz-{version}")),
@@ -93,12 +98,7 @@ impl Image {
             return Ok(image);
         }
         let work = tempfile::tempdir_in(&directory)?;
-        packages::with_lists(|| {
-            run(Command::new("apt-get").args(["download", "-q", &package]).current_dir(work.path()))
-        })?;
-        let fetched = fs::read_dir(work.path())?.flatten().map(|entry| entry.path());
-        let deb = fetched.into_iter().find(|path| path.extension().is_some_and(|it| it == "deb"));
-        let deb = deb.ok_or_else(|| anyhow!("apt-get download fetched no file for {package}"))?;
+        let deb = given.map_or_else(|| download(&package, work.path()), Ok)?;
         let unpacked = work.path().join("kernel");
         run(Command::new("dpkg").arg("-x").arg(&deb).arg(&unpacked))?;
         run(Command::new("depmod").arg("-b").arg(&unpacked).arg(&version))?;
@@ -127,6 +127,13 @@ impl Image {
         run(Command::new("sh").args(["-c", script]).arg(&self.initramfs).arg(&initramfs).current_dir(&root))?;
         Ok(Image { kernel: self.kernel.clone(), initramfs })
     }
+}
+
+fn download(package: &str, directory: &Path) -> Result<PathBuf> {
+    packages::with_lists(|| run(Command::new("apt-get").args(["download", "-q", package]).current_dir(directory)))?;
+    let mut fetched = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
+    let deb = fetched.find(|path| path.extension().is_some_and(|it| it == "deb"));
+    deb.ok_or_else(|| anyhow!("apt-get download fetched no file for {package}"))
 }
 
 /// A number that changes with what the initramfs is made of.

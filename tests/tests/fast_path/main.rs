@@ -10,6 +10,7 @@ mod counters;
 mod exemptions;
 mod forgery;
 mod host;
+mod neighbours;
 mod packets;
 mod pair;
 mod restarts;

@@ -25,8 +25,8 @@ const CONFIG: [&str; 14] = [
     r#"endpoint = "192.0.2.1""#,
     "gre_key = 4711",
 ];
-/// The daemon has the capabilities of the shipped unit. The verifier is stricter then than it is for root.
-const START: &str = "/usr/bin/setpriv --bounding-set=-all,+net_admin,+net_raw,+bpf --no-new-privs \
+/// The daemon has the capabilities and the locked memory of the shipped unit. The verifier is stricter then than it is for root.
+const START: &str = "ulimit -l 32768; /usr/bin/setpriv --bounding-set=-all,+net_admin,+net_raw,+bpf --no-new-privs \
                      overlayd --config /run/guest.toml > /run/guest.log 2>&1 & daemon=$!";
 /// Stands for a container of the guest: TCP to a host's own address stays with the daemon.
 const CONTAINER: &str = "10.99.0.9";
