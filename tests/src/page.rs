@@ -117,6 +117,11 @@ impl Block {
         self.lines.iter().map(|line| line.trim()).find(|line| !line.starts_with('#')).unwrap_or_default()
     }
 
+    /// Its lines as a script for `sh -e` that root runs, on a machine that may have no `sudo`.
+    pub fn as_root(&self) -> String {
+        format!("sudo() {{ \"$@\"; }}\n{}\n", self.lines.join("\n"))
+    }
+
     /// What the reader does with it: nothing, for output and for examples that name no file.
     pub fn steps(&self) -> Result<Vec<Step>> {
         if self.language == "sh" {

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::{Lab, packages};
+use overlay_netns_harness::{Lab, packages, workspace};
 
-use super::files::write;
+use super::files::{output, write};
 
 /// Makes a cgroup of its own, boots in it, and removes what the machine made there; the whole may take eight
 /// minutes. Arguments: WORK CGROUP PACKAGE NAME.
@@ -59,6 +59,8 @@ pub(super) fn boot_hosts(lab: &Lab, probe: &str, fill: impl FnOnce(&Path) -> Res
 
 fn prepare(package: &Path, probe: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     fill(package)?;
+    output(Command::new("cp").arg("-r").arg(workspace().join("docs/guide")).arg(package))?;
+    output(Command::new("cp").arg(workspace().join("README.md")).arg(package.join("guide")))?;
     write(&package.join("parts.sh"), include_bytes!("probes/parts.sh"))?;
     write(&package.join("probe.sh"), probe.as_bytes())
 }

@@ -3,6 +3,7 @@
 use super::*;
 use overlay_netns_harness::newest::Newest;
 use overlay_netns_harness::nft;
+use overlay_tests::page::Block;
 use overlay_tests::{Conversation, Echo, can_have, can_use};
 use std::net::{IpAddr, SocketAddr};
 
@@ -93,6 +94,10 @@ impl Scene {
         until(&format!("{what:?} to go"), || find().is_none());
     }
 
+    fn follow_guide(&self, start: &str) {
+        self.newest.sh(&Block::find("docs/guide/firewalls.md", start).unwrap().as_root()).unwrap();
+    }
+
     fn mend_bridge(&self) {
         let shown = "cat /proc/sys/net/bridge/bridge-nf-call-iptables || true";
         if self.newest.sh(shown).unwrap().trim() == "1" {
@@ -140,7 +145,9 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     scene.newest.start("firewalld --nofork --nopid --log-target console").unwrap();
     wait_for("firewalld", SLOW, || scene.newest.sh("firewall-cmd --state").ok()).unwrap();
     assert!(scene.newest.sh("nft list table inet firewalld").unwrap().contains("flags owner"));
+    scene.follow_guide("firewall-cmd");
     scene.mend("drops forwarded packets");
+    assert!(scene.newest.sh("nft list table inet firewalld").unwrap().contains("udp dport 51821 accept"));
     assert!(!scene.has_names("10.42.1.1") && scene.named().iter().any(|found| found.what.contains("containers ask")));
     scene.mend("published ports");
     scene.mend("drops IPv6 packets");
@@ -154,6 +161,8 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
 fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloaded() {
     let Some(scene) = Scene::new("cxrufw") else { return };
     scene.newest.sh("ufw --force enable").unwrap();
+    scene.follow_guide("ufw allow");
+    assert!(scene.newest.sh("iptables -S ufw-user-input").unwrap().contains("udp --dport 51821 -j ACCEPT"));
     scene.mend("drops forwarded packets");
     assert!(!scene.has_names("10.42.1.1"));
     scene.mend("containers ask 10.42.1.1");

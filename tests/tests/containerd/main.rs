@@ -9,6 +9,7 @@ use cri::{Message, pod};
 use engine::{Containerd, IMAGE};
 use overlay_control::api::{EndpointInfo, NatRequest, PublishedPort, Request, Response};
 use overlay_netns_harness::{HostSpec, run_in, wait_for};
+use overlay_tests::page::Page;
 use overlay_tests::{Overlay, SharedLab, can_use};
 use serde_json::{Value, json};
 use std::sync::MutexGuard;
@@ -184,6 +185,27 @@ fn pod_without_the_daemon_is_refused_in_time_and_one_that_runs_can_be_ended() {
     let (said, code) = one.exec(&container, &["ping", "-c", "2", "-W", "2", &overlay.container("h2c1").v4.to_string()]);
     assert_eq!(code, 0, "{said}");
     one.remove_pod(&shared);
+}
+
+#[test]
+fn guide_works_as_written() {
+    let Some(overlay) = overlay() else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    let one = Containerd::started(&overlay.lab, "h1");
+    one.run(&format!("image tag {IMAGE} docker.io/library/busybox:latest"));
+    let blocks = Page::load("docs/guide/containers.md").unwrap().blocks;
+    let block = blocks.iter().find(|block| block.section == "containerd").unwrap();
+    assert!(block.first_command().starts_with("sudo overlayctl plugin cni install"));
+    // A lab host needs its own snapshotter and cgroup.
+    let (programs, options) = (overlay.lab.binary("overlayctl").unwrap(), one.options("db").replace("--cni", ""));
+    let given = format!(
+        "PATH=$(dirname {programs}):$PATH; overlayctl plugin cni remove
+         ctr() {{ verb=$1; shift; command ctr $verb {options} \"$@\"; }}"
+    );
+    one.host.run(&["sh", "-ec", &format!("{given}\n{} >/dev/null 2>&1", block.as_root().trim_end())]).unwrap();
+    assert!(overlay.passes("h2c1", endpoints(&overlay, "h1")[0].addresses[0]));
+    one.run("task rm --force db");
+    nothing_left(&overlay, "h1");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Every block of commands in the README and the guides is either run or listed in `not_run.txt`.
+//! Every block of commands in the README and the guides is run by a walk-through, or by the test that `elsewhere.txt` names.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::workspace;
@@ -6,40 +6,59 @@ use overlay_tests::page::{Block, Page, pages_below};
 
 use crate::walks::WALKS;
 
-const LIST: &str = "tests/tests/guides/not_run.txt";
+const LIST: &str = "tests/tests/guides/elsewhere.txt";
+/// Stands for the source file of a block that no test can run.
+const NOBODY: &str = "nobody";
 
-/// The blocks that no walk-through runs: the page of each, and the start of its first command.
-pub(crate) struct NotRun(Vec<(String, String)>);
+/// A block that no walk-through runs.
+#[derive(Debug)]
+struct Entry {
+    page: String,
+    /// The start of its first command.
+    start: String,
+    /// The source file that reads the block from the page and runs it.
+    runner: String,
+}
 
-impl NotRun {
-    pub(crate) fn load() -> Result<NotRun> {
-        let text = std::fs::read_to_string(workspace().join(LIST))?;
-        let entry = |line: &str| {
-            let (page, start) = line.split_once(": ").with_context(|| format!("{LIST}: {line:?} has no colon"))?;
-            Ok((page.to_owned(), start.to_owned()))
-        };
-        text.lines()
-            .filter(|line| !line.is_empty() && !line.starts_with('#'))
-            .map(entry)
-            .collect::<Result<_>>()
-            .map(NotRun)
+impl Entry {
+    fn parse(line: &str) -> Option<Entry> {
+        let (page, rest) = line.split_once(": ")?;
+        let (start, runner) = rest.rsplit_once(" => ")?;
+        Some(Entry { page: page.to_owned(), start: start.to_owned(), runner: runner.to_owned() })
     }
 
-    pub(crate) fn lists(&self, block: &Block) -> bool {
-        self.0.iter().any(|entry| names(entry, block))
+    fn names(&self, block: &Block) -> bool {
+        block.has_commands() && block.page == self.page && block.first_command().starts_with(&self.start)
+    }
+
+    fn is_known_to_runner(&self) -> bool {
+        let source = || std::fs::read_to_string(workspace().join(&self.runner));
+        self.runner == NOBODY || source().is_ok_and(|source| source.contains(&self.start))
     }
 }
 
-fn names((page, start): &(String, String), block: &Block) -> bool {
-    block.has_commands() && block.page == *page && block.first_command().starts_with(start)
+/// The blocks that no walk-through runs.
+pub(crate) struct Elsewhere(Vec<Entry>);
+
+impl Elsewhere {
+    pub(crate) fn load() -> Result<Elsewhere> {
+        let text = std::fs::read_to_string(workspace().join(LIST))?;
+        let entry = |line| Entry::parse(line).with_context(|| format!("{LIST}: {line:?} is not PAGE: START => FILE"));
+        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        lines.map(entry).collect::<Result<_>>().map(Elsewhere)
+    }
+
+    pub(crate) fn lists(&self, block: &Block) -> bool {
+        self.0.iter().any(|entry| entry.names(block))
+    }
 }
 
 #[test]
 fn every_block_of_commands_is_run_or_listed() -> Result<()> {
-    let not_run = NotRun::load()?;
+    let elsewhere = Elsewhere::load()?;
     let mut run = Vec::new();
     for walk in WALKS {
-        run.extend(walk.blocks(&not_run)?.into_iter().filter(|block| block.language == "sh"));
+        run.extend(walk.blocks(&elsewhere)?.into_iter().filter(|block| block.language == "sh"));
     }
     let mut blocks = Vec::new();
     let mut faults = Vec::new();
@@ -56,15 +75,19 @@ fn every_block_of_commands_is_run_or_listed() -> Result<()> {
         let is_run = run.iter().any(|other| other.page == block.page && other.line == block.line);
         if block.language.is_empty() {
             faults.push(format!("{place}: the block names no language"));
-        } else if block.has_commands() && !is_run && !not_run.lists(block) {
+        } else if block.has_commands() && !is_run && !elsewhere.lists(block) {
             faults.push(format!("{place}: add `{}` to a walk-through, or to {LIST}", block.first_command()));
         }
     }
-    for entry in &not_run.0 {
-        let count = blocks.iter().filter(|block| names(entry, block)).count();
-        let listed = not_run.0.iter().filter(|other| *other == entry).count();
+    for entry in &elsewhere.0 {
+        let count = blocks.iter().filter(|block| entry.names(block)).count();
+        let listed =
+            elsewhere.0.iter().filter(|other| (&other.page, &other.start) == (&entry.page, &entry.start)).count();
         if count != listed {
             faults.push(format!("{LIST}: {entry:?} names {count} blocks instead of {listed}"));
+        }
+        if !entry.is_known_to_runner() {
+            faults.push(format!("{LIST}: {} does not mention `{}`", entry.runner, entry.start));
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));

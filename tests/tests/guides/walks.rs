@@ -5,7 +5,7 @@ use overlay_tests::can_use;
 use overlay_tests::page::{Block, Page, Step};
 use std::time::Duration;
 
-use crate::coverage::NotRun;
+use crate::coverage::Elsewhere;
 use crate::hosts::Hosts;
 
 /// A page, and the sections of it to follow; all if none is named.
@@ -118,7 +118,7 @@ walks! {
 
 impl Walk {
     /// The blocks that it follows, in order.
-    pub(crate) fn blocks(&self, not_run: &NotRun) -> Result<Vec<Block>> {
+    pub(crate) fn blocks(&self, elsewhere: &Elsewhere) -> Result<Vec<Block>> {
         let mut blocks = Vec::new();
         for (page, sections) in self.parts {
             let mut found = Page::load(page)?.blocks;
@@ -126,7 +126,7 @@ impl Walk {
                 ensure!(found.iter().any(|block| block.section == *section), "{page} has no block under {section:?}");
             }
             found.retain(|block| sections.is_empty() || sections.contains(&block.section.as_str()));
-            blocks.extend(found.into_iter().filter(|block| !not_run.lists(block)));
+            blocks.extend(found.into_iter().filter(|block| !elsewhere.lists(block)));
         }
         Ok(blocks)
     }
@@ -140,7 +140,7 @@ impl Walk {
             hosts.add_lan()?;
         }
         let mut given = self.given;
-        for block in self.blocks(&NotRun::load()?)? {
+        for block in self.blocks(&Elsewhere::load()?)? {
             if block.page != INSTALL {
                 std::mem::take(&mut given).iter().try_for_each(|(host, script)| hosts.prepare(host, script))?;
             }

@@ -2,6 +2,7 @@
 
 use overlay_netns_harness::qemu::GUEST_V4;
 use overlay_tests::FOREIGN_V4;
+use overlay_tests::page::Block;
 
 use crate::{ALLOWED, Kernel, kernel};
 
@@ -55,4 +56,17 @@ fn gre_with_every_option_reaches_us_and_is_reached() {
         }
         kernel.run("ip link del gre9");
     }
+}
+
+#[test]
+fn gre_device_of_the_guide_reaches_us() {
+    let Some(kernel) = kernel("gre by the guide") else { return };
+    let _logs = kernel.foreign.lab.logs_on_failure();
+    kernel.set_peer(&section("gre", "gre_key = 4711")).unwrap();
+    for line in Block::find("docs/guide/foreign-peers.md", "ip link add gre9").unwrap().lines {
+        kernel.run(&line.replace("192.0.2.3", GUEST_V4));
+    }
+    kernel.run(&format!("ip addr add {FOREIGN_V4}/32 dev gre9"));
+    kernel.reaches("the guide's device", FOREIGN_V4);
+    kernel.run("ip link del gre9");
 }

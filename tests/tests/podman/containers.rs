@@ -1,6 +1,7 @@
 //! Installing, and containers in one network.
 
 use super::*;
+use overlay_tests::page::Block;
 
 #[test]
 fn containers_on_two_hosts_reach_each_other_and_leave_nothing() {
@@ -98,6 +99,11 @@ fn remove_undoes_install_and_names_the_networks_that_are_left() {
     h1.sh("overlayctl plugin podman remove; test ! -e /opt/plugins; test ! -e /var/lib/overlay-podman");
     assert_eq!(files(), before);
     assert!(!h1.sh("overlayctl network list").contains("front"));
+
+    // The guide, on a host that has no plugin again.
+    h1.sh("podman tag box busybox");
+    h1.sh(&Block::find("docs/guide/containers.md", "sudo overlayctl plugin podman install").unwrap().as_root());
+    assert!(h1.until("podman run --rm --network front box wget -qO- web:8080/bin/serve").contains("httpd"));
 }
 
 #[test]

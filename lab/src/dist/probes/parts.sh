@@ -27,6 +27,15 @@ wait_active() {
     exit 1
 }
 
+# Runs the first line of a guide that begins with these words, as it stands there. Arguments: PAGE WORDS.
+documented() {
+    line=$(grep -m 1 "^$2" "/package/guide/$1")
+    eval "$line"
+}
+sudo() {
+    "$@"
+}
+
 # `!` would not end the script.
 fails() {
     if "$@"; then exit 1; fi

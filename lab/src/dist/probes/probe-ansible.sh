@@ -34,7 +34,7 @@ done
 play() {
     code=0
     LC_ALL=C.UTF-8 ANSIBLE_PIPELINING=true ANSIBLE_SSH_ARGS='-o ControlMaster=auto -o ControlPersist=300' \
-        ansible-playbook -i inventory.yml overlay.yml -e ansible_python_interpreter=/usr/bin/python3 "$@" </dev/null >/tmp/said 2>&1 || code=$?
+        $(grep '^ansible-playbook' /package/guide/install.md) -e ansible_python_interpreter=/usr/bin/python3 "$@" </dev/null >/tmp/said 2>&1 || code=$?
     cat /tmp/said
     return $code
 }

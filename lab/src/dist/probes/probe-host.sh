@@ -64,12 +64,20 @@ cmp /tmp/resolv.conf /etc/resolv.conf
 # A real engine with the service as it is shipped.
 mkdir -p /tmp/root/bin
 cp /bin/busybox /tmp/root/bin/busybox
-overlayctl plugin cni install
+ln -s busybox /tmp/root/bin/httpd
 rm -rf /var/lib/containers
 mkdir -p /etc/containers
 cp examples/containers.conf /etc/containers/containers.conf
-podman --storage-driver vfs --cgroup-manager cgroupfs run --rm --cgroups=disabled --ulimit nofile=1024:1024 \
-    --ulimit nproc=512:512 --cap-add NET_RAW --network overlay --rootfs /tmp/root /bin/busybox ping -c 2 -W 2 10.42.1.4
+# This machine may have no cgroup controllers, no overlay file system and low limits.
+printf '[containers]\ncgroups = "disabled"\ndefault_ulimits = ["nofile=1024:1024", "nproc=512:512"]\n[engine]\ncgroup_manager = "cgroupfs"\n' \
+    >>/etc/containers/containers.conf
+printf '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\ngraphroot = "/var/lib/containers/storage"\n' >/etc/containers/storage.conf
+tar -C /tmp/root -c . | podman import - busybox
+documented containers.md 'sudo overlayctl plugin cni install'
+documented containers.md 'sudo podman run .* --network overlay'
+podman run --rm --cap-add NET_RAW --network overlay busybox busybox ping -c 2 -W 2 10.42.1.4
+ip netns exec one busybox nc -w 2 "$(podman inspect -f '{{.NetworkSettings.Networks.overlay.IPAddress}}' web)" 8080 </dev/null
+podman rm --force --time 0 web
 for _ in $(seq 50); do
     test "$(overlayctl endpoint list | grep -c eth0)" -gt 2 || break
     sleep 0.1

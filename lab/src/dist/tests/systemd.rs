@@ -42,6 +42,17 @@ fn rpm_package_installs_upgrades_and_is_erased() -> Result<()> {
     boot(include_str!("../probes/probe-rpm.sh"), |package| pack(&[Format::Rpm], package).map(drop))
 }
 
+#[test]
+fn guides_install_upgrade_and_remove_every_package_as_written() -> Result<()> {
+    if !can_boot(&[("/usr/bin/dpkg", "dpkg")])? {
+        return Ok(());
+    }
+    boot(include_str!("../probes/probe-guide.sh"), |package| {
+        pack(&[Format::Tar, Format::Deb, Format::Rpm], package)?;
+        packages::fetch(&["dnf"], &package.join("debs"))
+    })
+}
+
 /// The version of a package, where it is installed.
 fn version(package: &str) -> Option<String> {
     let asked = Command::new("dpkg-query").args(["-W", "-f", "${Version}", package]).output().ok()?;
