@@ -47,6 +47,7 @@ impl Network {
         let is_decided = said.iter().any(|said| said.decides);
         let wanted = || said.iter().filter(move |said| said.decides || !is_decided).map(|said| &said.options);
         let own = || said.iter().filter(|said| said.host.is_none()).map(|said| &said.options);
+        // Options sort by creation time. Their other fields break a tie, so all hosts pick the same.
         let first = wanted().min().cloned().unwrap_or_default();
         let options = NetworkOptions {
             internal: wanted().chain(own()).any(|options| options.internal),

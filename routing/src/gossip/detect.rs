@@ -131,6 +131,7 @@ impl Detector {
         let has_helpers = transport.peers.values().any(|peer| peer.host != host && peer.state == MemberState::Up);
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         let sent = 1 + u32::from(peer.probe.take().is_some_and(|probe| probe.repeated.is_some()));
+        // Loss is measured with this member and with all members. The higher figure sets the number of rounds.
         let own = if peer.rounds.has_enough() { peer.rounds.loss_percent() } else { 0 };
         let loss_before = own.max(self.loss.loss_percent());
         (0..sent).for_each(|_| peer.outcomes.push(true));
