@@ -1,4 +1,4 @@
-//! The test vectors of docs/internals/wire-format.md: computed here, and compared with the text of the document.
+//! The test vectors of docs/internals/wire-format-vectors.txt: computed here, and compared with the text of that file.
 
 use std::fmt::Write as _;
 
@@ -24,7 +24,7 @@ use crate::identity::IdentityKey;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use crate::membership::{CaKey, Token};
 
-const DOCUMENT: &str = include_str!("../../../../docs/internals/wire-format.md");
+const DOCUMENT: &str = include_str!("../../../../docs/internals/wire-format-vectors.txt");
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
@@ -224,11 +224,10 @@ fn encoded(record: &Record) -> Vec<u8> {
 #[test]
 fn document_holds_the_vectors() {
     let wanted: Vec<String> = vectors().iter().map(|(name, bytes)| format!("{name} = {}", hex(bytes))).collect();
-    let start = DOCUMENT.find("```text\nA identity").map_or(DOCUMENT.len(), |at| at + "```text\n".len());
-    let end = DOCUMENT[start..].find("```").map_or(DOCUMENT.len(), |at| start + at);
+    let start = DOCUMENT.find("A identity = ").unwrap_or(DOCUMENT.len());
     // Long values continue on lines indented by two.
-    let found: Vec<String> = DOCUMENT[start..end].trim_end().replace("\n  ", "").lines().map(str::to_owned).collect();
-    assert_eq!(found, wanted, "the vectors of docs/internals/wire-format.md should read:\n{}", wrapped(&wanted));
+    let found: Vec<String> = DOCUMENT[start..].trim_end().replace("\n  ", "").lines().map(str::to_owned).collect();
+    assert_eq!(found, wanted, "docs/internals/wire-format-vectors.txt should end with:\n{}", wrapped(&wanted));
 }
 
 fn wrapped(lines: &[String]) -> String {
