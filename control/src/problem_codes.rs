@@ -54,221 +54,216 @@ macro_rules! problem_codes {
 
 problem_codes! {
     AddressInUse "ADDRESS_IN_USE" Host
-        "Not through this edge address. Another machine answers for it, so no host announces it."
+        "Not through this edge address: another machine answers for it."
         "Choose another address, or take it off that machine.";
     AddressInvalid "ADDRESS_INVALID" Host
-        "Not through this edge address. It belongs to the overlay, to another service or to another rule."
-        "Choose a free address in the hosts' own network.";
+        "Not through this edge address: the overlay already uses it."
+        "Choose a free address in the hosts' network.";
     AddressSplit "ADDRESS_SPLIT" Host
-        "Perhaps not through this edge address. Two hosts announce it, because they do not hear each other in its network."
-        "Check their switch ports and VLANs. Meanwhile, set that interface down on the host that is cut off.";
+        "Perhaps not through this edge address: two hosts announce it."
+        "Check their switch ports and VLANs. Set the isolated interface down.";
     AddressUnannounced "ADDRESS_UNANNOUNCED" Host
-        "Not through this edge address. No reachable host can announce it."
-        "Run `overlayctl edge list` on the hosts that should. See [Public addresses](../guide/public-addresses.md).";
+        "Not through this edge address: no reachable host can announce it."
+        "Run `overlayctl edge list` on the hosts that should.";
     Alone "ALONE" Host
-        "No. No member answers this host."
-        "Run `overlayctl cert list` on an issuer. If this host is revoked or missing, `leave` and `join` with a new \
-         token. Otherwise run `overlayctl doctor`.";
+        "No, because no member answers."
+        "If `overlayctl cert list` on an issuer shows this host as revoked or missing, join again. Otherwise run \
+         `overlayctl doctor`.";
     ArpIgnore "ARP_IGNORE" Host
         "Not IPv4 from local containers."
-        "Run the `sysctl` command shown.";
+        "Run the command shown.";
     BridgeUnfiltered "BRIDGE_UNFILTERED" Host
-        "Yes, but local containers in that network reach each other unfiltered."
-        "Nothing, if that is intended.";
+        "Yes, but unfiltered within that bridge."
+        "Nothing, if intended.";
     CertificateExpired "CERTIFICATE_EXPIRED" Host
         "Yes, but the host cannot announce anything new."
-        "Start an issuer, or run `overlayctl ca import` on a member. Then run `overlayctl cert renew`.";
+        "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer, then run `overlayctl cert renew`.";
     CertificateHidden "CERTIFICATE_HIDDEN" Host
-        "Only to the prefixes in that member's `allow`."
-        "Remove its `[[member]]` entry, and [grant networks](../guide/operations.md) instead.";
+        "Only to that member's `allow` prefixes."
+        "Replace its `[[member]]` entry with [grants](../guide/operations.md#a-network-behind-a-host).";
     ClaimRefused "CLAIM_REFUSED" Host
-        "Yes. The prefix stays with its owner."
-        "Run `overlayctl route why PREFIX`. Then allow the prefix or stop announcing it.";
+        "Yes, to the prefix's owner."
+        "Run `overlayctl route why PREFIX`, then allow or withdraw the claim.";
     Clock "CLOCK" Host
         "Yes, but an issuer cannot admit hosts."
-        "Run `timedatectl set-ntp true`. If the time is right and all certificates have expired, as after a long \
-         shutdown, run `overlayctl cert renew` on an issuer.";
+        "Set the clock, or [renew the certificates](../guide/operations.md#other-failures).";
     Dns "DNS" Host
-        "Yes, but this host does not answer DNS queries."
-        "Follow the message. A restart of the daemon usually helps.";
+        "Yes, but DNS is down here."
+        "See the message, or restart the daemon.";
     DnsForward "DNS_FORWARD" Host
-        "Yes. Containers cannot resolve outside names."
+        "Yes, but outside names do not resolve."
         "Give the host a name server, or set `dns.forward`.";
     EgressIgnored "EGRESS_IGNORED" Host
-        "Yes, but containers on hosts of an older release leave with their host's address."
-        "Upgrade those hosts.";
+        "Yes, but older hosts ignore egress rules."
+        "Upgrade them.";
     Firewall "FIREWALL" Host
-        "Partly. Another firewall drops the packets named in the message."
-        "Run the command shown, as root. See [Firewalls](../guide/firewalls.md).";
+        "Partly: another [firewall](../guide/firewalls.md) drops some."
+        "Run the command shown.";
     FlowsNotSaved "FLOWS_NOT_SAVED" Host
-        "Yes, but a restart would forget the connections."
+        "Yes, but a restart would forget connections."
         "Free some disk space.";
     ForwardDropped "FORWARD_DROPPED" Host
-        "Not between containers and the overlay. Another firewall drops them."
-        "Run the commands shown, as root. See [Firewalls](../guide/firewalls.md#allow-forwarding).";
+        "Not for containers: another [firewall](../guide/firewalls.md#allow-forwarding) drops them."
+        "Run the commands shown.";
     HostNetwork "HOST_NETWORK" Host
-        "Yes, between containers. The host may be unreachable from a network that overlaps the pool. If a peer's \
-         prefix overlaps, the host [keeps its own route](../internals/host-plumbing.md#the-hosts-own-networks)."
-        "Renumber one of the two, unless they are the same network. For services, change `services.cidr`.";
+        "Between containers, but one of [the host's networks](../internals/host-plumbing.md#the-hosts-own-networks) \
+         overlaps the overlay."
+        "Renumber one, unless they are the same network. For services, change `services.cidr`.";
     HttpListen "HTTP_LISTEN" Host
         "Yes, but the HTTP API is down."
-        "Free the address or change `services.http`, then restart the daemon. If the daemon left the address to a \
-         Consul agent that does not use it, set `services.http` to it explicitly.";
+        "Free the address or set `services.http`, then restart. If the address was left to a Consul that does not use \
+         it, set it explicitly.";
     InputDropped "INPUT_DROPPED" Host
-        "Not with the silent member. This host's firewall has no rule for the UDP port."
+        "Not with the silent member: this host's UDP port is closed."
         "Run the command shown.";
     InstanceRefused "INSTANCE_REFUSED" Host
-        "Yes, but not to these instances through the service."
-        "Run them on a host whose certificate allows that service.";
+        "Not to these instances through the service."
+        "Use a host that [may register them](services.md#permissions).";
     InstanceUnreachable "INSTANCE_UNREACHABLE" Host
-        "Yes, but not to this instance. It listens only on loopback, or its address is no longer in the host's \
-         prefixes."
-        "Have the program listen on all addresses, or register the instance again.";
+        "Not to this instance, which is on loopback or outside the host's prefixes."
+        "Have it listen on all addresses, or register it again.";
     InstanceWithoutContainer "INSTANCE_WITHOUT_CONTAINER" Host
-        "Yes, but not to this instance: its container is gone."
-        "Start the container again, or remove the instance.";
+        "Not to this instance."
+        "Start its container, or remove the instance.";
     Ipv6Off "IPV6_OFF" Host
-        "IPv4 only. IPv6 is disabled, and the daemon may not enable it."
-        "Run the `sysctl` command shown.";
+        "IPv4 only."
+        "Run the command shown.";
     IssuerRestored "ISSUER_RESTORED" Host
-        "Yes, but this issuer's earlier tokens no longer work."
-        "Create new ones with `overlayctl invite`.";
+        "Yes, but earlier tokens no longer work."
+        "Run `overlayctl invite`.";
     IssuerRetired "ISSUER_RETIRED" Host
-        "Yes. This issuer can neither admit nor revoke hosts."
-        "Import an export of the new key with `overlayctl ca import`.";
+        "Yes, but this issuer cannot admit or revoke hosts."
+        "Run `overlayctl ca import` with the new key.";
     IssuerTwice "ISSUER_TWICE" Host
         "Yes, but two issuers share one part of the pool."
-        "Remove the one that is gone with `overlayctl node forget`, or invite on only one of them.";
+        "Run `overlayctl node forget` for the lost one, or invite on only one.";
     KubernetesApi "KUBERNETES_API" Host
-        "Yes, using the last known Services and endpoints."
-        "Check whether the API server is [unreachable or refuses the node](../guide/kubernetes-troubleshooting.md). \
-         The problem clears once it answers.";
+        "Yes, with the last known Services."
+        "[Check the API server](../guide/kubernetes-troubleshooting.md).";
     KubernetesHealthPort "KUBERNETES_HEALTH_PORT" Host
-        "Yes, but load balancers get no answer on this port and may avoid the node."
-        "Stop the program that uses the port; `ss -ltnp` names it. The agent keeps retrying.";
+        "Yes, but load balancers may avoid the node."
+        "Stop the program that uses the port.";
     KubernetesJoin "KUBERNETES_JOIN" Host
-        "No. The node has not been admitted, or only as an earlier Node object."
-        "Read the message, and `kubectl -n overlay-system logs deployment/overlay-issuer`.";
+        "No, the node is not admitted."
+        "See [Kubernetes troubleshooting](../guide/kubernetes-troubleshooting.md#a-node-does-not-become-ready).";
     KubernetesLabels "KUBERNETES_LABELS" Host
-        "Not for the named pods, wherever a network policy might apply."
-        "The message says whether their labels are missing, too many or too large.";
+        "Not for the named pods, where a policy might apply."
+        "See the message.";
     KubernetesMigration "KUBERNETES_MIGRATION" Host
-        "Yes, but unencrypted to and from the nodes that are still on flannel."
+        "Yes, but unencrypted with flannel's nodes."
         "Finish the [migration](../guide/kubernetes-from-flannel.md).";
     KubernetesObject "KUBERNETES_OBJECT" Host
-        "Yes, except to the Service or endpoint that is named."
-        "Correct or delete the object that is named.";
+        "Not to the named Service or endpoint."
+        "Correct or delete it.";
     KubernetesPlugin "KUBERNETES_PLUGIN" Host
-        "Yes, but new pods on this node do not start, or get another plugin's network."
-        "Make the node's `/etc/cni/net.d` writable, or remove the other plugin and the file that is named.";
+        "Yes, but new pods fail or get another plugin's network."
+        "Make `/etc/cni/net.d` writable, or remove the other plugin.";
     KubernetesPolicy "KUBERNETES_POLICY" Host
-        "Yes, but the policy that is named allows less than it says."
-        "Correct the part that is named. Until then, a rule that would allow matches nothing, and any other rule denies everything.";
+        "Yes, but the named policy allows less than it says."
+        "Correct it. Until then, a faulty allow rule matches nothing, and any other denies everything.";
     KubernetesProxy "KUBERNETES_PROXY" Host
-        "Yes, for pods. Traffic from the node and from outside follows kube-proxy's rules, which may be stale."
-        "Run kube-proxy in iptables or nftables mode, or stop it and run `kube-proxy --cleanup` on the node.";
+        "For pods. Other traffic follows kube-proxy's possibly stale rules."
+        "[Remove them](../guide/kubernetes.md#keep-or-remove-kube-proxy), or use iptables or nftables mode.";
     KubernetesRange "KUBERNETES_RANGE" Host
-        "Yes, but the overlay's own services have no address in that family."
-        "Set `services.cidr` to a range that Kubernetes does not use, the same on all hosts.";
+        "Yes, but the overlay's services have no address in that family."
+        "Move `services.cidr` out of Kubernetes' ranges, on all hosts.";
     KubernetesRule "KUBERNETES_RULE" Host
         "Yes, including some that a network policy forbids."
-        "Remove or narrow the named rule. [Rules](../guide/policy.md) take precedence over network policies.";
+        "Remove or narrow the named rule.";
     KubernetesSilent "KUBERNETES_SILENT" Host
-        "Yes, using the last known Services and policies. New pods cannot start."
-        "Find out why the agent is down with `kubectl -n overlay-system logs POD -c agent`.";
+        "Yes, but new pods cannot start."
+        "Read the agent's log.";
     MetricsListen "METRICS_LISTEN" Host
         "Yes, but metrics are not served."
-        "Free the address or change `metrics.listen`, then restart the daemon.";
+        "Free the address or change `metrics.listen`, then restart.";
     MtuIpv6 "MTU_IPV6" Host
         "IPv4 only."
-        "Set `overlay.mtu` to 1,280 or more, or leave it out.";
+        "Set `overlay.mtu` to 1,280 or more.";
     NetworkConflict "NETWORK_CONFLICT" Host
         "Yes."
-        "Run `overlayctl network show NAME`, and define the network identically on all hosts.";
+        "Define the network identically on all hosts.";
     NextStart "NEXT_START" Host
-        "Yes, but the next start would fail because of the configuration file or a key."
-        "Correct the file, and run `overlayctl config reload`.";
+        "Yes, but the next start would fail."
+        "Correct the named file, and reload.";
     NoBackup "NO_BACKUP" Host
         "Yes, and `status --check` exits with 0."
-        "Back up the authority with `overlayctl ca export FILE`.";
+        "Run `overlayctl ca export FILE`.";
     NoOffload "NO_OFFLOAD" Host
         "Yes, several times slower."
         "Use a newer kernel.";
     Plumbing "PLUMBING" Host
         "Perhaps not: a route, rule or link is missing."
-        "See the message; `overlayctl doctor` checks the rest.";
+        "Run `overlayctl doctor`.";
     PolicyNotEverywhere "POLICY_NOT_EVERYWHERE" Host
-        "Yes, but some hosts still use the previous rules."
-        "`overlayctl policy status` names them.";
+        "Yes, but some hosts use the previous rules."
+        "Run `overlayctl policy status`.";
     PolicyRefused "POLICY_REFUSED" Host
         "Yes, under the previous rules."
-        "Upgrade this host, or publish rules that all hosts understand.";
+        "Upgrade this host, or publish rules that it understands.";
     PolicyRule "POLICY_RULE" Host
-        "Yes, but a rule does not do what it appears to."
-        "Correct the rule.";
+        "Yes, but a rule is misleading."
+        "Correct it.";
     Revoked "REVOKED" Host
-        "No. The members ignore this host."
-        "Run `overlayctl leave`, then `join` with a new token.";
+        "No."
+        "Run `overlayctl leave`, and join again.";
     RouteNotGranted "ROUTE_NOT_GRANTED" Host
-        "Yes, but not from other hosts to that network."
-        "Run the `overlayctl route grant` command shown, or withdraw the route.";
+        "Not from other hosts to that network."
+        "Run the command shown, or withdraw the route.";
     RuleConflict "RULE_CONFLICT" Host
-        "No, or only to some destinations. Another program's routing rule captures them."
-        "Change the setting shown. See [Firewalls](../guide/firewalls.md#resolve-routing-conflicts).";
+        "Not if another program's [routing rule](../guide/firewalls.md#resolve-routing-conflicts) captures them."
+        "Change the setting shown.";
     SavedRuleset "SAVED_RULESET" Host
-        "Yes. The saved nftables ruleset will not load at the next boot."
+        "Yes, but the saved nftables ruleset will not load."
         "Run the command shown.";
     ServiceRefused "SERVICE_REFUSED" Host
-        "Yes, but this host's definitions of these services are ignored."
-        "Define them on a host with the right `policy`.";
+        "Yes, but this host's definitions are ignored."
+        "Use a host that [may define services](services.md#permissions).";
     StateDamaged "STATE_DAMAGED" Host
-        "Yes. One copy of a state file was damaged and is being rewritten."
+        "Yes. A damaged copy is being rewritten."
         "Check the disk.";
     StateNotSaved "STATE_NOT_SAVED" Host
         "Yes, but no host can be admitted."
         "Free some disk space.";
     Sysctl "SYSCTL" Host
-        "Not between containers and the overlay, if forwarding is off."
-        "Run the `sysctl` command shown.";
+        "Not for containers, if forwarding is off."
+        "Run the command shown.";
     UapiExposed "UAPI_EXPOSED" Host
         "Yes, but read-only users could obtain the keys that `wg` sets."
-        "Run the command shown, as root.";
+        "Run the command shown.";
     UapiSocket "UAPI_SOCKET" Host
-        "Yes. The `wg` tools do not work."
-        "Find out what is using the socket, then restart the daemon.";
+        "Yes, but the `wg` tools do not work."
+        "Free the socket or make its directory writable, then restart.";
     UdpJoined "UDP_JOINED" Host
         "Yes, except for bursts of UDP in GRE or IPIP."
-        "Run the `ethtool` command shown.";
+        "Run the command shown.";
     DataDown "DATA_DOWN" Peer
         "No, although gossip gets through."
         "Run `overlayctl doctor --peer NAME` on both hosts.";
     Ipv6Fragmented "IPV6_FRAGMENTED" Peer
-        "Yes. Large IPv6 packets travel in two fragments."
-        "Raise the underlay's MTU. If the message warns of loss, add the route shown.";
+        "Yes, but large IPv6 packets are fragmented."
+        "Raise the underlay's MTU, or add the route shown.";
     MemberDown "MEMBER_DOWN" Peer
         "No."
-        "Run `overlayctl doctor --peer NAME`. If the host is gone for good, [remove it](../guide/operations.md).";
+        "Run `overlayctl doctor --peer NAME`, or [remove the host](../guide/operations.md#remove-a-host).";
     MemberUnheard "MEMBER_UNHEARD" Peer
-        "No, not since the daemon started."
-        "Check that the daemon runs there and that UDP 51821 is open. If its address changed, run `overlayctl peer set \
-         NAME endpoint=ADDRESS`.";
+        "Not since the daemon started."
+        "Check its daemon and UDP port, or [give its new \
+         address](../guide/operations.md#find-hosts-that-have-all-moved).";
     NoDirectPath "NO_DIRECT_PATH" Peer
         "No, although other members reach it."
-        "Follow the message. The fix is often a port forwarding.";
+        "You may need to [forward a port](../guide/install.md#hosts-behind-nat).";
     PeerMtuIpv6 "PEER_MTU_IPV6" Peer
         "IPv4 only."
         "Set `overlay.mtu` there to 1,280 or more.";
     PlainRefused "PLAIN_REFUSED" Peer
-        "Yes, over WireGuard instead of GRE or IPIP."
-        "Set `encapsulation` and `trusted_underlay` on both hosts. If the member is reached outside \
-         `trusted_underlay`, add that network or give the member an address inside it.";
+        "Yes, but over WireGuard."
+        "Set `encapsulation` on both hosts, and a `trusted_underlay` that covers both addresses.";
     PresharedKey "PRESHARED_KEY" Peer
-        "No, unless the tunnel still has the previous key."
-        "Put the key in `preshared_key_file`, with mode 0600 and owned by the daemon's user. Then run `overlayctl \
-         config reload`.";
+        "Only if the tunnel still has the previous key."
+        "Check the key file's [mode and owner](configuration.md#syntax), then reload.";
     UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer
-        "Yes, over GRE or IPIP, so anyone on the underlay can read them."
-        "Nothing, if that is intended.";
+        "Yes, but anyone on the underlay can read them."
+        "Nothing, if intended.";
     JoiningRefused "JOINING_REFUSED" Fallback
         "Yes, more slowly."
         "Update the kernel.";

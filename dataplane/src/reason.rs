@@ -42,59 +42,56 @@ drop_reasons! {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
     #[repr(u8)]
     pub enum DropReason {
-        Malformed => "malformed", "The headers are truncated or inconsistent.";
-        SourceRoute => "source_route", "An IPv4 source route, or an IPv6 routing header with segments left.";
-        IpOptions => "ip_options", "IPv4 options, which have no use on the overlay.";
-        Land => "land", "Source and destination are the same address.";
+        Malformed => "malformed", "Truncated or inconsistent headers.";
+        SourceRoute => "source_route", "An IPv4 source route or active IPv6 routing header.";
+        IpOptions => "ip_options", "The packet has IPv4 options.";
+        Land => "land", "Source and destination are equal.";
         Multicast => "multicast", "A multicast source or destination.";
         Broadcast => "broadcast", "A broadcast source or destination.";
         LinkLocal => "link_local", "A link-local source or destination.";
         Metadata => "metadata", "A cloud metadata address.";
-        Martian => "martian",
-            "Any other address that never belongs on the wire: loopback, unspecified, reserved, IPv4-mapped.";
+        Martian => "martian", "A loopback, unspecified, reserved or IPv4-mapped address.";
         NestedTunnel => "nested_tunnel", "IPIP, 6in4 or GRE sent by a workload.";
         IcmpControl => "icmp_control",
-            "An ICMP message that configures hosts: redirect, router advertisement, neighbour discovery, group membership.";
-        IcmpType => "icmp_type", "An ICMP message that is neither echo nor an error.";
+            "An ICMP redirect, router advertisement, neighbour discovery or group membership message.";
+        IcmpType => "icmp_type", "ICMP other than echo or an error.";
         SpoofedSource => "spoofed_source",
-            "A local packet whose source belongs to another host. An unowned source may reach only local containers.";
-        ForeignSource => "foreign_source", "A packet from a peer that does not own its source address.";
-        Transit => "transit", "A packet from a peer whose destination is not on this host.";
-        NoOwner => "no_owner", "The destination lies in the overlay and nobody owns it.";
+            "A local packet with another host's source address. An unowned source may reach only local containers.";
+        ForeignSource => "foreign_source", "The peer does not own the source address.";
+        Transit => "transit", "A peer's packet is not for this host.";
+        NoOwner => "no_owner", "Nobody owns this overlay destination.";
         UnknownPeer => "unknown_peer", "The peer is not in the tables.";
         PolicyDeny => "policy_deny", "A rule denies the packet.";
         PolicyReject => "policy_reject", "A rule rejects the packet.";
-        PolicyDefault => "policy_default", "No rule matches and the default refuses the packet.";
-        NetworkPolicy => "network_policy", "A NetworkPolicy or ClusterNetworkPolicy of Kubernetes forbids the packet.";
-        PolicyRevoked => "policy_revoked", "The policy changed and no longer allows this flow.";
-        IdentityUnknown => "identity_unknown", "A rule needs the labels of an address, and its host did not send them in time.";
-        TcpFlags => "tcp_flags", "A combination of TCP flags that no stack sends.";
-        TcpNoFlow => "tcp_no_flow", "A TCP segment other than SYN that belongs to no flow.";
-        TcpState => "tcp_state", "A TCP segment that does not fit the state of its flow.";
-        TcpWindow => "tcp_window", "A TCP segment outside the windows of its flow.";
-        TcpOvertaken => "tcp_overtaken", "A TCP segment whose data was already acknowledged: the fast path overtook it. Nothing is lost.";
-        TcpReset => "tcp_reset", "A TCP reset outside the window.";
-        SctpNoFlow => "sctp_no_flow", "An SCTP packet other than INIT that belongs to no flow.";
-        IcmpNoFlow => "icmp_no_flow", "An unsolicited ICMP echo reply, or an echo in the wrong direction for its flow.";
+        PolicyDefault => "policy_default", "No rule matches, and the default refuses.";
+        NetworkPolicy => "network_policy", "A Kubernetes network policy forbids the packet.";
+        PolicyRevoked => "policy_revoked", "The policy no longer allows this flow.";
+        IdentityUnknown => "identity_unknown", "Labels that a rule needs did not arrive in time.";
+        TcpFlags => "tcp_flags", "An invalid combination of TCP flags.";
+        TcpNoFlow => "tcp_no_flow", "A segment other than SYN has no flow.";
+        TcpState => "tcp_state", "The segment does not fit its flow's state.";
+        TcpWindow => "tcp_window", "The segment is outside its flow's windows.";
+        TcpOvertaken => "tcp_overtaken", "The fast path overtook an already acknowledged segment. Nothing is lost.";
+        TcpReset => "tcp_reset", "A reset outside the window.";
+        SctpNoFlow => "sctp_no_flow", "A packet other than INIT has no flow.";
+        IcmpNoFlow => "icmp_no_flow", "An unsolicited echo reply, or an echo against its flow's direction.";
         IcmpUnrelated => "icmp_unrelated", "An ICMP error that quotes no live flow.";
-        IcmpRate => "icmp_rate", "More than 10 ICMP errors a second for one flow.";
-        ConntrackFull => "conntrack_full", "The flow table is full of flows that may not be evicted.";
-        SourceShare => "source_share", "The source has used up its share of the flow table.";
-        FragmentOverlap => "fragment_overlap",
-            "A fragment overlaps another of its datagram, or contradicts its length.";
-        FragmentLimit => "fragment_limit", "Too many fragments are waiting for their first fragment.";
-        FragmentTimeout => "fragment_timeout", "The datagram's first fragment did not arrive in time.";
-        FragmentRefused => "fragment_refused", "A fragment of a datagram whose first fragment was dropped.";
-        TooBig => "too_big", "The packet exceeds the peer's inner MTU and must not be fragmented.";
-        RateLimit => "rate_limit", "More bits per second than a limit allows.";
-        PacketRateLimit => "packet_rate_limit", "More packets per second than a limit allows.";
-        NoService => "no_service", "No service has this virtual address or port.";
+        IcmpRate => "icmp_rate", "Over 10 ICMP errors a second for one flow.";
+        ConntrackFull => "conntrack_full", "The flow table is full, and nothing can be evicted.";
+        SourceShare => "source_share", "The source has used its share of the flow table.";
+        FragmentOverlap => "fragment_overlap", "Fragments overlap or disagree on the length.";
+        FragmentLimit => "fragment_limit", "Too many fragments await their first fragment.";
+        FragmentTimeout => "fragment_timeout", "The first fragment did not arrive in time.";
+        FragmentRefused => "fragment_refused", "The first fragment was dropped.";
+        TooBig => "too_big", "The packet exceeds the peer's MTU and forbids fragmentation.";
+        RateLimit => "rate_limit", "Over a limit on bits per second.";
+        PacketRateLimit => "packet_rate_limit", "Over a limit on packets per second.";
+        NoService => "no_service", "No service has this address or port.";
         NoBackend => "no_backend", "The service has no usable instance.";
         BackendGone => "backend_gone", "The flow's instance has left the service.";
-        ServiceLimit => "service_limit", "The service has reached its limit of flows.";
-        ServiceFlowsFull => "service_flows_full",
-            "The table of service flows is full, or the client has used up its share.";
-        NoGateway => "no_gateway", "The container must leave with an egress address, and no gateway announces it.";
+        ServiceLimit => "service_limit", "The service has reached its flow limit.";
+        ServiceFlowsFull => "service_flows_full", "The table of service flows, or the client's share, is full.";
+        NoGateway => "no_gateway", "No gateway announces the container's egress address.";
     }
 }
 

@@ -11,38 +11,30 @@ overlay_dataplane::drop_reasons! {
     #[repr(usize)]
     pub enum PathDrop {
         Truncated => "underlay_truncated", "A datagram longer than the receive buffer.";
-        Malformed => "underlay_malformed", "A datagram that is neither WireGuard nor gossip.";
-        UnknownSession => "wireguard_unknown_session", "A data message for a session that this host does not have.";
-        Authentication => "wireguard_authentication", "A data message that did not authenticate.";
-        Replay => "wireguard_replay", "A data message that is a duplicate, is too old, or has exhausted the counter.";
-        Handshake => "wireguard_handshake", "A handshake message that is malformed, over the rate limit, or fails \
-            authentication.";
-        HandshakeQueue => "wireguard_handshake_queue",
-            "The queue of handshake messages is full.";
-        GossipQueue => "gossip_queue", "The queue of gossip datagrams is full.";
-        UnknownSource => "plain_unknown_source", "A GRE or IPIP packet whose source is not a peer's validated address.";
-        WrongEncapsulation => "plain_wrong_encapsulation",
-            "A GRE or IPIP packet from a peer that uses another encapsulation.";
-        GreKey => "gre_key", "A GRE packet with a wrong, missing or unexpected key.";
-        GreHeader => "gre_header", "A GRE packet with a wrong, missing or unexpected checksum, or a bad sequence \
-            number.";
+        Malformed => "underlay_malformed", "Neither WireGuard nor gossip.";
+        UnknownSession => "wireguard_unknown_session", "Data for a session that this host lacks.";
+        Authentication => "wireguard_authentication", "Data that failed authentication.";
+        Replay => "wireguard_replay", "Data that is duplicated, too old, or has exhausted the counter.";
+        Handshake => "wireguard_handshake", "A malformed, unauthenticated or rate-limited handshake.";
+        HandshakeQueue => "wireguard_handshake_queue", "The handshake queue is full.";
+        GossipQueue => "gossip_queue", "The gossip queue is full.";
+        UnknownSource => "plain_unknown_source", "GRE or IPIP that is not from a peer's validated address.";
+        WrongEncapsulation => "plain_wrong_encapsulation", "GRE or IPIP from a peer that uses another encapsulation.";
+        GreKey => "gre_key", "A wrong, missing or unexpected GRE key.";
+        GreHeader => "gre_header", "A wrong, missing or unexpected GRE checksum, or a bad sequence number.";
         Inner => "inner_malformed", "The inner packet is not valid IP.";
-        Congestion => "ecn_not_capable",
-            "The path or this host's queue is congested, and the packet cannot carry an ECN mark.";
-        NoSession => "no_session", "The packet waited too long for a WireGuard session, or too many were waiting.";
-        NoPath => "no_path", "The peer's address is unknown, or has not been validated for GRE or IPIP.";
+        Congestion => "ecn_not_capable", "There is congestion, and the packet cannot carry an ECN mark.";
+        NoSession => "no_session", "Packets waited too long for a WireGuard session, or too many waited.";
+        NoPath => "no_path", "The peer's address is unknown, or not validated for GRE or IPIP.";
         UnderlayFull => "underlay_full", "The underlay socket's buffer is full.";
         UnderlayRefused => "underlay_refused", "The kernel refused to send.";
         UnderlayTooBig => "underlay_too_big", "The datagram exceeds the underlay's MTU.";
-        Device => "device", "The TUN device refused a packet, because it is down or gone.";
-        Share => "share", "The host is overloaded, and the packet's source has used up its fair share.";
-        Loop => "loop",
-            "One of this host's own underlay datagrams, read from the TUN: the underlay is routed into the overlay.";
-        Checksum => "checksum",
-            "A local packet with a wrong checksum, which the other host would hide by coalescing it.";
-        UdpJoined => "udp_joined",
-            "UDP datagrams in GRE or IPIP that a network interface joined and that could not be separated again.";
-        Offload => "offload", "A super-packet that cannot be segmented as its header asks.";
+        Device => "device", "The TUN device is down or gone.";
+        Share => "share", "The host is overloaded, and the source has used its share.";
+        Loop => "loop", "The host's own underlay traffic is routed into the overlay.";
+        Checksum => "checksum", "A local packet has a wrong checksum, which coalescing would hide.";
+        UdpJoined => "udp_joined", "UDP in GRE or IPIP that an interface joined could not be separated.";
+        Offload => "offload", "A super-packet cannot be segmented as its header asks.";
     }
 }
 

@@ -63,8 +63,8 @@ fn page_has_every_metric_and_its_figures_are_true() {
     let document = fs::read_to_string(workspace().join("docs/reference/metrics.md")).unwrap();
     let documented: Vec<String> = document
         .lines()
-        // These members are written in a file.
-        .filter(|line| !line.contains("Only on a member with a certificate."))
+        // These members are written in a file, so they have no certificate and no issuer.
+        .filter(|line| !line.contains("Only on "))
         .filter_map(|line| line.strip_prefix("| `overlay_")?.split('`').next())
         .map(|name| format!("overlay_{name}"))
         .collect();

@@ -66,17 +66,17 @@ section! {
             default: Vec::new(),
             default_text: REQUIRED,
             applies: Restart,
-            manual: "This host's container prefixes. They must lie inside the pool, be /29 (/125) or larger, and not \
-                overlap. The first four addresses of each are reserved. The first address of each family's first \
-                prefix is the host's own, and the containers' gateway.",
+            manual: "This host's container prefixes: inside the pool, /29 (/125) or larger, and not overlapping. Each \
+                reserves its first four addresses. The first address of each family's first prefix is the host's own, \
+                and the containers' gateway.",
         }
         /// Further prefixes behind this host that it announces.
         announce: Vec<Prefix> {
             format: PREFIXES,
             default: Vec::new(), // nothing is announced unasked
             applies: Live,
-            manual: "Networks behind this host to announce; at most 46, including those from `overlayctl route add`. \
-                Each needs a [grant](../guide/operations.md), or an `allow` entry on the other members.",
+            manual: "Networks behind this host; at most 46, including those from `overlayctl route add`. Each needs a \
+                [grant](../guide/operations.md#a-network-behind-a-host), or an `allow` entry on the other members.",
         }
         /// Underlay addresses told to the others; empty: found from the routes to them.
         endpoints: Vec<SocketAddr> {
@@ -84,8 +84,8 @@ section! {
             default: Vec::new(), // found from the routes to the members
             default_text: "`[]`: automatic",
             applies: Live,
-            manual: "Where other hosts reach this one; at most 8, with the preferred one first. Set it behind a port \
-                forwarding. If it is empty, the daemon [finds the addresses](#endpoints).",
+            manual: "Where other hosts reach this one; at most 8, the preferred one first. Set it behind a port \
+                forwarding. Otherwise the daemon [finds them](#endpoints).",
         }
     }
 }
@@ -98,8 +98,7 @@ section! {
             format: NAME,
             default: "default".to_owned(), // one cluster needs no name
             applies: Restart,
-            manual: "The cluster's name, which must be the same on all hosts. Hosts of different clusters ignore each \
-                other.",
+            manual: "The cluster's name; the same on all hosts. Different clusters ignore each other.",
         }
         /// Prefixes that all host prefixes are part of.
         pool: Vec<Prefix> {
@@ -107,15 +106,15 @@ section! {
             default: Vec::new(),
             default_text: REQUIRED,
             applies: Restart,
-            manual: "The ranges that contain all hosts' prefixes; the same on all hosts. They must not overlap any \
-                host's own networks or cover the whole address space.",
+            manual: "The ranges that contain all hosts' prefixes; the same on all hosts. They must not overlap a \
+                host's networks or cover every address.",
         }
         /// The name of the TUN device.
         interface: String {
             format: Text("an interface name: 1 to 15 characters without `/` and spaces", is_interface),
             default: "overlay0".to_owned(), // says what it is, and no other program uses it
             applies: Restart,
-            manual: "The name of the TUN device, 1 to 15 characters.",
+            manual: "The TUN device's name, up to 15 characters.",
         }
         /// The UDP port for WireGuard and gossip.
         listen_port: u16 {
@@ -130,32 +129,32 @@ section! {
             default: None, // the underlay MTU less 80, the cost of WireGuard over IPv6
             range: "bytes, 576–65,535",
             applies: Restart,
-            manual: "The MTU of the TUN and of containers. `\"auto\"` takes the smallest underlay MTU towards a \
-                member, up to 9,000, and subtracts 80. With an IPv6 prefix, it never goes below 1,280.",
+            manual: "The MTU of the TUN and containers. `\"auto\"` is the smallest underlay MTU towards a member, up \
+                to 9,000, minus 80. With an IPv6 prefix, it is at least 1,280.",
         }
         /// The encapsulation asked for where a peer names none.
         encapsulation: Encapsulation {
             format: Parsed(expect::ENCAPSULATION),
             default: Encapsulation::Wireguard, // encrypted unless the user says otherwise
             applies: Live,
-            manual: "The default encapsulation to request: `\"wireguard\"`, `\"gre\"` or `\"ipip\"`. The last two need \
-                `trusted_underlay`, and apply only if both ends ask for one of them.",
+            manual: "The default to request: `\"wireguard\"`, `\"gre\"` or `\"ipip\"`. The last two need \
+                `trusted_underlay`, and both ends must ask for one of them.",
         }
         /// Underlay prefixes inside which unencrypted encapsulations are acceptable.
         trusted_underlay: Vec<Prefix> {
             format: PREFIXES,
             default: Vec::new(), // no network is trusted unasked
             applies: Restart,
-            manual: "The underlay ranges in which unencrypted packets are acceptable. Both ends must be inside them. \
-                The daemon opens the raw sockets for GRE and IPIP only if this is set.",
+            manual: "Underlay ranges that may carry unencrypted packets. Both ends must be inside them. Without it, no \
+                GRE or IPIP socket is opened.",
         }
         /// Whether to use super-packets (virtio-net headers, segmentation offloads) on the TUN.
         offload: bool {
             format: Boolean,
             default: true, // super-packets are several times faster; the daemon falls back by itself
             applies: Restart,
-            manual: "Use super-packets on the TUN. The daemon falls back by itself if the kernel refuses. When this is \
-                off, GRE and IPIP also pass through the host's output chains.",
+            manual: "Use super-packets on the TUN, if the kernel can. Without them, GRE and IPIP pass through the \
+                host's output chains.",
         }
         /// Whether WireGuard datagrams may be handed to the kernel in runs, where probes do not find that they are
         /// lost.
@@ -163,8 +162,8 @@ section! {
             format: Boolean,
             default: true, // runs of datagrams are faster, and probes find where they are lost
             applies: Live,
-            manual: "Send WireGuard datagrams to the kernel in batches. The daemon stops doing so if a path to a \
-                member loses them. Turn it off if a path to a foreign peer does.",
+            manual: "Send WireGuard datagrams in batches. Turn it off if a path to a foreign peer loses them; for \
+                members, that is automatic.",
         }
         /// Whether the kernel carries flows that the daemon has allowed.
         fast_path: bool {
@@ -180,7 +179,7 @@ section! {
             default: 16, // most short connections are over by then, and would gain less than the handover costs
             range: "0–1,000,000",
             applies: Restart,
-            manual: "A flow moves to the kernel after this many packets, once both ends have sent something.",
+            manual: "Packets before a flow moves to the kernel, once both ends have sent something.",
         }
         /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
         workers: Option<u16> {
@@ -188,17 +187,16 @@ section! {
             default: None, // one for each core, at most four; one thread handles all of a peer's packets
             range: "1–32",
             applies: Restart,
-            manual: "The number of packet threads. `\"auto\"` means one per core, up to four. One thread receives all \
-                traffic from a given peer, and the first receives all unencrypted traffic. Without `offload`, there is \
-                only one.",
+            manual: "Packet threads. `\"auto\"` is one per core, up to four; without `offload`, there is one. One \
+                thread receives all of a peer's traffic, and the first receives all unencrypted traffic.",
         }
         /// File that holds the X25519 key for foreign WireGuard peers; `None`: a fresh key at every start.
         private_key_file: Option<PathBuf> {
             format: Optional(AbsolutePath),
             default: None,
             applies: Restart,
-            manual: "A file with a permanent WireGuard key, which foreign peers need. Create it with `overlayctl key \
-                generate --kind wireguard --out FILE` or `wg genkey`. Without it, the key changes at every start.",
+            manual: "A file with a permanent WireGuard key for foreign peers, from `overlayctl key generate --kind \
+                wireguard` or `wg genkey`. Without it, the key changes at every start.",
         }
     }
 }
@@ -239,7 +237,7 @@ section! {
             default: 100, // before the main table (32766), room for the user in front
             range: "1–32,000",
             applies: Restart,
-            manual: "The priority of the first routing rule. The next 20 are reserved too.",
+            manual: "The first routing rule's priority. The next 20 are reserved too.",
         }
         /// Route protocol number that marks our routes.
         route_protocol: u8 {
@@ -247,7 +245,7 @@ section! {
             default: 99, // not assigned in rt_protos
             range: "5–255",
             applies: Restart,
-            manual: "The protocol number that identifies the daemon's routes and rules.",
+            manual: "Identifies the daemon's routes and rules.",
         }
         /// Packet mark bit set on what containers send.
         mark_container: u32 {
@@ -255,7 +253,7 @@ section! {
             default: 0x100, // with 0x4b in the top byte, a mark that no other program uses
             range: "one bit",
             applies: Restart,
-            manual: "The mark bit for packets from containers. The top byte of their mark is `0x4b`.",
+            manual: "Marks packets from containers, together with the top byte `0x4b`.",
         }
         /// Packet mark bit of our own underlay sockets.
         mark_socket: u32 {
@@ -263,7 +261,7 @@ section! {
             default: 0x200, // next to plumbing.mark_container
             range: "another bit",
             applies: Restart,
-            manual: "The packet mark of the daemon's own sockets.",
+            manual: "Marks packets from the daemon's sockets.",
         }
         /// Device group of container links.
         group: u32 {
@@ -279,30 +277,29 @@ section! {
             default: "overlay".to_owned(), // says what it is
             range: "letters, digits, `_`; at most 31",
             applies: Restart,
-            manual: "The name of the `inet` and `arp` tables, and the prefix of the others.",
+            manual: "Names the `inet` and `arp` tables, and prefixes the others.",
         }
         /// Whether containers reach the outside through the host's address.
         masquerade: bool {
             format: Boolean,
             default: true, // containers reach the outside
             applies: Restart,
-            manual: "Give containers the host's address when they reach the outside, or a network that this host \
-                announces.",
+            manual: "Give containers the host's address towards the outside and networks that this host announces.",
         }
         /// Whether that includes what other hosts send into a network that this host announces.
         masquerade_remote: bool {
             format: Boolean,
             default: true, // announced networks need no route back
             applies: Restart,
-            manual: "Also masquerade traffic from other hosts into a network that this host announces.",
+            manual: "Also masquerade other hosts' traffic into networks that this host announces.",
         }
         /// Whether containers' packets to and from the overlay skip the host's IP stack.
         shortcut: bool {
             format: Boolean,
             default: true, // small packets cost a third less
             applies: Restart,
-            manual: "Let packets between containers and the overlay skip the host's IP stack. Turn it off to have \
-                [other firewalls](../guide/firewalls.md) see them.",
+            manual: "Let container traffic skip the host's IP stack. Turn it off to have [other \
+                firewalls](../guide/firewalls.md) see it.",
         }
     }
 }
@@ -341,8 +338,7 @@ section! {
             default: 0, // keeping packets costs a copy of each
             range: "seconds, 0–300",
             applies: Restart,
-            manual: "How much history to keep for `overlayctl capture --back`: the first 256 bytes of each packet, up \
-                to 16 MiB in total.",
+            manual: "History for `overlayctl capture --back`: 256 bytes of each packet, up to 16 MiB.",
         }
     }
 }
@@ -355,15 +351,14 @@ section! {
             format: AbsolutePath,
             default: "/var/lib/overlay".into(), // Filesystem Hierarchy Standard, 5.8
             applies: Restart,
-            manual: "The directory for [state files](state-files.md). Only the daemon's user may write to it.",
+            manual: "Holds the [state files](state-files.md). Only the daemon's user may write there.",
         }
         /// State that does not outlive a boot.
         runtime_dir: PathBuf {
             format: AbsolutePath,
             default: "/run/overlay".into(), // Filesystem Hierarchy Standard, 3.15
             applies: Restart,
-            manual: "The directory for the lock, the socket and the newest service connections. It need not survive a \
-                reboot.",
+            manual: "Holds the lock, the socket and the newest service connections. It need not survive a reboot.",
         }
         /// The control socket.
         socket: PathBuf {
@@ -371,8 +366,7 @@ section! {
             default: PathBuf::new(), // inside paths.runtime_dir; filled in when the file is read
             default_text: "`<runtime_dir>/overlayd.sock`",
             applies: Restart,
-            manual: "The control socket. If you change it, give `overlayctl` the path with `--socket` or \
-                `OVERLAY_SOCKET`.",
+            manual: "The control socket. Give `overlayctl` a changed path with `--socket` or `OVERLAY_SOCKET`.",
         }
     }
 }
@@ -427,8 +421,8 @@ section! {
             default: None,
             default_text: "absent",
             applies: Restart,
-            manual: "Up to three servers for all other names. The default is those in the host's `/etc/resolv.conf`, \
-                and `[]` turns forwarding off.",
+            manual: "Up to three servers for other names, by default those in `/etc/resolv.conf`. `[]` turns \
+                forwarding off.",
         }
     }
 }
@@ -443,9 +437,8 @@ section! {
             // private, and not what containers usually have
             default: ["10.96.0.0/16", "fd96:6f76:6c00::/112"].iter().filter_map(|text| text.parse().ok()).collect(),
             applies: Live,
-            manual: "The range for service addresses: at most one prefix per family, the same on all hosts. It must \
-                not overlap the pool or Kubernetes' Service range, which is often 10.96.0.0/12. With `[]`, services \
-                get no addresses.",
+            manual: "Service addresses: at most one prefix per family, the same on all hosts, or `[]` for none. It \
+                must not overlap the pool or Kubernetes' Service range, often 10.96.0.0/12.",
         }
         /// The datacenter that Consul's clients are told.
         datacenter: String {
@@ -483,7 +476,7 @@ section! {
             format: Optional(AbsolutePath),
             default: None,
             applies: Live,
-            manual: "A file that gets one line of JSON per finished connection. Under the systemd unit, it must be in \
+            manual: "A file with one JSON line per finished connection. The systemd unit allows only \
                 `/var/log/overlay`.",
         }
         /// The zone this host is in; empty: none.

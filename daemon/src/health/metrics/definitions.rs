@@ -92,185 +92,201 @@ macro_rules! metrics {
 metrics! {
     "The daemon" {
         BuildInfo = Gauge "overlay_build_info" "" ["version"]
-            "Always 1. The label is the running release.";
+            "Always 1. The label is the running release."
+            manual: "Always 1.";
         DaemonStart = Gauge "overlay_daemon_start_time" "seconds" []
-            "When the daemon started, in seconds since 1970.";
+            "When the daemon started, in seconds since 1970."
+            manual: "Unix time.";
         DaemonReady = Gauge "overlay_daemon_ready" "" []
-            "1 once startup is complete and every member has been tried.";
+            "1 once startup is complete and every member has been tried."
+            manual: "1 once started and every member has been tried.";
         DaemonProblems = Gauge "overlay_daemon_problems" "" []
             "Problems of this host that overlayctl status shows; those of single peers are not counted."
-            manual: "Problems that `overlayctl status` shows for this host, excluding those of individual peers.";
+            manual: "Problems in `status`, without those of peers.";
         DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
             "Faults of the kernel, a network card or a path that the daemon works around; overlayctl status names \
              them."
-            manual: "Faults of the kernel, a network card or a path that the daemon works around. `overlayctl status` \
-                     lists them.";
+            manual: "Active [fallbacks](doctor-checks.md#fallbacks).";
         DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
             "Reloads of the configuration, applied or refused."
-            manual: "Configuration reloads: `applied` or `refused`.";
+            manual: "`applied` or `refused`.";
         CertificateExpiry = Gauge "overlay_certificate_expiry_time" "seconds" []
             "When this host's certificate expires, in seconds since 1970; only of a member by certificate."
-            manual: "When this host's certificate expires, in seconds since 1970. If less than a third of its validity \
-                     is left, no issuer is answering. Only on a member with a certificate.";
+            manual: "Unix time. Only on a member with a certificate.";
         IssuerRoom = Gauge "overlay_issuer_room" "hosts" []
             "Hosts that this issuer can still admit; only of an issuer."
-            manual: "How many more hosts this issuer can admit. Each `ca export` takes up to half, and hosts that are \
-                     not issuers have no room. Only on a member with a certificate.";
+            manual: "Hosts that this issuer can still admit. Only on an issuer.";
         PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
             "Always 1; the label is a hash of the policy in force, equal on hosts with the same rules."
-            manual: "Always 1. The label is a hash of the policy in force, so it matches on hosts with the same \
-                     default and rules.";
+            manual: "Always 1. The label is a hash of the policy in force.";
         PolicyRules = Gauge "overlay_policy_rules" "" []
-            "Rules in force, not counting the default.";
+            "Rules in force, not counting the default."
+            manual: "Rules in force, without the default.";
         PolicyWarnings = Gauge "overlay_policy_warnings" "" []
             "Rules that do not do what they seem to."
-            manual: "Rules that do not do what they appear to. `overlayctl status` explains each.";
+            manual: "Misleading rules, which `status` explains.";
         KubernetesPolicies = Gauge "overlay_kubernetes_policies" "" ["kind"]
-            "Network policies that this node enforces: `NetworkPolicy` or `ClusterNetworkPolicy`.";
+            "Network policies that this node enforces: `NetworkPolicy` or `ClusterNetworkPolicy`."
+            manual: "`NetworkPolicy` or `ClusterNetworkPolicy`.";
         KubernetesAudited = Gauge "overlay_kubernetes_audited_policies" "" []
             "Network policies in audit mode.";
         KubernetesPods = Gauge "overlay_kubernetes_pods" "" ["state"]
             "Pods known to this node's network policies: `own`, `remote`, or `awaited` for local pods whose labels are \
-             missing.";
+             missing."
+            manual: "`own`, `remote`, or `awaited` while a local pod's labels are missing.";
         PolicyClusterRevision = Gauge "overlay_policy_cluster_revision" "" []
-            "The revision of the cluster's policy in force here, or 0 if the host's own policy applies.";
+            "The revision of the cluster's policy in force here, or 0 if the host's own policy applies."
+            manual: "0 if the host's own policy applies.";
         PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]
             "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed)."
-            manual: "Revisions of the cluster's policy: `applied`, `refused`, or `lapsed` for lack of a confirmation.";
+            manual: "Revisions `applied`, `refused`, or `lapsed` without confirmation.";
         PolicyAudited = Counter "overlay_policy_audited_connections" "" ["gate"]
             "New connections that passed only because a network policy of Kubernetes is on audit."
-            manual: "New connections that passed only because a network policy is in audit mode: `egress` or \
-                     `ingress`.";
+            manual: "Connections that only audit mode let pass: `egress` or `ingress`.";
     }
     "Peers" {
         PeerInfo = Gauge "overlay_peer_info" "" ["peer" "kind" "encapsulation"]
             "Always 1; the labels say member or foreign, and how packets to it are carried now."
-            manual: "Always 1. `kind` is `member` or `foreign`, and `encapsulation` is the one in use: `wireguard`, \
-                     `gre` or `ipip`.";
+            manual: "Always 1. `kind` is `member` or `foreign`.";
         PeerControl = Gauge "overlay_peer_control_state" "" ["peer"]
-            "Whether gossip reaches the member: 0 down, 1 never heard of, 2 suspect, 3 up. Members only.";
+            "Whether gossip reaches the member: 0 down, 1 never heard of, 2 suspect, 3 up. Members only."
+            manual: "Gossip with a member: 0 down, 1 never heard, 2 suspect, 3 up.";
         PeerData = Gauge "overlay_peer_data_state" "" ["peer"]
             "Whether packets come back from the peer: 0 down, 1 nothing known, 2 up."
-            manual: "Whether packets come back from the peer: 0 down, 1 unknown, 2 up. A foreign peer is up if it sent \
-                     a packet in the last 180 s.";
+            manual: "0 down, 1 unknown, 2 up. A foreign peer is up for 180 s after each packet from it.";
         PeerRoundTrip = Gauge "overlay_peer_round_trip" "seconds" ["peer"]
             "Smoothed round trip of data-path probes through the encapsulation in use. Members only, from the first \
              answer on."
-            manual: "The smoothed round-trip time of probes through the tunnel. Members only, after the first answer.";
+            manual: "Smoothed, from probes through the tunnel. Members only.";
         PeerLoss = Gauge "overlay_peer_probe_loss" "ratio" ["peer"]
-            "The share of the last 32 tunnel probes that were lost. Members only, after the first answer.";
+            "The share of the last 32 tunnel probes that were lost. Members only, after the first answer."
+            manual: "Over the last 32 probes. Members only.";
         PeerHandshakeAge = Gauge "overlay_peer_handshake_age" "seconds" ["peer"]
             "Time since the last WireGuard handshake, from the first one on."
-            manual: "The time since the last WireGuard handshake, once there has been one. A busy tunnel has one every \
-                     two minutes, and an idle one has none.";
+            manual: "A busy WireGuard tunnel has a handshake every two minutes, and an idle one has none.";
         PeerMtu = Gauge "overlay_peer_mtu" "bytes" ["peer"]
-            "The largest inner packet that reaches the peer in one piece.";
+            "The largest inner packet that reaches the peer in one piece."
+            manual: "The largest unfragmented inner packet.";
         PeerSentBytes = Counter "overlay_peer_sent" "bytes" ["peer"]
-            "Inner bytes sent to the peer.";
+            "Inner bytes sent to the peer."
+            manual: "Inner bytes.";
         PeerReceivedBytes = Counter "overlay_peer_received" "bytes" ["peer"]
-            "Inner bytes received from the peer.";
+            "Inner bytes received from the peer."
+            manual: "Inner bytes.";
         PeerSentPackets = Counter "overlay_peer_sent" "packets" ["peer"]
             "Inner packets sent to the peer."
-            manual: "Inner packets sent to the peer; a super-packet counts as its segments.";
+            manual: "Inner packets, counting each segment.";
         PeerReceivedPackets = Counter "overlay_peer_received" "packets" ["peer"]
-            "Inner packets received from the peer.";
+            "Inner packets received from the peer."
+            manual: "Inner packets.";
     }
     "Packets" {
         FilterAcceptedPackets = Counter "overlay_filter_accepted" "packets" ["direction"]
             "Packets the filter let pass, outbound (from containers) or inbound (from peers)."
-            manual: "Packets that the filter allowed: `outbound` from containers, `inbound` from peers.";
+            manual: "`outbound` from containers, `inbound` from peers.";
         FilterAcceptedBytes = Counter "overlay_filter_accepted" "bytes" ["direction"]
-            "Inner bytes of the packets that the filter allowed.";
+            "Inner bytes of the packets that the filter allowed."
+            manual: "Inner bytes.";
         FilterDropped = Counter "overlay_filter_dropped" "packets" ["reason"]
             "Packets dropped by source checks, filter, connection tracking and MTU."
-            manual: "Packets that the filter dropped, by [reason](drop-reasons.md#in-the-filter).";
+            manual: "Drops [in the filter](drop-reasons.md#in-the-filter).";
         FilterAnswers = Counter "overlay_filter_answers" "packets" []
-            "ICMP errors and TCP resets sent for dropped packets.";
+            "ICMP errors and TCP resets sent for dropped packets."
+            manual: "ICMP errors and TCP resets sent.";
         PathDropped = Counter "overlay_path_dropped" "packets" ["reason"]
             "Datagrams and packets dropped before the filter saw them, or after it let them pass."
-            manual: "Packets dropped outside the filter, by [reason](drop-reasons.md#before-and-after-the-filter).";
+            manual: "Drops [outside the filter](drop-reasons.md#before-and-after-the-filter).";
     }
     "Tracked flows" {
         ConntrackFlows = Gauge "overlay_conntrack_flows" "" []
             "Flows tracked.";
         ConntrackLimit = Gauge "overlay_conntrack_limit_flows" "" []
             "Flows tracked at most."
-            manual: "The size of the flow table (`limits.conntrack_entries`).";
+            manual: "`limits.conntrack_entries`.";
         ConntrackSaves = Counter "overlay_conntrack_saves" "" ["outcome"]
             "Attempts to save the flows for a restart, done or failed."
-            manual: "Attempts to save the flows for a restart: `done`, `failed`.";
+            manual: "Saves for a restart: `done` or `failed`.";
         ConntrackSaved = Gauge "overlay_conntrack_saved_flows" "" []
-            "Flows in the last saved file.";
+            "Flows in the last saved file."
+            manual: "Flows in the last save.";
         ConntrackSaveTime = Gauge "overlay_conntrack_save_duration" "seconds" []
             "How long the last save took.";
         FastPathEnabled = Gauge "overlay_fast_path_enabled" "" []
-            "1 if the kernel carries flows that the daemon has allowed, else 0.";
+            "1 if the kernel carries flows that the daemon has allowed, else 0."
+            manual: "1 or 0.";
         FastPathFlows = Gauge "overlay_fast_path_flows" "" []
             "Flows that the kernel carries.";
         FastPathLimit = Gauge "overlay_fast_path_limit_flows" "" []
-            "The maximum number of flows that the kernel can carry.";
+            "The maximum number of flows that the kernel can carry."
+            manual: "The most that it can carry.";
         FastPathPackets = Counter "overlay_fast_path_packets" "" []
-            "Packets that the kernel has carried. The other packet counters include them.";
+            "Packets that the kernel has carried. The other packet counters include them."
+            manual: "The other packet counters include these.";
     }
     "Names and ports" {
         DnsQueries = Counter "overlay_dns_queries" "" ["outcome"]
             "Questions about names: answered, forwarded, failed after forwarding, refused, or no question at all \
              (malformed)."
-            manual: "DNS queries: `answered` locally, `forwarded`, `failed` after forwarding, `refused` or \
-                     `malformed`.";
+            manual: "`answered` locally, `forwarded`, `failed` after forwarding, `refused` or `malformed`.";
         DnsNames = Gauge "overlay_dns_names" "" ["kind"]
             "Names known here, of hosts or containers."
-            manual: "Names that this host knows: `host` or `container`.";
+            manual: "`host` or `container`.";
         DnsLearned = Gauge "overlay_dns_learned_addresses" "" []
-            "Pairs of a domain name and an address that this node's pods have learned from the cluster's DNS.";
+            "Pairs of a domain name and an address that this node's pods have learned from the cluster's DNS."
+            manual: "Name and address pairs that local pods have resolved.";
         DnsLearnedEvictions = Counter "overlay_dns_learned_evictions" "" []
-            "Learned pairs of a name and an address that were evicted because their pod had too many.";
+            "Learned pairs of a name and an address that were evicted because their pod had too many."
+            manual: "Pairs evicted because a pod had too many.";
         PortsPublished = Gauge "overlay_ports_published" "" []
-            "Ports that this host publishes for containers.";
+            "Ports that this host publishes for containers."
+            manual: "Published ports.";
     }
     "Services" {
         ServiceConnections = Counter "overlay_service_connections" "" ["service" "result"]
             "Connections from this host to services by their address: opened; of these tried again at another \
              instance (retried), without an answer (failed), over a limit (limited), or refused because no instance \
              was left (no_backend)."
-            manual: "Connections `opened`, and how many of them were `retried` at another instance, `failed` without \
-                     an answer, were `limited`, or found `no_backend`.";
+            manual: "`opened`, and of those `retried`, `failed`, `limited` or `no_backend`.";
         ServiceActive = Gauge "overlay_service_connections_active" "" ["service"]
             "Connections from this host to the service now."
-            manual: "Open connections. An answered UDP flow counts until it has been idle for 10 s.";
+            manual: "An answered UDP flow counts, also towards `limits`, until idle for 10 s.";
         ServicePending = Gauge "overlay_service_pending" "" ["service"]
-            "Open connections that no instance has answered yet.";
+            "Open connections that no instance has answered yet."
+            manual: "Connections not yet answered.";
         ServiceConnect = Histogram "overlay_service_connect" "seconds" ["service"]
-            "How long instances took to answer a connect.";
+            "How long instances took to answer a connect."
+            manual: "Time until an instance answers.";
         ServiceBytes = Counter "overlay_service" "bytes" ["service" "direction"]
             "Bytes sent to the service by its address, and received."
-            manual: "Bytes `sent` to the service and `received` from it.";
+            manual: "`sent` or `received`.";
         ServicePicks = Counter "overlay_service_backend_picks" "" ["service" "instance"]
             "Connections given to each instance."
-            manual: "Connections sent to each instance, which is labelled HOST/ID. The series appears with the first \
-                     one.";
+            manual: "Connections per instance, labelled HOST/ID.";
         ServiceBackends = Gauge "overlay_service_backends" "" ["service" "state"]
             "Instances of the service as this host sees them: passing, warning, critical, draining."
-            manual: "Instances as this host sees them: `passing`, `warning`, `critical`, `draining`.";
+            manual: "`passing`, `warning`, `critical` or `draining`.";
         ServiceEjected = Gauge "overlay_service_ejected" "" ["service"]
-            "Instances that this host avoids because connections to them failed.";
+            "Instances that this host avoids because connections to them failed."
+            manual: "Instances avoided after failed connections.";
         CheckStatus = Gauge "overlay_check_status" "" ["service" "instance" "check"]
-            "Health checks of this host: 0 passing, 1 warning, 2 critical.";
+            "Health checks of this host: 0 passing, 1 warning, 2 critical."
+            manual: "Local checks: 0 passing, 1 warning, 2 critical.";
         HttpRequests = Counter "overlay_http_requests" "" ["code"]
             "Answers of the HTTP server for services, by kind of code."
-            manual: "Responses of the [HTTP API](http-api.md), by class: `2xx`, `4xx` or `5xx`.";
+            manual: "[HTTP API](http-api.md) responses: `2xx`, `4xx` or `5xx`.";
         HttpWaiting = Gauge "overlay_http_blocking_queries" "" []
-            "HTTP requests that are waiting for a change.";
+            "HTTP requests that are waiting for a change."
+            manual: "Requests waiting for a change.";
     }
     "Edge addresses" {
         EdgeAddresses = Gauge "overlay_edge_addresses" "" ["purpose" "state"]
             "Public and egress addresses, by this host's part in them."
-            manual: "`public` and `egress` addresses, by this host's part in them: `announcing`, `standby`, `blocked`, \
-                     `not_a_candidate`.";
+            manual: "`public` or `egress`; this host is `announcing`, `standby`, `blocked` or `not_a_candidate`.";
         EdgeUnannounced = Gauge "overlay_edge_unannounced" "" ["purpose"]
             "Addresses that no reachable host announces.";
         EdgeTakeovers = Counter "overlay_edge_takeovers" "" []
-            "Times that this host began to announce an address.";
+            "Times that this host began to announce an address."
+            manual: "Announcements that this host began.";
     }
     "Gossip" {
         GossipReceived = Counter "overlay_gossip_received" "datagrams" []
@@ -279,27 +295,28 @@ metrics! {
             "Gossip datagrams sent.";
         GossipDropped = Counter "overlay_gossip_dropped" "datagrams" ["reason"]
             "Gossip datagrams not accepted or not sent."
-            manual: "Datagrams rejected or not sent: `malformed`, `unknown_sender`, `unauthenticated`, `replayed`, \
-                     `rate_limited`, `unknown_message` or `queue_full`.";
+            manual: "Rejected or unsent: `malformed`, `unknown_sender`, `unauthenticated`, `replayed`, `rate_limited`, \
+                     `unknown_message` or `queue_full`.";
         GossipRecordsRefused = Counter "overlay_gossip_refused" "records" []
-            "Records refused for an unknown owner, a wrong signature or an exceeded limit.";
+            "Records refused for an unknown owner, a wrong signature or an exceeded limit."
+            manual: "Records with an unknown owner, a wrong signature or an exceeded limit.";
         GossipLabelsRefused = Counter "overlay_gossip_labels_refused" "addresses" []
-            "Addresses whose labels were refused because the signer does not own them, or they are a host's own.";
+            "Addresses whose labels were refused because the signer does not own them, or they are a host's own."
+            manual: "Labels for a host's own address, or one that the signer does not own.";
     }
     "The worker" {
         WorkerTurns = Counter "overlay_worker_turns" "" []
             "Iterations of the workers' loop.";
         WorkerSleeps = Counter "overlay_worker_sleeps" "" []
             "Turns that ended in waiting for work."
-            manual: "Turns that ended in a wait for work. Its rate is how often workers are woken.";
+            manual: "Turns that ended in a wait.";
         WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
             "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its \
              replay window."
-            manual: "Time that workers waited for each other, at a peer's lock or to stay within its replay window.";
+            manual: "Time that workers waited for each other.";
         WorkerMessages = Counter "overlay_worker_messages" "" ["source"]
             "Messages taken in by system calls, each up to 64 packets, from the underlay or the device; by turns \
              that did not sleep, the batch."
-            manual: "Messages read from the `underlay` or the `device`, each with up to 64 packets. Divide by the \
-                     turns that did not sleep to get the batch size.";
+            manual: "Messages of up to 64 packets from the `underlay` or `device`.";
     }
 }
