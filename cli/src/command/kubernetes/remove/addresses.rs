@@ -9,6 +9,9 @@ use crate::command::kubernetes::objects::{items, list, name, text};
 /// The condition in which the issuer names the addresses that it gave to a Service, separated by commas.
 const CONDITION: &str = "overlay.internal/AddressAssigned";
 
+/// How often one Service is patched at most.
+const ATTEMPTS: u32 = 5;
+
 /// Whether any Service has an address from the issuer.
 pub(super) fn are_assigned(kubectl: &Kubectl) -> Result<bool, ApiError> {
     Ok(items(&services(kubectl)?).iter().any(|service| patch(service).is_some()))
@@ -17,9 +20,28 @@ pub(super) fn are_assigned(kubectl: &Kubectl) -> Result<bool, ApiError> {
 /// Removes the issuer's addresses and its condition from every Service.
 pub(super) fn release(kubectl: &Kubectl) -> Result<(), ApiError> {
     for service in items(&services(kubectl)?) {
-        let Some(patch) = patch(service) else { continue };
-        let (namespace, patch) = (text(&service["metadata"]["namespace"]), format!("--patch={patch}"));
-        kubectl.run(&["patch", "service", name(service), "--namespace", namespace, "--subresource=status", &patch])?;
+        let object = ["service", name(service), "--namespace", text(&service["metadata"]["namespace"])];
+        let apply = |patch: &Value| {
+            kubectl.run(&[&["patch"], &object[..], &["--subresource=status", &format!("--patch={patch}")]].concat())
+        };
+        release_one(service.clone(), |patch| apply(patch).map(drop), || kubectl.get(&object))?;
+    }
+    Ok(())
+}
+
+/// A patch fails if the Service has changed or gone since it was read, so it is read again then.
+fn release_one(
+    mut service: Value,
+    apply: impl Fn(&Value) -> Result<(), ApiError>,
+    read: impl Fn() -> Result<Value, ApiError>,
+) -> Result<(), ApiError> {
+    for attempt in 1.. {
+        let Some(patch) = patch(&service) else { break };
+        match apply(&patch) {
+            Ok(()) => break,
+            Err(error) if attempt == ATTEMPTS => return Err(error),
+            Err(_) => service = read()?,
+        }
     }
     Ok(())
 }
@@ -42,7 +64,22 @@ fn patch(service: &Value) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_control::Code;
+
     use super::*;
+
+    #[test]
+    fn service_that_changed_or_went_meanwhile_is_no_failure() {
+        let status = json!({ "conditions": [{ "type": CONDITION }] });
+        let at = |version: u8| json!({ "metadata": { "resourceVersion": version }, "status": status });
+        let apply = |patch: &Value| match patch["metadata"]["resourceVersion"].as_u64() {
+            Some(2) => Ok(()),
+            _ => Err(ApiError::new(Code::Io, "patch", "conflict", "")),
+        };
+        assert!(release_one(at(1), apply, || Ok(at(2))).is_ok());
+        assert!(release_one(at(1), apply, || Ok(Value::Null)).is_ok());
+        assert!(release_one(at(1), apply, || Ok(at(1))).is_err());
+    }
 
     #[test]
     fn only_the_addresses_that_the_condition_names_are_removed() {
