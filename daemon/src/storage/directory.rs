@@ -119,7 +119,7 @@ fn way_back(path: &Path) -> &'static str {
         Some("issuer") => {
             "move issuer.a and issuer.b away and `overlayctl ca import` on a member; never put old copies back"
         }
-        _ => "move both copies away; docs/guide/operations.md says what was in them",
+        _ => "move both copies away; docs/reference/state-files.md says what was in them",
     }
 }
 
