@@ -73,6 +73,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "upstream-policy",
         "upstream-cluster-policy",
         "flannel",
+        "other-clusters",
     ],
     open: &[],
     program: "overlay-kubernetes-soak",

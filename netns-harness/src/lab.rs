@@ -279,7 +279,7 @@ impl Lab {
     }
 
     /// The path of a program as it is installed on a host.
-    pub(crate) fn program(&self, host: &Host, name: &str) -> String {
+    pub fn program(&self, host: &Host, name: &str) -> String {
         let own = host.programs.lock().unwrap_or_else(PoisonError::into_inner);
         own.as_ref().unwrap_or(&self.binaries).path(name)
     }

@@ -67,11 +67,10 @@ impl Node<'_> {
     }
 
     /// Stops kube-proxy and removes its rules if it runs, then starts it in a mode and waits for its rules.
-    pub(super) fn switch_kube_proxy(&self, control_plane: &ControlPlane<'_>, mode: KubeProxy) -> Result<()> {
+    pub fn switch_kube_proxy(&self, control_plane: &ControlPlane<'_>, mode: KubeProxy) -> Result<()> {
         if self.has_kube_proxy() {
-            self.host.kill("kube-proxy")?;
-            self.host.run(&["kube-proxy", "--config", KUBE_PROXY_CONFIG, "--cleanup"])?;
-            fs::remove_file(self.host.on_disk(KUBE_PROXY_CONFIG))?;
+            self.stop_kube_proxy()?;
+            self.host.run(&["kube-proxy", "--cleanup"])?;
         }
         // kube-proxy writes the rules of a family at once, and those for NodePorts with all others.
         let listings = match mode {
@@ -88,6 +87,12 @@ impl Node<'_> {
                 .with_context(|| self.host.log_tail("kube-proxy"))?;
         }
         Ok(())
+    }
+
+    /// Ends kube-proxy for good and leaves its rules, as deleting its DaemonSet does.
+    pub fn stop_kube_proxy(&self) -> Result<()> {
+        self.host.kill("kube-proxy")?;
+        Ok(fs::remove_file(self.host.on_disk(KUBE_PROXY_CONFIG))?)
     }
 
     fn has_kube_proxy(&self) -> bool {

@@ -1,18 +1,19 @@
-//! A cluster with flannel and kube-proxy moves to the overlay under traffic, by the commands of the guide. One node goes back on the way.
+//! A cluster with flannel and kube-proxy moves to the overlay under traffic, by the commands of the guide. A first attempt is
+//! abandoned, and in the second one node goes back on the way.
 
-mod guide;
 mod traffic;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{KubeProxy, Kubernetes, Spec};
 use std::time::Instant;
 
-use self::guide::{blocks, follow};
 use self::traffic::Traffic;
+use super::guide::{FROM_FLANNEL, Line, block, lines};
 use super::rollout::figures;
 use super::site::{THREE_NODES, eventually, status, wait_for_problem, wait_healthy};
 use crate::figures::{Bound, Figure, Run};
 use crate::lab_name;
+use crate::page::Block;
 
 /// Prints whatever a node has of flannel, and the copy of our list that was needed beside it.
 const LEFT_ON_NODE: &str = "{ ip address; ip route show table all; ip -6 route show table all; nft list ruleset; cat /proc/[0-9]*/comm; \
@@ -28,12 +29,19 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     cluster.load_image()?;
     let mut traffic = Traffic::start(&cluster)?;
     traffic.check(&["n1", "n2", "n3"])?;
-    let ([prepare], [back, _]) = (blocks("Prepare")?, blocks("Going back")?);
-    let forward = blocks::<2>("Move each node")?.concat();
+    let prepare =
+        lines(FROM_FLANNEL, "kubectl label nodes --all node-restriction.kubernetes.io/overlay-flannel=pending")?;
+    let forward = [lines(FROM_FLANNEL, "kubectl taint node")?, lines(FROM_FLANNEL, "kubectl uncordon")?].concat();
+    let back = lines(FROM_FLANNEL, "kubectl drain")?;
+    for block in [&prepare, &forward, &back] {
+        traffic.during(Some("n1"), || follow(&cluster, block, "n1"))?;
+    }
+    traffic.during(None, || abandon(&cluster))?;
+    traffic.check(&["n1", "n2", "n3"])?;
     let start = Instant::now();
 
     traffic.during(None, || follow(&cluster, &prepare, ""))?;
-    let steps: [(&str, &str, &[&str]); 5] = [
+    let steps: [(&[Line], &str, &[&str]); 5] = [
         (&forward, "n1", &["n2", "n3"]),
         (&forward, "n2", &["n3"]),
         (&back, "n2", &["n2", "n3"]),
@@ -68,13 +76,41 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     Ok(all)
 }
 
+/// Runs a block with `NODE` set. The lab stands in for ssh and for a reboot.
+fn follow(cluster: &Kubernetes, block: &[Line], node: &str) -> Result<()> {
+    const SSH: &str = "ssh $NODE ";
+    for line in block {
+        let outcome = match line.command().strip_prefix(SSH) {
+            Some("sudo reboot") => cluster.node(node).and_then(|node| node.crash().and_then(|()| node.boot())),
+            Some(_) => line.with(SSH, "").run_on(cluster, node).map(drop),
+            None => line.after(&format!("NODE={node}")).run(cluster).map(drop),
+        };
+        outcome.with_context(|| cluster.describe())?;
+    }
+    Ok(())
+}
+
+/// Gives the move up once all nodes are back on flannel. Nothing of ours may be left.
+fn abandon(cluster: &Kubernetes) -> Result<()> {
+    let [remove, unlabel] = block(FROM_FLANNEL, "overlayctl kubernetes remove")?;
+    follow(cluster, &[remove.confirmed(), unlabel], "")?;
+    let objects = cluster.kubectl(&["get", KINDS, "-A", "--show-labels"])?;
+    ensure!(!objects.contains("overlay"), "an object or a label is left:\n{objects}");
+    let files =
+        cluster.host("n1").run(&["find", "/etc/cni/net.d", "/opt/cni/bin", "/var/lib/overlay", "-mindepth", "1"])?;
+    ensure!(!files.contains("overlay"), "n1 is left with\n{files}");
+    Ok(())
+}
+
 fn remove_flannel(cluster: &Kubernetes) -> Result<()> {
-    let [uninstall, on_node, end] = blocks("Remove flannel")?;
-    follow(cluster, &uninstall, "")?;
+    follow(cluster, &lines(FROM_FLANNEL, "kubectl delete namespace kube-flannel")?, "")?;
+    // It has a loop of several lines, so it runs as one script.
+    let on_node = Block::find(FROM_FLANNEL, "rm -rf /etc/cni/net.d/10-flannel.conflist")?.lines.join("\n");
     let nodes = cluster.spec().node_names();
     for node in &nodes {
         cluster.host(node).run(&["sh", "-ec", &on_node])?;
     }
+    let end = lines(FROM_FLANNEL, "kubectl label nodes --all node-restriction.kubernetes.io/overlay-flannel-")?;
     follow(cluster, &end, "")?;
     wait_healthy(cluster)?;
     eventually("the agents to remove the copies of their lists", || {

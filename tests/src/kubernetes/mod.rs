@@ -8,8 +8,10 @@ pub mod client;
 pub mod fixture;
 mod flannel;
 mod footprint;
+pub mod guide;
 pub mod load;
 pub mod objects;
+mod other_clusters;
 mod outage;
 pub mod policy;
 mod propagation;
@@ -51,4 +53,9 @@ pub const ROWS: &[Row] = &[
         run: upstream::cluster_policy::run,
     },
     Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
+    Row {
+        name: "other-clusters",
+        about: "the guide's image, settings and other directories work",
+        run: other_clusters::run,
+    },
 ];

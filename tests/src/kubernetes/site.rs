@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::client::ask;
+use super::guide::{KUBERNETES, block};
 use super::objects::{
     DAEMON_SETS, POD_PORT, SERVICE_PORT, SERVICES, cluster_ips, create_service, pod_template, workload,
 };
@@ -139,9 +140,10 @@ pub fn join_outside(cluster: &Kubernetes) -> Result<Container> {
         return Ok(container);
     }
     lab.start_daemon(OUTSIDE_HOST)?;
-    let token =
-        cluster.kubectl(&["-n", NAMESPACE, "exec", "deployment/overlay-issuer", "--", "overlayctl", "invite"])?;
-    lab.ctl_ok(OUTSIDE_HOST, &["join", token.trim(), "--name", "laptop"])?;
+    // The other two commands are about names.
+    let [invite, join, _, _] = block(KUBERNETES, "kubectl -n overlay-system exec deployment/overlay-issuer")?;
+    // A lab host has the name of the real machine.
+    join.with("OVL1-…", &format!("{} --name laptop", invite.run(cluster)?.trim())).run(cluster)?;
     lab.add_container(OUTSIDE_HOST, "c1")
 }
 

@@ -10,6 +10,7 @@ mod step3_services;
 mod step3_ways_in;
 mod step4_domain_names;
 mod step4_explanations;
+mod step4_guides;
 mod step4_policy;
 mod step4_policy_try;
 mod step4_policy_ways;

@@ -1,19 +1,19 @@
 //! The cluster that all tests share, and the order in which they get it.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::Profile;
 use overlay_netns_harness::image::build_programs;
-use overlay_netns_harness::kubernetes::{self, API_HOST, Kubernetes};
+use overlay_netns_harness::kubernetes::{self, Kubernetes, is_ready};
 use overlay_tests::kubernetes::fixture::{Fixture, wait_for_ways};
+use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::site::THREE_NODES;
 use overlay_tests::{can_have, can_make_namespaces, lab_name};
 use std::collections::BTreeSet;
-use std::process::Output;
 use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
 /// What `overlayctl kubernetes check` said before the network was installed.
-pub(crate) static FIRST_CHECK: OnceLock<Output> = OnceLock::new();
+pub(crate) static FIRST_CHECK: OnceLock<String> = OnceLock::new();
 
 /// Runs a test when its turn has come. An ERROR line in the log of one of our pods fails it.
 pub(crate) fn in_turn(test: impl FnOnce(&Fixture) -> Result<()>) {
@@ -69,10 +69,13 @@ fn make() -> Result<Fixture> {
     let cluster = Kubernetes::create(&lab_name("kube"), THREE_NODES, binaries)?;
     cluster.lab().remove_at_exit();
     cluster.load_image()?;
-    let first_check = cluster.host(API_HOST).command(&["overlayctl", "kubernetes", "check"])?.output()?;
-    FIRST_CHECK.get_or_init(|| first_check);
     println!("Kubernetes runs and has the image after {:.1?}", start.elapsed());
-    cluster.apply_manifest()?;
+    let [check, apply, wait] = block(KUBERNETES, "overlayctl kubernetes check")?;
+    let first_check = check.run(&cluster)?;
+    FIRST_CHECK.get_or_init(|| first_check);
+    apply.run(&cluster)?;
+    wait.run(&cluster).with_context(|| cluster.describe())?;
+    ensure!(cluster.api().list("/api/v1/nodes")?.iter().all(is_ready), "the guide goes on before the nodes are Ready");
     let fixture = Fixture::new(cluster)?;
     wait_for_ways(&fixture.cluster_ip_ways("n1")?)?;
     println!("the pods reach each other after {:.1?}", start.elapsed());

@@ -1,19 +1,31 @@
 //! What `kubectl apply` leaves, the check before it, and the example.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, POD_RANGES, SERVICE_RANGES};
-use overlay_netns_harness::workspace;
+use overlay_tests::kubernetes::fixture::Fixture;
+use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::objects::{pod_template, workload};
 use overlay_tests::kubernetes::site::{eventually, status, wait_healthy};
 
 use crate::shared::{FIRST_CHECK, in_turn};
 
+/// The Deployment of the example.
+pub(crate) const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
+
+/// Deploys the example and calls it by name, as the guide does.
+pub(crate) fn deploy_web(shared: &Fixture) -> Result<()> {
+    let [apply, wait, call] = block(KUBERNETES, "kubectl apply -f examples/kubernetes/web.yaml")?;
+    apply.run(&shared.cluster)?;
+    wait.run(&shared.cluster)?;
+    let answer = eventually("the example to answer", || call.run(&shared.cluster))?;
+    ensure!(answer.starts_with("web-"), "{answer}");
+    Ok(())
+}
+
 #[test]
 fn check_accepts_a_fresh_cluster_and_names_its_ranges() {
     in_turn(|_| {
-        let output = FIRST_CHECK.get().context("the check was not made")?;
-        let printed = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "{output:?}");
+        let printed = FIRST_CHECK.get().context("the check was not made")?;
         ensure!(POD_RANGES.iter().chain(&SERVICE_RANGES).all(|range| printed.contains(range)), "{printed}");
         Ok(())
     });
@@ -49,13 +61,8 @@ fn each_node_is_a_member_with_its_own_name_and_pod_cidrs() {
 #[test]
 fn example_answers_by_the_name_of_its_service() {
     in_turn(|shared| {
-        let example = workspace().join("examples/kubernetes/web.yaml");
-        shared.cluster.kubectl(&["apply", "-f", &example.to_string_lossy()])?;
-        shared.kubectl("-n shop rollout status deployment/web --timeout=90s")?;
-        let ask = || shared.kubectl("-n shop exec deployment/web -- wget -qO- http://web");
-        let answer = eventually("the example to answer", ask)?;
-        ensure!(answer.starts_with("web-"), "{answer}");
-        shared.cluster.api().delete("/apis/apps/v1/namespaces/shop/deployments/web")
+        deploy_web(shared)?;
+        shared.cluster.api().delete(WEB)
     });
 }
 

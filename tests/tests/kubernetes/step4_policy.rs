@@ -2,13 +2,13 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, OUTSIDE_HOST, Pod};
-use overlay_netns_harness::{netns, workspace};
+use overlay_netns_harness::netns;
 use overlay_tests::figures::Figure;
 use overlay_tests::kubernetes::checks::{self, ensure_passed};
 use overlay_tests::kubernetes::client::Connection;
 use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture, LOCAL_PORT, ways};
 use overlay_tests::kubernetes::load::Way;
-use overlay_tests::kubernetes::objects::{POD_PORT, PODS, SERVICE_PORT, cluster_ips, pod};
+use overlay_tests::kubernetes::objects::{POD_PORT, PODS, SERVICE_PORT};
 use overlay_tests::kubernetes::policy::probe::{Servers, probes, wait_for_policies};
 use overlay_tests::kubernetes::policy::stage::{Stage, Tally};
 use overlay_tests::kubernetes::policy::starts::{Agents, Starts};
@@ -83,34 +83,6 @@ fn container_outside_with_the_labels_of_a_pod_matches_only_by_its_address() {
         store::change(&api, &admit(&blocks(&[container.v4.into(), container.v6.into()])))?;
         wait_for_policies(&of_container, &of_pod)?;
         shared.overlayctl(OUTSIDE_HOST, &format!("endpoint label {network} app-")).map(drop)
-    });
-}
-
-#[test]
-fn example_admits_a_visitor_once_it_has_the_label() {
-    with_policies(|shared, _| {
-        let (api, file) = (shared.cluster.api(), |name: &str| workspace().join("examples/kubernetes").join(name));
-        let [web, policy] = ["web.yaml", "policy.yaml"].map(|name| file(name).to_string_lossy().into_owned());
-        shared.cluster.kubectl(&["apply", "-f", &web, "-f", &policy])?;
-        let pods = "/api/v1/namespaces/shop/pods";
-        eventually("the namespace to admit pods", || api.create(pods, &pod("visitor", "n3")))?;
-        let visitor = shared.cluster.wait_for_pods("shop", "app=visitor", 1)?.remove(0);
-        let service = cluster_ips(&api.get("/api/v1/namespaces/shop/services/web")?);
-        // The example serves TCP only.
-        let wait = |passes: bool| {
-            let all = ways("the visitor", &visitor.network, &service, SERVICE_PORT);
-            let all = if passes { probes(&all, &[]) } else { probes(&[], &all) };
-            let tcp: Vec<_> = all.into_iter().step_by(2).collect();
-            eventually("the example's policies", || ensure_none(&Servers::default().differences(&tcp, SILENCE)?))
-        };
-        label(shared, &format!("{pods}/visitor"), json!("client"))?;
-        wait(true)?;
-        label(shared, &format!("{pods}/visitor"), Value::Null)?;
-        wait(false)?;
-        let stranger = &shared.who_on("n1")?;
-        wait_for_policies(&[], &ways(&stranger.name, &stranger.network, &visitor.addresses, POD_PORT))?;
-        api.delete(&format!("{pods}/visitor"))?;
-        api.delete("/apis/apps/v1/namespaces/shop/deployments/web")
     });
 }
 

@@ -5,6 +5,7 @@ use overlay_netns_harness::kubernetes::{OUTSIDE_HOST, who_program};
 use overlay_netns_harness::run_in;
 use overlay_tests::kubernetes::client::{ask, ask_udp};
 use overlay_tests::kubernetes::fixture::Fixture;
+use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::objects::{Condition, POD_PORT, SERVICE_PORT, create_service, set_endpoints};
 use overlay_tests::kubernetes::site::{eventually, join_outside, service_addresses, wait_connected, wait_healthy};
 use serde_json::json;
@@ -12,6 +13,7 @@ use std::net::IpAddr;
 use std::process::Stdio;
 
 use crate::shared::in_turn;
+use crate::step1_installation::{WEB, deploy_web};
 use crate::step3_services::wait_answered_by;
 
 #[test]
@@ -27,6 +29,25 @@ fn machine_and_its_container_reach_pods_and_services() {
             ask_udp(network, (addresses[0], SERVICE_PORT))?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn machine_calls_the_example_by_name() {
+    in_turn(|shared| {
+        let cluster = &shared.cluster;
+        // This runs the first two commands.
+        join_outside(cluster)?;
+        let [_, _, use_dns, call] = block(KUBERNETES, "kubectl -n overlay-system exec deployment/overlay-issuer")?;
+        deploy_web(shared)?;
+        // The machine has no systemd-resolved, so the command prints lines for resolv.conf. Each command has its own mounts.
+        let advice = use_dns.run(cluster)?;
+        let lines: String = advice.lines().skip(1).flat_map(|line| [line, "\n"]).collect();
+        std::fs::write(cluster.lab().host(OUTSIDE_HOST)?.path("/run/resolv.conf"), lines)?;
+        let call = call.after("mount --bind /run/resolv.conf /etc/resolv.conf");
+        let page = eventually("the example to answer", || call.run(cluster))?;
+        ensure!(page.starts_with("web-"), "{page}");
+        cluster.api().delete(WEB)
     });
 }
 

@@ -6,8 +6,9 @@ use overlay_netns_harness::netns;
 use overlay_tests::kubernetes::checks::{self, ensure_passed, sees};
 use overlay_tests::kubernetes::client::{Connection, ask_on, ensure_answers, unbound_socket};
 use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture, wait_for_ways, ways};
+use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::load::{Connections, Way, under_load_of};
-use overlay_tests::kubernetes::objects::SERVICE_PORT;
+use overlay_tests::kubernetes::objects::{SERVICE_PORT, pod_template, workload};
 use overlay_tests::kubernetes::site::{eventually, join_outside, wait_healthy};
 use serde_json::json;
 use std::fs;
@@ -30,7 +31,10 @@ fn kube_proxy_comes_and_goes_in_both_modes_and_no_connection_is_lost() {
             .into_iter()
             .try_for_each(|mode| {
                 let mut check = || {
-                    let switch = || shared.cluster.switch_kube_proxy(mode);
+                    let switch = || match mode {
+                        KubeProxy::None => remove_kube_proxy(shared),
+                        _ => shared.cluster.switch_kube_proxy(mode),
+                    };
                     let meanwhile = under_load_of(&all, Connections::BOTH, switch)?;
                     ensure!(meanwhile.failures.is_empty() && meanwhile.answered > 0, "{meanwhile:#?}");
                     open_and_use(&all, mode, &mut kept)?;
@@ -41,6 +45,48 @@ fn kube_proxy_comes_and_goes_in_both_modes_and_no_connection_is_lost() {
         shared.cluster.switch_kube_proxy(KubeProxy::None)?;
         outcome
     });
+}
+
+#[test]
+fn rules_of_kube_proxy_are_deleted_by_hand_in_both_modes() {
+    in_turn(|shared| {
+        let (cluster, all) = (&shared.cluster, shared.working_ways("n1")?);
+        let [of_nftables, of_iptables] = block(KUBERNETES, "sudo nft delete table ip kube-proxy")?;
+        // Each node is in charge of its own rules, so n1 and n2 show one mode each.
+        let nodes = [("n1", KubeProxy::Iptables, of_iptables), ("n2", KubeProxy::Nftables, of_nftables)];
+        for (node, mode, _) in &nodes {
+            cluster.node(node)?.switch_kube_proxy(&cluster.control_plane()?, *mode)?;
+        }
+        let mut kept = Vec::new();
+        let opened = open_and_use(&all, KubeProxy::Iptables, &mut kept);
+        for (node, _, delete) in &nodes {
+            cluster.node(node)?.stop_kube_proxy()?;
+            ensure!(has_rules_of_kube_proxy(shared, node)?, "the control fails");
+            delete.run_on(cluster, node)?;
+            ensure!(!has_rules_of_kube_proxy(shared, node)?, "{node} still has rules of kube-proxy");
+        }
+        opened?;
+        open_and_use(&all, KubeProxy::None, &mut kept)?;
+        check_state(shared, KubeProxy::None)
+    });
+}
+
+/// Removes kube-proxy as the guide says. Here it is a plain process, so a DaemonSet without pods stands for it.
+fn remove_kube_proxy(shared: &Fixture) -> Result<()> {
+    let (cluster, daemon_sets) = (&shared.cluster, "/apis/apps/v1/namespaces/kube-system/daemonsets");
+    let mut template = pod_template("kube-proxy");
+    template["spec"]["nodeSelector"] = json!({ "no": "node" });
+    cluster.api().create(daemon_sets, &workload(&template))?;
+    let [delete, clean_up] = block(KUBERNETES, "kubectl -n kube-system delete daemonset kube-proxy")?;
+    delete.run(cluster)?;
+    ensure!(cluster.api().get(&format!("{daemon_sets}/kube-proxy")).is_err(), "the DaemonSet is still there");
+    cluster.spec().node_names().iter().try_for_each(|node| cluster.node(node)?.stop_kube_proxy())?;
+    clean_up.run(cluster).map(drop)
+}
+
+fn has_rules_of_kube_proxy(shared: &Fixture, node: &str) -> Result<bool> {
+    let chains = shared.cluster.host(node).run(&["nft", "list", "chains"])?;
+    Ok(chains.contains("KUBE-SERVICES") || chains.contains("kube-proxy"))
 }
 
 /// Opens a connection on each way, and asks on those of all states so far.

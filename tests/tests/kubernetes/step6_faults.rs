@@ -5,6 +5,7 @@ use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::NAMESPACE;
 use overlay_tests::kubernetes::client::{Connection, ask};
 use overlay_tests::kubernetes::fixture::Fixture;
+use overlay_tests::kubernetes::guide::{TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::objects::{
     Condition, POD_PORT, SERVICE_PORT, SERVICES, SLICES, create_service, set_endpoints, set_slice,
 };
@@ -27,7 +28,8 @@ fn endpoint_that_is_a_cluster_ip_is_reported_and_left_out() {
         let other = service_addresses(&shared.cluster, "who")?[0];
         set_slice(&api, "loop", "IPv4", &json!([{ "addresses": [other] }, { "addresses": [two.addresses[0]] }]))?;
         let outcome = wait_for_problem(&shared.cluster, "n1", "default/loop")
-            .and_then(|()| wait_answered_by(&one.network, &[address], &["n2"]));
+            .and_then(|()| wait_answered_by(&one.network, &[address], &["n2"]))
+            .and_then(|()| first_commands_name(shared, "default/loop"));
         api.delete(&format!("{SLICES}/loop-ipv4"))?;
         outcome.and_then(|()| wait_healthy(&shared.cluster))
     });
@@ -92,6 +94,29 @@ fn services_outlast_the_api_server_and_a_restart_of_overlayd_meanwhile() {
         ensure!(status(cluster, "n3")?.host.id == member, "n3 came back as another member");
         new_service_works(shared, "afterwards")
     });
+}
+
+/// The first commands of the troubleshooting guide lead to the object that n1 has a problem with.
+fn first_commands_name(shared: &Fixture, object: &str) -> Result<()> {
+    let ours = overlayd_pod(&shared.cluster, "n1")?.name;
+    let [events, pods, status, doctor, agent, issuer] = block(TROUBLESHOOTING, "kubectl get events")?;
+    // It fails while the node has a problem.
+    let doctor = doctor.exiting_with(1);
+    for (line, words) in [
+        (pods, &*ours),
+        (status, object),
+        (doctor, object),
+        (agent, object),
+        (issuer, "admitting nodes"),
+        (events, object),
+    ] {
+        eventually(line.command(), || {
+            let printed = line.with("POD", &ours).run(&shared.cluster)?;
+            ensure!(printed.contains(words), "{words:?} is missing from\n{printed}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Every node follows the API again, and none shows a problem.

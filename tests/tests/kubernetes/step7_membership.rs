@@ -1,10 +1,11 @@
 //! Membership follows the Node objects, and a node can act only as itself.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::kubernetes::{CONTROL_PLANE_LABEL, NAMESPACE, OUTSIDE_HOST};
+use overlay_netns_harness::kubernetes::{CONTROL_PLANE_LABEL, NAMESPACE, OUTSIDE_HOST, Pod};
 use overlay_netns_harness::run_in;
 use overlay_tests::kubernetes::client::ensure_unanswered;
 use overlay_tests::kubernetes::fixture::Fixture;
+use overlay_tests::kubernetes::guide::{TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::objects::{POD_PORT, pod};
 use overlay_tests::kubernetes::site::{eventually, status, wait_connected, wait_for_warning, wait_healthy};
 use serde_json::{Value, json};
@@ -148,6 +149,26 @@ fn token_of_a_node_gets_only_its_name_and_subnets() {
     });
 }
 
+#[test]
+fn wiped_secret_moves_all_nodes_to_a_new_authority_and_pods_keep_their_addresses() {
+    in_turn(|shared| {
+        let cluster = &shared.cluster;
+        let addresses = |pods: Vec<Pod>| pods.into_iter().map(|pod| pod.addresses).collect::<Vec<_>>();
+        let (before, old) = (addresses(wait_connected(cluster)?), published(shared, "authorities")?);
+        let [wipe] = block(TROUBLESHOOTING, "kubectl -n overlay-system patch secret")?;
+        wipe.run(cluster)?;
+        for node in cluster.spec().node_names() {
+            eventually(&format!("{node} to trust only a new authority"), || {
+                let (new, trusted) = (published(shared, "authorities")?, shared.overlayctl(&node, "ca show --json")?);
+                ensure!(!new.is_empty() && trusted.contains(&new) && !trusted.contains(&old), "{new}: {trusted}");
+                Ok(())
+            })?;
+        }
+        ensure!(addresses(wait_connected(cluster)?) == before, "the pods have other addresses");
+        wait_healthy(cluster)
+    });
+}
+
 /// A token like the one that the kubelet gives our pod, for a Node that has no kubelet.
 fn token_of(shared: &Fixture, node: &str, audience: &str) -> Result<String> {
     let (api, ours) = (shared.cluster.api(), format!("/api/v1/namespaces/{NAMESPACE}"));
@@ -163,11 +184,15 @@ fn token_of(shared: &Fixture, node: &str, audience: &str) -> Result<String> {
 
 /// What the issuer answers to a token.
 fn ask_issuer(shared: &Fixture, token: &str) -> Result<Value> {
-    let published = shared.cluster.api().get(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlay-issuer"))?;
-    let field =
-        |name: &str| published["data"][name].as_str().with_context(|| format!("the issuer published no {name}"));
-    let words = ["python3", "-c", ASK_ISSUER, field("address")?, field("certificate")?, token];
+    let (address, certificate) = (published(shared, "address")?, published(shared, "certificate")?);
+    let words = ["python3", "-c", ASK_ISSUER, &address, &certificate, token];
     Ok(serde_json::from_str(&run_in(shared.cluster.lab().host(OUTSIDE_HOST)?.view(), &words)?)?)
+}
+
+/// A field of the issuer's ConfigMap.
+fn published(shared: &Fixture, field: &str) -> Result<String> {
+    let map = shared.cluster.api().get(&format!("/api/v1/namespaces/{NAMESPACE}/configmaps/overlay-issuer"))?;
+    Ok(map["data"][field].as_str().with_context(|| format!("the issuer published no {field}"))?.to_owned())
 }
 
 fn move_issuer(shared: &Fixture, from: &str, to: &str) -> Result<()> {

@@ -1,8 +1,9 @@
 //! One command removes the network from all nodes.
 
 use anyhow::ensure;
-use overlay_netns_harness::kubernetes::{API_HOST, NAMESPACE};
+use overlay_netns_harness::kubernetes::NAMESPACE;
 use overlay_tests::Snapshot;
+use overlay_tests::kubernetes::guide::{KUBERNETES, block};
 use overlay_tests::kubernetes::objects::SERVICES;
 use serde_json::json;
 
@@ -31,7 +32,8 @@ fn removal_leaves_nothing_on_any_node() {
         create_pool(shared, 70, 70)?;
         create_balancer(shared, "last", json!({}))?;
         wait_assigned(shared, "last")?;
-        cluster.host(API_HOST).run(&["overlayctl", "kubernetes", "remove", "--yes"])?;
+        let [remove] = block(KUBERNETES, "overlayctl kubernetes remove")?;
+        remove.confirmed().run(cluster)?;
         for node in cluster.spec().node_names() {
             let left = leftovers(&node)?;
             ensure!(left.is_empty(), "on {node}:\n{left}");
