@@ -283,8 +283,11 @@ INLINE int finish_datagram(struct context *skb, const struct packet *packet)
 			return 1;
 		sum = csum_diff(0, 0, chunk, CHUNK, sum);
 	}
-	u64 checksum = (u16)~fold(sum) ?: 0xffff;
-	return store_bytes(skb, checksum_at(packet), &checksum, 2, RECOMPUTE_CSUM) != 0;
+	// This leaves the field alone if the packet still has a request. That one is for a packet inside, and ours is finished.
+	u64 checksum = (u16)~fold(sum) ?: 0xffff, field = 0;
+	if (l4_csum_replace(skb, checksum_at(packet), 0, 1, 2) || load_bytes(skb, checksum_at(packet), &field, 2))
+		return 1;
+	return field != length_and_checksum >> 16 && store_bytes(skb, checksum_at(packet), &checksum, 2, 0);
 }
 
 // A container with CAP_NET_ADMIN can move the checksum request of an ordinary socket's packet. The kernel forgets a request
@@ -295,14 +298,16 @@ INLINE int finish_datagram(struct context *skb, const struct packet *packet)
 INLINE int protect_headers(struct context *skb, const struct packet *packet)
 {
 	union headers headers = {};
-	u64 ip_len = packet->transport_at, len = !is_tcp(packet) ? ip_len + 8 : ip_len == 20 ? 16 : 24;
+	u64 ip_len = packet->transport_at, len = !is_tcp(packet) ? ip_len + 8 : ip_len == 20 ? 18 : 26;
 	// The kernel insists that as much as an IP header remains.
 	u64 padded = len + ip_len;
 	if (skb->gso_size ? packet->length < padded : packet->length > MAX_SINGLE)
 		return TO_DAEMON;
 	if (load_bytes(skb, 0, &headers, len) || (packet->length < padded && change_tail(skb, padded, 0)))
 		return TO_DAEMON;
-	if (adjust_room(skb, -len, BEHIND_LINK, FIXED_GSO) || adjust_room(skb, len, BEHIND_LINK, FIXED_GSO))
+	// Before Linux 6.2 the kernel may look for the request too early, and finds it only at the next removal.
+	if (adjust_room(skb, 2 - len, BEHIND_LINK, FIXED_GSO) || adjust_room(skb, -2, BEHIND_LINK, FIXED_GSO)
+	    || adjust_room(skb, len, BEHIND_LINK, FIXED_GSO))
 		return DROP;
 	if (store_bytes(skb, 0, &headers, len, RECOMPUTE_CSUM) || (packet->length < padded && change_tail(skb, packet->length, 0)))
 		return DROP;

@@ -223,7 +223,7 @@ fn checksum_request_changes_no_source_and_no_header_of_a_datagram() {
             twins.fast_path().programs.settings().trusts_packet_sockets.store(1, SeqCst);
             let (source_end, ip_len) = if kind.is_ipv4 { (16, 20) } else { (24, 40) };
             let protected = if kind.is_tcp { source_end } else { ip_len + 6 };
-            // A packet socket refuses a request that starts in the first 20 bytes.
+            // A packet socket refuses a request that starts in the first 20 bytes, which leaves none for TCP in IPv4.
             let requests = (20..protected).flat_map(|field| (20..=field).map(move |start| (start, field - start)));
             for ((csum_start, csum_offset), len) in requests.zip([0, 3, 700, 3000].into_iter().cycle()) {
                 let (vnet, packet) = conversation.unfinished(len, &mut twins.dice);
