@@ -80,19 +80,19 @@ fn addresses_are_spread_and_only_idle_ones_move_to_a_host_that_comes() {
         }
     });
     let announcers = || site.edge("h1").into_iter().map(|it| it.announcer.unwrap_or_default()).collect::<Vec<_>>();
-    let spread = |loads: &[[usize; 3]]| {
-        let is_so = |all: &Vec<String>| loads.contains(&HOSTS.map(|host| all.iter().filter(|it| *it == host).count()));
+    let spread = |loads: [usize; 3]| {
+        let is_so = |all: &Vec<String>| HOSTS.map(|host| all.iter().filter(|it| *it == host).count()) == loads;
         let found = wait_for("an even spread", LIMIT, || Some(announcers()).filter(is_so));
         found.unwrap_or_else(|error| panic!("{error}: {:?}", announcers())).0
     };
-    let before = spread(&[[3, 3, 0]]);
-    // The first two of each host get a client.
-    let is_busy = |at: &usize| before[..*at].iter().filter(|it| **it == before[*at]).count() < 2;
+    let before = spread([3, 3, 0]);
+    // The first of each host gets a client: it would be chosen to move. An address moves only to its first standby, and h3 is
+    // that of at least one of the other two, whichever host hands over first.
+    let is_busy = |at: &usize| !before[..*at].contains(&before[*at]);
     let mut clients: Vec<_> =
         (0..6).filter(is_busy).map(|at| Client::soon(&site.outside, (addresses[at], 80))).collect();
     site.lab().start_daemon("h3").unwrap();
-    // An address only moves to its first standby. After one move, that of the other idle address may be the host with two.
-    let after = spread(&[[2, 2, 2], [3, 2, 1], [2, 3, 1]]);
+    let after = spread([2, 2, 2]);
     assert!((0..6).filter(is_busy).all(|at| after[at] == before[at]), "{before:?} {after:?}");
     assert!(clients.iter_mut().all(|client| client.echoes(10)));
 }
