@@ -96,11 +96,16 @@ fn congestion_mark_of_the_underlay_is_merged_into_the_packet() {
             expected.extend(ECN_COMBINED[usize::from(inner)][usize::from(outer)].map(|ecn| [inner, outer, 0x28 | ecn]));
         }
         site.await_drops("h2", "ecn_not_capable", dropped + 1);
+        // The daemon joins datagrams that it reads together and that end up with the same mark, so a frame may have several.
         let marks = |frame: &Vec<u8>| {
             let packet = Outer::parse(frame).unwrap();
-            [packet.payload[11], packet.payload[12], packet.tos]
+            packet.payload[8..].chunks(5).map(|payload| [payload[3], payload[4], packet.tos]).collect::<Vec<_>>()
         };
-        let mut arrived: Vec<_> = tap.await_frames(expected.len()).iter().map(marks).collect();
+        let (mut arrived, _) = wait_for("every datagram", LIMIT, || {
+            let arrived: Vec<_> = tap.await_frames(1).iter().flat_map(marks).collect();
+            (arrived.len() >= expected.len()).then_some(arrived)
+        })
+        .unwrap();
         arrived.sort_unstable();
         assert_eq!(arrived, expected);
         assert!(site.is_in_kernel("h2", &pair));
