@@ -31,7 +31,7 @@ enum Name {
     Saving,
     /// A cluster of an older release, upgraded host by host while it is used. Give `--from`.
     Upgrade,
-    /// Static packages on booted hosts: the RPM package, host names, and the examples for Ansible and cloud-init.
+    /// Packages on booted hosts: the release by the guides, static RPM, host names, and the examples for Ansible and cloud-init.
     Packages,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,

@@ -1,13 +1,15 @@
-//! `cargo lab soak packages`: packages of static programs on booted hosts, and the examples that install them.
+//! `cargo lab soak packages`: release packages and static ones on booted hosts, and the examples that install them.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::platform::Architecture;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, packages};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, packages, workspace};
 
+use super::files::output;
 use super::machine::{boot, boot_hosts};
 use super::stage::CRATES;
 use super::{Format, build};
@@ -20,16 +22,27 @@ struct Row {
     claim: &'static str,
     probe: &'static str,
     hosts: usize,
+    /// Whether it gets the packages that the manual's command builds, instead of static ones.
+    is_release: bool,
     /// Debian packages that are fetched into `/package/debs`, and installed on the booted hosts only.
     fetched: &'static [&'static str],
 }
 
-const ROWS: [Row; 4] = [
+const ROWS: [Row; 5] = [
+    Row {
+        name: "guides",
+        claim: "the release packages are built, installed, upgraded and removed by the manual's commands",
+        probe: include_str!("probes/probe-guide.sh"),
+        hosts: 1,
+        is_release: true,
+        fetched: &["dnf"],
+    },
     Row {
         name: "rpm",
         claim: "the RPM package of static programs is installed, upgraded and erased",
         probe: include_str!("probes/probe-rpm.sh"),
         hosts: 1,
+        is_release: false,
         fetched: &[],
     },
     Row {
@@ -37,6 +50,7 @@ const ROWS: [Row; 4] = [
         claim: "static programs run in an empty root, and find host names without NSS",
         probe: include_str!("probes/probe-static.sh"),
         hosts: 1,
+        is_release: false,
         fetched: &["dnsmasq-base"],
     },
     Row {
@@ -44,6 +58,7 @@ const ROWS: [Row; 4] = [
         claim: "the playbook makes a cluster of three hosts, and a second run changes nothing",
         probe: include_str!("probes/probe-ansible.sh"),
         hosts: 3,
+        is_release: false,
         fetched: &["ansible-core", "openssh-server", "python3-apt", "sudo"],
     },
     Row {
@@ -51,6 +66,7 @@ const ROWS: [Row; 4] = [
         claim: "the user data installs the tarball and joins a cluster",
         probe: include_str!("probes/probe-cloud-init.sh"),
         hosts: 2,
+        is_release: false,
         fetched: &["cloud-init"],
     },
 ];
@@ -65,14 +81,27 @@ pub(crate) fn run(only: Option<&str>) -> Result<Vec<Measurement>> {
     let measure = |row: &Row| {
         let start = Instant::now();
         row.run(&binaries, |package| {
-            for file in &built {
-                fs::copy(file, package.join(file.strip_prefix(out.path().canonicalize()?)?))?;
+            for file in if row.is_release { build_as_documented()? } else { built.clone() } {
+                fs::copy(&file, package.join(file.file_name().context("a package has a name")?))?;
             }
             if row.fetched.is_empty() { Ok(()) } else { packages::fetch(row.fetched, &package.join("debs")) }
         })?;
         Ok(start.elapsed().as_secs_f64())
     };
     Ok(rows.into_iter().map(|row| measured(format!("{}: {}", row.name, row.claim), "s", || measure(row))).collect())
+}
+
+/// Runs the command with which README and the guide build the packages, and returns the files that it names.
+fn build_as_documented() -> Result<Vec<PathBuf>> {
+    let [readme, guide] = ["README.md", "docs/guide/install.md"].map(|page| {
+        let text = fs::read_to_string(workspace().join(page))?;
+        let line = text.lines().find(|line| line.starts_with("cargo lab dist"));
+        line.map(str::to_owned).with_context(|| format!("{page} does not build the packages"))
+    });
+    let line = readme?;
+    ensure!(line == guide?, "README.md and the guide build the packages differently");
+    let printed = output(Command::new("sh").args(["-c", &line]).current_dir(workspace()))?;
+    Ok(String::from_utf8(printed)?.lines().map(PathBuf::from).filter(|path| path.is_file()).collect())
 }
 
 impl Row {

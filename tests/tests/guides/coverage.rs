@@ -7,8 +7,6 @@ use overlay_tests::page::{Block, Page, pages_below};
 use crate::walks::WALKS;
 
 const LIST: &str = "tests/tests/guides/elsewhere.txt";
-/// Stands for the source file of a block that no test can run.
-const NOBODY: &str = "nobody";
 
 /// A block that no walk-through runs.
 #[derive(Debug)]
@@ -32,8 +30,7 @@ impl Entry {
     }
 
     fn is_known_to_runner(&self) -> bool {
-        let source = || std::fs::read_to_string(workspace().join(&self.runner));
-        self.runner == NOBODY || source().is_ok_and(|source| source.contains(&self.start))
+        std::fs::read_to_string(workspace().join(&self.runner)).is_ok_and(|source| source.contains(&self.start))
     }
 }
 
