@@ -32,6 +32,15 @@ fn bpf(command: libc::c_int, attributes: &[u64]) -> std::io::Result<OwnedFd> {
     }
 }
 
+/// Takes a program off at once. Closing the link does not, while a process that another thread starts still has a copy of it.
+fn detach(link: &OwnedFd) {
+    const LINK_DETACH: libc::c_int = 34;
+    let attributes = link.as_raw_fd();
+    // SAFETY: the call reads one integer, which lives across it.
+    let done = unsafe { libc::syscall(libc::SYS_bpf, LINK_DETACH, &raw const attributes, size_of_val(&attributes)) };
+    assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
+}
+
 impl Hook {
     /// Gives `eth0` a program that drops frames of more than 1,000 bytes, until the descriptor is closed.
     fn attach(&self, namespace: &str) -> anyhow::Result<OwnedFd> {
@@ -77,7 +86,7 @@ fn what_xdp_and_tcx_drop_stays_dropped_and_the_rest_is_carried() {
         site.await_kernel(BOTH, &stream);
         datagrams.client.send(&[7; 1200]).unwrap();
         assert_eq!(receive(&datagrams.server, MOMENT), None, "{hook:?}");
-        drop(link);
+        detach(&link);
         datagrams.client.send(&[7; 1200]).unwrap();
         assert_eq!(receive(&datagrams.server, LIMIT), Some(vec![7; 1200]), "{hook:?}");
     }
