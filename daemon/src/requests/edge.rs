@@ -28,6 +28,8 @@ const UNCHANGED: &str = "nothing was changed";
 /// Answers requests about edge addresses.
 #[derive(Debug)]
 pub(crate) struct EdgeRequests {
+    /// Held from the check of a definition until it is in force, so that two requests cannot take the same address.
+    pub(super) defining: tokio::sync::Mutex<()>,
     /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
@@ -47,9 +49,11 @@ impl EdgeRequests {
         match request {
             EdgeRequest::List => Ok(Response::Edge(EdgeReport::clone(&self.state.report.load()))),
             EdgeRequest::Define { name, definition } => {
+                let turn = self.defining.lock().await;
                 self.check(&name, &definition)?;
                 let addresses = definition.addresses().to_vec();
                 let has_changed = self.write(definition.purpose(), &name, Some(*definition)).await?;
+                drop(turn);
                 Ok(done(has_changed, self.await_election(&addresses).await))
             }
             EdgeRequest::Remove { purpose, name } => match (self.write(purpose, &name, None).await?, purpose) {

@@ -214,6 +214,7 @@ impl Api {
             member_requests: Arc::clone(&member_requests),
         });
         let edge_requests = Arc::new(EdgeRequests {
+            defining: tokio::sync::Mutex::new(()),
             director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             prober: Arc::clone(&prober),

@@ -3,6 +3,7 @@
 use overlay_netns_harness::{netns, run_in, wait_for};
 use overlay_tests::{Lan, udp_socket};
 use std::net::{IpAddr, TcpListener, TcpStream};
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
@@ -142,4 +143,15 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
     }
     site.ctl("h1", "service rm far");
     assert!(site.edge("h1").iter().all(|it| it.name == "web"));
+
+    // Of requests for one address that come at the same time, one wins and the others are told.
+    let rivals = std::thread::scope(|scope| {
+        let lab = site.lab();
+        let add = |name| ["egress", "add", name, "--label", "a=b", "--address", "192.0.2.90", "--via", "h1"];
+        let running = ["a", "b", "c", "d"].map(|name| scope.spawn(move || lab.ctl("h1", &add(name)).unwrap()));
+        running.map(|rival| rival.join().unwrap())
+    });
+    let is_told = |it: &&Output| String::from_utf8_lossy(&it.stderr).contains("192.0.2.90 is the egress address of");
+    assert_eq!(rivals.iter().filter(|it| it.status.success()).count(), 1, "{rivals:?}");
+    assert_eq!(rivals.iter().filter(is_told).count(), 3, "{rivals:?}");
 }
