@@ -331,7 +331,10 @@ fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
     assert!((2000..2020).all(|port| host.connect(port) == second));
     // Now it leaves for good.
     let rest = [TWO[1 - place]];
+    assert_eq!(host.answer(first, 1000, ACK).0, Back::Translated);
     host.serve(&rest, &with(Algorithm::RoundRobin), &[], 3);
+    assert_eq!(host.answer(first, 1000, ACK).0, Back::Dropped(DropReason::BackendGone));
+    assert_eq!(host.answer(second, 1001, ACK).0, Back::Translated);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10);
     assert_eq!(host.forward(&mut data), Way::Refused(DropReason::BackendGone));
     let mut data = segment(CLIENT, 1001, VIP, 80, ACK, 1001, 5001, 10);

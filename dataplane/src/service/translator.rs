@@ -51,7 +51,7 @@ pub enum Back {
     Direct,
     /// It comes from the virtual address now.
     Translated,
-    /// It is dropped: the service is over its byte limit, or the client is no longer allowed to use it.
+    /// It is dropped: the service is over its byte limit, the backend has left it, or the client may no longer use it.
     Dropped(DropReason),
     /// The packet says that the backend refuses the flow, which has moved to another backend. Drop it, and handle the
     /// enclosed SYN or INIT to the virtual address as if the client had sent it again.
@@ -253,7 +253,7 @@ impl Translator {
                 shard.remove(at);
                 return Err(Way::Refused(reason));
             }
-            let here = flow.revision == scene.services.revision || has_valid_backend(scene.services, flow, now_ms);
+            let here = keeps_backend(scene.services, flow, now_ms);
             // SCTP clients often have a fixed port. One that starts again must not stay with a backend that has left.
             let here = here && !(is_first && flow.protocol == protocol::SCTP && !takes_new(scene.services, flow));
             let is_connection = is_connection(flow.protocol);
@@ -409,6 +409,10 @@ impl Translator {
             shard = self.flows.shard(dst);
         }
         let Some((_, flow)) = shard.find(&name, now_ms) else { return Back::Direct };
+        // The flow stays, so that `settle` tells both ends.
+        if !is_answer && !keeps_backend(scene.services, flow, now_ms) {
+            return Back::Dropped(DropReason::BackendGone);
+        }
         if !passes(flow, headers, Side::Backend, now_ms) {
             return Back::Dropped(DropReason::RateLimit);
         }
@@ -549,6 +553,12 @@ fn is_its_own(headers: &Headers, flow: &Flow, services: &ServiceTable) -> bool {
 
 fn forward_ends(flow: &Flow) -> Ends {
     Ends { src: flow.mask, dst: Some(flow.backend) }
+}
+
+/// The same as [`has_valid_backend`], without a lookup while the services have not changed.
+#[inline]
+fn keeps_backend(services: &ServiceTable, flow: &Flow, now_ms: u64) -> bool {
+    flow.revision == services.revision || has_valid_backend(services, flow, now_ms)
 }
 
 /// Whether a flow may go on using its backend.
