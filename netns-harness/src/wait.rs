@@ -2,10 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-/// How long one poll waits before it asks again.
+/// The shortest pause between two polls.
 const POLL: Duration = Duration::from_millis(15);
 /// The same where asking takes processor time from what is waited for.
 const SLOW_POLL: Duration = Duration::from_millis(200);
+/// The pause grows to this fraction of the time waited so far. Most conditions start a program, so a long wait would
+/// otherwise keep a processor busy. A measured time is too long by at most this fraction.
+const BACK_OFF: u32 = 20;
+/// The longest pause between two polls.
+const LONGEST_PAUSE: Duration = Duration::from_millis(300);
 
 /// The condition did not come true in time.
 #[derive(Debug)]
@@ -48,13 +53,16 @@ fn poll<T>(
 ) -> Result<(T, Duration), WaitError> {
     let start = Instant::now();
     loop {
+        // The last poll begins after the deadline, so one slow poll cannot use up the wait.
+        let is_last = start.elapsed() >= timeout;
         if let Some(value) = condition() {
             return Ok((value, start.elapsed()));
         }
-        if start.elapsed() >= timeout {
+        if is_last {
             return Err(WaitError { what: what.to_owned(), waited: start.elapsed() });
         }
-        std::thread::sleep(pause);
+        let waited = start.elapsed();
+        std::thread::sleep((waited / BACK_OFF).clamp(pause, LONGEST_PAUSE).min(timeout.saturating_sub(waited)));
     }
 }
 
@@ -71,6 +79,17 @@ mod tests {
         })
         .unwrap();
         assert_eq!(value, 3);
+    }
+
+    #[test]
+    fn poll_that_outlasts_the_deadline_is_followed_by_another() {
+        let (timeout, mut polls) = (Duration::from_millis(200), 0);
+        let outcome = wait_for("the second poll", timeout, || {
+            polls += 1;
+            std::thread::sleep(timeout);
+            (polls == 2).then_some(())
+        });
+        assert!(outcome.is_ok(), "{outcome:?}");
     }
 
     #[test]
