@@ -38,6 +38,7 @@ pub mod qemu;
 mod spec;
 mod state;
 mod switches;
+pub mod timing;
 mod underlay;
 mod wait;
 pub mod way_in;
