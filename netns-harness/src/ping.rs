@@ -104,6 +104,15 @@ impl Pings {
         self.decide(newest, Instant::now() + self.options.timeout)
     }
 
+    /// Ends the ping at once, and returns the results of everything it has printed.
+    pub fn cancel(mut self) -> PingReport {
+        let _ = self.child.kill();
+        for line in &self.lines {
+            self.replies.note(line);
+        }
+        self.replies.report(self.options.count.unwrap_or(self.replies.newest))
+    }
+
     /// Waits until every echo asked for by `-c` was answered or given up.
     pub fn finish(mut self) -> Result<PingReport> {
         let Some(count) = self.options.count else { bail!("a ping without a count has no end") };

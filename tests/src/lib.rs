@@ -16,6 +16,7 @@ mod outer;
 mod overlay;
 pub mod page;
 mod processors;
+pub mod refusal;
 pub mod services;
 mod shared;
 pub mod sim;

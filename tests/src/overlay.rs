@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::api::{PeerStatus, Request, Response, RouteEntry, Status};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Topology, ping};
 use std::net::IpAddr;
-use std::time::Duration;
 
 /// Daemons on all hosts, containers behind them, everything ready.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Overlay {
                 containers.push(lab.add_container(host.name(), &format!("c{number}"))?);
             }
         }
-        lab.wait_ready(Duration::from_secs(20))?;
+        lab.wait_ready(PATIENCE)?;
         Ok(Overlay { cluster, containers, lab })
     }
 
@@ -86,14 +86,15 @@ impl Overlay {
         self.status(host).ok().and_then(|status| status.drops.get(reason).copied()).unwrap_or(0)
     }
 
-    /// Whether one echo request from a container is answered at once: for what is waited for, and for what must not pass.
+    /// Whether one echo request from a container is answered at once. This is for polling: a miss does not show a
+    /// refusal, which [`Denial`](crate::refusal::Denial) does.
     pub fn reaches(&self, from: &str, to: IpAddr) -> bool {
         self.echoes(from, to, "-c 1 -W 0.3")
     }
 
     /// Whether one echo request from a container is answered, with patience: for what must pass at the first try.
     pub fn passes(&self, from: &str, to: IpAddr) -> bool {
-        self.echoes(from, to, "-c 1 -W 5")
+        self.echoes(from, to, &format!("-c 1 -W {}", PATIENCE.as_secs()))
     }
 
     fn echoes(&self, from: &str, to: IpAddr, words: &str) -> bool {

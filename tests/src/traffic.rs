@@ -6,7 +6,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::io::{Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -76,13 +76,27 @@ impl Conversation {
 
     /// Says something new and waits for the echo.
     pub fn exchange(&mut self, limit: Duration) -> Result<()> {
+        self.say()?;
+        self.hear(limit)
+    }
+
+    /// Says something new without waiting for the echo.
+    pub fn say(&mut self) -> Result<()> {
         self.said += 1;
-        let words = self.said.to_be_bytes();
+        Ok(self.stream.write_all(&self.said.to_be_bytes())?)
+    }
+
+    /// Whether an echo is waiting to be read.
+    pub fn has_echo(&self) -> bool {
+        crate::refusal::has_arrived(&self.stream)
+    }
+
+    /// Waits for the echo of what was said last.
+    pub fn hear(&mut self, limit: Duration) -> Result<()> {
         self.stream.set_read_timeout(Some(limit))?;
-        self.stream.write_all(&words)?;
         let mut heard = [0; 8];
         self.stream.read_exact(&mut heard).with_context(|| format!("no echo within {limit:?}"))?;
-        ensure!(heard == words, "the echo is wrong");
+        ensure!(heard == self.said.to_be_bytes(), "the echo is wrong");
         Ok(())
     }
 }
@@ -94,7 +108,7 @@ pub fn udp_socket(namespace: &str, address: SocketAddr) -> Result<UdpSocket> {
 
 /// Gives a receiver room for many packets, beyond what the kernel grants unasked: they arrive in whole blocks, and who reads
 /// them may be held up.
-pub fn hold_much(receiver: &UdpSocket) -> Result<()> {
+pub fn hold_much(receiver: &impl AsRawFd) -> Result<()> {
     let bytes: libc::c_int = 16 << 20;
     let (value, length) = ((&raw const bytes).cast(), size_of_val(&bytes) as libc::socklen_t);
     // SAFETY: the option reads one integer, which lives across the call.
@@ -143,7 +157,7 @@ impl Capture {
             if let Some(device) = device {
                 bind_device(&socket, device, every_protocol)?;
             }
-            socket.set_recv_buffer_size(8 << 20)?;
+            hold_much(&socket)?;
             socket.set_read_timeout(Some(Duration::from_millis(50)))?;
             Ok(socket)
         })?;
@@ -197,7 +211,9 @@ fn watch(socket: &Socket, stop: &AtomicBool, wanted: impl Fn(&[u8]) -> bool) -> 
     let mut found = Found::default();
     let mut stopped = None;
     loop {
-        if stop.load(Ordering::Relaxed) && stopped.get_or_insert_with(Instant::now).elapsed() > LAST_FRAMES {
+        // Read before the socket, so that a frame sent before the stop is never missed.
+        let is_stopped = stop.load(Ordering::Relaxed);
+        if is_stopped && stopped.get_or_insert_with(Instant::now).elapsed() > LAST_FRAMES {
             return found;
         }
         match socket.recv(&mut buffer) {
@@ -207,7 +223,7 @@ fn watch(socket: &Socket, stop: &AtomicBool, wanted: impl Fn(&[u8]) -> bool) -> 
                 found.frames += 1;
                 found.matches += u64::from(wanted(frame));
             }
-            Err(_) if stop.load(Ordering::Relaxed) => return found,
+            Err(_) if is_stopped => return found,
             Err(_) => {}
         }
     }
