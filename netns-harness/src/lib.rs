@@ -39,6 +39,7 @@ mod spec;
 mod state;
 mod switches;
 pub mod timing;
+pub mod tools;
 mod underlay;
 mod wait;
 pub mod way_in;

@@ -240,7 +240,8 @@ fn child_of(process: i32) -> Option<i32> {
     children.split_whitespace().next()?.parse().ok()
 }
 
-fn tree() -> Result<PathBuf> {
+/// The root of the machines, which is made once.
+pub(crate) fn tree() -> Result<PathBuf> {
     let directory = target_directory()?.join("tools").join(SUITE);
     fs::create_dir_all(&directory)?;
     let turn = File::create(directory.join("turn"))?;

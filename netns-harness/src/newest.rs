@@ -1,4 +1,4 @@
-//! The newest nft, firewalld, ufw, systemd-networkd and udev that Debian has, for hosts of a lab.
+//! nft, firewalld, ufw, systemd-networkd and udev of a newer Debian, for hosts of a lab.
 //!
 //! The packages are unpacked once below the build directory; none is installed and none of their scripts runs. A program is run with that
 //! tree as its root, in the namespaces of a host, with the host's own `/run`, an `/etc` and a `/dev` of its own, and `/sys` read-only.
@@ -15,8 +15,10 @@ use crate::lab::Host;
 use crate::netns::{self, View};
 use crate::packages;
 
-/// Debian 14. Debian 13 has nft 1.1.3, the last release that lists sets as Debian 12's does.
-const SUITE: &str = "forky";
+/// Debian 13, which receives only fixes.
+const STABLE: &str = "trixie";
+/// The variable that names another suite. `testing` changes from day to day, so only a soak uses it.
+pub const SUITE_VARIABLE: &str = "OVERLAY_DEBIAN_SUITE";
 const PACKAGES: &str = "nftables firewalld ufw iptables dbus-daemon systemd udev dash coreutils grep sed procps";
 
 /// Fetches and unpacks them with package lists of its own. Arguments: SUITE PACKAGES MIRROR.
@@ -122,16 +124,23 @@ impl Drop for Newest {
     }
 }
 
-fn unpacked() -> Result<PathBuf> {
-    let directory = target_directory()?.join("tools").join(SUITE);
+/// The directory in which the programs of a suite are kept.
+pub fn directory(suite: &str) -> Result<PathBuf> {
+    Ok(target_directory()?.join("tools").join(format!("host-software-{suite}")))
+}
+
+/// The root of the programs, which is made once.
+pub(crate) fn unpacked() -> Result<PathBuf> {
+    let suite = std::env::var(SUITE_VARIABLE).unwrap_or_else(|_| STABLE.to_owned());
+    let directory = directory(&suite)?;
     fs::create_dir_all(&directory)?;
     let lock = File::create(directory.join("turn"))?;
     lock.lock()?;
     let (done, recipe) = (directory.join("unpacked"), [PACKAGES, UNPACK].concat());
     if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
-        println!("unpacking {PACKAGES} of Debian {SUITE} (once)");
+        println!("unpacking {PACKAGES} of Debian {suite} (once)");
         run(Command::new("sh")
-            .args(["-ec", UNPACK, "sh", SUITE, PACKAGES, &packages::mirror()?])
+            .args(["-ec", UNPACK, "sh", &suite, PACKAGES, &packages::mirror()?])
             .current_dir(&directory))?;
         fs::write(&done, recipe)?;
     }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use std::fs::File;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -34,10 +35,27 @@ pub fn install(words: &[&str]) -> Result<()> {
 /// Fetches packages with what they need and is not installed, into a directory, and installs nothing; for machines that
 /// are booted for a test alone. A package that is installed here is not fetched.
 pub fn fetch(words: &[&str], directory: &Path) -> Result<()> {
-    std::fs::create_dir_all(directory.join("partial"))?;
-    let place = format!("Dir::Cache::archives={}/", directory.display());
-    let fetch = [&["-y", "--no-install-recommends", "--download-only", "-o", &place, "install"], words].concat();
-    with_lists(|| apt(&fetch)).with_context(|| format!("apt-get could not fetch {}", words.join(" ")))
+    run(Command::new("cp").arg("-rT").arg(fetched(words)?).arg(directory)).map(drop)
+}
+
+/// The directory with the files for [`fetch`]. They are downloaded again only after this machine's packages have changed.
+pub fn fetched(words: &[&str]) -> Result<PathBuf> {
+    let hash = |text: &[u8]| format!("{:016x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text));
+    let name = format!("debs-{}", hash(words.join(" ").as_bytes()));
+    let directory = std::path::absolute(target_directory()?)?.join("tools").join(&name);
+    let (done, state) = (directory.with_extension("fetched"), hash(&std::fs::read("/var/lib/dpkg/status")?));
+    let _lock = lock_tool(&name)?;
+    if !std::fs::read_to_string(&done).is_ok_and(|known| known == state) {
+        if directory.exists() {
+            std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
+        }
+        std::fs::create_dir_all(directory.join("partial"))?;
+        let place = format!("Dir::Cache::archives={}/", directory.display());
+        let fetch = [&["-y", "--no-install-recommends", "--download-only", "-o", &place, "install"], words].concat();
+        with_lists(|| apt(&fetch)).with_context(|| format!("apt-get could not fetch {}", words.join(" ")))?;
+        std::fs::write(done, state)?;
+    }
+    Ok(directory)
 }
 
 /// The address of the Debian archive that this machine installs from.
@@ -111,15 +129,17 @@ fn apt(arguments: &[&str]) -> Result<()> {
     run(command.args(arguments)).map(drop)
 }
 
-/// A program from crates.io, such as `boringtun-cli`, installed into the build directory once.
-pub fn cargo_program(name: &str) -> Result<PathBuf> {
-    let root = target_directory()?.join("tools");
+/// A program from crates.io at a fixed version, installed into the build directory once.
+pub(crate) fn cargo_program(name: &str, version: &str) -> Result<PathBuf> {
+    let root = target_directory()?.join("tools").join(format!("{name}-{version}"));
     let program = root.join("bin").join(name);
+    let _lock = lock_tool(&format!("{name}-{version}"))?;
     if !program.is_file() {
-        println!("installing {name} (once)");
+        println!("installing {name} {version} (once)");
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        command.args(["install", "--quiet", "--locked", name, "--root"]).arg(&root);
-        run(command.stdin(Stdio::null()))?;
+        command.args(["install", "--quiet", "--locked", name, "--version", version, "--root"]).arg(&root);
+        // The workspace's build directory may be locked by a build.
+        run(command.env_remove("CARGO_TARGET_DIR").stdin(Stdio::null()))?;
     }
     Ok(program)
 }
@@ -154,7 +174,7 @@ pub fn go_program(package: &str, version: &str) -> Result<PathBuf> {
 }
 
 /// The Python with a package of the Python Package Index, in an environment of its own in the build directory; installed once.
-pub fn python_with(package: &str, version: &str) -> Result<PathBuf> {
+pub(crate) fn python_with(package: &str, version: &str) -> Result<PathBuf> {
     let root = target_directory()?.join("tools").join(format!("{package}-{version}"));
     let (python, done) = (root.join("bin/python3"), root.join("installed"));
     let _lock = lock_tool(&format!("{package}-{version}"))?;
@@ -183,7 +203,7 @@ os._exit(0)  # Its threads can crash an interpreter that shuts down.
 ";
 
 /// A program from conda-forge, installed into the build directory once: by micromamba where the machine has it, else by py-rattler.
-pub fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
+pub(crate) fn conda_program(name: &str, version: &str) -> Result<PathBuf> {
     Ok(conda_packages(&[name], version)?.join("bin").join(name))
 }
 
@@ -224,7 +244,7 @@ pub const SHORT_JAVA: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"
 
 /// The libraries that a `pom.xml` names, with all they need, fetched into the build directory once. Installs Java and Maven where they
 /// are missing.
-pub fn maven_libraries(name: &str, pom: &str) -> Result<Vec<PathBuf>> {
+pub(crate) fn maven_libraries(name: &str, pom: &str) -> Result<Vec<PathBuf>> {
     for (program, package) in [("javac", "default-jdk-headless"), ("mvn", "maven")] {
         if !exists(program) {
             install(&[package])?;

@@ -84,6 +84,7 @@ impl Image {
         install_emulator()?;
         let directory = target_directory()?.join("qemu");
         fs::create_dir_all(&directory)?;
+        let _lock = packages::lock_tool("qemu")?;
         let given = std::env::var_os("OVERLAY_KERNEL_DEB").map(PathBuf::from);
         let package = match &given {
             Some(deb) => run(Command::new("dpkg-deb").arg("--field").arg(deb).arg("Package"))?.trim().to_owned(),

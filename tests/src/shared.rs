@@ -1,28 +1,24 @@
 //! Labs shared by the tests of one file.
 
 use anyhow::Result;
+use overlay_netns_harness::timing::{PHASE, SKIPPED_MARK};
 use overlay_netns_harness::{Binaries, Lab, packages};
+use std::io::Write as _;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// Whether this process may make namespaces. Without that right a test is skipped with a loud line, and fails where
-/// `CI=true` says that nothing may be skipped.
+/// Whether this process may make namespaces. Without that right the test is skipped.
 pub fn can_make_namespaces(test: &str) -> bool {
     // SAFETY: geteuid has no preconditions.
-    if unsafe { libc::geteuid() } == 0 {
-        return true;
+    let is_root = unsafe { libc::geteuid() } == 0;
+    if !is_root {
+        skip(test, "network namespaces need root");
     }
-    assert!(
-        std::env::var("CI").as_deref() != Ok("true"),
-        "{test} needs root, and nothing may be skipped where CI=true"
-    );
-    eprintln!("SKIPPED {test}: network namespaces need root");
-    false
+    is_root
 }
 
 /// Whether a test may run: root, and these programs (a shell command that succeeds where it is there, and the Debian
-/// package), which are installed where they are missing. What cannot be had skips the test with a loud line, and fails it
-/// where `CI=true` says that nothing may be skipped.
+/// package), which are installed where they are missing. What cannot be had skips the test.
 pub fn can_use(test: &str, needed: &[(&str, &str)]) -> bool {
     let there =
         |probe: &str| Command::new("sh").args(["-c", probe]).output().is_ok_and(|output| output.status.success());
@@ -32,14 +28,26 @@ pub fn can_use(test: &str, needed: &[(&str, &str)]) -> bool {
         })
 }
 
-/// What a test needs, or nothing after a loud line; a failure where `CI=true` says that nothing may be skipped.
+/// What a test needs. If it cannot be had, the test is skipped.
 pub fn can_have<T>(test: &str, needed: Result<T>) -> Option<T> {
-    needed
-        .map_err(|error| {
-            assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {error:#}");
-            eprintln!("SKIPPED {test}: {error:#}");
-        })
-        .ok()
+    needed.map_err(|error| skip(test, &format!("{error:#}"))).ok()
+}
+
+/// One of [`overlay_netns_harness::tools`], for a test that needs root too. If either cannot be had, the test is skipped.
+pub fn tool<T>(provide: fn() -> Result<T>) -> Option<T> {
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
+    can_make_namespaces(&test).then(|| can_have(&test, provide())).flatten()
+}
+
+/// Reports that the running test is skipped. `cargo lab test` counts it. Plain `cargo test` cannot, so there the line goes past
+/// the runner's capture, and the test fails if `CI=true`.
+fn skip(test: &str, reason: &str) {
+    let line = format!("\n{SKIPPED_MARK}: {}", reason.split_whitespace().collect::<Vec<_>>().join(" "));
+    if std::env::var_os(PHASE).is_some() {
+        return eprintln!("{line}");
+    }
+    assert!(std::env::var("CI").as_deref() != Ok("true"), "{test} may not be skipped where CI=true: {reason}");
+    let _ = writeln!(std::io::stderr(), "{line} ({test})");
 }
 
 /// A name for a lab that no other process uses: `t`, the subject, the process number.

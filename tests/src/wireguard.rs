@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::netns::{self, View};
-use overlay_netns_harness::{Lab, ip_batch, packages, run_in, wait_for};
+use overlay_netns_harness::{Lab, ip_batch, run_in, tools, wait_for};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, ErrorKind, Write as _};
@@ -42,7 +42,7 @@ impl Program {
     /// Whether a test may use all programs, which are installed where they are missing.
     pub fn can_use_all(test: &str) -> bool {
         can_use(test, &[("command -v wg", "wireguard-tools"), ("command -v wireguard-go", "wireguard-go")])
-            && can_have(test, packages::cargo_program("boringtun-cli")).is_some()
+            && can_have(test, tools::boringtun_cli()).is_some()
     }
 
     /// The command that makes `wg0` and stays in the foreground.
@@ -53,7 +53,7 @@ impl Program {
         };
         let program = match self {
             Program::WireguardGo => None,
-            Program::BoringtunCli => Some(packages::cargo_program("boringtun-cli")?.to_string_lossy().into_owned()),
+            Program::BoringtunCli => Some(tools::boringtun_cli()?.to_string_lossy().into_owned()),
         };
         Ok(program.into_iter().chain(words.iter().map(|word| (*word).to_owned())).collect())
     }

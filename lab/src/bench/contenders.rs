@@ -126,7 +126,7 @@ impl Rig {
             }
             Contender::Boringtun => {
                 let containers = plain(&lab, TUNNEL_MTU)?;
-                let program = packages::cargo_program("boringtun-cli")?;
+                let program = overlay_netns_harness::tools::boringtun_cli()?;
                 let program = program.to_string_lossy();
                 children = wireguard(&lab, &[&program, "--foreground", "--disable-drop-privileges", "wg0"])?;
                 containers

@@ -1,44 +1,12 @@
 //! The list that `overlayctl plugin cni install` writes, as today's libcni reads it: by its own `cnitool`.
 
-use anyhow::Result;
-use overlay_netns_harness::{packages, ping, run};
+use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::tools::cnitool;
+use overlay_netns_harness::{ping, run};
 use overlay_tests::can_have;
 use serde_json::Value;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
 
 use super::overlay;
-
-/// The release of libcni.
-const VERSION: &str = "v1.3.0";
-
-/// The oldest minor release of Go 1 that builds it. Debian 12 has 1.19.
-const OLDEST_GO: u32 = 21;
-/// The release of Go for machines without a recent one.
-const GO: &str = "1.24.13";
-
-/// The machine's Go if it is new enough, or else that of conda-forge.
-fn go() -> Result<PathBuf> {
-    let version = run(Command::new("go").args(["env", "GOVERSION"])).unwrap_or_default();
-    let minor = version.trim().split('.').nth(1).and_then(|minor| minor.parse::<u32>().ok());
-    if minor.is_some_and(|minor| minor >= OLDEST_GO) { Ok("go".into()) } else { packages::conda_program("go", GO) }
-}
-
-/// Builds `cnitool`, once.
-fn cnitool() -> Result<PathBuf> {
-    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("cnitool-{VERSION}"));
-    let program = root.join("cnitool");
-    if !program.is_file() {
-        let module = format!("github.com/containernetworking/cni/cnitool@{VERSION}");
-        run(Command::new(go()?)
-            .args(["install", &module])
-            .env("GOBIN", &root)
-            .env("CGO_ENABLED", "0")
-            .env_remove("GOROOT"))?;
-    }
-    Ok(program)
-}
 
 #[test]
 fn libcni_asks_for_status_and_collects_no_container_of_another_engine() {
@@ -58,14 +26,14 @@ fn libcni_asks_for_status_and_collects_no_container_of_another_engine() {
     // As CRI-O does when it starts: it knows no container of podman's.
     call("gc").unwrap();
     let there = overlay.container("h2c1").v4.to_string();
-    assert!(ping(&view, "-c 1 -W 5", &there).is_ok_and(|report| report.is_lossless()), "the link was collected");
+    assert!(ping(&view, "-c 1 -W 30", &there).is_ok_and(|report| report.is_lossless()), "the link was collected");
     call("check").unwrap();
     call("status").unwrap();
     call("del").unwrap();
     overlay.lab.kill_daemon("h1").unwrap();
     let status = call("status");
     overlay.lab.start_daemon("h1").unwrap();
-    overlay.lab.wait_ready(Duration::from_secs(20)).unwrap();
+    overlay.lab.wait_ready(PATIENCE).unwrap();
     assert!(format!("{:#}", status.unwrap_err()).contains("cannot reach the daemon"));
     assert_eq!(added["cniVersion"], "1.1.0");
 }

@@ -1,19 +1,11 @@
 //! Clients of Consul and Eureka: libraries unmodified, and the way of a registration to the other host.
 
-use overlay_netns_harness::{packages, wait_for, workspace};
-use overlay_tests::{can_have, can_make_namespaces, can_use};
+use overlay_netns_harness::{tools, wait_for, workspace};
+use overlay_tests::{can_use, tool};
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::{LIMIT, SERVER, ask, by_file, connect, deregister, get, overlay, put, register};
-
-/// The Python with a library from the Python Package Index.
-fn python_with(package: &str, version: &str) -> Option<PathBuf> {
-    if !can_make_namespaces("discovery") {
-        return None;
-    }
-    can_have("discovery", packages::python_with(package, version))
-}
 
 /// Runs a program that uses a library, on `h1`, and compares what it prints.
 fn run(python: &Path, script: &str, expected: &str) {
@@ -30,7 +22,7 @@ fn run(python: &Path, script: &str, expected: &str) {
 
 #[test]
 fn unmodified_library_does_everything_it_does_with_consul() {
-    let Some(python) = python_with("py-consul", "1.8.0") else { return };
+    let Some(python) = tool(tools::py_consul) else { return };
     run(&python, "client.py", "all is as with Consul");
 }
 
@@ -43,7 +35,7 @@ fn older_library_of_debian_does_too() {
 
 #[test]
 fn unmodified_library_does_everything_it_does_with_eureka() {
-    let Some(python) = python_with("py-eureka-client", "0.13.3") else { return };
+    let Some(python) = tool(tools::py_eureka) else { return };
     run(&python, "eureka.py", "all is as with Eureka");
 }
 

@@ -1,9 +1,7 @@
 //! Nomad, and Consul's command line. Neither is told anything about Consul or about addresses.
 
-use std::path::PathBuf;
-
-use overlay_netns_harness::{Lab, http_get, packages, run, wait_for};
-use overlay_tests::{can_have, can_make_namespaces, can_use};
+use overlay_netns_harness::{Lab, http_get, run, tools, wait_for};
+use overlay_tests::{can_use, tool};
 
 use crate::site::{Running, assert_reached, command, found, site};
 use crate::{LIMIT, get};
@@ -74,10 +72,6 @@ job "birds" {
 }
 "#;
 
-fn program(name: &str, version: &str) -> Option<PathBuf> {
-    can_make_namespaces("discovery").then(|| can_have("discovery", packages::conda_program(name, version))).flatten()
-}
-
 /// Runs a program on `h1`; what it printed.
 fn say(lab: &Lab, program: &str, words: &str) -> anyhow::Result<String> {
     run(command(lab, &[program]).args(words.split(' ')))
@@ -88,7 +82,7 @@ fn nomad_deploys_a_job_with_a_service_and_a_check() {
     if !can_use("discovery", &[("/bin/busybox --list | grep -qx httpd", "busybox-static")]) {
         return;
     }
-    let Some(nomad) = program("nomad", "1.11.3") else { return };
+    let Some(nomad) = tool(tools::nomad) else { return };
     let Some(overlay) = site() else { return };
     let (lab, _logs, nomad) = (&overlay.lab, overlay.lab.logs_on_failure(), nomad.to_str().unwrap());
     for (name, text) in [("/run/server.hcl", SERVER), ("/run/client.hcl", CLIENT), ("/run/birds.hcl", JOB)] {
@@ -119,7 +113,7 @@ fn nomad_deploys_a_job_with_a_service_and_a_check() {
 
 #[test]
 fn consuls_command_line_registers_and_shows_the_reason_for_maintenance() {
-    let Some(consul) = program("consul", "1.7.3") else { return };
+    let Some(consul) = tool(tools::consul) else { return };
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
     let consul = |words: &str| say(lab, consul.to_str().unwrap(), words).unwrap();

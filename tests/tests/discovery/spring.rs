@@ -3,18 +3,13 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use overlay_netns_harness::packages::{SHORT_JAVA, maven_libraries};
-use overlay_netns_harness::{Lab, run, wait_for, workspace};
-use overlay_tests::{can_have, can_make_namespaces};
+use overlay_netns_harness::packages::SHORT_JAVA;
+use overlay_netns_harness::{Lab, run, tools, wait_for, workspace};
+use overlay_tests::tool;
 use serde_json::json;
 
 use crate::site::{Running, assert_reached, found, site};
 use crate::{LIMIT, ask, get};
-
-fn libraries() -> Option<Vec<PathBuf>> {
-    let fetch = || can_have("discovery", maven_libraries("spring", include_str!("spring/pom.xml")));
-    can_make_namespaces("discovery").then(fetch).flatten()
-}
 
 /// Starts the application on `h1`, without the libraries that have `left_out` in their name.
 fn start(lab: &Lab, libraries: &[PathBuf], left_out: &str, settings: &[&str]) -> Running {
@@ -43,7 +38,7 @@ fn stop(lab: &Lab, application: &mut Running, service: &str) {
 
 #[test]
 fn application_with_consuls_client_starts_and_is_reached() {
-    let Some(libraries) = libraries() else { return };
+    let Some(libraries) = tool(tools::spring_libraries) else { return };
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
     let mut application = start(lab, &libraries, "eureka", &["--spring.application.name=cats"]);
@@ -56,7 +51,7 @@ fn application_with_consuls_client_starts_and_is_reached() {
 
 #[test]
 fn application_with_eurekas_client_is_reached_and_registers_again_when_it_was_forgotten() {
-    let Some(libraries) = libraries() else { return };
+    let Some(libraries) = tool(tools::spring_libraries) else { return };
     let Some(overlay) = site() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
     let secure = json!({ "instance": { "instanceId": "vet", "ipAddr": "10.42.1.4",
