@@ -104,6 +104,14 @@ impl Pings {
         self.decide(newest, Instant::now() + self.options.timeout)
     }
 
+    /// Waits until this many more echoes are decided, or `-W` has passed.
+    pub fn wait_for_more(&mut self, count: u32) -> Result<()> {
+        while let Ok(line) = self.lines.try_recv() {
+            self.replies.note(line);
+        }
+        self.decide(self.replies.newest + count, Instant::now() + self.options.timeout).map(drop)
+    }
+
     /// Ends the ping at once, and returns the results of everything it has printed.
     pub fn cancel(mut self) -> PingReport {
         let _ = self.child.kill();

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::api::{PeerStatus, Request, Response, RouteEntry, Status};
 use overlay_netns_harness::timing::PATIENCE;
-use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Topology, ping};
+use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Topology, ping, wait_for};
 use std::net::IpAddr;
 
 /// Daemons on all hosts, containers behind them, everything ready.
@@ -51,6 +51,17 @@ impl Overlay {
     pub fn ask(&self, host: &str, request: Request) -> Result<Response> {
         let shown = format!("{request:?}");
         self.lab.control(host)?.call(request).with_context(|| format!("asking {host} for {shown}"))
+    }
+
+    /// Repeats a request that changes the policy until the kernel has the rules too, and returns the notes of the last answer.
+    pub fn change(&self, host: &str, request: &Request) -> Result<Vec<String>> {
+        let loaded = || match self.ask(host, request.clone()) {
+            Ok(Response::Done { notes, .. }) if notes.iter().any(|note| note.contains("still loading")) => None,
+            Ok(Response::Done { notes, .. }) => Some(Ok(notes)),
+            Ok(other) => Some(Err(anyhow!("an answer of the wrong kind: {}", other.name()))),
+            Err(error) => Some(Err(error)),
+        };
+        wait_for("the kernel to load the rules", PATIENCE * 2, loaded)?.0
     }
 
     /// The status of a host.

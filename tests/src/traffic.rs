@@ -86,6 +86,10 @@ impl Conversation {
         Ok(self.stream.write_all(&self.said.to_be_bytes())?)
     }
 
+    pub(crate) fn stream(&self) -> &TcpStream {
+        &self.stream
+    }
+
     /// Whether an echo is waiting to be read.
     pub fn has_echo(&self) -> bool {
         crate::refusal::has_arrived(&self.stream)
