@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{PeerStatus, Request, Response, Status};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, ip, ip_batch, netns, ping, wait_for};
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{JoinEvent, Joiner, Token};
@@ -13,6 +14,9 @@ use rand_core::{OsRng, RngCore};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Output;
 use std::time::{Duration, Instant};
+
+use crate::refusal::{counted, has_arrived};
+use crate::traffic::udp_socket;
 
 /// The pool of every cluster here.
 pub const POOL: &str = "10.42.0.0/16,fd42::/48";
@@ -47,7 +51,7 @@ impl Certified {
         for number in 1..=hosts {
             certified.lab.add_container(&format!("h{number}"), "c1")?;
         }
-        certified.lab.wait_ready(Duration::from_secs(30))?;
+        certified.lab.wait_ready(PATIENCE)?;
         Ok(certified)
     }
 
@@ -96,15 +100,30 @@ impl Certified {
         Ok(self.lab.container(container)?.v4.into())
     }
 
-    /// Whether one echo request from a container to another is answered at once: for what is waited for, and for what must
-    /// not pass.
+    /// Whether one echo request from a container to another is answered at once. This is for polling: a miss does not show
+    /// a refusal, which [`Self::is_cut_off`] does.
     pub fn reaches(&self, from: &str, to: &str) -> bool {
         self.echoes(from, to, "-c 1 -W 0.3")
     }
 
     /// Whether one echo request from a container to another is answered, with patience: for what must pass at the first try.
     pub fn passes(&self, from: &str, to: &str) -> bool {
-        self.echoes(from, to, "-c 1 -W 5")
+        self.echoes(from, to, &format!("-c 1 -W {}", PATIENCE.as_secs()))
+    }
+
+    /// Whether neither a datagram nor an echo request gets from the container of one host to that of another. One of the two
+    /// daemons must count a drop.
+    pub fn is_cut_off(&self, from: &str, to: &str) -> Result<bool> {
+        let (near, far) = (self.lab.container(&format!("{from}c1"))?, self.lab.container(&format!("{to}c1"))?);
+        let sender = udp_socket(near.view.namespace(), (near.v4, 0).into())?;
+        let receiver = udp_socket(far.view.namespace(), (far.v4, 0).into())?;
+        let drops = || [from, to].iter().map(|host| Ok(self.status(host)?.drops.values().sum::<u64>())).sum();
+        counted(drops, || Ok(sender.send_to(b"cut off", receiver.local_addr()?)?))?;
+        // The drop may have been a probe's. A daemon asks every worker for its status, so each has a whole turn between two calls.
+        for host in [from, from, to, to] {
+            self.status(host)?;
+        }
+        Ok(!self.reaches(&format!("{from}c1"), &format!("{to}c1")) && !has_arrived(&receiver))
     }
 
     fn echoes(&self, from: &str, to: &str, words: &str) -> bool {
@@ -157,7 +176,7 @@ impl Certified {
                 Ok(status) if status["in_force"] != revision => None,
                 other => Some(other),
             };
-            wait_for(&format!("revision {revision} on {host}"), Duration::from_secs(30), settled)?.0?;
+            wait_for(&format!("revision {revision} on {host}"), PATIENCE, settled)?.0?;
         }
         Ok(())
     }

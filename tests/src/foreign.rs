@@ -2,6 +2,7 @@
 
 use anyhow::{Result, anyhow, bail};
 use overlay_control::api::{PeerStatus, Request, Response, Status};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{
     Binaries, CONFIG_PATH, Container, HostSpec, Identity, Lab, Topology, ping, run_in, with_switches,
 };
@@ -99,7 +100,13 @@ impl Foreign {
         peers.into_iter().find(|peer| peer.name == name).ok_or_else(|| anyhow!("no peer {name}"))
     }
 
-    /// Whether the container gets one echo back from the foreign peer.
+    /// Whether the container gets one echo back from the foreign peer, with patience: for what must pass at the first try.
+    pub fn passes(&self, to: &str) -> bool {
+        let words = format!("-c 1 -W {}", PATIENCE.as_secs());
+        ping(&self.container.view, &words, to).is_ok_and(|report| report.is_lossless())
+    }
+
+    /// Whether the container gets one echo back from the foreign peer at once. This is for polling.
     pub fn reaches(&self, to: &str) -> bool {
         ping(&self.container.view, "-c 1 -W 0.3", to).is_ok_and(|report| report.is_lossless())
     }
