@@ -6,6 +6,7 @@
 
 mod deb;
 mod files;
+pub(crate) mod guests;
 mod layout;
 mod machine;
 mod rpm;
@@ -24,7 +25,7 @@ use overlay_netns_harness::platform::Architecture;
 use overlay_netns_harness::{Binaries, Profile, target_directory};
 
 use self::files::output;
-use self::stage::{CRATES, Stage};
+use self::stage::{PROGRAMS, Stage};
 use crate::packages;
 
 /// A kind of package.
@@ -67,8 +68,12 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     packages::provide_for(options.arch)?;
     provide_tools(&options.format)?;
     let profile = if options.dev { Profile::Dev } else { Profile::Release };
-    let binaries = if is_static { options.arch.build_static(profile, &CRATES)? } else { Binaries::build(profile)? };
-    for package in build(&binaries, options.arch, &options.format, &out)? {
+    let binaries = if is_static {
+        options.arch.build_static(profile, &PROGRAMS)?
+    } else {
+        Binaries::build_only(profile, &PROGRAMS)?
+    };
+    for package in build(&binaries, profile, options.arch, &options.format, &out)? {
         println!("{}", package.display());
     }
     Ok(())
@@ -83,17 +88,27 @@ fn provide_tools(formats: &[Format]) -> Result<()> {
 }
 
 /// Writes packages into `out`, and the checksums of all packages that are there; returns what it has written.
-fn build(binaries: &Binaries, architecture: Architecture, formats: &[Format], out: &Path) -> Result<Vec<PathBuf>> {
+fn build(
+    binaries: &Binaries,
+    profile: Profile,
+    architecture: Architecture,
+    formats: &[Format],
+    out: &Path,
+) -> Result<Vec<PathBuf>> {
     provide_tools(formats)?;
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     let out = out.canonicalize()?;
     let work = tempfile::tempdir_in(&out)?;
     let name = format!("overlayd-{}-{}", env!("CARGO_PKG_VERSION"), architecture.name());
-    let stage = Stage::fill(binaries, architecture, &work.path().join(&name))?;
+    let mut stage = Stage::fill(binaries, architecture, &work.path().join(&name))?;
+    if profile == Profile::Dev {
+        // These programs are large, and their packages never travel.
+        stage.compression = 1;
+    }
     let mut written = Vec::new();
     for format in formats {
         written.push(match format {
-            Format::Tar => tarball(work.path(), &name, &out)?,
+            Format::Tar => tarball(work.path(), &name, stage.compression, &out)?,
             Format::Deb => deb::build(&stage, &out)?,
             Format::Rpm => rpm::build(&stage, &out)?,
         });
@@ -104,10 +119,10 @@ fn build(binaries: &Binaries, architecture: Architecture, formats: &[Format], ou
     Ok(written)
 }
 
-fn tarball(directory: &Path, name: &str, out: &Path) -> Result<PathBuf> {
+fn tarball(directory: &Path, name: &str, compression: u8, out: &Path) -> Result<PathBuf> {
     let target = out.join(format!("{name}.tar.gz"));
     let mut command = Command::new("tar");
-    command.arg("-C").arg(directory).arg("-caf").arg(&target);
+    command.arg("-C").arg(directory).arg(format!("--use-compress-program=gzip -{compression}")).arg("-cf").arg(&target);
     command.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
     output(command.arg(format!("--mtime=@{}", files::PACKED_AT)).arg(name))?;
     Ok(target)

@@ -1,10 +1,14 @@
 //! Finding and building the programs a lab runs.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
+
+/// The programs that a lab runs.
+const LAB_PROGRAMS: [&str; 7] =
+    ["overlayd", "overlayctl", "overlay-cni", "overlay-cni-static", "overlay-docker", "overlay-podman", "overlay-lab"];
 
 /// How the programs are compiled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,29 +26,38 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Builds the programs and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
+    /// Builds the programs of a lab and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
     pub fn build(profile: Profile) -> Result<Binaries> {
+        Binaries::build_only(profile, &LAB_PROGRAMS)
+    }
+
+    /// Like [`Binaries::build`], for the named programs.
+    pub fn build_only(profile: Profile, programs: &[&str]) -> Result<Binaries> {
         if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
             return Ok(Binaries { directory: PathBuf::from(directory) });
         }
-        let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        command.current_dir(workspace()).arg("build");
-        command.args(["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins", "-p", "overlay-lab"]);
-        if profile == Profile::Release {
-            command.arg("--release");
-        } else if !std::io::stderr().is_terminal() {
+        let target = target_directory()?;
+        let mut command = cargo();
+        command.arg("build");
+        if profile == Profile::Dev && !std::io::stderr().is_terminal() {
             command.arg("--quiet");
         }
         if std::env::var_os("CARGO_TARGET_DIR").is_none() {
-            command.arg("--target-dir").arg(target_directory()?);
+            command.arg("--target-dir").arg(&target);
         }
-        let status =
-            command.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
-        if !status.success() {
-            bail!("building overlayd and overlayctl failed ({status}); the compiler's messages are above");
-        }
-        let name = if profile == Profile::Release { "release" } else { "debug" };
-        Ok(Binaries { directory: target_directory()?.join(name) })
+        Binaries::compile(command, profile, programs, &target)
+    }
+
+    /// Completes a `cargo build` command that writes below `target`, and runs it.
+    ///
+    /// The whole workspace is selected, so every build gives the dependencies the same features and reuses what another has
+    /// compiled. Cargo still compiles only what the named programs need.
+    pub(crate) fn compile(mut build: Command, profile: Profile, programs: &[&str], target: &Path) -> Result<Binaries> {
+        build.arg("--workspace").args(programs.iter().flat_map(|program| ["--bin", program]));
+        build.args((profile == Profile::Release).then_some("--release"));
+        let status = build.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
+        ensure!(status.success(), "building the programs failed ({status}); the compiler's messages are above");
+        Ok(Binaries { directory: target.join(if profile == Profile::Release { "release" } else { "debug" }) })
     }
 
     /// Ready programs in a directory.
@@ -75,7 +88,7 @@ impl Binaries {
 }
 
 /// Cargo, in the workspace.
-pub(crate) fn cargo() -> Command {
+pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(workspace());
     command

@@ -12,13 +12,13 @@ use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 pub use self::licences::licences_of_crates;
-use crate::binaries::{Binaries, Profile, cargo, target_directory, workspace};
+use crate::binaries::{Binaries, Profile, workspace};
 use crate::platform::{Architecture, needed_libraries};
 use crate::process::run;
 
@@ -26,7 +26,7 @@ use crate::process::run;
 pub const OVERLAYD_IMAGE: &str = concat!("localhost/overlayd:", env!("CARGO_PKG_VERSION"));
 
 /// The crates whose programs are in the image.
-pub const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins"];
+const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-kubernetes", "overlay-plugins"];
 
 /// The time of every file, and of the image itself.
 const CREATED: &str = "2024-01-01T00:00:00Z";
@@ -45,22 +45,17 @@ const DOCUMENTS: &str = "usr/share/doc";
 const RECIPE: [&str; 3] =
     [include_str!("image.rs"), include_str!("image/system.rs"), include_str!("image/licences.rs")];
 
+/// The names under which cargo builds the programs of overlayd's image.
+pub fn program_names() -> [&'static str; 4] {
+    PROGRAMS.map(|(built, _)| built)
+}
+
 /// Builds the programs of overlayd's image and says where they are. `OVERLAY_BIN_DIR` names ready ones instead.
 ///
 /// # Errors
 /// When they do not compile.
 pub fn build_programs(profile: Profile) -> Result<Binaries> {
-    if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
-        return Ok(Binaries::at(directory.into()));
-    }
-    let target = target_directory()?;
-    let mut command = cargo();
-    command.args(["build", "--workspace", "--target-dir"]).arg(&target);
-    command.args(PROGRAMS.iter().flat_map(|(program, _)| ["--bin", program]));
-    command.args((profile == Profile::Release).then_some("--release"));
-    let status = command.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo could not be started")?;
-    ensure!(status.success(), "building the image's programs failed ({status}); the compiler's messages are above");
-    Ok(Binaries::at(target.join(if profile == Profile::Release { "release" } else { "debug" })))
+    Binaries::build_only(profile, &program_names())
 }
 
 /// Writes overlayd's image to `archive` under `name`, usually [`OVERLAYD_IMAGE`]. An archive that was made from the same

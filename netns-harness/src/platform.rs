@@ -2,10 +2,10 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::str::FromStr;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 
 use crate::binaries::{Binaries, Profile, cargo, target_directory};
 use crate::packages;
@@ -104,17 +104,11 @@ impl Architecture {
     ///
     /// # Errors
     /// When they do not compile.
-    pub fn build_static(self, profile: Profile, crates: &[&str]) -> Result<Binaries> {
+    pub fn build_static(self, profile: Profile, programs: &[&str]) -> Result<Binaries> {
         if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
             return Ok(Binaries::at(directory.into()));
         }
-        let mut command = self.static_cargo("build")?;
-        command.arg("--bins").args(crates.iter().flat_map(|name| ["-p", name]));
-        command.args((profile == Profile::Release).then_some("--release"));
-        let status = command.stdin(Stdio::null()).stdout(Stdio::null()).status().context("cargo did not start")?;
-        ensure!(status.success(), "building static programs failed ({status}); the compiler's messages are above");
-        let name = if profile == Profile::Release { "release" } else { "debug" };
-        Ok(Binaries::at(self.build_directory()?.join(self.target()).join(name)))
+        Binaries::compile(self.static_cargo("build")?, profile, programs, &self.build_directory()?.join(self.target()))
     }
 
     fn build_directory(self) -> Result<PathBuf> {

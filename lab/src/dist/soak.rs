@@ -11,7 +11,7 @@ use overlay_netns_harness::{Binaries, HostSpec, Lab, Profile, Topology, packages
 
 use super::files::output;
 use super::machine::{boot, boot_hosts};
-use super::stage::CRATES;
+use super::stage::PROGRAMS;
 use super::{Format, build};
 use crate::measurement::{Measurement, measured};
 
@@ -75,9 +75,9 @@ const ROWS: [Row; 5] = [
 pub(crate) fn run(only: Option<&str>) -> Result<Vec<Measurement>> {
     let rows: Vec<&Row> = ROWS.iter().filter(|row| only.is_none_or(|only| only == row.name)).collect();
     ensure!(!rows.is_empty(), "there is no such row; the rows are {}", ROWS.map(|row| row.name).join(", "));
-    let binaries = Architecture::OWN.build_static(Profile::Dev, &CRATES)?;
+    let binaries = Architecture::OWN.build_static(Profile::Dev, &PROGRAMS)?;
     let out = tempfile::tempdir()?;
-    let built = build(&binaries, Architecture::OWN, &[Format::Tar, Format::Rpm], out.path())?;
+    let built = build(&binaries, Profile::Dev, Architecture::OWN, &[Format::Tar, Format::Rpm], out.path())?;
     let measure = |row: &Row| {
         let start = Instant::now();
         row.run(&binaries, |package| {

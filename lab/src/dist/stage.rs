@@ -12,7 +12,7 @@ use overlay_netns_harness::{Binaries, workspace};
 use super::files::{copy, find, make_directory, output, write};
 
 /// The crates whose programs are packed.
-pub(super) const CRATES: [&str; 3] = ["overlay-daemon", "overlay-cli", "overlay-plugins"];
+const CRATES: [&str; 3] = ["overlay-daemon", "overlay-cli", "overlay-plugins"];
 pub(super) const PROGRAMS: [&str; 5] = ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman"];
 pub(super) const UNITS: [&str; 3] = ["overlayd.service", "overlay-docker.socket", "overlay-docker.service"];
 /// Files that configure the host's other programs, by their places below `dist/`, and where a package has them.
@@ -28,6 +28,9 @@ pub(super) const PAGES: &str = "*.md LICENSE-* docs examples dist/kubernetes ! -
 const COMPLETIONS: [(&str, &str); 3] =
     [("bash", "overlayctl.bash"), ("zsh", "_overlayctl"), ("fish", "overlayctl.fish")];
 
+/// gzip's default.
+const USUAL_COMPRESSION: u8 = 6;
+
 /// A directory with the content of the tarball.
 #[derive(Debug)]
 pub(super) struct Stage {
@@ -35,6 +38,8 @@ pub(super) struct Stage {
     pub(super) architecture: Architecture,
     /// Whether the programs need no library.
     pub(super) is_static: bool,
+    /// gzip's level for the packages.
+    pub(super) compression: u8,
 }
 
 impl Stage {
@@ -55,7 +60,7 @@ impl Stage {
         for page in find(workspace(), PAGES)? {
             copy(&workspace().join(&page), &directory.join(&page), 0o644)?;
         }
-        let stage = Self { directory: directory.to_owned(), architecture, is_static };
+        let stage = Self { directory: directory.to_owned(), architecture, is_static, compression: USUAL_COMPRESSION };
         stage.generate()?;
         stage.add_licences()?;
         let list = "find . -type f ! -name SHA256SUMS -printf '%P\\0' | LC_ALL=C sort -z | xargs -0 sha256sum";
