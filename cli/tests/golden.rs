@@ -1,4 +1,4 @@
-//! Compares tables and JSON with the files in `tests/golden`. `UPDATE_GOLDEN=1 cargo test -p overlay-cli` regenerates
+//! Compares tables and JSON with the files in `tests/golden`. `UPDATE_GOLDEN=1 cargo lab test cli` regenerates
 //! them.
 
 #[path = "support/answers.rs"]
@@ -88,7 +88,15 @@ fn compare(file: &str, have: &str) {
     assert_eq!(have, want, "{file} differs; if that is wanted, UPDATE_GOLDEN=1 writes it anew");
 }
 
-/// Replaces the program's own commit, which `--version` names, with a text that never changes.
+/// Replaces the program's own release and commit with a text that never changes.
+fn without_own_version(daemon: &Daemon, text: &str) -> String {
+    let release = env!("CARGO_PKG_VERSION");
+    without_commit(daemon, text)
+        .replace(&format!("overlayctl {release} ("), "overlayctl OWN (")
+        .replace(&format!("\"version\": \"{release}\""), "\"version\": \"OWN\"")
+}
+
+/// Replaces the program's own commit, which `--version` names.
 fn without_commit(daemon: &Daemon, text: &str) -> String {
     if !text.contains("protocol") {
         return text.to_owned();
@@ -108,7 +116,7 @@ fn tables_are_as_committed() {
     for (name, arguments, exit) in CASES {
         let output = daemon.ctl(arguments);
         assert_eq!((code(&output), stderr(&output).as_str()), (*exit, ""), "{name}");
-        compare(&format!("{name}.txt"), &without_commit(&daemon, &stdout(&output)));
+        compare(&format!("{name}.txt"), &without_own_version(&daemon, &stdout(&output)));
     }
 }
 
@@ -129,7 +137,7 @@ fn json_is_as_committed_and_names_its_schema() {
             objects += 1;
         }
         assert!(objects > 0, "{name} printed nothing");
-        compare(&format!("{name}.json"), &without_commit(&daemon, &text));
+        compare(&format!("{name}.json"), &without_own_version(&daemon, &text));
     }
 }
 

@@ -309,7 +309,7 @@ spec:
         seLinuxOptions: { type: spc_t }
       initContainers:
         - name: install
-          image: localhost/overlayd:0.1.0
+          image: localhost/overlayd:0.3.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, install]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -328,7 +328,7 @@ spec:
       containers:
         # Carries the packets. It has capabilities and no credentials.
         - name: overlayd
-          image: localhost/overlayd:0.1.0
+          image: localhost/overlayd:0.3.0
           imagePullPolicy: IfNotPresent
           command: [overlayd]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -361,7 +361,7 @@ spec:
             - { name: machine-id, mountPath: /etc/machine-id, readOnly: true }
         # Reads the API for overlayd. It has credentials and no capabilities.
         - name: agent
-          image: localhost/overlayd:0.1.0
+          image: localhost/overlayd:0.3.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, agent]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -469,7 +469,7 @@ spec:
         seLinuxOptions: { type: spc_t }
       initContainers:
         - name: find-api-server
-          image: localhost/overlayd:0.1.0
+          image: localhost/overlayd:0.3.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, find-api-server]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -483,7 +483,7 @@ spec:
             - { name: api-server, mountPath: /run/overlay-api }
       containers:
         - name: issuer
-          image: localhost/overlayd:0.1.0
+          image: localhost/overlayd:0.3.0
           imagePullPolicy: IfNotPresent
           command: [overlay-kubernetes, issuer]
           terminationMessagePolicy: FallbackToLogsOnError

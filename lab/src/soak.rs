@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::machine::Machine;
 use crate::measurement::{Measurement, measured};
-use crate::{dist, emulated, packages, rows, saving, signals, sim, upgrade};
+use crate::{dist, emulated, newest, packages, rows, saving, signals, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -33,6 +33,8 @@ enum Name {
     Upgrade,
     /// Packages on booted hosts: the release by the guides, static RPM, host names, and the examples for Ansible and cloud-init.
     Packages,
+    /// The tests with other host software, against the nft, firewalld, ufw and systemd of Debian's testing suite.
+    Newest,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,
     /// Every `sim-...` that has no result of this source yet: after an interruption it goes on where it was.
@@ -80,8 +82,8 @@ pub(crate) struct Options {
     /// Where to write; default `docs/results/NAME.json`.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// The commit that `upgrade` starts from.
-    #[arg(long, default_value = "772f268")]
+    /// The release that `upgrade` starts from, such as 0.2.0. A Git revision works too.
+    #[arg(long, default_value = "0.1.0")]
     from: String,
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
@@ -146,6 +148,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             signals::clean_on_interrupt();
             dist::soak::run(options.row.as_deref())?
         }
+        (None, Name::Newest) => vec![newest::run()?],
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),

@@ -1,4 +1,4 @@
-//! The programs of an older commit, built beside this source tree and kept in the build directory.
+//! The programs of an older release or commit, built beside this source tree and kept in the build directory.
 
 use anyhow::{Context as _, Result, ensure};
 use std::fs;
@@ -9,12 +9,15 @@ use crate::binaries::{Binaries, cargo, target_directory, workspace};
 use crate::image::PROGRAMS;
 use crate::process::run;
 
-/// Builds `overlayd`, `overlayctl` and the plugins of a commit, unless that was done before.
+/// The commit of each release. Every `revision` below is one of these numbers, or anything that Git knows.
+const RELEASES: [(&str, &str); 2] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb")];
+
+/// Builds `overlayd`, `overlayctl` and the plugins of a revision, unless that was done before.
 pub fn build(revision: &str) -> Result<Binaries> {
     build_targets(revision, &["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"], "overlay-docker")
 }
 
-/// Builds the programs of a commit's image, unless that was done before. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.
+/// Builds the programs of a revision's image, unless that was done before. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.
 pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     if let Some(directory) = std::env::var_os("OVERLAY_OLDER_BIN_DIR") {
         return Ok(Binaries::at(directory.into()));
@@ -23,17 +26,27 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "overlay-kubernetes")
 }
 
-/// A file of the source tree as it was in a commit.
+/// A file of the source tree as it was in a revision.
 pub fn file(revision: &str, path: &str) -> Result<String> {
-    run(Command::new("git").current_dir(workspace()).args(["show", &format!("{revision}:{path}")]))
+    run(Command::new("git").current_dir(workspace()).args(["show", &format!("{}:{path}", for_git(revision))]))
+}
+
+/// Translates a release number into its commit.
+fn for_git(revision: &str) -> &str {
+    RELEASES.iter().find(|(number, _)| *number == revision).map_or(revision, |(_, commit)| commit)
 }
 
 /// Runs `cargo build` with these targets, unless the program `mark` shows that they are there.
 fn build_targets(revision: &str, targets: &[&str], mark: &str) -> Result<Binaries> {
+    let wanted = format!("{}^{{commit}}", for_git(revision));
     let mut ask = Command::new("git");
-    ask.current_dir(workspace()).args(["rev-parse", "--verify", "--quiet", &format!("{revision}^{{commit}}")]);
+    ask.current_dir(workspace()).args(["rev-parse", "--verify", "--quiet", &wanted]);
     let output = ask.output().context("git could not be started")?;
-    ensure!(output.status.success(), "there is no commit {revision}\nnext: `git log --oneline` shows those there are");
+    ensure!(
+        output.status.success(),
+        "this checkout has no release or commit {revision}\nnext: fetch the whole history, and name one of {}",
+        RELEASES.map(|(number, _)| number).join(", ")
+    );
     let commit = String::from_utf8(output.stdout)?.trim().to_owned();
     let home = target_directory()?.join("older").join(&commit[..12]);
     let source = home.join("source");
@@ -78,6 +91,15 @@ fn development_profile(manifest: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_release_in_the_change_log_has_a_commit() {
+        let log = fs::read_to_string(workspace().join("CHANGELOG.md")).unwrap();
+        let headings = log.lines().rev().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
+        let older: Vec<&str> = headings.filter(|number| *number != env!("CARGO_PKG_VERSION")).collect();
+        assert_eq!(older, RELEASES.map(|(number, _)| number));
+        assert_eq!((for_git("0.2.0"), for_git("main~1")), ("3690faeb", "main~1"));
+    }
 
     #[test]
     fn development_profile_is_taken_without_its_neighbours() {

@@ -15,12 +15,22 @@ fn fill(directory: &Path) -> Result<()> {
 }
 
 fn pack(formats: &[Format], out: &Path) -> Result<Vec<PathBuf>> {
-    build(&Binaries::for_tests()?, Architecture::OWN, formats, out)
+    build(&Binaries::for_tests()?, Profile::Dev, Architecture::OWN, formats, out)
 }
 
 /// Every file and directory below a tree with mode and content sum.
 fn tree(root: &Path) -> Result<String> {
     sh(root, "find . -printf '%M %p ' \\( -type f -exec sha256sum {} \\; -o -printf '\\n' \\) | LC_ALL=C sort")
+}
+
+#[test]
+fn manual_and_examples_name_the_packages_and_image_of_this_release() -> Result<()> {
+    let pattern = "overlayd[-_:][0-9]+[.][0-9]+[.][0-9]+";
+    let found = sh(workspace(), &format!("grep -rnoE --exclude-dir=results '{pattern}' README.md docs dist examples"))?;
+    let is_current = |line: &&str| line.rsplit(['-', '_', ':']).next() == Some(env!("CARGO_PKG_VERSION"));
+    let others: Vec<&str> = found.lines().filter(|line| !is_current(line)).collect();
+    assert!(others.is_empty(), "these name another release: {others:#?}");
+    Ok(())
 }
 
 #[test]

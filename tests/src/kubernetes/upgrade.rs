@@ -21,7 +21,7 @@ use crate::lab_name;
 /// The commit that the cluster begins with. It serves ClusterIPs only.
 const OLDER_CLUSTER: &str = "c55004a";
 /// The release that the machine outside begins with. It reaches pods only.
-const OLDER_MACHINE: &str = "772f268";
+const OLDER_MACHINE: &str = "0.1.0";
 const OLDER_IMAGE: &str = "localhost/overlayd:older";
 /// How long the clients ask before an upgrade begins.
 const LEAD_IN: Duration = Duration::from_secs(3);
