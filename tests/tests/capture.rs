@@ -5,16 +5,16 @@
 use overlay_control::Client;
 use overlay_control::api::{CaptureRequest, Request, Response};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
-use overlay_netns_harness::{HostSpec, netns, ping, wait_for};
+use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::{HostSpec, netns, wait_for};
+use overlay_tests::refusal::Denial;
 use overlay_tests::{Overlay, SharedLab, can_use};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     if !can_use("capture", &[("command -v tshark", "tshark")]) {
@@ -48,7 +48,8 @@ impl Running {
         let mut command = overlay.lab.command(host, &argv).unwrap();
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // The head is written once the daemon has begun.
-        wait_for("the capture begins", LIMIT, || std::fs::metadata(&file).ok().filter(|file| file.len() > 0)).unwrap();
+        wait_for("the capture begins", PATIENCE, || std::fs::metadata(&file).ok().filter(|file| file.len() > 0))
+            .unwrap();
         Running { child, file }
     }
 
@@ -127,8 +128,10 @@ fn passing_packets_are_seen_on_both_hosts_and_only_those_chosen() {
     let there = overlay.container("h2c1");
     let listener = netns::within(there.view.namespace(), || Ok(UdpSocket::bind((there.v4, 7810))?)).unwrap();
     send(&overlay, 7810, 5);
-    // Far enough apart that each is answered before the next: the first six packets are three of each kind.
-    assert!(ping(&overlay.container("h1c1").view, "-c 3 -i 1 -W 5", &to).unwrap().is_lossless());
+    // Each is answered before the next, so the first six packets are three of each kind.
+    for _ in 0..3 {
+        assert!(overlay.passes("h1c1", there.v4.into()));
+    }
     drop(listener);
     for file in [near.end(), far.end()] {
         let packets = tshark(&file, "icmp", &["icmp.type", "frame.comment"]);
@@ -146,9 +149,11 @@ fn super_packets_are_cut_to_the_length_asked_for_and_keep_theirs() {
     let directory = tempfile::tempdir().unwrap();
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let server = Server::start(to.view.namespace(), SocketAddr::from((to.v4, 7820))).unwrap();
+    // TCP sizes its super-packets by the round trip time, which is long on a busy machine.
+    netns::within(from.view.namespace(), || netns::sysctl("net/ipv4/tcp_min_tso_segs", "8")).unwrap();
     let capture = Running::start(&overlay, "h1", directory.path(), &["--snaplen", "100", "-c", "40", "tcp/7820"]);
     netns::within(from.view.namespace(), || {
-        load::transmit(load::connect(server.address(), LIMIT)?, Amount::Bytes(20_000_000), Content::Verified)
+        load::transmit(load::connect(server.address(), PATIENCE)?, Amount::Bytes(20_000_000), Content::Verified)
     })
     .unwrap();
     let file = capture.end();
@@ -168,10 +173,11 @@ fn what_was_kept_is_found_after_the_fact() {
     let _logs = overlay.lab.logs_on_failure();
     let directory = tempfile::tempdir().unwrap();
     apply(&overlay, "h1", Some(&["deny udp/7831 from any to any"]));
-    let before = overlay.drops("h1", "policy_deny");
+    let denial = Denial::new(&overlay.lab, &["h1"], &["policy_deny"]);
+    let before = denial.count().unwrap();
     send(&overlay, 7831, 2);
-    wait_for("both are dropped", LIMIT, || (overlay.drops("h1", "policy_deny") >= before + 2).then_some(())).unwrap();
-    let file = Running::start(&overlay, "h1", directory.path(), &["--back", "30s", "-c", "2", "udp/7831"]).end();
+    denial.wait_for_count(before + 2).unwrap();
+    let file = Running::start(&overlay, "h1", directory.path(), &["--back", "60s", "-c", "2", "udp/7831"]).end();
     let packets = tshark(&file, "udp.dstport == 7831", &["frame.comment"]);
     assert_eq!(packets.len(), 2, "{packets:?}");
     assert!(packets.iter().all(|packet| packet[0].contains("policy_deny")), "{packets:?}");
@@ -204,9 +210,10 @@ fn captures_are_few_and_a_wrong_filter_is_refused_with_its_place() {
             client
         })
     };
-    let running: Vec<Client> = (0..4).map(|_| begin().unwrap()).collect();
+    // The daemon may not have noticed yet that the captures of other tests are gone.
+    let running: Vec<Client> = (0..4).map(|_| wait_for("room", PATIENCE, || begin().ok()).unwrap().0).collect();
     assert_eq!(begin().unwrap_err().to_api().code.as_str(), "BUSY");
     drop(running);
     // The daemon notices that they are gone.
-    wait_for("there is room again", LIMIT, || begin().ok().map(drop)).unwrap();
+    wait_for("there is room again", PATIENCE, || begin().ok().map(drop)).unwrap();
 }

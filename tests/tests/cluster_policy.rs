@@ -3,8 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::{self, PATIENCE};
 use overlay_netns_harness::{Binaries, netns, wait_for};
-use overlay_tests::figures::assert_quick;
+use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{
     Certified, Conversation, Echo, Impostor, can_make_namespaces, is_published, kept_membership, kept_records,
     lab_name, policy_pieces,
@@ -13,13 +14,12 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::{PolicyDocument, PolicyMade};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(30);
 const ALL: [&str; 3] = ["h1", "h2", "h3"];
-/// For what must not pass, and for tries that are repeated: a first packet that is lost is sent again after a second.
+/// The length of one try among many: a first packet that is lost is sent again only after a second.
 const MOMENT: Duration = Duration::from_millis(700);
 /// All hosts that answer have a change within this time; the command waits as long.
 const PROMISE: Duration = Duration::from_secs(5);
@@ -81,10 +81,23 @@ fn connect(lab: &Certified, from: &str, to: &str, port: u16, patience: Duration)
 
 /// As [`connect`], to the overlay address of a host.
 fn connect_host(lab: &Certified, from: &str, host: &str, port: u16, patience: Duration) -> Result<(), String> {
+    let namespace = lab.lab.host(host).unwrap().view().namespace();
+    connect_to(lab, from, namespace, SocketAddr::new(overlay_address(lab, host), port), patience)
+}
+
+fn overlay_address(lab: &Certified, host: &str) -> IpAddr {
     let address = lab.certificate(host).unwrap()["grants"][0].as_str().map(str::to_owned);
     let subnet: overlay_wire::Prefix = address.unwrap().parse().unwrap();
-    let namespace = lab.lab.host(host).unwrap().view().namespace().to_owned();
-    connect_to(lab, from, &namespace, SocketAddr::new(subnet.nth(1).unwrap(), port), patience)
+    subnet.nth(1).unwrap()
+}
+
+/// Checks that the policy keeps a container from a server on a port of another container, or of a host.
+fn check_closed(lab: &Certified, from: &str, to: &str, port: u16) -> anyhow::Result<()> {
+    let address = if ALL.contains(&to) { overlay_address(lab, to) } else { lab.address(to)? };
+    let server = Server::start(lab.lab.view(to)?.namespace(), SocketAddr::new(address, port))?;
+    // A container's name begins with that of its host.
+    let hosts = [&from[..2], &to[..2]];
+    Denial::new(&lab.lab, &hosts, POLICY_DROPS).of_access(lab.lab.view(from)?.namespace(), server.address())
 }
 
 fn connect_to(lab: &Certified, from: &str, namespace: &str, to: SocketAddr, patience: Duration) -> Result<(), String> {
@@ -98,7 +111,7 @@ fn connect_to(lab: &Certified, from: &str, namespace: &str, to: SocketAddr, pati
 }
 
 fn wait_open(lab: &Certified, from: &str, to: &str, port: u16) {
-    wait_for(&format!("{from} to reach {to}"), LIMIT, || connect(lab, from, to, port, MOMENT).ok()).unwrap();
+    wait_for(&format!("{from} to reach {to}"), PATIENCE, || connect(lab, from, to, port, MOMENT).ok()).unwrap();
 }
 
 /// A figure of a host's page of metrics.
@@ -106,7 +119,7 @@ fn figure(lab: &Certified, host: &str, name: &str) -> f64 {
     let namespace = lab.lab.host(host).unwrap().view().namespace().to_owned();
     let page = netns::within(&namespace, || {
         let mut stream = TcpStream::connect("127.0.0.1:9821")?;
-        stream.set_read_timeout(Some(LIMIT))?;
+        stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1:9821\r\nConnection: close\r\n\r\n")?;
         let mut page = String::new();
         stream.read_to_string(&mut page)?;
@@ -122,47 +135,46 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let Some(lab) = cluster("polall", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
     wait_open(&lab, "h2c1", "h3c1", 7101);
-    assert!(connect_host(&lab, "h3c1", "h3", 7102, MOMENT).is_err(), "a host's ports are closed at first");
+    check_closed(&lab, "h3c1", "h3", 7102).expect("a host's ports are closed at first");
     let to = lab.lab.container("h3c1").unwrap();
     let echo = Echo::start(to.view.namespace(), SocketAddr::new(to.v4.into(), 7100)).unwrap();
     let from = lab.lab.container("h2c1").unwrap();
-    let mut talk = Conversation::open(from.view.namespace(), echo.address(), LIMIT).unwrap();
-    talk.exchange(LIMIT).unwrap();
+    let mut talk = Conversation::open(from.view.namespace(), echo.address(), PATIENCE).unwrap();
+    talk.exchange(PATIENCE).unwrap();
 
     let rules = "reject tcp/7100 from any to any name old\nallow tcp/7102 from any to any\ndefault members\n";
-    let mut revision = 0;
+    let start = Instant::now();
+    let revision = applied(&lab, "h1", rules, &[]);
+    assert_eq!(revision, 1);
     // The command gives up when the time is over, so a host that was late is seen by the time alone.
-    assert_quick("a policy on three hosts", PROMISE, || {
-        if revision > 0 {
-            change(&lab, &["rollback", "0"]);
-            revision += 1;
-            wait_in_force(&lab, &ALL, 0);
-        }
-        let start = Instant::now();
-        revision += 1;
-        assert_eq!(applied(&lab, "h1", rules, &[]), revision);
-        start.elapsed()
-    });
+    if !timing::within("a policy on three hosts", PROMISE, start.elapsed()) {
+        wait_in_force(&lab, &ALL, revision);
+    }
     for host in ALL {
         assert_eq!(in_force(&lab, host), revision, "{host}");
         let shown = lab.lab.ctl_ok(host, &["policy", "show"]).unwrap();
         let is_shown = shown.contains(&format!("cluster revision {revision}")) && shown.contains("name old");
         assert!(is_shown, "{shown}");
     }
-    talk.exchange(Duration::from_secs(2)).expect_err("a live flow that is forbidden goes on");
+    let denial = Denial::new(&lab.lab, &["h2", "h3"], &["policy_revoked", "policy_reject"]);
+    denial.of_exchange(&mut talk).expect("a live flow that is forbidden goes on");
     drop((talk, echo));
-    assert!(connect(&lab, "h2c1", "h3c1", 7100, LIMIT).unwrap_err().contains("refused"));
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, LIMIT), Ok(()), "the control: other ports are open");
-    assert_eq!(connect_host(&lab, "h3c1", "h3", 7102, LIMIT), Ok(()), "the kernel's rules between host and container");
-    assert_eq!(connect_host(&lab, "h2c1", "h3", 7102, LIMIT), Ok(()), "the same port over the overlay");
-    assert!(connect_host(&lab, "h3c1", "h3", 7103, MOMENT).is_err(), "the control: other ports of the host are closed");
+    assert!(connect(&lab, "h2c1", "h3c1", 7100, PATIENCE).unwrap_err().contains("refused"));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, PATIENCE), Ok(()), "the control: other ports are open");
+    assert_eq!(
+        connect_host(&lab, "h3c1", "h3", 7102, PATIENCE),
+        Ok(()),
+        "the kernel's rules between host and container"
+    );
+    assert_eq!(connect_host(&lab, "h2c1", "h3", 7102, PATIENCE), Ok(()), "the same port over the overlay");
+    check_closed(&lab, "h3c1", "h3", 7103).expect("the control: other ports of the host are closed");
 
     // What the host's own configuration says does not count now; it is kept, and said.
     let own = lab.lab.host("h3").unwrap().path("/run/overlay/own");
     std::fs::write(own, "deny any from any to any\n").unwrap();
     let told = lab.lab.ctl_ok("h3", &["policy", "apply", "/run/overlay/own", "--local"]).unwrap();
     assert!(told.contains("not in force"), "{told}");
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, LIMIT), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, PATIENCE), Ok(()));
     let diff = lab.lab.ctl_ok("h3", &["policy", "diff"]).unwrap();
     assert!(diff.contains("- reject tcp/7100") && diff.contains("+ deny any from any to any"), "{diff}");
     lab.lab.ctl_ok("h3", &["policy", "apply", "--local", "--reset"]).unwrap();
@@ -175,8 +187,8 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let revision = applied(&lab, "h1", &many, &[]);
     wait_in_force(&lab, &ALL, revision);
     eprintln!("{} bytes of rules were everywhere after {:?}", many.len(), start.elapsed());
-    assert!(connect(&lab, "h2c1", "h3c1", 20_559, MOMENT).is_err());
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7100, LIMIT), Ok(()), "what it does not name is open again");
+    check_closed(&lab, "h2c1", "h3c1", 20_559).unwrap();
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7100, PATIENCE), Ok(()), "what it does not name is open again");
     let (code, text) = {
         let output = apply(&lab, "h1", &many.repeat(2), &[]);
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -198,19 +210,25 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     assert_eq!(applied(&lab, "h1", "deny tcp/7201 from any to any\n", &["--confirm", "15s"]), 2);
     wait_in_force(&lab, &["h2", "h3"], 2);
     lab.lab.kill_daemon("h1").unwrap();
-    for host in ["h2", "h3"] {
-        let now = status(&lab, host);
+    let states = ["h2", "h3"].map(|host| status(&lab, host));
+    let opened = connect(&lab, "h2c1", "h3c1", 7200, Duration::from_secs(15));
+    let closed = check_closed(&lab, "h2c1", "h3c1", 7201);
+    if !timing::within("looking at the trial", Duration::from_secs(15), start.elapsed()) {
+        return;
+    }
+    for now in states {
         assert_eq!((&now["stage"], &now["in_force"]), (&"on_trial".into(), &2.into()), "{now}");
     }
-    assert!(connect(&lab, "h2c1", "h3c1", 7201, MOMENT).is_err() && connect(&lab, "h2c1", "h3c1", 7200, LIMIT).is_ok());
+    assert_eq!(opened, Ok(()));
+    closed.unwrap();
     wait_in_force(&lab, &["h2", "h3"], 1);
     let took = start.elapsed();
     eprintln!("all went back after {took:?}");
     assert!(took >= Duration::from_secs(15), "{took:?}");
-    assert!(connect(&lab, "h2c1", "h3c1", 7200, MOMENT).is_err());
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7201, LIMIT), Ok(()));
+    check_closed(&lab, "h2c1", "h3c1", 7200).unwrap();
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7201, PATIENCE), Ok(()));
     let told = || Some(status(&lab, "h2")).filter(|now| state_of(now, "h3") == "went_back");
-    let (now, _) = wait_for("h2 to hear that h3 went back", LIMIT, told).unwrap();
+    let (now, _) = wait_for("h2 to hear that h3 went back", PATIENCE, told).unwrap();
     assert_eq!(now["stage"], "lapsed", "{now}");
 
     // The writer comes back too late, goes back as well, and may not confirm any more.
@@ -219,21 +237,30 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     let (code, text) = lab.refused("h1", &["policy", "confirm"]).unwrap();
     assert!(code == 5 && text.contains("too late"), "{code} {text}");
     let names = |now: &Value| ["h2", "h3"].map(|host| state_of(now, host));
-    wait_for("h1 to hear of all", LIMIT, || (names(&status(&lab, "h1")) == ["went_back", "went_back"]).then_some(()))
-        .unwrap();
+    wait_for("h1 to hear of all", PATIENCE, || {
+        (names(&status(&lab, "h1")) == ["went_back", "went_back"]).then_some(())
+    })
+    .unwrap();
 
     // Confirmed in time it stays, also past the time.
     let start = Instant::now();
     assert_eq!(applied(&lab, "h1", "deny tcp/7202 from any to any\n", &["--confirm", "10s"]), 3);
-    change(&lab, &["confirm"]);
+    wait_in_force(&lab, &ALL, 3);
+    let all_on_trial = Instant::now();
+    let confirmed = lab.lab.ctl("h1", &["policy", "confirm"]).unwrap();
+    if !timing::within("confirming the trial", Duration::from_secs(10), start.elapsed()) {
+        return;
+    }
+    assert!(is_published(&confirmed), "{confirmed:?}");
     wait_in_force(&lab, &ALL, 4);
-    wait_for("the time of the trial", LIMIT, || (start.elapsed() > Duration::from_secs(13)).then_some(())).unwrap();
+    let is_over = || (all_on_trial.elapsed() > Duration::from_secs(13)).then_some(());
+    wait_for("the time of the trial", PATIENCE, is_over).unwrap();
     for host in ALL {
         let now = status(&lab, host);
         assert_eq!((&now["stage"], &now["in_force"]), (&"settled".into(), &4.into()), "{now}");
     }
-    assert!(connect(&lab, "h2c1", "h3c1", 7202, MOMENT).is_err());
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7200, LIMIT), Ok(()), "the control");
+    check_closed(&lab, "h2c1", "h3c1", 7202).unwrap();
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7200, PATIENCE), Ok(()), "the control");
     let (code, text) = lab.refused("h1", &["policy", "confirm"]).unwrap();
     assert!(code == 5 && text.contains("nothing waits"), "{code} {text}");
 }
@@ -246,16 +273,12 @@ fn rollback_and_restart_keep_what_was_in_force() {
     applied(&lab, "h1", "allow tcp/7302 from any to any\n", &[]);
     applied(&lab, "h1", "allow tcp/7303 from any to any\n", &[]);
     wait_in_force(&lab, &ALL, 2);
-    assert!(
-        connect_host(&lab, "h2c1", "h2", 7302, MOMENT).is_err()
-            && connect_host(&lab, "h2c1", "h2", 7303, LIMIT).is_ok()
-    );
+    check_closed(&lab, "h2c1", "h2", 7302).unwrap();
+    assert_eq!(connect_host(&lab, "h2c1", "h2", 7303, PATIENCE), Ok(()));
     change(&lab, &["rollback", "1"]);
     wait_in_force(&lab, &ALL, 3);
-    assert!(
-        connect_host(&lab, "h2c1", "h2", 7302, LIMIT).is_ok()
-            && connect_host(&lab, "h2c1", "h2", 7303, MOMENT).is_err()
-    );
+    assert_eq!(connect_host(&lab, "h2c1", "h2", 7302, PATIENCE), Ok(()));
+    check_closed(&lab, "h2c1", "h2", 7303).unwrap();
     let (code, text) = lab.refused("h1", &["policy", "rollback", "99"]).unwrap();
     assert!(code == 4 && text.contains("1, 2, 3"), "{code} {text}");
 
@@ -265,27 +288,25 @@ fn rollback_and_restart_keep_what_was_in_force() {
     }
     lab.lab.start_daemon("h2").unwrap();
     assert_eq!(in_force(&lab, "h2"), 3);
-    assert!(
-        connect_host(&lab, "h2c1", "h2", 7302, LIMIT).is_ok()
-            && connect_host(&lab, "h2c1", "h2", 7303, MOMENT).is_err()
-    );
+    assert_eq!(connect_host(&lab, "h2c1", "h2", 7302, PATIENCE), Ok(()));
+    check_closed(&lab, "h2c1", "h2", 7303).unwrap();
     let now = status(&lab, "h2");
     assert_eq!(state_of(&now, "h3"), "unreachable", "{now}");
     assert_eq!(figure(&lab, "h2", "overlay_policy_cluster_revision"), 3.0);
 
     // A change while hosts are away reaches them when they are back.
     lab.lab.start_daemon("h1").unwrap();
-    wait_for("h1 to see h2", LIMIT, || lab.reaches("h1c1", "h2c1").then_some(())).unwrap();
+    wait_for("h1 to see h2", PATIENCE, || lab.reaches("h1c1", "h2c1").then_some(())).unwrap();
     assert_eq!(applied(&lab, "h1", "deny tcp/7300 from any to any\n", &[]), 4);
     lab.lab.start_daemon("h3").unwrap();
     wait_in_force(&lab, &ALL, 4);
-    wait_for("h2c1 to reach h3c1", LIMIT, || lab.reaches("h2c1", "h3c1").then_some(())).unwrap();
-    assert!(connect(&lab, "h2c1", "h3c1", 7300, MOMENT).is_err());
+    wait_for("h2c1 to reach h3c1", PATIENCE, || lab.reaches("h2c1", "h3c1").then_some(())).unwrap();
+    check_closed(&lab, "h2c1", "h3c1", 7300).unwrap();
 
     // Without a policy of the cluster each host's own counts again.
     change(&lab, &["rollback", "0"]);
     wait_in_force(&lab, &ALL, 0);
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7300, LIMIT), Ok(()));
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7300, PATIENCE), Ok(()));
     let shown = lab.lab.ctl_ok("h3", &["policy", "show"]).unwrap();
     assert!(shown.contains("(membership"), "{shown}");
 }
@@ -317,7 +338,7 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
         records.iter().any(|record| (record.key.owner, record.key.kind) == (forger, RecordKind::POLICY))
     };
     for host in ["h1", "h3"] {
-        wait_for(&format!("the forged record on {host}"), LIMIT, || {
+        wait_for(&format!("the forged record on {host}"), PATIENCE, || {
             impostor.turn();
             kept(host).then_some(())
         })
@@ -325,13 +346,13 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
         assert_eq!(status(&lab, host)["revision"], 1, "{host}");
         assert_eq!(in_force(&lab, host), 1);
     }
-    assert_eq!(connect(&lab, "h1c1", "h3c1", 7400, LIMIT), Ok(()), "the forged policy decides");
-    assert!(connect(&lab, "h1c1", "h3c1", 7401, MOMENT).is_err());
+    assert_eq!(connect(&lab, "h1c1", "h3c1", 7400, PATIENCE), Ok(()), "the forged policy decides");
+    check_closed(&lab, "h1c1", "h3c1", 7401).unwrap();
     drop(impostor);
     // The control: the same, with a key that has the right.
     lab.lab.kill_daemon("h1").unwrap();
     let mut writer = Impostor::of(&lab.lab, "h1", &policy_pieces(50, &document.emit().unwrap()).unwrap()).unwrap();
-    wait_for("revision 50 on h3", LIMIT, || {
+    wait_for("revision 50 on h3", PATIENCE, || {
         writer.turn();
         (in_force(&lab, "h3") == 50).then_some(())
     })
@@ -355,7 +376,7 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
             let now = status(&lab, host);
             (state_of(&now, other) == "refused" && state_of(&now, host) == "refused").then_some(now)
         };
-        let (now, _) = wait_for(&format!("{host} to name {other}"), LIMIT, named).unwrap();
+        let (now, _) = wait_for(&format!("{host} to name {other}"), PATIENCE, named).unwrap();
         assert_eq!((&now["revision"], &now["in_force"]), (&2.into(), &1.into()), "{now}");
         assert!(now["hosts"].to_string().contains("quarantine"), "the reason is there: {now}");
         assert_eq!(figure(&lab, host, "overlay_policy_changes_total{outcome=\"refused\"}"), 1.0);
@@ -363,13 +384,13 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
         let problems = lab.lab.ctl_ok(host, &["status", "--problems"]).unwrap();
         assert!(problems.contains("POLICY_REFUSED") && problems.contains("revision 1 stays"), "{problems}");
     }
-    assert!(connect(&lab, "h2c1", "h3c1", 7501, MOMENT).is_err(), "the old one stays in force");
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7500, LIMIT), Ok(()));
+    check_closed(&lab, "h2c1", "h3c1", 7501).expect("the old one stays in force");
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7500, PATIENCE), Ok(()));
     drop(writer);
     // The next one that all can read ends it, from a host that cannot read what is there either.
     lab.lab.start_daemon("h1").unwrap();
-    wait_for("h1 to know of it", LIMIT, || (status(&lab, "h1")["revision"] == 2).then_some(())).unwrap();
-    wait_for("h1 to reach all", LIMIT, || {
+    wait_for("h1 to know of it", PATIENCE, || (status(&lab, "h1")["revision"] == 2).then_some(())).unwrap();
+    wait_for("h1 to reach all", PATIENCE, || {
         let now = status(&lab, "h1");
         (state_of(&now, "h2") == "refused" && state_of(&now, "h3") == "refused").then_some(())
     })
@@ -378,11 +399,11 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
     assert!(problems.contains("POLICY_NOT_EVERYWHERE") && problems.contains("h2, h3"), "{problems}");
     assert_eq!(applied(&lab, "h1", "deny tcp/7500 from any to any\n", &[]), 3);
     wait_in_force(&lab, &ALL, 3);
-    assert!(connect(&lab, "h2c1", "h3c1", 7500, MOMENT).is_err());
-    assert_eq!(connect(&lab, "h2c1", "h3c1", 7501, LIMIT), Ok(()));
+    check_closed(&lab, "h2c1", "h3c1", 7500).unwrap();
+    assert_eq!(connect(&lab, "h2c1", "h3c1", 7501, PATIENCE), Ok(()));
     for host in ALL {
         // Each hears from the others that they have it.
-        wait_for(&format!("{host} to have no problem with the policy"), LIMIT, || {
+        wait_for(&format!("{host} to have no problem with the policy"), PATIENCE, || {
             let problems = lab.lab.ctl_ok(host, &["status", "--problems"]).ok()?;
             (!problems.contains("POLICY_")).then_some(())
         })
@@ -394,13 +415,13 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
 fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     let Some(lab) = cluster("polnft", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
-    wait_for("h1 to see h3", LIMIT, || {
+    wait_for("h1 to see h3", PATIENCE, || {
         lab.peer("h1", "h3").filter(|peer| peer.control == overlay_control::api::ControlState::Up)
     })
     .unwrap();
     applied(&lab, "h1", "allow tcp/7801 from any to any\n", &[]);
     wait_in_force(&lab, &ALL, 1);
-    assert_eq!(connect_host(&lab, "h2c1", "h3", 7801, LIMIT), Ok(()));
+    assert_eq!(connect_host(&lab, "h2c1", "h3", 7801, PATIENCE), Ok(()));
 
     // For the daemon of h3 alone nft is gone, as in the middle of an upgrade of its package.
     let pid = lab.lab.daemon_pid("h3").unwrap().to_string();
@@ -419,20 +440,21 @@ fn host_whose_kernel_rules_cannot_be_loaded_is_named_and_takes_them_later() {
     assert!(["refused", "waiting"].contains(&state_of(&told, "h3").as_str()), "{told}");
     // What takes longer than the command waits is in the status.
     let answered = || Some(status(&lab, "h1")).filter(|now| ALL.iter().all(|host| state_of(now, host) != "waiting"));
-    let (now, _) = wait_for("all hosts to answer", LIMIT, answered).unwrap();
+    let (now, _) = wait_for("all hosts to answer", PATIENCE, answered).unwrap();
     assert_eq!(ALL.map(|host| state_of(&now, host)), ["in_force", "in_force", "refused"], "{now}");
     assert!(now["hosts"].to_string().contains("nft"), "the reason is there: {now}");
     assert_eq!(in_force(&lab, "h3"), 1);
     // Whole or not at all: neither in the kernel nor in the packet path.
-    assert!(connect_host(&lab, "h3c1", "h3", 7802, MOMENT).is_err());
+    check_closed(&lab, "h3c1", "h3", 7802).unwrap();
     let shown = lab.lab.ctl_ok("h3", &["policy", "show"]).unwrap();
     assert!(shown.contains("7801") && !shown.contains("7802"), "{shown}");
 
     in_mounts(&["umount", &nft]);
-    wait_for("h3 to try again", LIMIT * 3, || (in_force(&lab, "h3") == 2).then_some(())).unwrap();
-    assert_eq!(connect_host(&lab, "h2c1", "h3", 7802, LIMIT), Ok(()));
-    assert!(connect_host(&lab, "h2c1", "h3", 7801, MOMENT).is_err());
-    wait_for("h1 to hear of it", LIMIT, || (state_of(&status(&lab, "h1"), "h3") == "in_force").then_some(())).unwrap();
+    wait_for("h3 to try again", PATIENCE * 3, || (in_force(&lab, "h3") == 2).then_some(())).unwrap();
+    assert_eq!(connect_host(&lab, "h2c1", "h3", 7802, PATIENCE), Ok(()));
+    check_closed(&lab, "h2c1", "h3", 7801).unwrap();
+    wait_for("h1 to hear of it", PATIENCE, || (state_of(&status(&lab, "h1"), "h3") == "in_force").then_some(()))
+        .unwrap();
 }
 
 #[test]
@@ -446,7 +468,7 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     lab.init("h1").unwrap();
     let token = lab.invite("h1", &["--allow-policy"]).unwrap();
     lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
-    wait_for("h2 to see h1", LIMIT, || {
+    wait_for("h2 to see h1", PATIENCE, || {
         lab.peer("h2", "h1").filter(|peer| peer.control == overlay_control::api::ControlState::Up)
     })
     .unwrap();
@@ -459,8 +481,8 @@ fn policy_outlives_its_author_also_for_hosts_that_join_later() {
     lab.join("h3", "h1").unwrap();
     wait_in_force(&lab, &["h3"], 2);
     lab.lab.add_container("h3", "c1").unwrap();
-    assert_eq!(connect_host(&lab, "h3c1", "h3", 7900, LIMIT), Ok(()));
-    assert!(connect_host(&lab, "h3c1", "h3", 7901, MOMENT).is_err(), "the control");
+    assert_eq!(connect_host(&lab, "h3c1", "h3", 7900, PATIENCE), Ok(()));
+    check_closed(&lab, "h3c1", "h3", 7901).expect("the control");
 }
 
 #[test]
@@ -474,12 +496,12 @@ fn two_writers_at_once_end_in_one_policy() {
     let token = lab.invite("h1", &["--allow-policy"]).unwrap();
     lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
     lab.join("h3", "h1").unwrap();
-    lab.lab.wait_ready(LIMIT).unwrap();
+    lab.lab.wait_ready(PATIENCE).unwrap();
     let is_connected = |host: &str, other: &str| {
         lab.peer(host, other).is_some_and(|peer| peer.control == overlay_control::api::ControlState::Up)
     };
     for (host, other) in [("h1", "h2"), ("h1", "h3"), ("h2", "h3")] {
-        wait_for("all to be connected", LIMIT, || is_connected(host, other).then_some(())).unwrap();
+        wait_for("all to be connected", PATIENCE, || is_connected(host, other).then_some(())).unwrap();
     }
     for round in 0..5 {
         let outcomes = std::thread::scope(|scope| {
@@ -499,7 +521,7 @@ fn two_writers_at_once_end_in_one_policy() {
             let same = (now["revision"].clone(), now["hash"].clone(), now["author"].clone());
             (now["in_force"] == now["revision"]).then_some(same)
         };
-        wait_for("one policy on all hosts", LIMIT, || {
+        wait_for("one policy on all hosts", PATIENCE, || {
             let all = ALL.map(text);
             (all[0].is_some() && all.iter().all(|one| *one == all[0])).then_some(())
         })

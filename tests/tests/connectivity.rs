@@ -4,14 +4,18 @@
 
 use overlay_control::api::{ControlState, DataState, Health};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, Family, HostSpec, Pings, ping, wait_for};
+use overlay_tests::refusal::Denial;
 use overlay_tests::{Capture, Overlay, can_make_namespaces, lab_name};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-const LIMIT: Duration = Duration::from_secs(10);
 /// Sent in the payload of pings and looked for on the underlay.
 const CANARY: &str = "c0ffee5ec2e7f00dc0ffee5ec2e7f00d";
+/// The size of an echo in WireGuard, without the outer headers.
+const ECHO_BYTES: usize = 84 + 32;
 
 fn overlay(subject: &str, encapsulation: &str, underlay: Family) -> Option<Overlay> {
     if !can_make_namespaces(subject) {
@@ -30,7 +34,7 @@ fn everything_passes(overlay: &Overlay, encapsulation: &str) {
     for (from, to) in [("h1c1", "h2c1"), ("h2c1", "h1c1")] {
         let (from, to) = (overlay.container(from), overlay.container(to));
         for address in [IpAddr::V4(to.v4), IpAddr::V6(to.v6)] {
-            let report = ping(&from.view, "-c 5 -i 0.02 -W 2", &address.to_string()).unwrap();
+            let report = ping(&from.view, "-c 5 -i 0.02 -W 30", &address.to_string()).unwrap();
             assert!(report.is_lossless(), "{}", report.text);
             let server = Server::start(to.view.namespace(), SocketAddr::new(address, 0)).unwrap();
             let bytes = Amount::Bytes(16 << 20);
@@ -39,7 +43,7 @@ fn everything_passes(overlay: &Overlay, encapsulation: &str) {
     }
     for (host, other) in [("h1", "h2"), ("h2", "h1")] {
         let encrypted = encapsulation == "wireguard";
-        let (status, _) = wait_for("a status that says so", LIMIT, || {
+        let (status, _) = wait_for("a status that says so", PATIENCE, || {
             let status = overlay.status(host).ok()?;
             let peer = &status.peers[0];
             let shown = if encrypted {
@@ -47,15 +51,15 @@ fn everything_passes(overlay: &Overlay, encapsulation: &str) {
             } else {
                 peer.problems.iter().any(|problem| problem.code == "UNAUTHENTICATED_UNDERLAY")
             };
-            (shown && peer.data == DataState::Up).then_some(status)
+            // The counters lag behind the fast path.
+            let is_counted = peer.tx_bytes > 16 << 20 && peer.rx_bytes > 16 << 20;
+            (shown && is_counted && peer.data == DataState::Up && peer.control == ControlState::Up).then_some(status)
         })
         .unwrap_or_else(|error| panic!("{error}\n{:#?}", overlay.status(host)));
         let peer = &status.peers[0];
         assert_eq!(peer.name, other);
         assert_eq!(peer.encapsulation.to_string(), encapsulation);
-        assert_eq!(peer.control, ControlState::Up);
         assert_eq!(peer.authenticated, encrypted);
-        assert!(peer.tx_bytes > 16 << 20 && peer.rx_bytes > 16 << 20, "{peer:?}");
     }
 }
 
@@ -63,12 +67,20 @@ fn everything_passes(overlay: &Overlay, encapsulation: &str) {
 fn canary_frames(overlay: &Overlay) -> u64 {
     let bytes: Vec<u8> =
         (0..CANARY.len()).step_by(2).map(|at| u8::from_str_radix(&CANARY[at..at + 2], 16).unwrap()).collect();
-    let capture = Capture::start(overlay.lab.switch().namespace(), Capture::containing(&bytes)).unwrap();
+    // One frame may hold several datagrams, so bytes are counted.
+    let (seen, has_canary) = (Arc::new(AtomicUsize::new(0)), Capture::containing(&bytes));
+    let seeing = Arc::clone(&seen);
+    let filter = move |frame: &[u8]| {
+        seeing.fetch_add(frame.len(), Ordering::Relaxed);
+        has_canary(frame)
+    };
+    let capture = Capture::start(overlay.lab.switch().namespace(), filter).unwrap();
     let to = overlay.container("h2c1").v4.to_string();
-    let report = ping(&overlay.container("h1c1").view, &format!("-c 20 -i 0.01 -W 5 -p {CANARY}"), &to).unwrap();
+    let report = ping(&overlay.container("h1c1").view, &format!("-c 20 -i 0.01 -W 30 -p {CANARY}"), &to).unwrap();
     assert!(report.is_lossless(), "{}", report.text);
     let found = capture.finish();
-    assert!(found.frames >= 40, "the capture must see the packets themselves: {found:?}");
+    let seen = seen.load(Ordering::Relaxed);
+    assert!(seen >= 40 * ECHO_BYTES, "the capture must see the packets themselves: {seen} bytes, {found:?}");
     found.matches
 }
 
@@ -108,17 +120,19 @@ fn change_to_a_plain_encapsulation_while_packets_flow_loses_none() {
             overlay.lab.ctl_ok(host, &["peer", "set", other, &setting]).unwrap();
         }
         let shown = |host: &str| overlay.status(host).unwrap().peers[0].encapsulation.to_string();
-        wait_for("both ends to change", LIMIT, || {
+        wait_for("both ends to change", PATIENCE, || {
             ["h1", "h2"].iter().all(|host| shown(host) == encapsulation).then_some(())
         })
         .unwrap();
     };
     let (from, to) = (&overlay.container("h1c1").view, overlay.container("h2c1").v4.to_string());
     for encapsulation in ["gre", "ipip"] {
-        let pinging = Pings::start(from, "-i 0.005 -W 2", &to).unwrap();
+        let mut pinging = Pings::start(from, "-i 0.005 -W 30", &to).unwrap();
+        pinging.wait_for_more(1).unwrap();
         change_both(encapsulation);
         // Some more over the new one.
-        assert!(ping(from, "-c 20 -i 0.01 -W 2", &to).unwrap().is_lossless());
+        assert!(ping(from, "-c 20 -i 0.01 -W 30", &to).unwrap().is_lossless());
+        pinging.wait_for_more(20).unwrap();
         let report = pinging.stop().unwrap();
         assert!(report.sent > 20 && report.is_lossless(), "to {encapsulation}: {}", report.text);
         change_both("wireguard");
@@ -141,17 +155,17 @@ fn plain_packets_are_not_sent_to_one_that_has_not_heard_of_them() {
     set("h2", "h1");
     // Longer than h1 needs to tell h2 what it asks for.
     let (from, to) = (&overlay.container("h1c1").view, overlay.container("h2c1").v4.to_string());
-    let report = ping(from, "-c 150 -i 0.01 -W 2", &to).unwrap();
+    let report = ping(from, "-c 150 -i 0.01 -W 30", &to).unwrap();
     assert!(report.is_lossless(), "{}", report.text);
-    let counted = String::from_utf8(nft(&["list", "table", "inet", "deaf"]).stdout).unwrap();
-    assert!(!counted.contains("packets 0 "), "nothing was kept from h1: {counted}");
+    let deaf = Denial::in_kernel(overlay.lab.host("h1").unwrap().view(), "inet deaf", &["drop"]);
+    deaf.wait_for_count(1).expect("nothing was kept from h1");
     nft(&["delete", "table", "inet", "deaf"]);
-    wait_for("both ends to change", LIMIT, || {
+    wait_for("both ends to change", PATIENCE, || {
         let shown = |host: &str| overlay.status(host).unwrap().peers[0].encapsulation.to_string();
         ["h1", "h2"].iter().all(|host| shown(host) == "gre").then_some(())
     })
     .unwrap();
     // Without gossip for so long the two may have gone over to IPv6, and plain packets pass once both know that.
     let passes = || ping(from, "-c 20 -i 0.01 -W 2", &to).ok()?.is_lossless().then_some(());
-    wait_for("plain packets to pass", LIMIT, passes).unwrap();
+    wait_for("plain packets to pass", PATIENCE, passes).unwrap();
 }

@@ -2,14 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{HostSpec, wait_for};
+use overlay_tests::refusal::{Denial, has_arrived, received_before};
 use overlay_tests::{Overlay, SharedLab, ipv4, raw_sender, udp, udp_socket};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(10);
 
 /// Three members over IPIP, so that packets can be forged by hand.
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
@@ -20,16 +20,10 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     )
 }
 
-/// What arrives: the first datagram in its own time, and what still comes a moment after the one before.
-fn received(socket: &UdpSocket) -> Vec<Vec<u8>> {
-    socket.set_read_timeout(Some(LIMIT)).unwrap();
-    let mut buffer = [0; 2048];
-    let mut all = Vec::new();
-    while let Ok(length) = socket.recv(&mut buffer) {
-        all.push(buffer[..length].to_vec());
-        socket.set_read_timeout(Some(Duration::from_millis(150))).unwrap();
-    }
-    all
+/// Checks that only the datagram `true` arrives, after all forged ones were counted as dropped.
+fn assert_only_true_arrives(socket: &UdpSocket) {
+    assert_eq!(received_before(socket, b"true").unwrap(), Vec::<Vec<u8>>::new());
+    assert!(!has_arrived(socket), "another datagram followed");
 }
 
 #[test]
@@ -42,6 +36,9 @@ fn container_cannot_use_a_source_that_is_not_its_own() {
     let send = |source: Ipv4Addr, payload: &[u8]| {
         raw(&ipv4(source, to.v4, 17, &udp(7100, payload)), SocketAddr::new(to.v4.into(), 0)).unwrap();
     };
+    let host = overlay.lab.host("h1").unwrap().view();
+    let denial = Denial::in_kernel(host, "inet overlay", &["ip saddr != @bound4"]);
+    let before = denial.count().unwrap();
     let [a, b, c, _] = from.v4.octets();
     for forged in [overlay.container("h3c1").v4, Ipv4Addr::new(a, b, c, 77), "10.42.1.1".parse().unwrap()] {
         for _ in 0..20 {
@@ -49,7 +46,8 @@ fn container_cannot_use_a_source_that_is_not_its_own() {
         }
     }
     send(from.v4, b"true");
-    assert_eq!(received(&receiver), [b"true".to_vec()]);
+    denial.wait_for_count(before + 60).unwrap();
+    assert_only_true_arrives(&receiver);
 }
 
 #[test]
@@ -59,7 +57,7 @@ fn peer_cannot_use_a_source_of_another_owner() {
     let (h2, h3) = (overlay.lab.host("h2").unwrap(), overlay.lab.host("h3").unwrap());
     let to = overlay.container("h2c1");
     // The hosts are ready as soon as packets pass over WireGuard; this is about IPIP.
-    wait_for("h2 to take packets of h3 in clear", LIMIT, || {
+    wait_for("h2 to take packets of h3 in clear", PATIENCE, || {
         (overlay.peer("h2", "h3").ok()?.encapsulation.to_string() == "ipip").then_some(())
     })
     .unwrap();
@@ -70,6 +68,8 @@ fn peer_cannot_use_a_source_of_another_owner() {
         let outer = ipv4(h3.underlay_v4(), h2.underlay_v4(), 4, &inner);
         raw(&outer, SocketAddr::new(h2.underlay_v4().into(), 0)).unwrap();
     };
+    let denial = Denial::new(&overlay.lab, &["h2"], &["foreign_source", "land"]);
+    let before = denial.count().unwrap();
     for _ in 0..20 {
         send(overlay.container("h1c1").v4, b"of another member");
         send(to.v4, b"of the receiver");
@@ -77,7 +77,8 @@ fn peer_cannot_use_a_source_of_another_owner() {
     }
     // The control: the same bytes with a source that h3 owns are delivered.
     send(overlay.container("h3c1").v4, b"true");
-    assert_eq!(received(&receiver), [b"true".to_vec()]);
+    denial.wait_for_count(before + 60).unwrap();
+    assert_only_true_arrives(&receiver);
 }
 
 #[test]
@@ -94,7 +95,7 @@ fn second_daemon_is_refused_with_its_exit_code_and_the_first_goes_on() {
     overlay.cluster.identity(0).write(&host.path("/run/other/identity.key")).unwrap();
     for (what, config) in [("everything", &same), ("the TUN", &apart), ("the port", &other_tun)] {
         let mut child = overlay.lab.spawn_other_daemon("h1", config).unwrap();
-        let ended = wait_for("the second daemon to end", LIMIT, || child.try_wait().unwrap());
+        let ended = wait_for("the second daemon to end", PATIENCE, || child.try_wait().unwrap());
         let _ = child.kill();
         let _ = child.wait();
         let (status, _) = ended.unwrap();
@@ -109,7 +110,7 @@ fn broken_configuration_ends_the_start_before_anything_changes() {
     let host = overlay.lab.host("h1").unwrap();
     let config = overlay.cluster.text(&overlay.lab, host).replace("listen_port", "lissen_port");
     let mut child = overlay.lab.spawn_other_daemon("h1", &config).unwrap();
-    let ended = wait_for("the daemon to end", LIMIT, || child.try_wait().unwrap());
+    let ended = wait_for("the daemon to end", PATIENCE, || child.try_wait().unwrap());
     let _ = child.kill();
     assert_eq!(ended.unwrap().0.code(), Some(2));
     let log = overlay.lab.log("h1").unwrap();

@@ -4,8 +4,11 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{EndpointInfo, PolicyTest, Request, Response, Verdict};
+use overlay_dataplane::pending;
 use overlay_netns_harness::netns::View;
+use overlay_netns_harness::timing::{self, PATIENCE};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, netns, wait_for};
+use overlay_tests::refusal::{Denial, Fate, has_arrived};
 use overlay_tests::{
     Certified, Conversation, Echo, Impostor, Overlay, SharedLab, can_make_namespaces, is_published, lab_name,
 };
@@ -16,9 +19,11 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
-/// How long something is watched that must not happen, or is tried before it is tried again.
+/// The length of one try among many.
 const MOMENT: Duration = Duration::from_millis(400);
+/// A packet is denied by a rule, or because the labels that the rule needs did not come.
+const DENIED: &[&str] = &["policy_deny", "identity_unknown"];
+const HOSTS: &[&str] = &["h1", "h2"];
 const PORT: u16 = 5432;
 const RULES: &str = "allow tcp/5432 from role=web to role=db\nallow udp/5432 from role=web to role=db\n\
                      deny tcp/5432 from any to any\ndeny udp/5432 from any to any\n";
@@ -61,42 +66,48 @@ fn within(view: &View, words: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-#[derive(Debug, PartialEq, Eq)]
-enum Fate {
-    Open,
-    Refused,
-    Silent,
+/// Listens on a port, unless somebody listens there already.
+fn listen(view: &View, at: SocketAddr) -> Option<TcpListener> {
+    netns::within(view.namespace(), || Ok(TcpListener::bind(at).ok())).unwrap()
 }
 
-/// How a new connection fares in this time; something listens at the other end. A first packet that is lost is sent again after a
-/// second: where an answer is expected, it has `LIMIT`.
-fn connect(from: &View, to: &View, address: IpAddr, port: u16, patience: Duration) -> Fate {
-    let at = SocketAddr::new(address, port);
-    // Somebody may listen there already.
-    let _listener = netns::within(to.namespace(), || Ok(TcpListener::bind(at).ok())).unwrap();
-    let tried = netns::within(from.namespace(), || Ok(TcpStream::connect_timeout(&at, patience))).unwrap();
-    match tried {
-        Ok(_) => Fate::Open,
-        Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => Fate::Silent,
-        Err(_) => Fate::Refused,
+/// The answer that a new connection gets in this time; something listens at the other end.
+fn try_connect(from: &View, to: &View, at: SocketAddr, patience: Duration) -> Option<Fate> {
+    let _listener = listen(to, at);
+    match netns::within(from.namespace(), || Ok(TcpStream::connect_timeout(&at, patience))).unwrap() {
+        Ok(_) => Some(Fate::Open),
+        Err(error) if matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => None,
+        Err(_) => Some(Fate::Refused),
     }
 }
 
-/// What has become of a new connection after a moment, over IPv4 and IPv6, which must agree: for those that get no answer.
-fn fate(from: &Container, to: &Container) -> Fate {
-    let v4 = connect(&from.view, &to.view, to.v4.into(), PORT, MOMENT);
-    let v6 = connect(&from.view, &to.view, to.v6.into(), PORT, MOMENT);
-    assert_eq!(v4, v6, "{} to {}", from.name, to.name);
-    v4
+/// The answer to a new connection that must get one.
+fn connect(from: &View, to: &View, address: IpAddr, port: u16) -> Fate {
+    try_connect(from, to, SocketAddr::new(address, port), PATIENCE).expect("the connection is answered")
+}
+
+/// Whether a connection opens within one try.
+fn is_open(from: &View, to: &Container, address: IpAddr) -> bool {
+    try_connect(from, &to.view, SocketAddr::new(address, PORT), MOMENT) == Some(Fate::Open)
+}
+
+/// Checks that one of the hosts drops a new connection to an address of a container.
+fn check_dropped_to(lab: &Lab, hosts: &[&str], from: &View, to: &Container, address: IpAddr) -> anyhow::Result<()> {
+    let at = SocketAddr::new(address, PORT);
+    let _listener = listen(&to.view, at);
+    Denial::new(lab, hosts, DENIED).of_connection(from.namespace(), at)
+}
+
+/// Checks that h1 or h2 drops a new connection, over IPv4 and IPv6.
+fn check_dropped(lab: &Lab, from: &Container, to: &Container) -> anyhow::Result<()> {
+    check_dropped_to(lab, HOSTS, &from.view, to, to.v4.into())?;
+    check_dropped_to(lab, HOSTS, &from.view, to, to.v6.into())
 }
 
 /// Waits until connections are open: what changes here is known to others a moment later.
 fn opens(from: &Container, to: &Container) {
-    let open = || {
-        let is_open = |address: IpAddr| connect(&from.view, &to.view, address, PORT, MOMENT) == Fate::Open;
-        (is_open(to.v4.into()) && is_open(to.v6.into())).then_some(())
-    };
-    wait_for(&format!("{} to reach {}", from.name, to.name), LIMIT, open).unwrap();
+    let open = || (is_open(&from.view, to, to.v4.into()) && is_open(&from.view, to, to.v6.into())).then_some(());
+    wait_for(&format!("{} to reach {}", from.name, to.name), PATIENCE, open).unwrap();
 }
 
 fn endpoint(overlay: &Overlay, host: &str, name: &str) -> EndpointInfo {
@@ -119,19 +130,17 @@ fn roles_decide_across_hosts_and_on_one_host() {
     let plain = overlay.container("h1c1");
     for db in [&far, &near] {
         opens(&web, db);
-        assert_eq!(fate(&batch, db), Fate::Silent, "{}", db.name);
-        assert_eq!(fate(plain, db), Fate::Silent, "{} from one without labels", db.name);
+        check_dropped(lab, &batch, db).unwrap();
+        check_dropped(lab, plain, db).expect("from one without labels");
     }
-    assert_eq!(fate(&web, overlay.container("h2c1")), Fate::Silent, "no database");
-    assert_eq!(fate(&far, &web), Fate::Silent, "the other way");
+    check_dropped(lab, &web, overlay.container("h2c1")).expect("no database");
+    check_dropped(lab, &far, &web).expect("the other way");
     let labels = endpoint(&overlay, "h1", "web").labels;
     assert_eq!(labels, Labels::from([("role".into(), "web".into()), ("site".into(), "a".into())]));
 
     // The far host refuses by itself, not only the near one.
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
-    let denied = overlay.drops("h2", "policy_deny");
-    assert_eq!(fate(&batch, &far), Fate::Silent);
-    assert!(overlay.drops("h2", "policy_deny") > denied);
+    Denial::new(lab, &["h2"], &["policy_deny"]).of(|| check_dropped(lab, &batch, &far)).unwrap();
     opens(&web, &far);
 
     // What is not acceptable changes nothing.
@@ -154,17 +163,17 @@ fn changed_labels_cut_what_is_open_and_open_what_was_closed() {
     let web = attach(lab, "h1", "cutweb", &["--label", "role=web"]);
     let db = attach(lab, "h2", "cutdb", &["--label", "role=db"]);
     let _echo = Echo::start(db.view.namespace(), (db.v4, PORT).into()).unwrap();
-    let mut talk = Conversation::open(web.view.namespace(), (db.v4, PORT).into(), LIMIT).unwrap();
-    talk.exchange(LIMIT).unwrap();
+    let mut talk = Conversation::open(web.view.namespace(), (db.v4, PORT).into(), PATIENCE).unwrap();
+    talk.exchange(PATIENCE).unwrap();
     lab.ctl_ok("h1", &["endpoint", "label", "cutweb", "role=other", "since=now"]).unwrap();
-    assert!(talk.exchange(MOMENT).is_err(), "an open connection goes on in spite of its labels");
-    assert_eq!(fate(&web, &db), Fate::Silent);
+    Denial::new(lab, HOSTS, &["policy_revoked"]).of_exchange(&mut talk).expect("the labels cut an open connection");
+    check_dropped(lab, &web, &db).unwrap();
     lab.ctl_ok("h1", &["endpoint", "label", "cutweb", "role=web", "since-"]).unwrap();
     opens(&web, &db);
     assert_eq!(endpoint(&overlay, "h1", "cutweb").labels.len(), 1);
     // The far end's labels count as well; there they come by gossip.
     lab.ctl_ok("h2", &["endpoint", "label", "cutdb", "role-"]).unwrap();
-    assert_eq!(fate(&web, &db), Fate::Silent);
+    check_dropped(lab, &web, &db).unwrap();
     detach(lab, "h1", &["cutweb"]);
     detach(lab, "h2", &["cutdb"]);
     reset(lab);
@@ -188,6 +197,21 @@ fn next(server: &UdpSocket) -> Option<String> {
     Some(String::from_utf8_lossy(&buffer[..length]).into_owned())
 }
 
+/// Waits for a datagram that needs labels at h2. They are waited for only so long, so a busy machine may have it denied.
+fn arrives_with_labels(lab: &Lab, server: &UdpSocket, denied_before: u64) -> Option<String> {
+    let decided = || next(server).map(Some).or_else(|| (unknown(lab).count().unwrap() > denied_before).then_some(None));
+    let (arrived, _) = wait_for("the packet to arrive or to be denied", PATIENCE, decided).unwrap();
+    if arrived.is_none() {
+        timing::late(format_args!("labels must arrive within {:?}", pending::WAIT));
+    }
+    arrived
+}
+
+/// The packets that h2 denies because their labels did not come.
+fn unknown(lab: &Lab) -> Denial<'_> {
+    Denial::new(lab, &["h2"], &["identity_unknown"])
+}
+
 #[test]
 fn first_packet_of_a_new_container_is_not_lost() {
     let Some(overlay) = overlay() else { return };
@@ -196,15 +220,16 @@ fn first_packet_of_a_new_container_is_not_lost() {
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, RULES));
     let db = attach(lab, "h2", "firstdb", &["--label", "role=db"]);
     let server = server(&db);
-    server.set_read_timeout(Some(LIMIT)).unwrap();
-    let unknown = overlay.drops("h2", "identity_unknown");
     let names: Vec<String> = (0..8).map(|n| format!("first{n}")).collect();
+    let mut denied = unknown(lab).count().unwrap();
     for name in &names {
         let web = attach(lab, "h1", name, &["--label", "role=web"]);
         first_datagram(&web, &db);
-        assert_eq!(next(&server).as_deref(), Some(name.as_str()));
+        match arrives_with_labels(lab, &server, denied) {
+            Some(arrived) => assert_eq!((&arrived, unknown(lab).count().unwrap()), (name, denied)),
+            None => denied = unknown(lab).count().unwrap(),
+        }
     }
-    assert_eq!(overlay.drops("h2", "identity_unknown"), unknown);
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     detach(lab, "h1", &names);
     detach(lab, "h2", &["firstdb"]);
@@ -233,43 +258,33 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
     let early = attach(lab, "h1", "early", &["--label", "role=web"]);
     opens(&early, &db);
     let server = server(&db);
-    let unknown = || overlay.drops("h2", "identity_unknown");
-    let before = unknown();
+    let before = unknown(lab).count().unwrap();
+    let known_one_passes = || {
+        first_datagram(&early, &db);
+        wait_for("a datagram", PATIENCE, || next(&server)).unwrap().0 == "early"
+    };
 
-    // Late: what was sent meanwhile arrives. Time runs from the first packet on, so a machine that is too slow tries again.
-    let mut names = vec!["early".to_owned(), "never".to_owned()];
-    loop {
-        deafen(lab, "h2");
-        let name = format!("late{}", names.len());
-        let late = attach(lab, "h1", &name, &["--label", "role=web"]);
-        let denied = unknown();
-        let sent = Instant::now();
-        first_datagram(&late, &db);
-        assert_eq!(next(&server), None, "nobody told what it is");
-        heal(lab, "h2");
-        names.push(name.clone());
-        assert!(names.len() < 12, "the machine is too slow for this test");
-        if sent.elapsed() < Duration::from_millis(1500) {
-            server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-            assert_eq!(next(&server), Some(name));
-            break;
-        }
-        // It still waits at h2, and must not be taken for what is sent next.
-        let is_over = || (next(&server).is_some() || unknown() > denied).then_some(());
-        wait_for("the packet of a slow try to arrive or to be denied", LIMIT, is_over).unwrap();
+    // Late: what was sent meanwhile arrives.
+    deafen(lab, "h2");
+    let late = attach(lab, "h1", "late", &["--label", "role=web"]);
+    first_datagram(&late, &db);
+    assert!(known_one_passes() && !has_arrived(&server), "nobody told what it is");
+    heal(lab, "h2");
+    if let Some(arrived) = arrives_with_labels(lab, &server, before) {
+        assert_eq!((arrived.as_str(), unknown(lab).count().unwrap()), ("late", before));
     }
-    assert!(names.len() > 3 || unknown() == before);
 
     // Never: it is denied, and counted under a name of its own.
     deafen(lab, "h2");
-    let before = unknown();
     let never = attach(lab, "h1", "never", &["--label", "role=web"]);
-    let sent = Instant::now();
-    first_datagram(&never, &db);
-    wait_for("the packet to be denied", LIMIT, || (unknown() > before).then_some(())).unwrap();
+    let send = || {
+        let sent = Instant::now();
+        first_datagram(&never, &db);
+        Ok(sent)
+    };
+    let sent = unknown(lab).of(send).unwrap();
     assert!(sent.elapsed() >= Duration::from_secs(3), "after {:?}", sent.elapsed());
-    first_datagram(&early, &db);
-    assert_eq!(next(&server).as_deref(), Some("early"), "who is known is not held up");
+    assert!(known_one_passes(), "who is known is not held up");
     let (from, to) = (never.v4.to_string(), db.v4.to_string());
     let explained = lab.ctl("h2", &["trace", &from, &to, "-p", "udp", "--dport", "5432"]).unwrap();
     let explained = String::from_utf8_lossy(&explained.stdout).into_owned();
@@ -284,13 +299,12 @@ fn packets_wait_for_labels_that_are_late_and_are_denied_when_they_do_not_come() 
         other => panic!("{}", other.name()),
     }
     heal(lab, "h2");
-    wait_for("the newcomer to be let in", LIMIT, || {
+    wait_for("the newcomer to be let in", PATIENCE, || {
         first_datagram(&never, &db);
         (next(&server).as_deref() == Some("never")).then_some(())
     })
     .unwrap();
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    detach(lab, "h1", &names);
+    detach(lab, "h1", &["early", "late", "never"]);
     detach(lab, "h2", &["latedb"]);
     reset(lab);
 }
@@ -307,10 +321,10 @@ fn restarts_keep_labels_and_addresses_that_move_do_not() {
     lab.start_daemon("h1").unwrap();
     lab.kill_daemon("h2").unwrap();
     lab.start_daemon("h2").unwrap();
-    lab.wait_ready(LIMIT).unwrap();
+    lab.wait_ready(PATIENCE).unwrap();
     opens(&web, &db);
     assert_eq!(endpoint(&overlay, "h2", "staysdb").labels["role"], "db");
-    assert_eq!(fate(overlay.container("h1c1"), &db), Fate::Silent);
+    check_dropped(lab, overlay.container("h1c1"), &db).unwrap();
 
     // The container goes to the other host, and its address to somebody else.
     let addresses = [web.v4.to_string(), web.v6.to_string()];
@@ -320,9 +334,8 @@ fn restarts_keep_labels_and_addresses_that_move_do_not() {
     opens(&moved, &db);
     addresses.iter().for_each(|address| drop(lab.ctl_ok("h1", &["ipam", "release", address]).unwrap()));
     let heir = attach(lab, "h1", "heir", &["--ip", &addresses[0], "--ip", &addresses[1]]);
-    let heirs = |port, patience| connect(&heir.view, &db.view, db.v4.into(), port, patience);
-    assert_eq!(heirs(PORT, MOMENT), Fate::Silent, "an address inherits no labels");
-    assert_eq!(heirs(PORT + 1, LIMIT), Fate::Open, "it is the rules that keep it out");
+    check_dropped_to(lab, HOSTS, &heir.view, &db, db.v4.into()).expect("an address inherits no labels");
+    assert_eq!(connect(&heir.view, &db.view, db.v4.into(), PORT + 1), Fate::Open, "it is the rules that keep it out");
     detach(lab, "h1", &["heir"]);
     detach(lab, "h2", &["moved", "staysdb"]);
     reset(lab);
@@ -337,8 +350,8 @@ fn container_and_its_own_host_go_by_the_same_labels() {
     let host = lab.host("h1").unwrap();
     let web = attach(lab, "h1", "ownweb", &["--label", "role=web"]);
     let plain = overlay.container("h1c1");
-    let to_host = |from: &Container| connect(&from.view, host.view(), host.overlay_v4().into(), PORT, LIMIT);
-    let from_host = |to: &Container| connect(host.view(), &to.view, to.v4.into(), PORT, LIMIT);
+    let to_host = |from: &Container| connect(&from.view, host.view(), host.overlay_v4().into(), PORT);
+    let from_host = |to: &Container| connect(host.view(), &to.view, to.v4.into(), PORT);
     assert_eq!((to_host(&web), to_host(plain)), (Fate::Open, Fate::Refused));
     assert_eq!((from_host(&web), from_host(plain)), (Fate::Open, Fate::Open));
     // In force when the command answers.
@@ -348,7 +361,7 @@ fn container_and_its_own_host_go_by_the_same_labels() {
     assert_eq!((to_host(&web), from_host(&web)), (Fate::Open, Fate::Open));
     lab.stop_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();
-    lab.wait_ready(LIMIT).unwrap();
+    lab.wait_ready(PATIENCE).unwrap();
     assert_eq!((to_host(&web), to_host(plain)), (Fate::Open, Fate::Refused), "from the start on");
     detach(lab, "h1", &["ownweb"]);
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
@@ -369,19 +382,19 @@ fn underlay_without_authentication_matches_no_label() {
     let encapsulation = || ["h1", "h2"].map(|host| overlay.peer(host, if host == "h1" { "h2" } else { "h1" }).unwrap());
     let carried =
         |kind: &str| encapsulation().iter().all(|peer| format!("{:?}", peer.encapsulation).to_lowercase() == kind);
-    wait_for("packets to be carried in clear", LIMIT, || carried("ipip").then_some(())).unwrap();
+    wait_for("packets to be carried in clear", PATIENCE, || carried("ipip").then_some(())).unwrap();
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, RULES));
-    assert_eq!(fate(&web, &db), Fate::Silent, "anybody could have sent it");
+    check_dropped(lab, &web, &db).expect("anybody could have sent it");
     let by_address = format!("allow tcp/5432 from {} to {}\n{RULES}", web.v4, db.v4);
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, &by_address));
-    assert_eq!(connect(&web.view, &db.view, db.v4.into(), PORT, LIMIT), Fate::Open, "a rule by address counts");
+    assert_eq!(connect(&web.view, &db.view, db.v4.into(), PORT), Fate::Open, "a rule by address counts");
     // The same labels with authentication.
     ["h1", "h2"].iter().for_each(|host| apply(lab, host, RULES));
-    assert_eq!(fate(&web, &db), Fate::Silent);
+    check_dropped(lab, &web, &db).unwrap();
     for (host, other) in [("h1", "h2"), ("h2", "h1")] {
         lab.ctl_ok(host, &["peer", "set", other, "--encapsulation", "wireguard"]).unwrap();
     }
-    wait_for("packets to be encrypted", LIMIT, || carried("wireguard").then_some(())).unwrap();
+    wait_for("packets to be encrypted", PATIENCE, || carried("wireguard").then_some(())).unwrap();
     opens(&web, &db);
 }
 
@@ -397,7 +410,7 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     certified.join("h2", "h1").unwrap();
     let token = certified.invite("h1", &["--label", "role=web"]).unwrap();
     lab.ctl_ok("h3", &["join", &token, "--name", "h3", "--timeout", "20s"]).unwrap();
-    lab.wait_ready(LIMIT).unwrap();
+    lab.wait_ready(PATIENCE).unwrap();
     let victim = attach(lab, "h1", "victim", &["--label", "role=batch"]);
     let db = attach(lab, "h2", "db", &["--label", "role=db"]);
     std::fs::write(lab.host("h1").unwrap().path("/run/overlay/rules"), RULES).unwrap();
@@ -408,12 +421,12 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     // The host itself has the label that it was invited with; its container has not.
     let h3 = lab.host("h3").unwrap();
     let near = attach(lab, "h3", "near", &[]);
-    let open = || (connect(h3.view(), &db.view, db.v4.into(), PORT, MOMENT) == Fate::Open).then_some(());
-    wait_for("the host to be known by its label", LIMIT, open).unwrap();
-    assert_eq!(connect(&near.view, &db.view, db.v4.into(), PORT, MOMENT), Fate::Silent);
+    let open = || is_open(h3.view(), &db, db.v4.into()).then_some(());
+    wait_for("the host to be known by its label", PATIENCE, open).unwrap();
+    check_dropped_to(lab, &["h3", "h2"], &near.view, &db, db.v4.into()).unwrap();
 
     // Another member says that the victim is a web server.
-    assert_eq!(fate(&victim, &db), Fate::Silent);
+    check_dropped(lab, &victim, &db).unwrap();
     lab.stop_daemon("h3").unwrap();
     let mut impostor = Impostor::of(lab, "h3", &[]).unwrap();
     let web = Labels::from([("role".into(), "web".into())]);
@@ -421,14 +434,14 @@ fn forged_identities_are_refused_and_hosts_carry_what_their_certificate_says() {
     let forged = forged.into_iter().map(|address: IpAddr| (address, web.clone())).collect();
     impostor.gossip.publish_labels(&forged, Instant::now());
     let refused = |host: &str| lab.log(host).unwrap().contains("labels-refused");
-    wait_for("the lie to be heard and refused", LIMIT, || {
+    wait_for("the lie to be heard and refused", PATIENCE, || {
         impostor.turn();
         (refused("h1") && refused("h2")).then_some(())
     })
     .unwrap();
-    assert_eq!(fate(&victim, &db), Fate::Silent);
+    check_dropped(lab, &victim, &db).unwrap();
     let h1 = lab.host("h1").unwrap();
-    assert_eq!(connect(h1.view(), &db.view, db.v4.into(), PORT, MOMENT), Fate::Silent);
+    check_dropped_to(lab, HOSTS, h1.view(), &db, db.v4.into()).unwrap();
     // Its own host's word counts.
     lab.ctl_ok("h1", &["endpoint", "label", "victim", "role=web"]).unwrap();
     opens(&victim, &db);

@@ -4,12 +4,12 @@
 
 use anyhow::{Context as _, Result};
 use overlay_control::api::Request;
-use overlay_netns_harness::{HostSpec, Lab, http_get, wait_for, workspace};
+use overlay_netns_harness::{HostSpec, Lab, http_get, ping, wait_for, workspace};
+use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{Overlay, SharedLab, can_use, services};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::MutexGuard;
@@ -104,10 +104,13 @@ fn page_has_every_metric_and_its_figures_are_true() {
     assert_eq!(value(&page, "overlay_conntrack_limit_flows"), Some(262_144.0));
     let sent = "overlay_peer_sent_bytes_total{peer=\"h2\"}";
     let before = value(&page, sent).unwrap();
-    let to = IpAddr::V4(overlay.container("h2c1").v4);
-    wait_for("traffic", LIMIT, || overlay.reaches("h1c1", to).then_some(())).unwrap();
-    let after = value(&get(&overlay.lab, "h1", OWN, "/metrics").unwrap(), sent).unwrap();
-    assert!(after >= before + 84.0, "{before} bytes before a ping, {after} after");
+    // The counter may lag, so the ping is larger than all probes during the wait.
+    let (from, to) = (&overlay.container("h1c1").view, overlay.container("h2c1").v4.to_string());
+    wait_for("traffic", LIMIT, || ping(from, "-c 1 -W 2 -s 30000", &to).ok().filter(|report| report.is_lossless()))
+        .unwrap();
+    let after = || value(&get(&overlay.lab, "h1", OWN, "/metrics").ok()?, sent);
+    wait_for("the ping to be counted", Duration::from_secs(10), || after().filter(|after| *after >= before + 30_028.0))
+        .unwrap();
     // A reload that changes nothing, and one that cannot be applied.
     let applied = |page: &str| value(page, "overlay_daemon_reloads_total{outcome=\"applied\"}").unwrap();
     let refused = |page: &str| value(page, "overlay_daemon_reloads_total{outcome=\"refused\"}").unwrap();
@@ -131,9 +134,9 @@ fn page_on_loopback_is_reached_inside_its_namespace_only() {
     assert!(get(&overlay.lab, "h1", OWN, "/metrics").is_ok());
     // The control: the way is open, and a page that listens there is reached.
     assert!(get(&overlay.lab, "h1", OPEN, "/metrics").is_ok());
-    for (from, address) in [("h2", "192.0.2.1:9821"), ("h2", "10.42.1.1:9821"), ("h2", OWN)] {
-        let outcome = get(&overlay.lab, from, address, "/metrics");
-        assert!(outcome.is_err(), "{from} reads the page of h1 at {address}");
+    let from = overlay.lab.host("h2").unwrap().view().namespace();
+    for address in ["192.0.2.1:9821", "10.42.1.1:9821", OWN] {
+        Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS).of_access(from, address.parse().unwrap()).unwrap();
     }
 }
 
@@ -231,7 +234,9 @@ fn example(name: &str) -> PathBuf {
 
 /// The expressions of the alerts, as Prometheus has read them.
 fn alert_expressions(prometheus: &Prometheus<'_>) -> Vec<String> {
-    let rules = prometheus.api("rules").unwrap();
+    let evaluated =
+        || prometheus.api("rules").ok().filter(|rules| !rules.to_string().contains("\"health\":\"unknown\""));
+    let (rules, _) = wait_for("every alert to be evaluated", LIMIT, evaluated).unwrap();
     let groups = rules["groups"].as_array().unwrap().iter();
     let rules = groups.flat_map(|group| group["rules"].as_array().unwrap());
     rules
@@ -294,8 +299,10 @@ fn prometheus_finds_data_for_every_example_and_an_alert_fires() {
     prometheus.wait("overlay_service_backends");
     prometheus.wait("count(count by (revision) (overlay_policy_info)) == 1");
 
-    let known = prometheus.api("label/__name__/values").unwrap();
-    let known: BTreeSet<&str> = known.as_array().unwrap().iter().filter_map(Value::as_str).collect();
+    let is_known = |name: &str| {
+        let known = prometheus.api("label/__name__/values").ok()?;
+        known.as_array()?.iter().any(|known| known == name).then_some(())
+    };
     // Members written in a file have no certificates; `promtool` tests the alert about them.
     let alerts: Vec<String> =
         alert_expressions(&prometheus).into_iter().filter(|alert| !alert.contains("overlay_certificate_")).collect();
@@ -305,7 +312,7 @@ fn prometheus_finds_data_for_every_example_and_an_alert_fires() {
         let used = names(expression);
         assert!(!used.is_empty(), "{expression} names no metric");
         for name in used {
-            assert!(known.contains(name.as_str()), "{expression} names {name}, which does not exist");
+            wait_for(&format!("{name} of {expression} to exist"), LIMIT, || is_known(&name)).unwrap();
         }
     }
     assert!(

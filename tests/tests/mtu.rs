@@ -3,12 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, Container, Family, HostSpec, ping, wait_for};
 use overlay_tests::{Capture, Overlay, can_make_namespaces, lab_name};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
-
-const LIMIT: Duration = Duration::from_secs(10);
 
 /// Bytes that each encapsulation adds to an inner packet; GRE between members carries a key.
 fn overhead(encapsulation: &str, underlay: Family) -> u32 {
@@ -38,8 +36,10 @@ fn matrix(encapsulation: &str, underlay: u32) {
     let inner = (underlay - overhead(encapsulation, Family::V4)).min(1420);
 
     // The first packet that does not fit teaches the path: a router answers it, and the daemon passes that on.
-    let _ = ping(&from.view, "-c 2 -i 0.05 -W 1 -s 1392 -M do", &to.v4.to_string()).unwrap();
-    wait_for(&format!("h1 to know the inner MTU {inner}"), LIMIT, || {
+    for _ in 0..2 {
+        ping(&from.view, "-c 1 -W 0.5 -s 1392 -M do", &to.v4.to_string()).unwrap();
+    }
+    wait_for(&format!("h1 to know the inner MTU {inner}"), PATIENCE, || {
         let known = overlay.peer("h1", "h2").ok()?.mtu?;
         (u32::from(known).min(1420) == inner).then_some(())
     })
@@ -48,28 +48,28 @@ fn matrix(encapsulation: &str, underlay: u32) {
     stream(&overlay, from, to, 8 << 20);
 
     // Without DF a packet larger than the path is fragmented and answered every time.
-    let report = ping(&from.view, "-c 100 -i 0.005 -W 2 -s 1472 -M dont", &to.v4.to_string()).unwrap();
+    let report = ping(&from.view, "-c 100 -i 0.005 -W 30 -s 1472 -M dont", &to.v4.to_string()).unwrap();
     assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
     // In IPv6 the sender fragments, once it was told.
-    wait_for("both ends of the IPv6 path to be told", LIMIT, || {
+    wait_for("both ends of the IPv6 path to be told", PATIENCE, || {
         ping(&from.view, "-c 1 -W 0.5 -s 1452 -M dont", &to.v6.to_string()).ok().filter(|report| report.is_lossless())
     })
     .unwrap();
-    let report = ping(&from.view, "-c 100 -i 0.005 -W 2 -s 1452 -M dont", &to.v6.to_string()).unwrap();
+    let report = ping(&from.view, "-c 100 -i 0.005 -W 30 -s 1452 -M dont", &to.v6.to_string()).unwrap();
     assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
 
     // With DF the sender is told the exact inner MTU, and a packet of exactly that size passes.
     for (address, header) in [(IpAddr::V4(to.v4), 28), (IpAddr::V6(to.v6), 48)] {
         let address = address.to_string();
         let too_big = 1420 - header + 1;
-        let report = ping(&from.view, &format!("-c 3 -i 0.02 -W 1 -s {too_big} -M do"), &address).unwrap();
+        let report = ping(&from.view, &format!("-c 3 -i 0.02 -W 30 -s {too_big} -M do"), &address).unwrap();
         assert_eq!(report.received, 0, "{}", report.text);
         if inner < 1420 {
-            let report = ping(&from.view, &format!("-c 3 -i 0.02 -W 5 -s {} -M do", 1420 - header), &address).unwrap();
+            let report = ping(&from.view, &format!("-c 3 -i 0.02 -W 30 -s {} -M do", 1420 - header), &address).unwrap();
             let told = [format!("mtu = {inner}"), format!("mtu={inner}"), format!("mtu: {inner}")];
             assert!(told.iter().any(|text| report.text.contains(text)), "wanted mtu {inner}: {}", report.text);
         }
-        let exact = ping(&from.view, &format!("-c 5 -i 0.02 -W 5 -s {} -M do", inner - header), &address).unwrap();
+        let exact = ping(&from.view, &format!("-c 5 -i 0.02 -W 30 -s {} -M do", inner - header), &address).unwrap();
         assert!(exact.is_lossless(), "{}", exact.text);
     }
 }
@@ -105,9 +105,9 @@ fn smaller_tun_of_the_peer_limits_the_path() {
     // Without a setting the TUN of h2 has its underlay's 1400 less 80, and its containers cannot take more.
     let overlay = Overlay::start(&lab_name("mtutun"), binaries, &hosts, 1, "wireguard", |_| {}).unwrap();
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
-    let report = ping(&from.view, "-c 3 -i 0.02 -W 5 -s 1392 -M do", &to.v4.to_string()).unwrap();
+    let report = ping(&from.view, "-c 3 -i 0.02 -W 30 -s 1392 -M do", &to.v4.to_string()).unwrap();
     assert!(report.text.contains("mtu = 1320") || report.text.contains("mtu=1320"), "{}", report.text);
-    let report = ping(&from.view, "-c 20 -i 0.01 -W 5 -s 1472 -M dont", &to.v4.to_string()).unwrap();
+    let report = ping(&from.view, "-c 20 -i 0.01 -W 30 -s 1472 -M dont", &to.v4.to_string()).unwrap();
     assert!(report.is_lossless(), "{}", report.text);
 }
 
@@ -160,7 +160,7 @@ fn small(encapsulation: &str, underlay: u32, family: Family) {
     for ((from, to), (host, peer)) in
         [(0, 1), (1, 0)].map(|(a, b)| ((containers[a], containers[b]), (hosts[a], hosts[b])))
     {
-        wait_for(&format!("{} to carry packets as configured", host.name()), LIMIT, || {
+        wait_for(&format!("{} to carry packets as configured", host.name()), PATIENCE, || {
             let known = overlay.peer(host.name(), peer.name()).ok()?;
             (known.encapsulation.to_string() == encapsulation && known.mtu.map(u32::from) == Some(inner)).then_some(())
         })
@@ -171,22 +171,25 @@ fn small(encapsulation: &str, underlay: u32, family: Family) {
         // The smallest MTU of IPv6, as one packet of the container, and as fragments that it makes itself.
         let watched = fragments();
         for words in ["-s 1232 -M do", "-s 1452 -M dont"] {
-            let words = format!("-c 100 -i 0.005 -W 2 {words}");
+            let words = format!("-c 100 -i 0.005 -W 30 {words}");
             let report = ping(&from.view, &words, &to.v6.to_string()).unwrap();
             assert_eq!((report.sent, report.received), (100, 100), "{}", report.text);
         }
+        // Ping sends more echoes than it is asked for. This one follows them, so that the next capture sees none of them.
+        assert!(overlay.passes(&from.name, to.v6.into()));
         let found = watched.finish();
         assert!(found.matches >= 400, "{found:?}: two fragments each, there and back");
 
         // What fits, and what can be told that it does not, is never fragmented outside.
         let watched = fragments();
-        let fits = ping(&from.view, &format!("-c 5 -i 0.02 -W 2 -s {} -M do", inner - 48), &to.v6.to_string()).unwrap();
+        let fits =
+            ping(&from.view, &format!("-c 5 -i 0.02 -W 30 -s {} -M do", inner - 48), &to.v6.to_string()).unwrap();
         assert!(fits.is_lossless(), "{}", fits.text);
-        let told = ping(&from.view, "-c 2 -i 0.05 -W 5 -s 1252 -M do", &to.v4.to_string()).unwrap();
+        let told = ping(&from.view, "-c 2 -i 0.05 -W 30 -s 1252 -M do", &to.v4.to_string()).unwrap();
         let exactly = [format!("mtu = {inner}"), format!("mtu={inner}"), format!("mtu: {inner}")];
         assert!(exactly.iter().any(|text| told.text.contains(text)), "wanted mtu {inner}: {}", told.text);
         let exact =
-            ping(&from.view, &format!("-c 5 -i 0.02 -W 2 -s {} -M do", inner - 28), &to.v4.to_string()).unwrap();
+            ping(&from.view, &format!("-c 5 -i 0.02 -W 30 -s {} -M do", inner - 28), &to.v4.to_string()).unwrap();
         assert!(exact.is_lossless(), "{}", exact.text);
         stream(&overlay, from, to, 4 << 20);
         let found = watched.finish();

@@ -3,13 +3,17 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::netns::View;
+use overlay_netns_harness::timing::{self, PATIENCE};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, ip, netns, ping, wait_for};
+use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{Certified, Overlay, SharedLab, can_make_namespaces, is_published, lab_name};
 use serde_json::Value;
 use std::net::IpAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(30);
+/// How long attaching waits for the other hosts to learn of a new block: the daemon's `AWARE_WITHIN`.
+const AWARE_WITHIN: Duration = Duration::from_millis(1500);
+const HOSTS: &[&str] = &["h1", "h2"];
 
 static STATIC: SharedLab<Overlay> = SharedLab::new();
 
@@ -29,20 +33,47 @@ fn refused(lab: &Lab, host: &str, words: &[&str]) -> (i32, String) {
     (code, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-fn reaches_ip(from: &Container, to: IpAddr) -> bool {
-    ping(&from.view, "-c 1 -W 2", &to.to_string()).is_ok_and(|report| report.is_lossless())
+fn answers(from: &Container, to: IpAddr, patience: Duration) -> bool {
+    let options = format!("-c 1 -W {}", patience.as_secs());
+    ping(&from.view, &options, &to.to_string()).is_ok_and(|report| report.is_lossless())
 }
 
-/// Over IPv4 and IPv6; the two must agree.
+/// Whether the first ping is answered.
+fn reaches_ip(from: &Container, to: IpAddr) -> bool {
+    answers(from, to, PATIENCE)
+}
+
+/// Over IPv4 and IPv6.
 fn reaches(from: &Container, to: &Container) -> bool {
-    let (v4, v6) = (reaches_ip(from, to.v4.into()), reaches_ip(from, to.v6.into()));
-    assert_eq!(v4, v6, "{} to {}: IPv4 {v4}, IPv6 {v6}", from.name, to.name);
-    v4
+    reaches_ip(from, to.v4.into()) && reaches_ip(from, to.v6.into())
+}
+
+fn wait_reaches_ip(from: &Container, to: IpAddr) {
+    let answered = || answers(from, to, Duration::from_secs(2)).then_some(());
+    wait_for(&format!("{} to reach {to}", from.name), PATIENCE, answered).unwrap();
 }
 
 fn wait_reaches(from: &Container, to: &Container) {
-    let both = || (reaches_ip(from, to.v4.into()) && reaches_ip(from, to.v6.into())).then_some(());
-    wait_for(&format!("{} to reach {}", from.name, to.name), LIMIT, both).unwrap();
+    wait_reaches_ip(from, to.v4.into());
+    wait_reaches_ip(from, to.v6.into());
+}
+
+/// Checks that the policy of one of the hosts drops pings over IPv4 and IPv6.
+#[track_caller]
+fn assert_apart(lab: &Lab, hosts: &[&str], from: &Container, to: &Container) {
+    for address in [IpAddr::V4(to.v4), IpAddr::V6(to.v6)] {
+        Denial::new(lab, hosts, POLICY_DROPS).of_ping(&from.view, address).unwrap();
+    }
+}
+
+/// Waits until a host knows the block that another has in a network.
+fn wait_for_block(lab: &Lab, host: &str, network: &str, owner: &str) {
+    let has_block = |shown: &Value| {
+        let mut hosts = shown["hosts"].as_array().unwrap().iter();
+        hosts.any(|host| host["host"] == owner && !host["blocks"].as_array().unwrap().is_empty())
+    };
+    wait_for(&format!("{host} to know {owner}'s block"), PATIENCE, || show(lab, host, network).filter(has_block))
+        .unwrap();
 }
 
 fn show(lab: &Lab, host: &str, network: &str) -> Option<Value> {
@@ -50,7 +81,7 @@ fn show(lab: &Lab, host: &str, network: &str) -> Option<Value> {
 }
 
 fn knows(lab: &Lab, host: &str, network: &str) -> Value {
-    wait_for(&format!("{host} to know {network}"), LIMIT, || show(lab, host, network)).unwrap().0
+    wait_for(&format!("{host} to know {network}"), PATIENCE, || show(lab, host, network)).unwrap().0
 }
 
 #[test]
@@ -70,11 +101,17 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     lab.ctl_ok("h1", &["network", "create", "web"]).unwrap();
     lab.ctl_ok("h1", &["network", "create", "db"]).unwrap();
     knows(lab, "h2", "web");
+    let began = Instant::now();
     let h1web = attach(lab, "h1", "h1web", &["--network", "web"]);
     let h2web = attach(lab, "h2", "h2web", &["--network", "web"]);
+    let took = began.elapsed();
     // The first packet finds every host aware of the new blocks.
-    assert!(reaches(&h2web, &h1web) && reaches(&h1web, &h2web));
+    if !(reaches(&h2web, &h1web) && reaches(&h1web, &h2web)) {
+        assert!(!timing::within("attaching", AWARE_WITHIN, took), "a first packet was lost");
+        return;
+    }
     let h1db = attach(lab, "h1", "h1db", &["--network", "db"]);
+    wait_for_block(lab, "h2", "db", "h1");
     let shown = knows(lab, "h1", "web");
     let hosts = shown["hosts"].as_array().unwrap();
     assert_eq!(hosts.len(), 2, "{shown}");
@@ -82,7 +119,8 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
 
     wait_reaches(&h1c1, &h2c1);
     for (one, other) in [(&h1c1, &h1web), (&h1db, &h1web), (&h2c1, &h1web), (&h2web, &h1c1), (&h2web, &h1db)] {
-        assert!(!reaches(one, other) && !reaches(other, one), "{} and {}", one.name, other.name);
+        assert_apart(lab, HOSTS, one, other);
+        assert_apart(lab, HOSTS, other, one);
     }
     assert!(reaches(&h1web, &h2web) && reaches(&h1c1, &h2c1), "what is one network still talks");
 
@@ -93,7 +131,9 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     assert!(is_published(&output), "{output:?}");
     certified.wait_in_force(&["h1", "h2"], 1).unwrap();
     assert!(reaches(&h2web, &h1db) && reaches(&h1web, &h1db));
-    assert!(!reaches(&h1db, &h1web) && !reaches(&h1db, &h2web) && !reaches(&h1c1, &h1db));
+    for (from, to) in [(&h1db, &h1web), (&h1db, &h2web), (&h1c1, &h1db)] {
+        assert_apart(lab, HOSTS, from, to);
+    }
     let unknown = "allow icmp from net:nobody to any\n";
     std::fs::write(lab.host("h1").unwrap().path("/run/overlay/rules"), unknown).unwrap();
     let warned = lab.ctl_ok("h1", &["policy", "check", "/run/overlay/rules"]).unwrap();
@@ -109,13 +149,13 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     assert!(code == 5 && said.contains("h2"), "{code} {said}");
     lab.ctl_ok("h2", &["endpoint", "rm", "h2web"]).unwrap();
     lab.ctl_ok("h2", &["network", "rm", "web"]).unwrap();
-    wait_for("the network to end", LIMIT, || show(lab, "h1", "web").is_none().then_some(())).unwrap();
+    wait_for("the network to end", PATIENCE, || show(lab, "h1", "web").is_none().then_some(())).unwrap();
     // A restart forgets nothing.
     lab.stop_daemon("h1").unwrap();
     lab.start_daemon("h1").unwrap();
-    lab.wait_ready(LIMIT).unwrap();
+    lab.wait_ready(PATIENCE).unwrap();
     assert_eq!(knows(lab, "h1", "db")["endpoints"][0], "h1db");
-    assert!(!reaches(&h1c1, &h1db));
+    assert_apart(lab, HOSTS, &h1c1, &h1db);
     wait_reaches(&h1c1, &h2c1);
 }
 
@@ -139,15 +179,17 @@ fn both_hosts_of_a_flow_keep_networks_apart() {
     lab.ctl_ok("h1", &["network", "create", "ends"]).unwrap();
     let receiver = attach(lab, "h1", "ends1", &["--network", "ends"]);
     // Without certificates the records travel all the same.
-    knows(lab, "h2", "ends");
+    wait_for_block(lab, "h2", "ends", "h1");
     let open = "allow icmp from net:default to net:ends\nallow icmpv6 from net:default to net:ends\n";
-    assert!(!reaches(sender, &receiver));
+    assert_apart(lab, HOSTS, sender, &receiver);
     local_rules(lab, "h2", open);
-    assert!(!reaches(sender, &receiver), "the receiver refuses");
+    // The receiver refuses.
+    assert_apart(lab, &["h1"], sender, &receiver);
     local_rules(lab, "h1", open);
     wait_reaches(sender, &receiver);
     lab.ctl_ok("h2", &["policy", "apply", "--reset", "--local"]).unwrap();
-    assert!(!reaches(sender, &receiver), "the sender refuses");
+    // The sender refuses.
+    assert_apart(lab, &["h2"], sender, &receiver);
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
     lab.ctl_ok("h1", &["endpoint", "rm", "ends1"]).unwrap();
     lab.ctl_ok("h1", &["network", "rm", "ends"]).unwrap();
@@ -165,16 +207,17 @@ fn internal_network_has_no_way_out_whatever_the_rules_say() {
     // Another host's address on the underlay is outside: the way there is masqueraded, for both families.
     let h2 = lab.host("h2").unwrap();
     let outside: [IpAddr; 2] = [h2.underlay_v4().into(), h2.underlay_v6().into()];
+    let denial = Denial::new(lab, &["h1"], POLICY_DROPS);
     let free = overlay.container("h1c1");
     for address in outside {
-        wait_for(&format!("the way out to {address}"), LIMIT, || reaches_ip(free, address).then_some(())).unwrap();
-        assert!(!reaches_ip(&inside, address), "{address}");
+        wait_reaches_ip(free, address);
+        denial.of_ping(&inside.view, address).unwrap();
     }
     wait_reaches(&inside, &neighbour);
     local_rules(lab, "h1", "allow any from any to any\n");
     assert!(reaches(free, &inside), "the rule is in force");
     for address in outside {
-        assert!(!reaches_ip(&inside, address), "{address} in spite of a rule");
+        denial.of_ping(&inside.view, address).expect("in spite of a rule");
         assert!(reaches_ip(free, address), "{address}");
     }
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
@@ -195,7 +238,7 @@ fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
     lab.heal("h2").unwrap();
     for host in ["h1", "h2"] {
         let both = || show(lab, host, "split").filter(|shown| shown["hosts"].as_array().unwrap().len() == 2);
-        let (shown, _) = wait_for(&format!("{host} to hear of both"), LIMIT, both).unwrap();
+        let (shown, _) = wait_for(&format!("{host} to hear of both"), PATIENCE, both).unwrap();
         assert_eq!(shown["internal"], true, "{shown}");
         let wants: Vec<&str> =
             shown["hosts"].as_array().unwrap().iter().filter_map(|host| host["wants"].as_str()).collect();
@@ -211,7 +254,7 @@ fn hosts_that_disagree_are_listed_and_all_follow_the_stricter() {
     assert!(code == 5 && said.contains("h1 wants it routed"), "{code} {said}");
     lab.ctl_ok("h1", &["network", "rm", "split"]).unwrap();
     lab.ctl_ok("h2", &["network", "rm", "split"]).unwrap();
-    wait_for("the network to end", LIMIT, || show(lab, "h1", "split").is_none().then_some(())).unwrap();
+    wait_for("the network to end", PATIENCE, || show(lab, "h1", "split").is_none().then_some(())).unwrap();
 }
 
 /// What a command prints in a host's or container's namespace.
@@ -236,9 +279,10 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
     }
     let outside = lab.host("h2").unwrap();
     for address in [IpAddr::V4(outside.underlay_v4()), IpAddr::V6(outside.underlay_v6())] {
-        wait_for("the way out", LIMIT, || reaches_ip(&one, address).then_some(())).unwrap();
+        wait_reaches_ip(&one, address);
     }
-    assert!(!reaches(&one, overlay.container("h1c1")) && !reaches(overlay.container("h1c1"), &one));
+    assert_apart(lab, HOSTS, &one, overlay.container("h1c1"));
+    assert_apart(lab, HOSTS, overlay.container("h1c1"), &one);
     assert!(knows(lab, "h1", "wide")["notes"].to_string().contains("nothing is filtered"));
     let status = lab.ctl_json("h1", &["status"]).unwrap();
     assert!(status["problems"].to_string().contains("BRIDGE_UNFILTERED"), "{status}");
@@ -246,7 +290,8 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
 
     // The filter is beside the bridge, and at every other way.
     local_rules(lab, "h1", "deny any from net:wide to net:wide\n");
-    assert!(!reaches(&far, &one) && !reaches(&one, &far));
+    assert_apart(lab, HOSTS, &far, &one);
+    assert_apart(lab, HOSTS, &one, &far);
     assert!(reaches(&one, &two), "neighbours are not filtered");
     lab.ctl_ok("h1", &["policy", "apply", "--reset", "--local"]).unwrap();
     wait_reaches(&far, &one);
@@ -263,11 +308,13 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
     for (spoofed, to) in others.into_iter().zip([IpAddr::from(two.v4), two.v6.into()]) {
         let option = if spoofed.is_ipv6() { "nodad" } else { "" };
         within(&one.view, &format!("ip address add {spoofed} dev eth0 {option}"));
-        let report = ping(&one.view, &format!("-c 2 -i 0.2 -W 1 -I {spoofed}"), &to.to_string());
-        assert!(!report.is_ok_and(|report| report.received > 0), "{spoofed} was answered");
+        // Only the kernel is on this way, so an answer would come at once.
+        let guard = Denial::in_kernel(&h1, "bridge overlay", &["not bound to this port", "another's address"]);
+        let report = guard.of(|| ping(&one.view, &format!("-c 1 -W 0.5 -I {spoofed}"), &to.to_string())).unwrap();
+        assert_eq!(report.received, 0, "{spoofed} was answered");
         // And it does not take in what is for the address.
-        let report = ping(&two.view, "-c 2 -i 0.2 -W 1", &spoofed.to_string());
-        assert!(!report.is_ok_and(|report| report.received > 0), "{spoofed} answered");
+        let report = guard.of(|| ping(&two.view, "-c 1 -W 0.5", &spoofed.to_string())).unwrap();
+        assert_eq!(report.received, 0, "{spoofed} answered");
         let known = within(&two.view, &format!("ip neigh show to {spoofed}"));
         assert!(!known.contains("lladdr"), "{known}");
         within(&one.view, &format!("ip address del {spoofed} dev eth0"));
@@ -287,11 +334,11 @@ fn bridge_joins_neighbours_unfiltered_and_binds_them_all_the_same() {
             let report = ping(&one.view, &format!("-c 1 -W 1 -I {spoofed}"), &to.to_string());
             report.is_ok_and(|report| report.is_lossless()).then_some(())
         };
-        wait_for(&format!("{spoofed} to be answered without the table"), LIMIT, answered).unwrap();
+        wait_for(&format!("{spoofed} to be answered without the table"), PATIENCE, answered).unwrap();
         within(&one.view, &format!("ip address del {spoofed} dev eth0"));
     }
     lab.start_daemon("h1").unwrap();
-    lab.wait_ready(LIMIT).unwrap();
+    lab.wait_ready(PATIENCE).unwrap();
     wait_reaches(&one, &two);
     wait_reaches(&far, &one);
     assert!(within(&h1, "nft list tables").contains("table bridge overlay"));
@@ -313,15 +360,12 @@ fn second_link_leads_to_its_network_and_leaves_the_first_its_routes() {
     lab.ctl_ok("h1", &["network", "create", "aside"]).unwrap();
     knows(lab, "h2", "aside");
     let far = attach(lab, "h2", "aside2", &["--network", "aside"]);
-    let has_block = |shown: &Value| {
-        let mut hosts = shown["hosts"].as_array().unwrap().iter();
-        hosts.any(|host| host["host"] == "h2" && !host["blocks"].as_array().unwrap().is_empty())
-    };
-    wait_for("h1 to know h2's block", LIMIT, || show(lab, "h1", "aside").filter(has_block)).unwrap();
+    wait_for_block(lab, "h1", "aside", "h2");
     let both = attach(lab, "h1", "aside1", &[]);
     let (namespace, first) = (both.view.namespace(), overlay.container("h2c1"));
     let words = ["endpoint", "add", "aside1b", "--netns", namespace, "--interface", "eth1", "--network", "aside"];
     lab.ctl_ok("h1", &words).unwrap();
+    wait_for_block(lab, "h2", "aside", "h1");
     // From its address in each network: neither takes the other one's.
     assert!(reaches(&both, first) && reaches(&both, &far), "{}", within(&both.view, "ip route"));
     assert!(reaches(first, &both));

@@ -4,16 +4,15 @@
 
 use overlay_control::api::{PolicyTest, Request, Response, Verdict};
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{HostSpec, netns, wait_for};
+use overlay_tests::refusal::{Attempt, Denial, POLICY_DROPS};
 use overlay_tests::{Conversation, Echo, Overlay, SharedLab};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(10);
-/// For what must not pass, and for tries that are repeated: a first packet that is lost is sent again after a second.
-const MOMENT: Duration = Duration::from_millis(700);
+const HOSTS: &[&str] = &["h1", "h2"];
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
@@ -39,14 +38,26 @@ fn reset(overlay: &Overlay) {
 }
 
 /// What happens to a connection from h1c1 to a server on a port of h2c1.
-fn connect(overlay: &Overlay, address: IpAddr, port: u16, patience: Duration) -> Result<(), String> {
+fn connect(overlay: &Overlay, address: IpAddr, port: u16) -> Result<(), String> {
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let server = Server::start(to.view.namespace(), SocketAddr::new(address, port)).unwrap();
     let result = netns::within(from.view.namespace(), || {
-        let stream = load::connect(server.address(), patience)?;
+        let stream = load::connect(server.address(), PATIENCE)?;
         load::transmit(stream, Amount::Bytes(1000), Content::Verified)
     });
     result.map(drop).map_err(|error| format!("{error:#}"))
+}
+
+/// Whether a connection from h1c1 to a server on a port of h2c1 is rejected.
+fn is_rejected(overlay: &Overlay, address: IpAddr, port: u16) -> bool {
+    connect(overlay, address, port).is_err_and(|error| error.contains("refused"))
+}
+
+/// Checks that the policy drops a connection from h1c1 to a server on a port of h2c1.
+fn assert_dropped(overlay: &Overlay, address: IpAddr, port: u16) {
+    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
+    let server = Server::start(to.view.namespace(), SocketAddr::new(address, port)).unwrap();
+    Denial::new(&overlay.lab, HOSTS, POLICY_DROPS).of_connection(from.view.namespace(), server.address()).unwrap();
 }
 
 fn addresses(overlay: &Overlay) -> [IpAddr; 2] {
@@ -60,15 +71,14 @@ fn members_policy_lets_containers_talk_and_closes_the_host() {
     let _logs = overlay.lab.logs_on_failure();
     reset(&overlay);
     for address in addresses(&overlay) {
-        assert_eq!(connect(&overlay, address, 7001, LIMIT), Ok(()));
+        assert_eq!(connect(&overlay, address, 7001), Ok(()));
     }
     // The same server on the host's own overlay address is closed to the overlay; its echo is open.
     let host = overlay.lab.host("h2").unwrap();
     let address = SocketAddr::new(host.overlay_v4().into(), 7001);
     let server = Server::start(host.view().namespace(), address).unwrap();
     let from = overlay.container("h1c1");
-    let refused = netns::within(from.view.namespace(), || load::connect(server.address(), MOMENT));
-    assert!(refused.is_err(), "a port of the host is open to the overlay");
+    Denial::new(&overlay.lab, HOSTS, POLICY_DROPS).of_access(from.view.namespace(), server.address()).unwrap();
     assert!(overlay.passes("h1c1", address.ip()));
 }
 
@@ -78,11 +88,14 @@ fn reject_answers_and_deny_is_silent_and_other_ports_pass() {
     let _logs = overlay.lab.logs_on_failure();
     apply(&overlay, "members", &["reject tcp/7002 from any to any", "deny tcp/7003 from any to any"]);
     for address in addresses(&overlay) {
-        let rejected = connect(&overlay, address, 7002, LIMIT).unwrap_err();
+        let rejected = connect(&overlay, address, 7002).unwrap_err();
         assert!(rejected.contains("refused"), "{rejected}");
-        let denied = connect(&overlay, address, 7003, MOMENT).unwrap_err();
-        assert!(denied.contains("timed out") || denied.contains("time"), "{denied}");
-        assert_eq!(connect(&overlay, address, 7004, LIMIT), Ok(()));
+        let (from, to) = (overlay.container("h1c1").view.namespace(), overlay.container("h2c1").view.namespace());
+        let server = Server::start(to, SocketAddr::new(address, 7003)).unwrap();
+        let denial = Denial::new(&overlay.lab, HOSTS, &["policy_deny"]);
+        let denied = denial.of(|| Attempt::start(from, None, server.address())).unwrap();
+        assert_eq!(connect(&overlay, address, 7004), Ok(()));
+        assert_eq!(denied.answer().unwrap(), None, "a later connection is through, and this one must stay unanswered");
     }
     reset(&overlay);
 }
@@ -93,9 +106,9 @@ fn default_deny_passes_what_a_rule_allows_and_replies() {
     let _logs = overlay.lab.logs_on_failure();
     apply(&overlay, "deny", &["allow tcp/7005 from 10.42.1.0/24 to 10.42.2.0/24"]);
     let address = IpAddr::V4(overlay.container("h2c1").v4);
-    assert_eq!(connect(&overlay, address, 7005, LIMIT), Ok(()));
-    assert!(connect(&overlay, address, 7006, MOMENT).is_err());
-    assert!(!overlay.reaches("h1c1", address));
+    assert_eq!(connect(&overlay, address, 7005), Ok(()));
+    assert_dropped(&overlay, address, 7006);
+    Denial::new(&overlay.lab, HOSTS, POLICY_DROPS).of_ping(&overlay.container("h1c1").view, address).unwrap();
     reset(&overlay);
     assert!(overlay.passes("h1c1", address));
 }
@@ -108,12 +121,13 @@ fn revoked_permission_cuts_a_live_connection() {
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     for address in addresses(&overlay) {
         let echo = Echo::start(to.view.namespace(), SocketAddr::new(address, 7007)).unwrap();
-        let mut kept = Conversation::open(from.view.namespace(), echo.address(), LIMIT).unwrap();
-        kept.exchange(LIMIT).unwrap();
+        let mut kept = Conversation::open(from.view.namespace(), echo.address(), PATIENCE).unwrap();
+        kept.exchange(PATIENCE).unwrap();
         apply(&overlay, "members", &["reject tcp/7008 from any to any"]);
-        kept.exchange(LIMIT).expect("a change that does not concern the flow leaves it alone");
+        kept.exchange(PATIENCE).expect("a change that does not concern the flow leaves it alone");
         apply(&overlay, "members", &["reject tcp/7007 from any to any"]);
-        assert!(kept.exchange(Duration::from_secs(1)).is_err(), "the flow lives on over {address}");
+        let denial = Denial::new(&overlay.lab, HOSTS, &["policy_revoked", "policy_reject"]);
+        denial.of_exchange(&mut kept).unwrap_or_else(|error| panic!("over {address}: {error:#}"));
         reset(&overlay);
     }
 }
@@ -152,22 +166,21 @@ fn changed_file_is_applied_by_reload_and_a_broken_one_is_not() {
     };
     overlay.cluster.rules = vec!["reject tcp/7012 from any to any".to_owned()];
     write(&overlay);
-    assert_eq!(connect(&overlay, address, 7012, LIMIT), Ok(()), "nothing is applied before the reload");
+    assert_eq!(connect(&overlay, address, 7012), Ok(()), "nothing is applied before the reload");
     for host in ["h1", "h2"] {
         overlay.ask(host, Request::ConfigReload).unwrap();
     }
-    wait_for("the rule of the file", LIMIT, || connect(&overlay, address, 7012, MOMENT).is_err().then_some(()))
-        .unwrap();
+    wait_for("the rule of the file", PATIENCE, || is_rejected(&overlay, address, 7012).then_some(())).unwrap();
     overlay.cluster.rules = vec!["reject tcp/ from nowhere".to_owned()];
     write(&overlay);
     assert!(overlay.ask("h2", Request::ConfigReload).is_err());
-    assert!(connect(&overlay, address, 7012, MOMENT).is_err(), "the old rules must stay in force");
+    assert!(is_rejected(&overlay, address, 7012), "the old rules must stay in force");
     overlay.cluster.rules.clear();
     write(&overlay);
     for host in ["h1", "h2"] {
         overlay.ask(host, Request::ConfigReload).unwrap();
     }
-    wait_for("the rule to be gone", LIMIT, || connect(&overlay, address, 7012, MOMENT).ok()).unwrap();
+    wait_for("the rule to be gone", PATIENCE, || connect(&overlay, address, 7012).ok()).unwrap();
 }
 
 #[test]
@@ -183,9 +196,9 @@ fn cluster_of_files_has_no_policy_for_all_and_says_what_to_do() {
         assert!(text.contains("policy apply FILE --local"), "{text}");
     }
     let address = IpAddr::V4(overlay.container("h2c1").v4);
-    assert_eq!(connect(&overlay, address, 7011, LIMIT), Ok(()));
+    assert_eq!(connect(&overlay, address, 7011), Ok(()));
     overlay.lab.ctl_ok("h1", &["policy", "apply", file, "--local"]).unwrap();
-    assert!(connect(&overlay, address, 7011, MOMENT).is_err());
+    assert_dropped(&overlay, address, 7011);
     overlay.lab.ctl_ok("h1", &["policy", "apply", "--local", "--reset"]).unwrap();
-    assert_eq!(connect(&overlay, address, 7011, LIMIT), Ok(()));
+    assert_eq!(connect(&overlay, address, 7011), Ok(()));
 }

@@ -4,8 +4,9 @@
 
 use overlay_control::api::{EndpointInfo, NatRequest, PublishedPort, Request, Response};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{HostSpec, Lab, ip, load, netns, run_in, wait_for};
-use overlay_tests::figures::assert_quick;
+use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::{Container, HostSpec, Lab, ip, load, netns, run_in, wait_for};
+use overlay_tests::refusal::{Denial, POLICY_DROPS, has_arrived, received_before};
 use overlay_tests::{Capture, Conversation, Echo, Overlay, SharedLab, udp_socket};
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
@@ -17,9 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-/// For what must come.
-const LIMIT: Duration = Duration::from_secs(10);
-/// For what must not come.
+/// The length of one try among many.
 const MOMENT: Duration = Duration::from_millis(700);
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
@@ -78,23 +77,23 @@ impl Drop for Teller {
 }
 
 /// The address that a server saw when it was asked over TCP.
-fn ask_tcp(from: &View, to: SocketAddr, limit: Duration) -> Option<IpAddr> {
-    let mut stream = netns::within(from.namespace(), || load::connect(to, limit)).ok()?;
-    stream.set_read_timeout(Some(limit)).unwrap();
+fn ask_tcp(from: &View, to: SocketAddr) -> Option<IpAddr> {
+    let mut stream = netns::within(from.namespace(), || load::connect(to, PATIENCE)).ok()?;
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).ok()?;
     text.parse().ok()
 }
 
 /// The same over UDP. Only an answer from the very address that was asked counts.
-fn ask_udp(from: &View, to: SocketAddr, limit: Duration) -> Option<IpAddr> {
+fn ask_udp(from: &View, to: SocketAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = udp_socket(from.namespace(), any.parse().unwrap()).unwrap();
     socket.connect(to).unwrap();
-    let ended = Instant::now() + limit;
+    let ended = Instant::now() + PATIENCE;
     while Instant::now() < ended {
         // A datagram may be lost while the way is being opened.
-        socket.set_read_timeout(Some(MOMENT.min(limit))).unwrap();
+        socket.set_read_timeout(Some(MOMENT)).unwrap();
         let mut buffer = [0; 64];
         if socket.send(b"who").is_ok()
             && let Ok(length) = socket.recv(&mut buffer)
@@ -103,6 +102,32 @@ fn ask_udp(from: &View, to: SocketAddr, limit: Duration) -> Option<IpAddr> {
         }
     }
     None
+}
+
+/// Checks that a connection is refused, or dropped by the policy.
+fn check_closed(overlay: &Overlay, from: &View, to: SocketAddr) -> anyhow::Result<()> {
+    Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS).of_access(from.namespace(), to)
+}
+
+/// A published port of h1 for datagrams that follow those which must not arrive, on the same way to the same container.
+struct Marker {
+    public: SocketAddr,
+    receiver: UdpSocket,
+}
+
+impl Marker {
+    fn publish(overlay: &Overlay, container: &Container, port: u16) -> Marker {
+        let target = SocketAddr::new(container.v4.into(), port);
+        ctl(overlay, "h1", &format!("nat publish {port}/udp {target}"));
+        let public = SocketAddr::new(overlay.lab.host("h1").unwrap().underlay_v4().into(), port);
+        Marker { public, receiver: udp_socket(container.view.namespace(), target).unwrap() }
+    }
+
+    /// Sends one and waits for it.
+    fn pass(&self, from: &UdpSocket) {
+        from.send_to(b"marker", self.public).unwrap();
+        received_before(&self.receiver, b"marker").unwrap();
+    }
 }
 
 fn ports(overlay: &Overlay, host: &str) -> Vec<PublishedPort> {
@@ -136,7 +161,7 @@ fn refused(overlay: &Overlay, host: &str, words: &str) -> (i32, String) {
 
 fn apply(overlay: &Overlay, host: &str, default: &str, rules: &[&str]) {
     let policy = serde_json::from_value(serde_json::json!({ "default": default, "rules": rules })).unwrap();
-    overlay.ask(host, Request::PolicyApply { policy: Some(policy) }).unwrap();
+    overlay.change(host, &Request::PolicyApply { policy: Some(policy) }).unwrap();
 }
 
 /// Ports and policies of a test end with it, also when it fails.
@@ -150,7 +175,7 @@ impl Drop for Tidy<'_> {
                 ..overlay_control::api::PortSelector::default()
             };
             let _ = self.0.ask(host, Request::Nat(NatRequest::Unpublish(selector)));
-            let _ = self.0.ask(host, Request::PolicyApply { policy: None });
+            let _ = self.0.change(host, &Request::PolicyApply { policy: None });
         }
     }
 }
@@ -193,7 +218,7 @@ fn ways<'a>(overlay: &'a Overlay, outside: &'a View, ipv4: bool) -> Vec<Way<'a>>
 fn reached_from_everywhere(overlay: &Overlay, ipv4: bool) {
     let outside = overlay.lab.switch();
     let (local, remote) = (overlay.container("h1c1"), overlay.container("h2c1"));
-    let pick = |container: &overlay_netns_harness::Container| {
+    let pick = |container: &Container| {
         if ipv4 { IpAddr::V4(container.v4) } else { IpAddr::V6(container.v6) }
     };
     let (here, there) = (SocketAddr::new(pick(local), 80), SocketAddr::new(pick(remote), 80));
@@ -206,8 +231,8 @@ fn reached_from_everywhere(overlay: &Overlay, ipv4: bool) {
     for way in ways(overlay, &outside, ipv4) {
         for (port, seen) in [(7201, way.seen_here), (7202, way.seen_there)] {
             let to = SocketAddr::new(way.to, port);
-            let tcp = ask_tcp(way.from, to, LIMIT);
-            let udp = ask_udp(way.from, to, LIMIT);
+            let tcp = ask_tcp(way.from, to);
+            let udp = ask_udp(way.from, to);
             assert!(tcp.is_some() && udp.is_some(), "{} to {to}: tcp {tcp:?}, udp {udp:?}", way.what);
             assert_eq!(tcp, udp, "{} to {to}", way.what);
             if let Some(seen) = seen {
@@ -215,15 +240,15 @@ fn reached_from_everywhere(overlay: &Overlay, ipv4: bool) {
             }
         }
         // Nothing else is open.
-        assert_eq!(ask_tcp(way.from, SocketAddr::new(way.to, 7203), MOMENT), None, "{}", way.what);
+        check_closed(overlay, way.from, SocketAddr::new(way.to, 7203)).expect(way.what);
     }
     // A container of another host, by this host's overlay address.
     let host = overlay.lab.host("h1").unwrap();
     let gateway = if ipv4 { IpAddr::V4(host.overlay_v4()) } else { IpAddr::V6(host.overlay_v6()) };
     let asker = &overlay.container("h2c2").view;
-    assert_eq!(ask_tcp(asker, SocketAddr::new(gateway, 7201), LIMIT), Some(gateway));
-    assert_eq!(ask_udp(asker, SocketAddr::new(gateway, 7201), LIMIT), Some(gateway));
-    assert_eq!(ask_tcp(asker, SocketAddr::new(gateway, 7203), MOMENT), None);
+    assert_eq!(ask_tcp(asker, SocketAddr::new(gateway, 7201)), Some(gateway));
+    assert_eq!(ask_udp(asker, SocketAddr::new(gateway, 7201)), Some(gateway));
+    check_closed(overlay, asker, SocketAddr::new(gateway, 7203)).unwrap();
 }
 
 #[test]
@@ -253,28 +278,29 @@ fn port_opens_to_the_outside_under_any_default_and_a_rule_closes_it() {
     let card = IpAddr::V4(overlay.lab.host("h1").unwrap().underlay_v4());
     let (public, neighbour) = (SocketAddr::new(card, 7211), &overlay.container("h1c2").view);
     let _teller = Teller::start(&container.view, target);
-    assert_eq!(ask_tcp(&outside, public, MOMENT), None, "nothing is published yet");
-    assert!(ask_tcp(neighbour, target, LIMIT).is_some(), "members may talk");
+    check_closed(&overlay, &outside, public).expect("nothing is published yet");
+    assert!(ask_tcp(neighbour, target).is_some(), "members may talk");
     apply(&overlay, "h1", "deny", &[]);
     ctl(&overlay, "h1", &format!("nat publish 7211 {target}"));
-    assert!(ask_tcp(&outside, public, LIMIT).is_some());
-    assert!(ask_tcp(neighbour, public, LIMIT).is_some(), "by the host's address the port is open");
-    assert_eq!(ask_tcp(neighbour, target, MOMENT), None, "publishing opens no way between containers");
+    assert!(ask_tcp(&outside, public).is_some());
+    assert!(ask_tcp(neighbour, public).is_some(), "by the host's address the port is open");
+    check_closed(&overlay, neighbour, target).expect("publishing opens no way between containers");
     let host = overlay.lab.host("h1").unwrap().view();
-    assert!(ask_tcp(host, public, LIMIT).is_some(), "the host itself");
-    assert_eq!(ask_tcp(host, target, MOMENT), None, "the host, not by the port");
+    assert!(ask_tcp(host, public).is_some(), "the host itself");
+    let in_kernel = Denial::in_kernel(host, "inet overlay-host", &[" drop"]);
+    in_kernel.of_access(host.namespace(), target).expect("the host, not by the port");
     apply(&overlay, "h1", "members", &["deny tcp/81 from 192.0.2.0/24 to any"]);
-    assert_eq!(ask_tcp(&outside, public, MOMENT), None, "a rule decides over a published port");
+    check_closed(&overlay, &outside, public).expect("a rule decides over a published port");
     apply(&overlay, "h1", "members", &[]);
     // A flow lives as long as the port that opened it.
     let echo = Echo::start(container.view.namespace(), SocketAddr::new(container.v4.into(), 82)).unwrap();
     ctl(&overlay, "h1", &format!("nat publish 7212 {}", echo.address()));
-    let mut kept = Conversation::open(outside.namespace(), SocketAddr::new(card, 7212), LIMIT).unwrap();
-    kept.exchange(LIMIT).unwrap();
+    let mut kept = Conversation::open(outside.namespace(), SocketAddr::new(card, 7212), PATIENCE).unwrap();
+    kept.exchange(PATIENCE).unwrap();
     ctl(&overlay, "h1", "nat unpublish 7211");
-    kept.exchange(LIMIT).expect("another port does not concern it");
+    kept.exchange(PATIENCE).expect("another port does not concern it");
     ctl(&overlay, "h1", "nat unpublish 7212");
-    assert!(kept.exchange(MOMENT).is_err(), "the connection outlived its port");
+    Denial::new(&overlay.lab, &["h1"], POLICY_DROPS).of_exchange(&mut kept).expect("the connection ends with its port");
 }
 
 #[test]
@@ -331,13 +357,13 @@ fn port_on_the_loopback_address_is_open_to_the_host_alone() {
     ctl(&overlay, "h1", &format!("nat publish 127.0.0.1:7231 {name}:83"));
     let host = overlay.lab.host("h1").unwrap();
     let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 7231);
-    assert!(ask_tcp(host.view(), at("127.0.0.1"), LIMIT).is_some());
+    assert!(ask_tcp(host.view(), at("127.0.0.1")).is_some());
     let card = host.underlay_v4().to_string();
-    assert_eq!(ask_tcp(&overlay.lab.switch(), at(&card), MOMENT), None);
+    check_closed(&overlay, &overlay.lab.switch(), at(&card)).unwrap();
     // Somebody on the same wire who routes 127.0.0.1 to the host, and a container that does.
     ctl(&overlay, "h1", &format!("nat publish 127.0.0.1:7231/udp {name}:86"));
     let server = udp_socket(container.view.namespace(), SocketAddr::new(container.v4.into(), 86)).unwrap();
-    server.set_read_timeout(Some(MOMENT)).unwrap();
+    let marker = Marker::publish(&overlay, container, 7232);
     let switch = overlay.lab.switch();
     let neighbour = overlay.container("h1c2");
     for (view, device, via) in [(&switch, "h1", card), (&neighbour.view, "eth0", host.overlay_v4().to_string())] {
@@ -352,14 +378,15 @@ fn port_on_the_loopback_address_is_open_to_the_host_alone() {
         for _ in 0..3 {
             socket.send_to(b"to the loopback", at("127.0.0.1")).unwrap();
         }
-        assert!(server.recv_from(&mut [0; 64]).is_err(), "by {device}");
+        marker.pass(&socket);
+        assert!(!has_arrived(&server), "by {device}");
         assert!(capture.finish().matches >= 3, "the host saw them on {device}");
         ip(&format!("-n {namespace} route del 127.0.0.1/32 via {via} dev {device}")).unwrap();
         local("add").unwrap();
     }
     let socket = udp_socket(host.view().namespace(), "127.0.0.1:0".parse().unwrap()).unwrap();
     socket.send_to(b"from the host", at("127.0.0.1")).unwrap();
-    server.set_read_timeout(Some(LIMIT)).unwrap();
+    server.set_read_timeout(Some(PATIENCE)).unwrap();
     assert!(server.recv_from(&mut [0; 64]).is_ok(), "the host itself");
 }
 
@@ -380,12 +407,10 @@ fn flushed_table_is_back_within_a_second() {
     ] {
         let words: Vec<&str> = ["nft"].iter().chain(command).copied().collect();
         // The figure is a second; a look at most a second after the one before, and a busy machine.
-        assert_quick(&format!("the table after {command:?}"), Duration::from_secs(3), || {
-            run_in(view, &words).unwrap();
-            let began = Instant::now();
-            wait_for("the table to be back", LIMIT, || listed().contains(&target).then_some(())).unwrap();
-            began.elapsed()
-        });
+        run_in(view, &words).unwrap();
+        let ((), took) =
+            wait_for("the table to be back", PATIENCE, || listed().contains(&target).then_some(())).unwrap();
+        timing::within(&format!("the table after {command:?}"), Duration::from_secs(3), took);
     }
 }
 
@@ -406,12 +431,15 @@ fn port_ends_with_its_container_and_outlives_the_daemon() {
         way(&overlay.lab, "h1").unwrap();
         assert!(listed().contains(&here), "the table stays");
         overlay.lab.start_daemon("h1").unwrap();
-        overlay.lab.wait_ready(Duration::from_secs(20)).unwrap();
+        overlay.lab.wait_ready(PATIENCE).unwrap();
         assert_eq!(ports(&overlay, "h1"), before);
     }
     assert!(listed().contains(&here) && listed().contains(&there));
     netns::remove(container.view.namespace()).unwrap();
-    wait_for("the port of the container to end", LIMIT, || (ports(&overlay, "h1").len() == 1).then_some(())).unwrap();
+    let has_ended = || (ports(&overlay, "h1").len() == 1).then_some(());
+    let ((), took) = wait_for("the port of the container to end", PATIENCE, has_ended).unwrap();
+    // Sooner than the daemon's periodic check would end it.
+    timing::within("ending the port", Duration::from_secs(10), took);
     assert!(!listed().contains(&here) && listed().contains(&there));
 }
 
@@ -427,17 +455,20 @@ fn datagrams_of_one_flow_follow_the_port() {
         .map(|(container, address)| udp_socket(container.view.namespace(), address).unwrap());
     let card = IpAddr::V4(overlay.lab.host("h1").unwrap().underlay_v4());
     let client = udp_socket(overlay.lab.switch().namespace(), "0.0.0.0:7269".parse().unwrap()).unwrap();
-    // One datagram alone: the first must take the new way.
-    let arrives = |at: &UdpSocket, patience: Duration| {
-        at.set_read_timeout(Some(patience)).unwrap();
-        let _ = client.send_to(b"x", SocketAddr::new(card, 7261));
-        at.recv_from(&mut [0; 8]).is_ok()
+    let send = || client.send_to(b"x", SocketAddr::new(card, 7261)).unwrap();
+    let markers = [(one, 7262), (two, 7263)].map(|(container, port)| Marker::publish(&overlay, container, port));
+    let is_closed = |index: usize| {
+        send();
+        markers[index].pass(&client);
+        !has_arrived(&servers[index])
     };
-    assert!(!arrives(&servers[0], MOMENT), "nothing is published yet");
-    for (server, target) in servers.iter().zip([first, second]) {
+    assert!(is_closed(0), "nothing is published yet");
+    for (index, target) in [first, second].into_iter().enumerate() {
         ctl(&overlay, "h1", &format!("nat publish 7261/udp {target}"));
-        assert!(arrives(server, LIMIT), "{target}");
+        // One datagram alone: the first must take the new way.
+        send();
+        received_before(&servers[index], b"x").unwrap();
         ctl(&overlay, "h1", "nat unpublish 7261/udp");
-        assert!(!arrives(server, MOMENT), "{target}");
+        assert!(is_closed(index), "{target}");
     }
 }

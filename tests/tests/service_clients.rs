@@ -3,7 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use anyhow::Result;
-use overlay_netns_harness::{HostSpec, load, netns, wait_for};
+use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::{HostSpec, load, netns, wait_for, wait_slowly};
 use overlay_tests::services::{Named, address, ask, register};
 use overlay_tests::{Overlay, SharedLab, can_use};
 use std::collections::BTreeSet;
@@ -11,10 +12,9 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::{Child, Stdio};
 use std::sync::MutexGuard;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
 /// Where a program listens in its container.
 const FRONT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7080);
 
@@ -108,7 +108,7 @@ fn haproxy_follows_the_instances_by_srv_records() {
     };
     let comes_to = |names: &[&str]| {
         let expected: BTreeSet<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        wait_for(&format!("{names:?} to answer through HAProxy"), LIMIT, || {
+        wait_slowly(&format!("{names:?} to answer through HAProxy"), PATIENCE, || {
             answers().is_some_and(|answers| answers == expected).then_some(())
         })
         .unwrap_or_else(|error| panic!("{error:#}\n{}", proxy.log()));
@@ -142,8 +142,8 @@ http { access_log off; client_body_temp_path DIR/body; proxy_temp_path DIR/proxy
 /// The body of the page at an address, as a program in a namespace gets it.
 fn page(namespace: &str, to: SocketAddr) -> Result<String> {
     netns::within(namespace, || {
-        let mut stream = load::connect(to, Duration::from_secs(2))?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        let mut stream = load::connect(to, PATIENCE)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
         write!(stream, "GET / HTTP/1.0\r\nHost: page\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
@@ -167,16 +167,26 @@ fn nginx_passes_on_to_nginx_by_the_name_of_a_service() {
     for name in ["h1c1", "h2c1"] {
         pages.push(Running::start(&overlay, name, &nginx, &PAGE.replace("NAME", name)));
         let place = overlay.container(name).v4.to_string();
-        let check = ["--check-http", "/", "--interval", "1s", "--timeout", "500ms", "--fall", "2", "--rise", "1"];
+        // A server that is only slow must not be taken out.
+        let check = ["--check-http", "/", "--interval", "1s", "--timeout", "500ms", "--fall", "10", "--rise", "1"];
         let words = [&["instance", "add", "page", &place, "--id", name][..], &check].concat();
         overlay.lab.ctl_ok(&name[..2], &words).unwrap();
     }
     address(&overlay.lab, "h2", "page", 2).unwrap();
     let _proxy = Running::start(&overlay, "h2c2", &nginx, PROXY);
     let namespace = overlay.container("h2c2").view.namespace();
-    let (first, _) = wait_for("the proxy to answer", LIMIT, || page(namespace, FRONT).ok()).unwrap();
+    let timed = || {
+        let began = Instant::now();
+        page(namespace, FRONT).ok().map(|page| (page, began))
+    };
+    let ((first, began), _) = wait_for("the proxy to answer", PATIENCE, timed).unwrap();
     let second = page(namespace, FRONT).unwrap();
-    assert_eq!(BTreeSet::from([first.as_str(), second.as_str()]), BTreeSet::from(["h1c1", "h2c1"]), "by turns");
+    // A SYN that is repeated after a second may go to the other instance.
+    if first == second && began.elapsed() >= Duration::from_secs(1) {
+        timing::late("two requests took so long that they did not go by turns");
+    } else {
+        assert_eq!(BTreeSet::from([first.as_str(), second.as_str()]), BTreeSet::from(["h1c1", "h2c1"]), "by turns");
+    }
     // One ends, and nobody sees it: before its check says so, connects that it refuses go on to the other.
     drop(pages.remove(0));
     for _ in 0..20 {

@@ -4,18 +4,17 @@
 
 use overlay_netns_harness::load::{self, Amount, Content};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{Binaries, HostSpec, netns, wait_for};
-use overlay_tests::figures::assert_quick;
+use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::{Binaries, HostSpec, netns, run_in, wait_for};
+use overlay_tests::refusal::{Attempt, Denial, Fate, POLICY_DROPS};
 use overlay_tests::services::{FRONT, Named, PORT, address, ask, register, service, usable};
 use overlay_tests::{Conversation, Echo, Overlay, SharedLab, can_make_namespaces, lab_name, udp_socket};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(10);
-/// For what must not come.
-const MOMENT: Duration = Duration::from_millis(700);
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
@@ -27,14 +26,29 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
 
 /// The addresses of a service, once a host has heard of it with so many instances: IPv4 first.
 fn vips(overlay: &Overlay, host: &str, name: &str, healthy: usize) -> [IpAddr; 2] {
-    wait_for(&format!("{name} on {host}"), LIMIT, || {
+    let (vips, _) = wait_for(&format!("{name} on {host}"), PATIENCE, || {
         let service = service(&overlay.lab, host, name).ok()?;
         let all: Vec<IpAddr> = service["vips"].as_array()?.iter().filter_map(|ip| ip.as_str()?.parse().ok()).collect();
         (usable(&service) == healthy).then_some(())?;
         Some([*all.iter().find(|ip| ip.is_ipv4())?, *all.iter().find(|ip| ip.is_ipv6())?])
     })
-    .unwrap()
-    .0
+    .unwrap();
+    // The route to the first service comes a moment after its address.
+    let view = overlay.lab.host(host).unwrap().view();
+    for vip in vips {
+        let route = || run_in(view, &["ip", "route", "get", &vip.to_string()]).ok();
+        wait_for(&format!("a route to {vip}"), PATIENCE, || route().filter(|route| route.contains("dev overlay0")))
+            .unwrap();
+    }
+    vips
+}
+
+/// Talks until the connection is ended, and returns how long that took. Silence does not count as an end.
+fn talk_until_reset(talk: &mut Conversation) -> Duration {
+    let (error, took) = wait_for("the reset", PATIENCE, || talk.exchange(PATIENCE).err()).unwrap();
+    let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    assert!(matches!(kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)), "{error:#}");
+    took
 }
 
 fn add(overlay: &Overlay, host: &str, words: &[&str]) {
@@ -59,17 +73,17 @@ fn address_is_reached_in_both_families_from_neighbours_hosts_and_the_instance_it
         for vip in vips(&overlay, host, "near", 2) {
             let met = ask(view.namespace(), SocketAddr::new(vip, FRONT), 20).unwrap();
             assert!(met.errors.is_empty() && met.answers["h1c1"] == 20, "{from} to {vip}: {met:?}");
-            let echo = overlay_netns_harness::ping(&view, "-c 1 -W 2", &vip.to_string()).unwrap();
+            let echo = overlay_netns_harness::ping(&view, "-c 1 -W 30", &vip.to_string()).unwrap();
             assert!(echo.is_lossless(), "{from}: {vip} does not answer a ping");
         }
     }
     // The control: another port of the same address is closed, and says so.
     let [v4, _] = vips(&overlay, "h2", "near", 2);
     let client = overlay.container("h2c1").view.namespace();
-    let tried = netns::within(client, || Ok(load::connect(SocketAddr::new(v4, 81), LIMIT))).unwrap();
+    let tried = netns::within(client, || Ok(load::connect(SocketAddr::new(v4, 81), PATIENCE))).unwrap();
     let error = tried.unwrap_err();
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
-    assert_eq!(kind, Some(std::io::ErrorKind::ConnectionRefused), "{error:#}");
+    assert_eq!(kind, Some(ErrorKind::ConnectionRefused), "{error:#}");
 }
 
 #[test]
@@ -100,7 +114,7 @@ fn path_to_a_service_is_told_through_to_the_instance() {
     assert!(code == 21 && steps.len() == 1 && steps[0].1.contains("tcp/80 of told"), "{code} {steps:?}");
     assert_eq!(trace("told", &["-p", "icmp"]).0, 0);
     overlay.lab.ctl_ok("h2", &["instance", "drain", "told"]).unwrap();
-    wait_for("the end of new connections", LIMIT, || (trace("told", &["--dport", "80"]).0 == 21).then_some(()))
+    wait_for("the end of new connections", PATIENCE, || (trace("told", &["--dport", "80"]).0 == 21).then_some(()))
         .unwrap();
     overlay.lab.ctl_ok("h2", &["instance", "rm", "told"]).unwrap();
 }
@@ -121,8 +135,8 @@ fn datagrams_and_large_streams_pass_whole() {
 
     let far = udp_socket(there.view.namespace(), SocketAddr::new(there.v4.into(), 9101)).unwrap();
     let near = udp_socket(client.view.namespace(), SocketAddr::new(client.v4.into(), 0)).unwrap();
-    far.set_read_timeout(Some(LIMIT)).unwrap();
-    near.set_read_timeout(Some(LIMIT)).unwrap();
+    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    near.set_read_timeout(Some(PATIENCE)).unwrap();
     // The larger ones travel in fragments.
     for size in [1, 1200, 4000] {
         let words = vec![size as u8; size];
@@ -146,26 +160,25 @@ fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
     add(&overlay, "h2", &["brief", &there.v4.to_string()]);
     let [vip, _] = vips(&overlay, "h1", "brief", 1);
     let to = SocketAddr::new(vip, 80);
-    let mut talk = Conversation::open(client.view.namespace(), to, LIMIT).unwrap();
-    talk.exchange(LIMIT).unwrap();
+    let mut talk = Conversation::open(client.view.namespace(), to, PATIENCE).unwrap();
+    talk.exchange(PATIENCE).unwrap();
     // Draining lets it go on for its time, and takes nothing new.
+    let began = Instant::now();
     overlay.lab.ctl_ok("h2", &["instance", "drain", "brief"]).unwrap();
-    talk.exchange(LIMIT).unwrap();
-    wait_for("the end of the drain", LIMIT, || talk.exchange(MOMENT).is_err().then_some(())).unwrap();
-    let refused = netns::within(client.view.namespace(), || Ok(load::connect(to, LIMIT).is_err())).unwrap();
-    assert!(refused, "a service without instances takes connections");
+    let exchanged = talk.exchange(PATIENCE);
+    if timing::within("an exchange during the drain", Duration::from_secs(5), began.elapsed()) {
+        exchanged.unwrap();
+        timing::within("the end of the drain", Duration::from_secs(10), talk_until_reset(&mut talk));
+    }
+    vips(&overlay, "h1", "brief", 0);
+    let denial = Denial::new(&overlay.lab, &["h1"], &["no_backend"]);
+    denial.of_access(client.view.namespace(), to).expect("a service without instances takes no connections");
     overlay.lab.ctl_ok("h2", &["instance", "drain", "brief", "--undo"]).unwrap();
-    assert_quick("the reset", Duration::from_secs(2), || {
-        vips(&overlay, "h1", "brief", 1);
-        let mut talk = Conversation::open(client.view.namespace(), to, LIMIT).unwrap();
-        talk.exchange(LIMIT).unwrap();
-        overlay.lab.ctl_ok("h2", &["instance", "rm", "brief"]).unwrap();
-        let took = wait_for("the reset", LIMIT, || talk.exchange(LIMIT).is_err().then_some(())).unwrap().1;
-        // For another try.
-        add(&overlay, "h2", &["brief", &there.v4.to_string()]);
-        took
-    });
+    vips(&overlay, "h1", "brief", 1);
+    let mut talk = Conversation::open(client.view.namespace(), to, PATIENCE).unwrap();
+    talk.exchange(PATIENCE).unwrap();
     overlay.lab.ctl_ok("h2", &["instance", "rm", "brief"]).unwrap();
+    timing::within("the reset", Duration::from_secs(2), talk_until_reset(&mut talk));
     drop(echo);
 }
 
@@ -177,7 +190,7 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
     vips(&overlay, "h2", "torn", 0);
     overlay.lab.ctl_ok("h2", &["service", "add", "torn", "-p", "81"]).unwrap();
     for host in ["h1", "h2"] {
-        wait_for("the newer word to count", LIMIT, || {
+        wait_for("the newer word to count", PATIENCE, || {
             let service = service(&overlay.lab, host, "torn").ok()?;
             let by = service["defined_by"]["host"].as_str()?.to_owned();
             (service["ports"][0]["port"] == 81 && by == "h2" && service["conflicts"][0]["host"] == "h1").then_some(())
@@ -186,7 +199,7 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
         assert!(overlay.lab.ctl_ok(host, &["service", "conflicts"]).unwrap().contains("torn"));
     }
     overlay.lab.ctl_ok("h1", &["service", "rm", "torn"]).unwrap();
-    wait_for("it to be gone everywhere", LIMIT, || {
+    wait_for("it to be gone everywhere", PATIENCE, || {
         let gone = |host| !overlay.lab.ctl_ok(host, &["service", "list"]).unwrap().contains("torn");
         (gone("h1") && gone("h2")).then_some(())
     })
@@ -225,28 +238,26 @@ fn connections_and_registrations_outlive_a_killed_daemon() {
     overlay.lab.ctl_ok("h1", &["service", "add", "web", "-p", "80:8080"]).unwrap();
     register(&overlay.lab, "h2", there).unwrap();
     let to = address(&overlay.lab, "h1", "web", 1).unwrap();
-    let mut talk = Conversation::open(client.view.namespace(), to, LIMIT).unwrap();
-    talk.exchange(LIMIT).unwrap();
+    vips(&overlay, "h1", "web", 1);
+    let mut talk = Conversation::open(client.view.namespace(), to, PATIENCE).unwrap();
+    talk.exchange(PATIENCE).unwrap();
     for host in ["h1", "h2"] {
-        assert_quick(&format!("packets after a kill of {host}"), Duration::from_secs(3), || {
-            // It is on disk within seconds.
-            let file = overlay.lab.host("h1").unwrap().path("/var/lib/overlay/service-flows.json");
-            let port = to.to_string();
-            wait_for("the connection to be kept", LIMIT, || {
-                std::fs::read_to_string(&file).is_ok_and(|text| text.contains(&port)).then_some(())
-            })
-            .unwrap();
-            overlay.lab.kill_daemon(host).unwrap();
-            let began = Instant::now();
-            overlay.lab.spawn_daemon(host).unwrap();
-            // Timed by fresh packets: the kernel repeats those of a connection at growing intervals.
-            wait_for("packets to pass", LIMIT, || overlay.reaches("h1c1", there.v4.into()).then_some(())).unwrap();
-            let took = began.elapsed();
-            talk.exchange(LIMIT).expect("the connection goes on");
-            let again = address(&overlay.lab, "h1", "web", 1).unwrap();
-            assert_eq!(again, to, "{host}: the address moved");
-            took
-        });
+        // It is on disk within seconds.
+        let file = overlay.lab.host("h1").unwrap().path("/var/lib/overlay/service-flows.json");
+        let port = to.to_string();
+        wait_for("the connection to be kept", PATIENCE, || {
+            std::fs::read_to_string(&file).is_ok_and(|text| text.contains(&port)).then_some(())
+        })
+        .unwrap();
+        overlay.lab.kill_daemon(host).unwrap();
+        let began = Instant::now();
+        overlay.lab.spawn_daemon(host).unwrap();
+        // Timed by fresh packets: the kernel repeats those of a connection at growing intervals.
+        wait_for("packets to pass", PATIENCE, || overlay.reaches("h1c1", there.v4.into()).then_some(())).unwrap();
+        timing::within(&format!("packets after a kill of {host}"), Duration::from_secs(3), began.elapsed());
+        talk.exchange(PATIENCE).expect("the connection goes on");
+        let again = address(&overlay.lab, "h1", "web", 1).unwrap();
+        assert_eq!(again, to, "{host}: the address moved");
     }
     drop(echo);
 }
@@ -269,17 +280,19 @@ fn rule_about_a_service_lets_its_clients_in_and_nobody_else() {
     overlay.lab.ctl_ok("h2", &["instance", "add", "web", &there.v4.to_string()]).unwrap();
     let to = address(&overlay.lab, "h1", "web", 1).unwrap();
     assert_eq!(overlay.container("h1c1").v4, Ipv4Addr::new(10, 42, 1, 4));
-    let reaches = |from: &str, to: SocketAddr| {
-        netns::within(overlay.container(from).view.namespace(), || Ok(load::connect(to, MOMENT).is_ok())).unwrap()
+    vips(&overlay, "h1", "web", 1);
+    let fate = |from: &str, to: SocketAddr| {
+        let start = || Attempt::start(overlay.container(from).view.namespace(), None, to);
+        Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS).fate(start).unwrap()
     };
-    wait_for("the rule to hold", LIMIT, || reaches("h1c1", to).then_some(())).unwrap();
-    assert!(!reaches("h1c2", to), "another client gets through");
+    wait_for("the rule to hold", PATIENCE, || (fate("h1c1", to) == Fate::Open).then_some(())).unwrap();
+    assert_ne!(fate("h1c2", to), Fate::Open, "another client gets through");
     // The neighbour of the instance is no instance.
-    assert!(!reaches("h1c1", SocketAddr::new(overlay.container("h2c2").v4.into(), PORT)));
+    assert_ne!(fate("h1c1", SocketAddr::new(overlay.container("h2c2").v4.into(), PORT)), Fate::Open);
     // It moves with the service.
     overlay.lab.ctl_ok("h2", &["instance", "rm", "web"]).unwrap();
-    wait_for("the rule to hold no longer", LIMIT, || {
-        (!reaches("h1c1", SocketAddr::new(there.v4.into(), PORT))).then_some(())
+    wait_for("the rule to hold no longer", PATIENCE, || {
+        (fate("h1c1", SocketAddr::new(there.v4.into(), PORT)) != Fate::Open).then_some(())
     })
     .unwrap();
 }

@@ -3,18 +3,19 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{Request, Response, Trace, TraceOutcome, TraceRequest};
-use overlay_netns_harness::{HostSpec, netns, wait_for};
-use overlay_tests::{Overlay, SharedLab, services};
+use overlay_netns_harness::timing::{self, PATIENCE};
+use overlay_netns_harness::{HostSpec, wait_for};
+use overlay_tests::refusal::{Denial, received_before};
+use overlay_tests::{Overlay, SharedLab, services, udp_socket};
 use serde_json::Value;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Output;
 use std::sync::MutexGuard;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
-/// For what must not arrive.
-const MOMENT: Duration = Duration::from_millis(500);
+/// How long a daemon waits for the other host's half: its `TRIES` times its `ANSWER`.
+const FAR_HALF_WITHIN: Duration = Duration::from_millis(3 * 700);
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
@@ -50,6 +51,16 @@ fn trace(overlay: &Overlay, host: &str, request: TraceRequest) -> Trace {
     }
 }
 
+/// Repeats a trace that took so long that the far half may be missing.
+fn in_time<T>(mut trace: impl FnMut() -> T) -> T {
+    let once = || {
+        let began = Instant::now();
+        let traced = trace();
+        timing::within("a trace", FAR_HALF_WITHIN, began.elapsed()).then_some(traced)
+    };
+    wait_for("a trace that is answered in time", PATIENCE, once).unwrap().0
+}
+
 /// Host and name of each step.
 fn path(trace: &Trace) -> Vec<(&str, &str)> {
     trace.steps.iter().map(|step| (step.host.as_str(), step.step.as_str())).collect()
@@ -62,15 +73,35 @@ fn ctl(overlay: &Overlay, host: &str, arguments: &[&str]) -> Output {
     overlay.lab.command(host, &argv).unwrap().output().unwrap()
 }
 
-/// Whether a datagram from h1c1 arrives at a port of h2c1 in this time.
-fn arrives(overlay: &Overlay, port: u16, patience: Duration) -> bool {
+/// A client in h1c1, and a server on a port of h2c1.
+fn sockets(overlay: &Overlay, port: u16) -> (UdpSocket, UdpSocket) {
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
-    let server = netns::within(to.view.namespace(), || Ok(UdpSocket::bind((to.v4, port))?)).unwrap();
-    server.set_read_timeout(Some(patience)).unwrap();
-    let client = netns::within(from.view.namespace(), || Ok(UdpSocket::bind((from.v4, 40_000))?)).unwrap();
-    // A refusal may be told to the sender, which then cannot send.
-    let _ = client.send_to(b"hello", SocketAddr::from((to.v4, port)));
-    server.recv_from(&mut [0; 16]).is_ok()
+    let client = udp_socket(from.view.namespace(), SocketAddr::from((from.v4, 40_000))).unwrap();
+    (client, udp_socket(to.view.namespace(), SocketAddr::from((to.v4, port))).unwrap())
+}
+
+fn assert_arrives(overlay: &Overlay, port: u16) {
+    let (client, server) = sockets(overlay, port);
+    client.send_to(b"hello", server.local_addr().unwrap()).unwrap();
+    received_before(&server, b"hello").unwrap();
+}
+
+fn assert_dropped(overlay: &Overlay, port: u16, host: &str, reason: &str) {
+    let (client, server) = sockets(overlay, port);
+    Denial::new(&overlay.lab, &[host], &[reason]).of_datagram(&client, &server).unwrap();
+}
+
+/// Runs a live trace on h1 until it shows what is wanted. It watches for two seconds, in which a busy machine may forward nothing.
+fn assert_shown_live(overlay: &Overlay, words: &[&str], is_shown: impl Fn(&str) -> bool) {
+    let shown = || {
+        let live = ctl(overlay, "h1", &[&["trace"], words, &["--live", "--for", "2s"]].concat());
+        let text = String::from_utf8(live.stdout).unwrap();
+        if !is_shown(&text) {
+            timing::late(format_args!("two seconds of a live trace did not show packets both ways: {text:?}"));
+        }
+        is_shown(&text).then_some(())
+    };
+    wait_for("a live trace with packets both ways", PATIENCE, shown).unwrap();
 }
 
 #[test]
@@ -82,31 +113,31 @@ fn both_hosts_tell_every_decision_and_the_refusal_of_either_is_found() {
     apply(&overlay, "h1", Some(&["deny udp/7701 from any to any"]));
     apply(&overlay, "h2", Some(&["reject udp/7702 from any to any name far"]));
 
-    let open = trace(&overlay, "h1", udp(from, &to, 7703, 0));
+    let open = in_time(|| trace(&overlay, "h1", udp(from, &to, 7703, 0)));
     assert_eq!((open.outcome, &open.missing), (TraceOutcome::Pass, &None), "{open:?}");
     let near = ["addresses", "path", "route", "nat", "policy", "size", "encapsulation"].map(|step| ("h1", step));
     let far = ["addresses", "path", "policy", "delivery"].map(|step| ("h2", step));
     assert_eq!(path(&open), [near.as_slice(), far.as_slice()].concat());
     let container = overlay.container("h2c1").view.namespace();
     assert!(open.steps.last().unwrap().text.contains(container), "{open:?}");
-    assert!(arrives(&overlay, 7703, LIMIT));
+    assert_arrives(&overlay, 7703);
 
-    let here = trace(&overlay, "h1", udp(from, &to, 7701, 0));
+    let here = in_time(|| trace(&overlay, "h1", udp(from, &to, 7701, 0)));
     let last = here.steps.last().unwrap();
     assert_eq!((here.outcome, last.host.as_str(), last.step.as_str()), (TraceOutcome::Denied, "h1", "policy"));
     assert!(last.text.contains("rule 1: deny udp/7701"), "{last:?}");
     let permit = last.permit.as_ref().unwrap();
     assert!(permit.contains(&format!("allow udp/7701 from {from} to {to}")), "{permit}");
-    assert!(!arrives(&overlay, 7701, MOMENT));
+    assert_dropped(&overlay, 7701, "h1", "policy_deny");
 
-    let there = trace(&overlay, "h1", udp(from, &to, 7702, 0));
+    let there = in_time(|| trace(&overlay, "h1", udp(from, &to, 7702, 0)));
     let last = there.steps.last().unwrap();
     assert_eq!((there.outcome, last.host.as_str(), last.step.as_str()), (TraceOutcome::Denied, "h2", "policy"));
     assert!(last.text.contains("reject udp/7702"), "{last:?}");
-    assert!(!arrives(&overlay, 7702, MOMENT));
+    assert_dropped(&overlay, 7702, "h2", "policy_reject");
 
     // The destination's host asks the source's for the first half, and sees the same.
-    let asked_there = trace(&overlay, "h2", udp(from, &to, 7701, 0));
+    let asked_there = in_time(|| trace(&overlay, "h2", udp(from, &to, 7701, 0)));
     assert_eq!((asked_there.outcome, asked_there.steps.last().unwrap().host.as_str()), (TraceOutcome::Denied, "h1"));
     assert_eq!(trace(&overlay, "h2", udp(from, &to, 7703, 0)).outcome, TraceOutcome::Pass);
     for host in ["h1", "h2"] {
@@ -133,7 +164,7 @@ fn program_ends_with_the_code_of_the_refusal_and_says_what_would_permit_it() {
         (vec!["nobody", &to], 4),
         (vec![&from, &to, "-p", "tcp"], 2),
     ] {
-        assert_eq!(code(&arguments), wanted, "{arguments:?}");
+        assert_eq!(in_time(|| code(&arguments)), wanted, "{arguments:?}");
     }
     let why = ctl(&overlay, "h1", &["trace", &from, &to, "--dport", "7710", "--why-not"]);
     let why = String::from_utf8(why.stdout).unwrap();
@@ -150,12 +181,12 @@ fn live_trace_shows_what_is_decided_about_real_packets() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let (from, to) = (overlay.container("h1c1").v4.to_string(), overlay.container("h2c1").v4.to_string());
-    let live = ctl(&overlay, "h1", &["trace", &from, &to, "--live", "--for", "2s"]);
-    let text = String::from_utf8(live.stdout).unwrap();
-    let seen: Vec<&str> = text.lines().filter(|line| line.trim_start().starts_with("live  ")).collect();
-    assert!(seen.iter().any(|line| line.contains("out") && line.contains("forwarded to h2")), "{text}");
-    // Answered by the real container.
-    assert!(seen.iter().any(|line| line.contains("  in ") && line.contains("delivered")), "{text}");
+    assert_shown_live(&overlay, &[&from, &to], |text| {
+        let seen: Vec<&str> = text.lines().filter(|line| line.trim_start().starts_with("live  ")).collect();
+        let is_sent = seen.iter().any(|line| line.contains("out") && line.contains("forwarded to h2"));
+        // Answered by the real container.
+        is_sent && seen.iter().any(|line| line.contains("  in ") && line.contains("delivered"))
+    });
 }
 
 #[test]
@@ -167,15 +198,16 @@ fn live_trace_towards_a_service_shows_the_packets_to_its_instance() {
     overlay.lab.ctl_ok("h1", &["service", "add", "web", "-p", "80:8080"]).unwrap();
     services::register(&overlay.lab, "h2", instance).unwrap();
     let service = services::address(&overlay.lab, "h1", "web", 1).unwrap();
+    // The route to the first service comes a moment after its address.
+    let answer = || services::ask(client.view.namespace(), service, 1).ok().filter(|met| met.errors.is_empty());
+    wait_for("an answer of the service", PATIENCE, answer).unwrap();
     let asking = services::Crowd::start(client.view.namespace(), service, 1, 10);
     let from = client.v4.to_string();
-    let live = ctl(&overlay, "h1", &["trace", &from, "web", "--dport", "80", "--live", "--for", "2s"]);
+    assert_shown_live(&overlay, &[&from, "web", "--dport", "80"], |text| {
+        text.contains("live  out") && text.contains("live  in")
+    });
     let met = asking.finish().unwrap();
     assert!(met.errors.is_empty(), "{met:?}");
-    let text = String::from_utf8(live.stdout).unwrap();
-    for way in ["live  out", "live  in"] {
-        assert!(text.contains(way), "no packet {way}: {text}");
-    }
     overlay.lab.ctl_ok("h2", &["instance", "rm", "h2c1"]).unwrap();
     overlay.lab.ctl_ok("h1", &["service", "rm", "web"]).unwrap();
 }
@@ -186,7 +218,7 @@ fn host_that_does_not_answer_is_named_and_the_own_half_still_told() {
     let _logs = overlay.lab.logs_on_failure();
     let (from, to) = (overlay.container("h1c1").v4, overlay.container("h2c1").v4.to_string());
     overlay.lab.cut("h2").unwrap();
-    wait_for("the far half is known to be out of reach", LIMIT, || {
+    wait_for("the far half is known to be out of reach", PATIENCE, || {
         let cut = trace(&overlay, "h1", udp(from.into(), &to, 7720, 0));
         if cut.outcome == TraceOutcome::Pass {
             // Before this host knows that the way is down, it asks in vain and says so.
@@ -199,7 +231,7 @@ fn host_that_does_not_answer_is_named_and_the_own_half_still_told() {
     })
     .unwrap();
     overlay.lab.heal("h2").unwrap();
-    wait_for("both halves are told again", LIMIT, || {
+    wait_for("both halves are told again", PATIENCE, || {
         let whole = trace(&overlay, "h1", udp(from.into(), &to, 7720, 0));
         (whole.outcome == TraceOutcome::Pass && whole.missing.is_none()).then_some(())
     })

@@ -1,7 +1,7 @@
 //! Headless Chromium in a namespace, driven by `chromedriver` through the WebDriver protocol (W3C).
 
 use anyhow::{Context as _, Result};
-use overlay_netns_harness::{netns, netns::View, wait_for};
+use overlay_netns_harness::{netns, netns::View, wait_slowly};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -40,7 +40,7 @@ pub(crate) fn http(namespace: &str, to: SocketAddr, method: &str, path: &str, bo
 /// A request with a head of one's own.
 pub(crate) fn send(namespace: &str, to: SocketAddr, head: &str, body: &str) -> Result<Answer> {
     let mut stream = netns::within(namespace, || {
-        TcpStream::connect_timeout(&to, Duration::from_secs(5)).with_context(|| format!("connecting to {to}"))
+        TcpStream::connect_timeout(&to, LIMIT).with_context(|| format!("connecting to {to}"))
     })?;
     stream.set_read_timeout(Some(LIMIT))?;
     let length = body.len();
@@ -71,7 +71,7 @@ impl Browser {
         let mut command = netns::command(view, &argv).unwrap();
         let driver = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let mut browser = Browser { namespace: view.namespace().to_owned(), driver, session: String::new() };
-        wait_for("chromedriver", LIMIT, || http(&browser.namespace, DRIVER, "GET", "/status", "").ok()).unwrap();
+        wait_slowly("chromedriver", LIMIT, || http(&browser.namespace, DRIVER, "GET", "/status", "").ok()).unwrap();
         let mut options: Vec<String> = OPTIONS.map(str::to_owned).into();
         options.push(format!("--user-data-dir={}", files.display()));
         let wanted = json!({ "capabilities": { "alwaysMatch": {

@@ -4,7 +4,7 @@
 
 mod browser;
 
-use overlay_netns_harness::{HostSpec, Lab, netns, wait_for};
+use overlay_netns_harness::{HostSpec, Lab, netns, wait_slowly};
 use overlay_tests::{Overlay, SharedLab, can_use};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::MutexGuard;
@@ -49,7 +49,7 @@ fn register(lab: &Lab, host: &str, body: &str) {
 /// Waits until a part of the page says something.
 fn until(browser: &Browser, selector: &str, words: &[&str]) {
     let mut last = String::new();
-    let waited = wait_for(&format!("{words:?} in {selector}"), LIMIT, || {
+    let waited = wait_slowly(&format!("{words:?} in {selector}"), LIMIT, || {
         last = browser.text(selector);
         words.iter().all(|word| last.contains(word)).then_some(())
     });
@@ -98,7 +98,7 @@ fn services_of_both_hosts_are_shown_and_text_from_another_host_stays_text() {
     assert_eq!(browser.complaints(), [""; 0]);
     // The same as markup: the policy stops it, and the browser says so.
     browser.run(&format!("document.querySelector('footer').innerHTML = '{HOSTILE}'"));
-    wait_for("a complaint about the policy", LIMIT, || {
+    wait_slowly("a complaint about the policy", LIMIT, || {
         browser.complaints().iter().any(|line| line.contains("Content Security Policy")).then_some(())
     })
     .unwrap();
@@ -135,7 +135,7 @@ fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
     let wanted = serde_json::json!({ "first": first, "cut": 0, "tall": 0, "sideways": false, "links": 4 });
     for (width, is_narrow) in [(1280, false), (375, true)] {
         browser.resize(width);
-        wait_for("the new width", LIMIT, || (browser.run("return innerWidth <= 560") == is_narrow).then_some(()))
+        wait_slowly("the new width", LIMIT, || (browser.run("return innerWidth <= 560") == is_narrow).then_some(()))
             .unwrap();
         assert_eq!(browser.run(LARGE_CLUSTER), wanted, "{width} pixels");
     }
@@ -155,7 +155,7 @@ fn edge_addresses_are_shown_only_while_there_are_some() {
     until(&browser, "#edge", &[&own, "egress address of mail", "h2"]);
     assert!(!is_hidden());
     lab.ctl_ok("h1", &["egress", "rm", "mail"]).unwrap();
-    wait_for("the section to go", LIMIT, || is_hidden().then_some(())).unwrap();
+    wait_slowly("the section to go", LIMIT, || is_hidden().then_some(())).unwrap();
 }
 
 #[test]
@@ -165,12 +165,12 @@ fn daemon_that_stops_is_named_and_the_page_goes_on_with_the_next_one() {
     let _logs = lab.logs_on_failure();
     let browser = open(lab, "b3");
     until(&browser, "[data-peer=h2]", &["control up"]);
-    wait_for("a page without problems", LIMIT, || browser.text("#problems").is_empty().then_some(())).unwrap();
+    wait_slowly("a page without problems", LIMIT, || browser.text("#problems").is_empty().then_some(())).unwrap();
     lab.stop_daemon("h1").unwrap();
     until(&browser, "#problems", &["h1 does not answer", "What you see is from", "Next:"]);
     lab.start_daemon("h1").unwrap();
     lab.wait_ready(LIMIT).unwrap();
-    wait_for("the page to go on", LIMIT, || browser.text("#problems").is_empty().then_some(())).unwrap();
+    wait_slowly("the page to go on", LIMIT, || browser.text("#problems").is_empty().then_some(())).unwrap();
     until(&browser, "#live", &["Live"]);
 }
 
