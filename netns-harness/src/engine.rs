@@ -89,6 +89,11 @@ impl EngineHost {
         self.directory.path()
     }
 
+    /// Where this process finds a path of the host.
+    pub fn path(&self, path: &str) -> PathBuf {
+        PathBuf::from(format!("/proc/{}/root{path}", self.inside))
+    }
+
     /// A command that will run in the namespaces.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("nsenter");

@@ -19,6 +19,7 @@ mod processors;
 pub mod refusal;
 pub mod services;
 mod shared;
+pub mod silence;
 pub mod sim;
 mod snapshot;
 mod traffic;
