@@ -7,11 +7,12 @@ use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, KubeProxy, Pod, is_ready};
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::client::{Answer, ask, ask_udp, ensure_answers, ensure_unanswered};
+use super::client::{Answer, ask, ask_udp, ensure_answers};
 use super::fixture::{CLUSTER_PORT, Fixture, HOST_NETWORK_PORT, HOST_PORT, LOCAL_PORT};
 use super::load::under_load;
 use super::objects::{DEPLOYMENTS, POD_PORT, PODS, SERVICE_PORT, SERVICES};
 use super::rollout::{deploy, roll_out};
+use super::silence::ensure_unanswered;
 use super::site::{self, THREE_NODES, answering_nodes, eventually, restarts, wait_connected};
 use crate::figures::{Bound, Figure, Run};
 use crate::lab_name;
@@ -66,19 +67,19 @@ pub const CLUSTER_IPS: &[Check] = &[
     ("internalTrafficPolicy Local", |it| {
         let addresses = it.fixture.service("one-near")?;
         ensure_answers(&it.second.network, &addresses, SERVICE_PORT, is(&it.one))?;
-        ensure_unanswered(&it.first.network, &addresses, SERVICE_PORT).map(drop)
+        ensure_unanswered(&it.fixture.cluster, &it.first.network, &addresses, SERVICE_PORT).map(drop)
     }),
     ("ClusterIP of the API server", |it| {
         let [_, on_node, _] = it.fixture.pods("app=host")?;
-        let version = "curl -skS -m 10 https://kubernetes.default/version";
+        let version = "curl -skS -m 30 https://kubernetes.default/version";
         [&it.first, &on_node].into_iter().try_for_each(|pod| it.ensure_prints(pod, version, "gitVersion"))
     }),
 ];
 
 /// Names.
 pub const DNS: &[Check] = &[
-    ("DNS by Service", |it| it.ensure_prints(&it.second, "curl -sS -m 10 -4 who.default.svc.cluster.local", " sees ")),
-    ("DNS search path", |it| it.ensure_prints(&it.second, "curl -sS -m 10 -6 who", " sees ")),
+    ("DNS by Service", |it| it.ensure_prints(&it.second, "curl -sS -m 30 -4 who.default.svc.cluster.local", " sees ")),
+    ("DNS search path", |it| it.ensure_prints(&it.second, "curl -sS -m 30 -6 who", " sees ")),
     ("DNS of a headless Service", |it| {
         let pods = it.fixture.who()?;
         // CoreDNS remembers for five seconds that a pod was not ready.
@@ -98,7 +99,7 @@ pub const NODE_PORTS: &[Check] = &[
     ("NodePort from a pod", |it| ensure_answers(&it.first.network, &it.n1, CLUSTER_PORT, is(&it.one))),
     ("externalTrafficPolicy Local, address kept", |it| ensure_answers(it.outside, &it.n2, LOCAL_PORT, sees(&it.api))),
     ("externalTrafficPolicy Local, no endpoint there", |it| {
-        ensure_unanswered(it.outside, &it.n1, LOCAL_PORT).map(drop)
+        ensure_unanswered(&it.fixture.cluster, it.outside, &it.n1, LOCAL_PORT).map(drop)
     }),
 ];
 
@@ -150,9 +151,12 @@ pub const PROBES: &[Check] = &[
     }),
 ];
 
+/// How long each step of a pod's shutdown lasts, so that a busy machine keeps up. The row `rollout` allows one second.
+const LINGERING_S: u32 = 3;
+
 /// A rolling update.
 pub const UPDATE: &[Check] = &[("rolling update under requests", |it| {
-    let (cluster, addresses) = (&it.fixture.cluster, deploy(&it.fixture.cluster)?);
+    let (cluster, addresses) = (&it.fixture.cluster, deploy(&it.fixture.cluster, LINGERING_S)?);
     let outcome = under_load(&[&it.first, &it.second], &addresses, || roll_out(cluster, 1))?;
     cluster.api().delete(&format!("{DEPLOYMENTS}/rolling"))?;
     cluster.api().delete(&format!("{SERVICES}/rolling"))?;

@@ -2,15 +2,33 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_netns_harness::netns;
+use overlay_netns_harness::timing::PATIENCE;
+use std::cell::Cell;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
 
-/// How long a client waits unless it is told otherwise. It allows for one lost SYN.
-const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a client waits for an answer that must not come.
-const SILENCE: Duration = Duration::from_millis(700);
+use crate::refusal::has_arrived;
+
+/// How long a client waits in a check that is repeated. It allows for one lost SYN.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+thread_local! {
+    static TIMEOUT: Cell<Duration> = const { Cell::new(PATIENCE) };
+}
+
+/// How long the clients of this thread wait unless they are told otherwise.
+pub fn timeout() -> Duration {
+    TIMEOUT.get()
+}
+
+/// Runs a check that is repeated if it fails. Its clients give up soon, where those that have only one try wait with patience.
+pub fn polling<T>(check: impl FnOnce() -> T) -> T {
+    let before = TIMEOUT.replace(POLL_TIMEOUT);
+    let outcome = check();
+    TIMEOUT.set(before);
+    outcome
+}
 
 /// What `who` answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,20 +55,23 @@ impl Answer {
 pub struct Connection {
     stream: BufReader<TcpStream>,
     is_closing: bool,
+    /// How long an answer may take. Without one, [`timeout`] decides for each request.
+    timeout: Option<Duration>,
 }
 
 impl Connection {
     /// Connects from a network namespace.
     pub fn open(network: &str, to: impl Into<SocketAddr>) -> Result<Connection> {
-        let to = to.into();
-        netns::within(network, || Connection::open_here(to, TIMEOUT))
+        let (to, timeout) = (to.into(), timeout());
+        let connection = netns::within(network, || Connection::open_here(to, timeout))?;
+        Ok(Connection { timeout: None, ..connection })
     }
 
     /// Connects from the namespace of this thread. The timeout also holds for each answer.
     pub fn open_here(to: SocketAddr, timeout: Duration) -> Result<Connection> {
         let stream = TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
         stream.set_read_timeout(Some(timeout))?;
-        Ok(Connection { stream: BufReader::new(stream), is_closing: false })
+        Ok(Connection { stream: BufReader::new(stream), is_closing: false, timeout: Some(timeout) })
     }
 
     /// Sends one request.
@@ -76,9 +97,22 @@ impl Connection {
         self.is_closing
     }
 
+    /// Sends a request without waiting for its answer.
+    pub(super) fn send(&mut self, path: &str) -> io::Result<()> {
+        self.stream.get_mut().write_all(format!("GET {path} HTTP/1.1\r\nHost: who\r\n\r\n").as_bytes())
+    }
+
+    /// Whether an answer waits to be read.
+    pub(super) fn has_answer(&self) -> bool {
+        has_arrived(self.stream.get_ref())
+    }
+
     /// Sends a request, reads the head of the answer, and returns the length of its body.
     fn request(&mut self, path: &str) -> Result<u64> {
-        self.stream.get_mut().write_all(format!("GET {path} HTTP/1.1\r\nHost: who\r\n\r\n").as_bytes())?;
+        if self.timeout.is_none() {
+            self.stream.get_ref().set_read_timeout(Some(timeout()))?;
+        }
+        self.send(path)?;
         let mut length = 0;
         loop {
             let mut line = String::new();
@@ -100,8 +134,8 @@ pub fn ask(network: &str, to: impl Into<SocketAddr>) -> Result<Answer> {
 
 /// Asks by one datagram from a new port.
 pub fn ask_udp(network: &str, to: impl Into<SocketAddr>) -> Result<Answer> {
-    let to = to.into();
-    netns::within(network, || ask_udp_here(to, TIMEOUT))
+    let (to, timeout) = (to.into(), timeout());
+    netns::within(network, || ask_udp_here(to, timeout))
 }
 
 /// Does what [`ask_udp`] does from the namespace of this thread. Only an answer from the address that was asked counts.
@@ -138,22 +172,6 @@ pub fn ensure_answers(
         let answers = ask_both(network, (*address, port).into()).with_context(|| format!("from {network}"))?;
         ensure!(answers.iter().all(&is_right), "port {port} of {address} from {network}: {answers:?}");
         Ok(())
-    })
-}
-
-/// Ensures that a port of these addresses answers neither TCP nor UDP, and returns how each attempt failed.
-pub fn ensure_unanswered(network: &str, addresses: &[IpAddr], port: u16) -> Result<Vec<io::ErrorKind>> {
-    let attempts: [fn(SocketAddr) -> Result<()>; 2] =
-        [|to| Connection::open_here(to, SILENCE).map(drop), |to| ask_udp_here(to, SILENCE).map(drop)];
-    let fail = |to: SocketAddr, attempt: fn(SocketAddr) -> Result<()>| match attempt(to) {
-        Ok(()) => bail!("{to} answers {network}"),
-        Err(error) => Ok(error.downcast::<io::Error>()?.kind()),
-    };
-    std::thread::scope(|scope| {
-        let start = |to, attempt| scope.spawn(move || netns::within(network, || fail(to, attempt)));
-        let all = addresses.iter().flat_map(|address| attempts.map(|attempt| start((*address, port).into(), attempt)));
-        let threads: Vec<_> = all.collect();
-        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
     })
 }
 

@@ -165,8 +165,8 @@ fn who_template() -> Value {
     container["ports"] = json!([port("TCP"), port("UDP")]);
     container["startupProbe"] = json!({ "exec": { "command": ["true"] }, "periodSeconds": 1, "timeoutSeconds": 20 });
     container["readinessProbe"] =
-        json!({ "httpGet": { "path": "/healthz", "port": POD_PORT }, "periodSeconds": 1, "timeoutSeconds": 2 });
-    container["livenessProbe"] = json!({ "tcpSocket": { "port": POD_PORT }, "periodSeconds": 2, "timeoutSeconds": 2 });
+        json!({ "httpGet": { "path": "/healthz", "port": POD_PORT }, "periodSeconds": 1, "timeoutSeconds": 10 });
+    container["livenessProbe"] = json!({ "tcpSocket": { "port": POD_PORT }, "periodSeconds": 2, "timeoutSeconds": 10 });
     template
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Each row makes a cluster of its own, which is too slow for the suite. `cargo lab soak kubernetes` runs them.
 
+pub mod bandwidth;
 pub mod checks;
 mod churn;
 pub mod client;
@@ -20,6 +21,7 @@ pub mod rollout;
 mod scale;
 pub mod sctp;
 pub mod segment;
+pub mod silence;
 pub mod site;
 mod speed;
 mod upgrade;
@@ -33,7 +35,7 @@ pub const ROWS: &[Row] = &[
     Row { name: "memory", about: "what an idle node needs", run: footprint::memory },
     Row { name: "rollout", about: "no request fails while pods are replaced and a node is drained", run: rollout::run },
     Row { name: "endpoints", about: "a changed endpoint is used sooner than with kube-proxy", run: propagation::run },
-    Row { name: "speed", about: "a ClusterIP costs next to nothing", run: speed::run },
+    Row { name: "speed", about: "a ClusterIP costs next to nothing, and bandwidth annotations hold", run: speed::run },
     Row { name: "scale", about: "5,000 Services are in force sooner than with kube-proxy", run: scale::run },
     Row { name: "labels", about: "rules and tools work where labels are told on request", run: scale::labels::run },
     Row { name: "churn", about: "a thousand pods leave nothing behind", run: churn::run },

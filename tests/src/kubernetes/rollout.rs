@@ -18,7 +18,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kroll"), THREE_NODES, run.binaries.clone())?;
     let pods = start_who(&cluster)?;
     let clients: Vec<_> = pods.iter().collect();
-    let addresses = deploy(&cluster)?;
+    let addresses = deploy(&cluster, 1)?;
     let rounds = run.count(3, 1);
     let rolled = under_load(&clients, &addresses, || (0..rounds).try_for_each(|round| roll_out(&cluster, round)))?;
     let drained = under_load(&clients, &addresses, || {
@@ -29,15 +29,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
 
 /// Creates the Deployment `rolling` and its Service, and returns the ClusterIPs once they answer on every node.
 ///
-/// A terminating pod goes on answering for two seconds. Then it closes each connection after one more answer, as a server does
-/// that shuts down gracefully.
-pub fn deploy(cluster: &Kubernetes) -> Result<Vec<IpAddr>> {
+/// A terminating pod goes on answering for twice `lingering_s`. For `lingering_s` more it closes each connection after one more
+/// answer, as a server does that shuts down gracefully.
+pub fn deploy(cluster: &Kubernetes, lingering_s: u32) -> Result<Vec<IpAddr>> {
     let mut template = pod_template("rolling");
-    template["spec"]["terminationGracePeriodSeconds"] = json!(10);
+    template["spec"]["terminationGracePeriodSeconds"] = json!(10 * lingering_s);
     let container = &mut template["spec"]["containers"][0];
     container["readinessProbe"] = json!({ "httpGet": { "port": POD_PORT }, "periodSeconds": 1, "timeoutSeconds": 5 });
-    container["lifecycle"] =
-        json!({ "preStop": { "exec": { "command": ["sh", "-c", "sleep 2; : >/closing; sleep 1"] } } });
+    let shut_down = format!("sleep {}; : >/closing; sleep {lingering_s}", 2 * lingering_s);
+    container["lifecycle"] = json!({ "preStop": { "exec": { "command": ["sh", "-c", shut_down] } } });
     let mut deployment = workload(&template);
     deployment["spec"]["replicas"] = json!(REPLICAS);
     deployment["spec"]["strategy"] = json!({ "rollingUpdate": { "maxUnavailable": 0, "maxSurge": 2 } });

@@ -103,14 +103,20 @@ impl Segment {
         netns::within(self.client(), || Ok(unbound_socket(to)?.send_to(b"?", to)?))?;
         let (deadline, mut found, mut frame) = (Instant::now() + LISTENING, BTreeSet::new(), [0; 128]);
         frames.set_read_timeout(Some(LISTENING / 10))?;
-        while Instant::now() < deadline {
-            let Ok(length) = frames.read(&mut frame) else { continue };
+        loop {
+            // Frames that have arrived in time are still read afterwards.
+            let is_over = Instant::now() >= deadline;
+            frames.set_nonblocking(is_over)?;
+            let length = match frames.read(&mut frame) {
+                Ok(length) => length,
+                Err(_) if is_over => return Ok(found),
+                Err(_) => continue,
+            };
             if claimed_address(&frame[..length]) == Some(address) {
                 let sender = self.machines.iter().find(|(_, number)| *number == frame[11]);
                 found.insert(sender.context("a frame from an unknown machine")?.0.clone());
             }
         }
-        Ok(found)
     }
 
     /// The last byte of a machine's hardware address is its number.

@@ -8,14 +8,14 @@ use serde_json::json;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::client::ask;
+use super::client::{ask, polling};
 use super::guide::{KUBERNETES, block};
 use super::objects::{
     DAEMON_SETS, POD_PORT, SERVICE_PORT, SERVICES, cluster_ips, create_service, pod_template, workload,
 };
 
 /// How long a change may take to show on a busy machine. The figures have their own limits.
-const TIMEOUT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Three nodes in both families, without kube-proxy.
 pub const THREE_NODES: Spec = Spec { nodes: 3, families: Families::DualStack, kube_proxy: KubeProxy::None };
@@ -23,7 +23,7 @@ pub const THREE_NODES: Spec = Spec { nodes: 3, families: Families::DualStack, ku
 /// Repeats a check until it succeeds. If it never does, the error says how it failed last.
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
     let mut last = anyhow!("it was never checked");
-    let outcome = wait_slowly(what, TIMEOUT, || check().map_err(|error| last = error).ok());
+    let outcome = wait_slowly(what, TIMEOUT, || polling(&mut check).map_err(|error| last = error).ok());
     outcome.map(|(value, _)| value).map_err(|timeout| last.context(timeout))
 }
 

@@ -1,4 +1,5 @@
-//! What a ClusterIP costs: throughput and the time of a connect, beside the pod's own address, in turns.
+//! What a ClusterIP costs: throughput and the time of a connect, beside the pod's own address, in turns. The rates of a pod
+//! with bandwidth annotations are measured on the same cluster.
 
 use anyhow::Result;
 use overlay_netns_harness::kubernetes::Spec;
@@ -7,6 +8,7 @@ use serde_json::json;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use super::bandwidth;
 use super::client::{Connection, ask};
 use super::objects::{Condition, POD_PORT, SERVICE_PORT, create_service, set_endpoints};
 use super::site::{self, THREE_NODES, eventually, start_who};
@@ -41,7 +43,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     // Each is compared with its neighbour in time, because the machine's pace changes by more than the difference.
     let mut ratios: Vec<f64> = rates[1].iter().zip(&rates[0]).map(|(service, direct)| service / direct).collect();
     let mut longer: Vec<f64> = connects[1].iter().zip(&connects[0]).map(|(service, direct)| service - direct).collect();
-    Ok(vec![
+    let figures = vec![
         Figure::new("from a pod on another node, median", percentile(&mut rates[0], 0.5), "Mbit/s", Bound::Told),
         Figure::new("through the ClusterIP, median", percentile(&mut rates[1], 0.5), "Mbit/s", Bound::Told),
         Figure::new(
@@ -57,7 +59,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "us",
             Bound::AtMost(20.0),
         ),
-    ])
+    ];
+    Ok([figures, bandwidth::figures(&cluster, client, server)?].concat())
 }
 
 /// Measures both ways in each round, and changes which goes first.

@@ -1,6 +1,6 @@
 //! The cluster that all tests share, and the order in which they get it.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Error, Result, ensure};
 use overlay_netns_harness::Profile;
 use overlay_netns_harness::image::build_programs;
 use overlay_netns_harness::kubernetes::{self, Kubernetes, is_ready};
@@ -17,13 +17,14 @@ pub(crate) static FIRST_CHECK: OnceLock<String> = OnceLock::new();
 
 /// Runs a test when its turn has come. An ERROR line in the log of one of our pods fails it.
 pub(crate) fn in_turn(test: impl FnOnce(&Fixture) -> Result<()>) {
-    static SHARED: OnceLock<Option<Result<Fixture, String>>> = OnceLock::new();
+    static PROGRAMS: OnceLock<Result<(), String>> = OnceLock::new();
+    static SHARED: OnceLock<Result<Fixture, String>> = OnceLock::new();
     let turn = Turn::queue();
-    let shared = SHARED.get_or_init(|| {
-        let is_possible = can_make_namespaces("kubernetes") && can_have("kubernetes", kubernetes::provide()).is_some();
-        is_possible.then(|| make().map_err(|error| format!("{error:#}")))
-    });
-    let Some(shared) = shared else { return };
+    let provided = || PROGRAMS.get_or_init(|| kubernetes::provide().map(drop).map_err(|error| format!("{error:#}")));
+    if !can_make_namespaces("kubernetes") || can_have("kubernetes", provided().clone().map_err(Error::msg)).is_none() {
+        return;
+    }
+    let shared = SHARED.get_or_init(|| make().map_err(|error| format!("{error:#}")));
     let shared = shared.as_ref().unwrap_or_else(|error| panic!("the cluster could not be made: {error}"));
     turn.wait();
     let (start, _errors) = (Instant::now(), shared.cluster.lab().logs_on_failure());

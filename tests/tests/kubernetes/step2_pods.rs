@@ -1,29 +1,24 @@
 //! What every pod expects of a network, in both families.
 
 use anyhow::{Result, ensure};
+use overlay_tests::kubernetes::bandwidth::{MAX_EGRESS, MAX_INGRESS, limited_rates};
 use overlay_tests::kubernetes::checks::{self, ensure_passed};
-use overlay_tests::kubernetes::client::{Connection, ask, ensure_unanswered};
+use overlay_tests::kubernetes::client::ask;
 use overlay_tests::kubernetes::fixture::{Fixture, HOST_NETWORK_PORT};
-use overlay_tests::kubernetes::objects::{POD_PORT, PODS, pod};
+use overlay_tests::kubernetes::objects::{POD_PORT, PODS};
+use overlay_tests::kubernetes::silence::ensure_unanswered;
 use overlay_tests::kubernetes::site::{answering_nodes, eventually, service_addresses};
-use serde_json::json;
 
 use crate::shared::in_turn;
 
+/// A busy machine only lowers the rates. The soak has the lower bounds.
 #[test]
 fn bandwidth_annotations_limit_both_directions() {
     in_turn(|shared| {
-        let mut slow = pod("slow", "n2");
-        slow["metadata"]["annotations"] =
-            json!({ "kubernetes.io/ingress-bandwidth": "8M", "kubernetes.io/egress-bandwidth": "16M" });
-        shared.cluster.api().create(PODS, &slow)?;
-        let ([slow], [one, two, _]) = (shared.pods("app=slow")?, shared.who()?);
-        let rate = |network: &str, from, bytes| Connection::open(network, (from, POD_PORT))?.download(bytes);
-        let ingress = rate(&slow.network, one.addresses[0], 2_000_000)?;
-        let egress = rate(&one.network, slow.addresses[1], 4_000_000)?;
-        let unlimited = rate(&one.network, two.addresses[0], 4_000_000)?;
-        let rates = format!("ingress {ingress:.1}, egress {egress:.1}, without a limit {unlimited:.1} Mbit/s");
-        ensure!((4.0..11.0).contains(&ingress) && (8.0..22.0).contains(&egress) && unlimited > 22.0, "{rates}");
+        let [ingress, egress] = limited_rates(&shared.cluster, &shared.who_on("n1")?)?;
+        ensure!(ingress < MAX_INGRESS && egress < MAX_EGRESS, "ingress {ingress:.1}, egress {egress:.1} Mbit/s");
+        let limits = shared.overlayctl("n2", "limit list")?;
+        ensure!(limits.contains("8 Mbit/s") && limits.contains("16 Mbit/s"), "{limits}");
         shared.cluster.api().delete(&format!("{PODS}/slow"))
     });
 }
@@ -70,7 +65,7 @@ fn check_default(shared: &Fixture, default: &str) -> Result<()> {
         }
     }
     if default == "deny" {
-        ensure_unanswered(&one.network, &two.addresses, POD_PORT)?;
+        ensure_unanswered(&shared.cluster, &one.network, &two.addresses, POD_PORT)?;
         return ensure_passed(shared, checks::PROBES);
     }
     let service = service_addresses(&shared.cluster, "who")?[0];

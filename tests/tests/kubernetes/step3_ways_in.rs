@@ -4,11 +4,12 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, OUTSIDE_HOST};
 use overlay_netns_harness::{http_get, netns, run_in};
 use overlay_tests::kubernetes::checks::{self, ensure_passed, is, is_on, sees};
-use overlay_tests::kubernetes::client::{Answer, ask, ask_on, ensure_answers, ensure_unanswered, unbound_socket};
+use overlay_tests::kubernetes::client::{Answer, ask, ask_on, ensure_answers, unbound_socket};
 use overlay_tests::kubernetes::fixture::{CLUSTER_PORT, Fixture, HOST_NETWORK_PORT, LOCAL_PORT, NEAR_PORT};
 use overlay_tests::kubernetes::objects::{
     Condition, POD_PORT, SERVICE_PORT, SERVICES, create_service, node_port_spec, set_endpoints,
 };
+use overlay_tests::kubernetes::silence::{ensure_flow_unanswered, ensure_unanswered};
 use overlay_tests::kubernetes::site::{eventually, wait_healthy};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
@@ -48,16 +49,16 @@ fn wait_for_answers(network: &str, addresses: &[IpAddr], port: u16, is_right: im
 }
 
 /// Ensures that packets are dropped, so that a client or a load balancer tries again elsewhere.
-fn ensure_dropped(network: &str, addresses: &[IpAddr], port: u16) -> Result<()> {
-    let failures = ensure_unanswered(network, addresses, port)?;
-    let is_silence = |kind: &ErrorKind| matches!(kind, ErrorKind::TimedOut | ErrorKind::WouldBlock);
-    ensure!(failures.iter().all(is_silence), "port {port} of {addresses:?}: {failures:?}");
+fn ensure_dropped(shared: &Fixture, network: &str, addresses: &[IpAddr], port: u16) -> Result<()> {
+    let failures = ensure_unanswered(&shared.cluster, network, addresses, port)?;
+
+    ensure!(failures.iter().all(|kind| *kind == ErrorKind::TimedOut), "port {port} of {addresses:?}: {failures:?}");
     Ok(())
 }
 
-fn wait_refused(network: &str, addresses: &[IpAddr], port: u16) -> Result<()> {
+fn wait_refused(shared: &Fixture, network: &str, addresses: &[IpAddr], port: u16) -> Result<()> {
     eventually(&format!("port {port} of {addresses:?} to refuse"), || {
-        let failures = ensure_unanswered(network, addresses, port)?;
+        let failures = ensure_unanswered(&shared.cluster, network, addresses, port)?;
         ensure!(failures.iter().all(|kind| *kind == ErrorKind::ConnectionRefused), "{failures:?}");
         Ok(())
     })
@@ -125,7 +126,7 @@ fn health_check_port_follows_the_endpoints_of_the_node() {
             wait_for_health(shared, "n1", 30010, status)?;
         }
         api.delete(&format!("{SERVICES}/checked"))?;
-        wait_refused(shared.network(API_HOST)?, &shared.underlay("n1")?, 30010)
+        wait_refused(shared, shared.network(API_HOST)?, &shared.underlay("n1")?, 30010)
     });
 }
 
@@ -133,7 +134,7 @@ fn health_check_port_follows_the_endpoints_of_the_node() {
 fn internal_traffic_policy_does_not_hold_for_node_ports() {
     in_turn(|shared| {
         wait_for_answers(shared.network(API_HOST)?, &shared.underlay("n1")?, NEAR_PORT, is_on("n2"))?;
-        ensure_unanswered(shared.network("n1")?, &shared.service("one-near")?, SERVICE_PORT).map(drop)
+        ensure_unanswered(&shared.cluster, shared.network("n1")?, &shared.service("one-near")?, SERVICE_PORT).map(drop)
     });
 }
 
@@ -151,8 +152,8 @@ fn local_policy_keeps_the_address_of_an_outside_client_and_spares_clients_inside
         shared.cluster.route_to("n2", &addresses)?;
         wait_for_answers(outside, &addresses, SERVICE_PORT, sees(&client))?;
         shared.cluster.route_to("n1", &addresses)?;
-        ensure_dropped(outside, &addresses, SERVICE_PORT)?;
-        ensure_dropped(outside, &n1, LOCAL_PORT)
+        ensure_dropped(shared, outside, &addresses, SERVICE_PORT)?;
+        ensure_dropped(shared, outside, &n1, LOCAL_PORT)
     });
 }
 
@@ -219,7 +220,12 @@ fn node_port_is_reached_on_every_node_from_everywhere_but_not_on_loopback() {
                 ensure_answers(network, &shared.underlay(node)?, CLUSTER_PORT, is_right)?;
             }
         }
-        wait_refused(shared.network("n2")?, &[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], CLUSTER_PORT)
+        wait_refused(
+            shared,
+            shared.network("n2")?,
+            &[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+            CLUSTER_PORT,
+        )
     });
 }
 
@@ -237,11 +243,11 @@ fn source_ranges_keep_other_clients_from_the_balancer_address_only() {
         }
         for network in [shared.network(OUTSIDE_HOST)?, &first.network] {
             ensure_answers(network, &shared.underlay("n1")?, 30013, is_on("n2"))?;
-            ensure_unanswered(network, &addresses, SERVICE_PORT)?;
+            ensure_unanswered(&shared.cluster, network, &addresses, SERVICE_PORT)?;
         }
         let change = json!({ "spec": { "loadBalancerSourceRanges": ["198.51.100.0/24", "2001:db8:2::/64"] } });
         shared.cluster.api().patch(&format!("{SERVICES}/guarded"), &change)?;
-        eventually("the new ranges to hold", || ensure_dropped(outside, &addresses, SERVICE_PORT))
+        eventually("the new ranges to hold", || ensure_dropped(shared, outside, &addresses, SERVICE_PORT))
     });
 }
 
@@ -259,8 +265,9 @@ fn udp_client_that_keeps_its_port_follows_a_node_port_from_creation_to_deletion(
         let wait_for_node = |node: Option<&str>| {
             sockets.iter().try_for_each(|socket| {
                 eventually(&format!("the answer of {node:?}"), || {
-                    let answer = ask_on(socket, Duration::from_millis(500));
-                    ensure!(answer.as_ref().ok().map(|answer| answer.node.as_str()) == node, "{answer:?}");
+                    let Some(node) = node else { return ensure_flow_unanswered(&shared.cluster, socket) };
+                    let answer = ask_on(socket, Duration::from_millis(500))?;
+                    ensure!(answer.node == node, "{answer:?}");
                     Ok(())
                 })
             })
@@ -272,7 +279,7 @@ fn udp_client_that_keeps_its_port_follows_a_node_port_from_creation_to_deletion(
             wait_for_node(Some(&pod.node))?;
         }
         api.delete(&format!("{SERVICES}/late"))?;
-        wait_refused(outside, &addresses, 30014)?;
+        wait_refused(shared, outside, &addresses, 30014)?;
         wait_for_node(None)?;
         // The same NodePort, with another ClusterIP behind it.
         create_service(&api, "later-still", node_port_spec(30014, json!({ "selector": { "app": "one" } })))?;

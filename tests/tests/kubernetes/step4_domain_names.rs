@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, Api, DNS_ADDRESS, Pod};
 use overlay_netns_harness::netns;
-use overlay_tests::kubernetes::client::{Connection, ensure_unanswered, unbound_socket};
+use overlay_netns_harness::timing::within;
+use overlay_tests::kubernetes::client::{Connection, ask, timeout, unbound_socket};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{POD_PORT, SERVICES, create_service, set_slice};
 use overlay_tests::kubernetes::policy::store;
+use overlay_tests::kubernetes::silence::ensure_unanswered;
 use overlay_tests::kubernetes::site::{eventually, kill_container, overlayd_pod};
 use serde_json::{Value, json};
 
@@ -29,7 +31,6 @@ const AAAA: u8 = 28;
 const AFTER_TTL: Duration = Duration::from_secs(6);
 /// Less than the second after which a lost SYN is sent again.
 const FIRST_SYN: Duration = Duration::from_millis(950);
-const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
 fn domain_names_allow_what_the_clusters_dns_told_the_pod() {
@@ -41,7 +42,7 @@ fn domain_names_allow_what_the_clusters_dns_told_the_pod() {
         store::delete_all(&api)?;
         ["exact", "parent", "alias"].iter().try_for_each(|name| api.delete(&format!("{SERVICES}/{name}")))?;
         for pod in shared.who()? {
-            eventually("the policy to be gone", || connect(&pod, server[1]))?;
+            eventually("the policy to be gone", || ask(&pod.network, (server[1], POD_PORT)))?;
         }
         outcome
     });
@@ -63,7 +64,7 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     resolve(&first.network, cluster_dns, EXACT, v4)?;
     let (asked_at, mut old) = (Instant::now(), connect(&first, v4)?);
     store::create(&api, &policy(&[EXACT, &format!("*.{PARENT}"), ALIAS], server))?;
-    eventually("the policy to be in force", || ensure_denied(&[(&first, v6), (&second, v4), (&third, v4)]))?;
+    eventually("the policy to be in force", || ensure_denied(shared, &[(&first, v6), (&second, v4), (&third, v4)]))?;
     old.ask().context("the connection from before the policy")?;
 
     // A wildcard needs at least one more label, and no other server is believed, whatever it says.
@@ -71,7 +72,7 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     resolve_elsewhere(&third, shared.network(API_HOST)?, v4, &exact)?;
     let [neighbour] = shared.pods("app=one")?;
     resolve_elsewhere(&second, &neighbour.network, neighbour.addresses[0], &exact)?;
-    ensure_denied(&[(&second, v4), (&third, v4)])?;
+    ensure_denied(shared, &[(&second, v4), (&third, v4)])?;
 
     let long = resolve_tcp(&first.network, cluster_dns, EXACT, v6)?;
     connect(&first, v6).context("after a long answer over TCP about the other family")?;
@@ -92,7 +93,7 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
         ensure!(!ours.processes["overlayd"].exists(), "it is running");
         Ok(())
     })?;
-    eventually("a connection by a name from before the restart", || connect(&first, v6))?;
+    eventually("a connection by a name from before the restart", || ask(&first.network, (v6, POD_PORT)))?;
 
     // The change has every flow checked again, after the TTL of the first answer.
     std::thread::sleep(AFTER_TTL.saturating_sub(asked_at.elapsed()));
@@ -101,7 +102,9 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     let denied = json!({ "action": "Deny", "to": [{ "networks": [format!("{}/32", neighbour.addresses[0])] }] });
     changed["spec"]["egress"].as_array_mut().context("the rules")?.push(denied);
     store::change(&api, &changed)?;
-    eventually("the change to be in force", || ensure_denied(&[(&first, neighbour.addresses[0]), (&second, v4)]))?;
+    eventually("the change to be in force", || {
+        ensure_denied(shared, &[(&first, neighbour.addresses[0]), (&second, v4)])
+    })?;
     old.ask().context("the old connection, after a restart, the TTL and a change of the policy")?;
     connect(&first, v4).map(drop).context("a new connection within the grace after the TTL")
 }
@@ -131,13 +134,16 @@ fn create_names(api: &Api, [v4, v6]: [IpAddr; 2]) -> Result<()> {
 
 /// Connects with the first SYN, and gets an answer.
 fn connect(pod: &Pod, server: IpAddr) -> Result<Connection> {
-    let mut connection = netns::within(&pod.network, || Connection::open_here((server, POD_PORT).into(), FIRST_SYN))?;
+    let (start, mut connection) = (Instant::now(), Connection::open(&pod.network, (server, POD_PORT))?);
+    within("a connection with the first SYN", FIRST_SYN, start.elapsed());
     connection.ask().map(|_| connection)
 }
 
-fn ensure_denied(ways: &[(&Pod, IpAddr)]) -> Result<()> {
+fn ensure_denied(shared: &Fixture, ways: &[(&Pod, IpAddr)]) -> Result<()> {
     std::thread::scope(|scope| {
-        let attempts = ways.iter().map(|(pod, to)| scope.spawn(|| ensure_unanswered(&pod.network, &[*to], POD_PORT)));
+        let attempts = ways
+            .iter()
+            .map(|(pod, to)| scope.spawn(|| ensure_unanswered(&shared.cluster, &pod.network, &[*to], POD_PORT)));
         let attempts: Vec<_> = attempts.collect();
         attempts.into_iter().try_for_each(|attempt| attempt.join().expect("it does not panic").map(drop))
     })
@@ -162,7 +168,7 @@ fn with_address(answer: &[u8], expected: IpAddr) -> Result<Vec<u8>> {
 /// Asks over UDP, and returns the answer if it has the expected address.
 fn resolve(network: &str, dns: SocketAddr, name: &str, expected: IpAddr) -> Result<Vec<u8>> {
     let (socket, mut answer) = (netns::within(network, || unbound_socket(dns))?, [0; 512]);
-    socket.set_read_timeout(Some(DNS_TIMEOUT))?;
+    socket.set_read_timeout(Some(timeout()))?;
     socket.send_to(&query(name, expected), dns)?;
     let length = socket.recv(&mut answer).with_context(|| format!("asking {dns} for {name}"))?;
     with_address(&answer[..length], expected)
@@ -170,8 +176,9 @@ fn resolve(network: &str, dns: SocketAddr, name: &str, expected: IpAddr) -> Resu
 
 /// Does the same over TCP.
 fn resolve_tcp(network: &str, dns: SocketAddr, name: &str, expected: IpAddr) -> Result<Vec<u8>> {
-    let mut stream = netns::within(network, || Ok(TcpStream::connect_timeout(&dns, DNS_TIMEOUT)?))?;
-    stream.set_read_timeout(Some(DNS_TIMEOUT))?;
+    let timeout = timeout();
+    let mut stream = netns::within(network, || Ok(TcpStream::connect_timeout(&dns, timeout)?))?;
+    stream.set_read_timeout(Some(timeout))?;
     let (query, mut length) = (query(name, expected), [0; 2]);
     stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat())?;
     stream.read_exact(&mut length)?;
@@ -185,7 +192,7 @@ fn resolve_elsewhere(pod: &Pod, network: &str, address: IpAddr, answer: &[u8]) -
     let dns = SocketAddr::new(address, 53);
     let server = netns::within(network, || Ok(UdpSocket::bind(dns)?))?;
     let client = netns::within(&pod.network, || unbound_socket(dns))?;
-    [&server, &client].into_iter().try_for_each(|socket| socket.set_read_timeout(Some(DNS_TIMEOUT)))?;
+    [&server, &client].into_iter().try_for_each(|socket| socket.set_read_timeout(Some(timeout())))?;
     client.send_to(&query(EXACT, address), dns)?;
     let (_, asker) = server.recv_from(&mut [0; 512]).with_context(|| format!("waiting at {dns} for the query"))?;
     server.send_to(answer, asker)?;

@@ -5,21 +5,18 @@ use overlay_netns_harness::kubernetes::{API_HOST, Pod};
 use overlay_tests::kubernetes::client::{Connection, ask};
 use overlay_tests::kubernetes::fixture::{Fixture, ways};
 use overlay_tests::kubernetes::guide::{HOME, POLICY, TROUBLESHOOTING, block};
-use overlay_tests::kubernetes::load::Way;
+use overlay_tests::kubernetes::load::{Connections, Way, under_load_of};
 use overlay_tests::kubernetes::objects::{POD_PORT, SERVICE_PORT, cluster_ips, pod};
-use overlay_tests::kubernetes::policy::probe::{Servers, probes, wait_for_policies};
+use overlay_tests::kubernetes::policy::probe::{probes, wait_for_policies, wait_for_probes};
 use overlay_tests::kubernetes::policy::store;
 use overlay_tests::kubernetes::site::{eventually, overlayd_pod};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 use crate::shared::in_turn;
 use crate::step1_installation::{WEB, deploy_web};
 
 const SHOP_PODS: &str = "/api/v1/namespaces/shop/pods";
 const DB_PORT: u16 = 5432;
-/// How long a probe that must pass may take.
-const PATIENCE: Duration = Duration::from_millis(700);
 
 #[test]
 fn example_policy_is_tried_enforced_traced_and_audited() {
@@ -27,15 +24,19 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
         let (cluster, visitor) = (&shared.cluster, start(shared, "shop", &pod("visitor", "n3"))?);
         let service = cluster_ips(&cluster.api().get("/api/v1/namespaces/shop/services/web")?);
         let to_web = ways("the visitor", &visitor.network, &service, SERVICE_PORT);
-        wait_for_tcp(&to_web, &[])?;
+        wait_for_tcp(shared, &to_web, &[])?;
 
         let [try_first, apply] = block(POLICY, "overlayctl kubernetes policy try")?;
         let report = try_first.exiting_with(20).run(cluster)?;
         ensure!(has_line(&report, &["shop/visitor", "shop/web-*", "tcp/8080", "isolates"]), "{report}");
         apply.run(cluster)?;
-        wait_for_tcp(&[], &to_web)?;
+        wait_for_tcp(shared, &[], &to_web)?;
         let stranger = shared.who_on("n1")?;
-        wait_for_policies(&[], &ways(&stranger.name, &stranger.network, &visitor.addresses, POD_PORT))?;
+        wait_for_policies(
+            &shared.cluster,
+            &[],
+            &ways(&stranger.name, &stranger.network, &visitor.addresses, POD_PORT),
+        )?;
 
         let [trace] = block(POLICY, "kubectl -n overlay-system exec POD")?;
         let trace = trace.with("POD", &overlayd_pod(cluster, "n3")?.name).exiting_with(20).run(cluster)?;
@@ -43,22 +44,22 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
 
         let [audit, read_log, enforce] = block(POLICY, "kubectl -n shop annotate")?;
         audit.run(cluster)?;
-        wait_for_tcp(&to_web, &[])?;
+        wait_for_tcp(shared, &to_web, &[])?;
         eventually("a line of the audit", || {
             let log = read_log.run(cluster)?;
             ensure!(has_line(&log, &["shop/visitor", "shop/web-", "tcp/8080"]), "{log}");
             Ok(())
         })?;
         enforce.run(cluster)?;
-        wait_for_tcp(&[], &to_web)?;
+        wait_for_tcp(shared, &[], &to_web)?;
 
         let label = |role: Value| {
             cluster.api().patch(&format!("{SHOP_PODS}/visitor"), &json!({ "metadata": { "labels": { "role": role } } }))
         };
         label(json!("client"))?;
-        wait_for_tcp(&to_web, &[])?;
+        wait_for_tcp(shared, &to_web, &[])?;
         label(Value::Null)?;
-        wait_for_tcp(&[], &to_web)
+        wait_for_tcp(shared, &[], &to_web)
     });
 }
 
@@ -73,21 +74,20 @@ fn tools_follow_a_connection_and_an_own_rule_parts_two_namespaces() {
         let [trace, list, capture] =
             block(TROUBLESHOOTING, "kubectl -n overlay-system exec POD")?.map(|line| line.with("POD", &ours));
         let mut open = eventually("the database", || Connection::open(&web.network, (db.addresses[0], DB_PORT)))?;
+        let to_db = ways(&web.name, &web.network, &db.addresses[..1], DB_PORT);
+        let record = || capture.run(&shared.cluster).map(drop);
         std::thread::scope(|scope| {
-            // It takes ten seconds, so the rest is done meanwhile.
-            let capture = scope.spawn(|| capture.run(&shared.cluster));
+            // It takes ten seconds, so the rest is done meanwhile. A client of its own gives it packets whenever it begins.
+            let capture = scope.spawn(|| under_load_of(&to_db, &[Connections::Kept], record));
             let trace = trace.run(&shared.cluster)?;
             ensure!(trace.contains(&db.addresses[0].to_string()), "{trace}");
             let flows = list.run(&shared.cluster)?;
             ensure!(has_line(&flows, &[&format!("shop/{}", web.name), "shop/db"]), "{flows}");
             open.ask()?;
             own_rule_keeps_shop_from_bank(shared, &web, || open.ask().map(drop))?;
-            eventually("the capture to end", || {
-                open.ask()?;
-                ensure!(capture.is_finished(), "it goes on");
-                Ok(())
-            })?;
-            capture.join().expect("it does not panic")
+            let outcome = capture.join().expect("it does not panic")?;
+            ensure!(outcome.failures.is_empty(), "{outcome:#?}");
+            open.ask()
         })?;
         let file = std::fs::read(shared.cluster.host(API_HOST).on_disk(HOME).join("db.pcapng"))?;
         let text = String::from_utf8_lossy(&file);
@@ -103,11 +103,13 @@ fn own_rule_keeps_shop_from_bank(shared: &Fixture, web: &Pod, mut use_shop: impl
     let (vault, stranger) = (start(shared, "bank", &pod("vault", "n3"))?, shared.who_on("n1")?);
     let [of_shop, of_stranger] =
         [web, &stranger].map(|from| ways(&from.name, &from.network, &vault.addresses, POD_PORT));
-    wait_for_policies(&of_shop, &[])?;
+    wait_for_policies(&shared.cluster, &of_shop, &[])?;
     use_shop()?;
     let [apply] = block(POLICY, "echo 'deny any")?;
-    let outcome =
-        apply.run(&shared.cluster).and_then(|_| wait_for_policies(&of_stranger, &of_shop)).and_then(|()| use_shop());
+    let outcome = apply
+        .run(&shared.cluster)
+        .and_then(|_| wait_for_policies(&shared.cluster, &of_stranger, &of_shop))
+        .and_then(|()| use_shop());
     std::fs::write(shared.cluster.lab().host("n1")?.path("/run/overlay/policy"), "default members\n")?;
     shared.overlayctl("n1", "policy apply /run/overlay/policy")?;
     eventually("the rule to be gone", || ask(&web.network, (vault.addresses[0], POD_PORT)))?;
@@ -132,13 +134,9 @@ fn start(shared: &Fixture, namespace: &str, pod: &Value) -> Result<Pod> {
 }
 
 /// Waits until these ways are open and those are closed. The example serves TCP only.
-fn wait_for_tcp(open: &[Way], closed: &[Way]) -> Result<()> {
+fn wait_for_tcp(shared: &Fixture, open: &[Way], closed: &[Way]) -> Result<()> {
     let tcp: Vec<_> = probes(open, closed).into_iter().step_by(2).collect();
-    eventually("the example's policies", || {
-        let differences = Servers::default().differences(&tcp, PATIENCE)?;
-        ensure!(differences.is_empty(), "{}", differences.join("\n"));
-        Ok(())
-    })
+    wait_for_probes(&shared.cluster, &tcp)
 }
 
 fn has_line(text: &str, words: &[&str]) -> bool {

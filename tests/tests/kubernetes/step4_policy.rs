@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, OUTSIDE_HOST, Pod};
-use overlay_netns_harness::netns;
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_tests::figures::Figure;
 use overlay_tests::kubernetes::checks::{self, ensure_passed};
 use overlay_tests::kubernetes::client::Connection;
@@ -13,16 +13,14 @@ use overlay_tests::kubernetes::policy::probe::{Servers, probes, wait_for_policie
 use overlay_tests::kubernetes::policy::stage::{Stage, Tally};
 use overlay_tests::kubernetes::policy::starts::{Agents, Starts};
 use overlay_tests::kubernetes::policy::store::{self, network_policy};
+use overlay_tests::kubernetes::silence::ensure_cut;
 use overlay_tests::kubernetes::site::{eventually, join_outside, kill_container, overlayd_pod, wait_healthy};
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use crate::shared::in_turn;
 
-/// How long a connection that is about to be cut waits for each answer.
-const SILENCE: Duration = Duration::from_millis(700);
 const DEFAULT_NAMESPACE: &str = "/api/v1/namespaces/default";
 
 #[test]
@@ -39,12 +37,8 @@ fn changed_label_or_policy_cuts_one_connection_and_leaves_the_others() {
             json!({ "namespaceSelector": selector("role", "home"), "podSelector": selector("role", "third") });
         let machine = blocks(&shared.underlay(API_HOST)?);
         store::create(&api, &admit(&[vec![role("first"), role("second"), at_home], machine.clone()].concat()))?;
-        wait_for_policies(&open.concat(), &from_node(shared, "n1", &scene.one)?)?;
-        let connect = |ways: &Vec<Way>, timeout| {
-            let connect = |way: &Way| netns::within(&way.network, || Connection::open_here(way.to, timeout));
-            ways.iter().map(connect).collect::<Result<Vec<_>>>()
-        };
-        let mut kept = open.iter().map(|ways| connect(ways, SILENCE * 5)).collect::<Result<Vec<_>>>()?;
+        wait_for_policies(&shared.cluster, &open.concat(), &from_node(shared, "n1", &scene.one)?)?;
+        let mut kept = open.iter().map(|ways| connect(ways)).collect::<Result<Vec<_>>>()?;
         let changes: [(&str, &dyn Fn() -> Result<()>); 3] = [
             ("the pod's label", &|| label(shared, &path(first), Value::Null)),
             ("the namespace's label", &|| label(shared, DEFAULT_NAMESPACE, Value::Null)),
@@ -52,15 +46,12 @@ fn changed_label_or_policy_cuts_one_connection_and_leaves_the_others() {
         ];
         for (what, change) in changes {
             let (closed, _) = (open.remove(0), kept.remove(0));
-            let mut doomed = connect(&closed, SILENCE)?;
+            let mut doomed = connect(&closed)?;
             doomed.iter_mut().try_for_each(|connection| connection.ask().map(drop))?;
             change()?;
-            wait_for_policies(&open.concat(), &closed).with_context(|| format!("after a change of {what}"))?;
-            let survivors = std::thread::scope(|scope| {
-                let asking: Vec<_> = doomed.iter_mut().map(|connection| scope.spawn(|| connection.ask())).collect();
-                asking.into_iter().filter_map(|thread| thread.join().unwrap().ok()).collect::<Vec<_>>()
-            });
-            ensure!(survivors.is_empty(), "a connection goes on after a change of {what}: {survivors:?}");
+            wait_for_policies(&shared.cluster, &open.concat(), &closed)
+                .with_context(|| format!("after a change of {what}"))?;
+            ensure_cut(&shared.cluster, &mut doomed).with_context(|| format!("after a change of {what}"))?;
             for connection in kept.iter_mut().flatten() {
                 connection.ask().with_context(|| format!("another connection after a change of {what}"))?;
             }
@@ -77,11 +68,11 @@ fn container_outside_with_the_labels_of_a_pod_matches_only_by_its_address() {
         shared.overlayctl(OUTSIDE_HOST, &format!("endpoint label {network} app=who"))?;
         let (of_pod, name) = (scene.to_one(&scene.who[0]), "the container outside");
         let of_container = ways(name, network, &scene.one.addresses, POD_PORT);
-        wait_for_policies(&of_container, &[])?;
+        wait_for_policies(&shared.cluster, &of_container, &[])?;
         store::create(&api, &admit(&[json!({ "namespaceSelector": {}, "podSelector": selector("app", "who") })]))?;
-        wait_for_policies(&of_pod, &of_container)?;
+        wait_for_policies(&shared.cluster, &of_pod, &of_container)?;
         store::change(&api, &admit(&blocks(&[container.v4.into(), container.v6.into()])))?;
-        wait_for_policies(&of_container, &of_pod)?;
+        wait_for_policies(&shared.cluster, &of_container, &of_pod)?;
         shared.overlayctl(OUTSIDE_HOST, &format!("endpoint label {network} app-")).map(drop)
     });
 }
@@ -93,7 +84,7 @@ fn isolated_pods_pass_their_probes() {
         store::create(&shared.cluster.api(), &network_policy("default", "closed", closed))?;
         let second = &scene.who[1];
         let others = [from_node(shared, "n1", second)?, scene.to_one(second)].concat();
-        wait_for_policies(&from_node(shared, "n2", second)?, &others)?;
+        wait_for_policies(&shared.cluster, &from_node(shared, "n2", second)?, &others)?;
         ensure_passed(shared, checks::PROBES)
     });
 }
@@ -132,8 +123,7 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
         let own_node = from_one(&node, POD_PORT);
         let closed =
             [scene.to_one(second), scene.to_service(third), from_one(&first.addresses, POD_PORT), own_node].concat();
-        let check =
-            |open: &[Way], closed: &[Way]| ensure_none(&servers.differences(&probes(open, closed), SILENCE * 5)?);
+        let check = |open: &[Way], closed: &[Way]| ensure_none(&servers.differences(&probes(open, closed), PATIENCE)?);
         check(&closed, &[]).context("without a policy")?;
         label(shared, &path(first), json!("client"))?;
         let mut policy = admit(&[role("client")]);
@@ -141,8 +131,7 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
         store::create(&shared.cluster.api(), &policy)?;
         let open = [scene.to_one(first), scene.to_service(first)].concat();
         eventually("the policy to be in force", || check(&open, &closed))?;
-        let connect = |way: &Way| netns::within(&way.network, || Connection::open_here(way.to, SILENCE * 10));
-        let mut kept = open.iter().map(connect).collect::<Result<Vec<_>>>()?;
+        let mut kept = connect(&open)?;
         kept.iter_mut().try_for_each(|connection| connection.ask().map(drop))?;
         let old = overlayd_pod(&shared.cluster, "n2")?;
         std::thread::scope(|scope| {
@@ -152,7 +141,7 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
                     ensure!(overlayd_pod(&shared.cluster, "n2")?.processes["overlayd"] != old.processes["overlayd"]);
                     Ok(())
                 })?;
-                wait_for_policies(&open, &[])
+                wait_for_policies(&shared.cluster, &open, &[])
             });
             while !restart.is_finished() {
                 check(&[], &closed).context("during the restart")?;
@@ -173,18 +162,22 @@ fn services_and_node_ports_lead_only_admitted_clients_to_the_pod() {
         let through = |node, port| node_port(shared, node, port);
         let (local, by_n1) = (through("n2", LOCAL_PORT)?, through("n1", CLUSTER_PORT)?);
         let by_others = [through("n2", CLUSTER_PORT)?, through("n3", CLUSTER_PORT)?].concat();
-        wait_for_policies(&[&local[..], &by_n1, &by_others].concat(), &[])?;
+        wait_for_policies(&shared.cluster, &[&local[..], &by_n1, &by_others].concat(), &[])?;
         // With the policy Local the pod sees the client's address.
         label(shared, &path(first), json!("client"))?;
         store::create(&api, &admit(&[vec![role("client")], blocks(&shared.underlay(API_HOST)?)].concat()))?;
         let closed = [both(second), both(third), by_n1.clone(), by_others.clone()].concat();
-        wait_for_policies(&[both(first), local.clone()].concat(), &closed)?;
+        wait_for_policies(&shared.cluster, &[both(first), local.clone()].concat(), &closed)?;
         // With the policy Cluster it sees `.3` of the node that was asked.
         let ranges = shared.cluster.wait_registered("n1")?;
         let masks: Vec<_> = ranges.iter().filter_map(|range| range.parse::<Prefix>().ok()?.nth(3)).collect();
         label(shared, &path(second), json!("neighbour"))?;
         store::change(&api, &admit(&[vec![role("neighbour")], blocks(&masks)].concat()))?;
-        wait_for_policies(&[both(second), by_n1].concat(), &[both(first), both(third), local, by_others].concat())
+        wait_for_policies(
+            &shared.cluster,
+            &[both(second), by_n1].concat(),
+            &[both(first), both(third), local, by_others].concat(),
+        )
     });
 }
 
@@ -196,7 +189,7 @@ fn trace_names_the_policy_and_its_rule() {
         let mut policy = admit(&[]);
         policy["spec"]["ingress"] = json!([{ "from": [role("nobody")] }, { "from": [role("client")] }]);
         store::create(&shared.cluster.api(), &policy)?;
-        wait_for_policies(&scene.to_one(second), &scene.to_one(first))?;
+        wait_for_policies(&shared.cluster, &scene.to_one(second), &scene.to_one(first))?;
         for (client, words) in [(second, "default/one, ingress rule 2 allows"), (first, "default/one isolates")] {
             let from = format!("default/{}", client.name);
             let output = shared.cluster.lab().ctl("n2", &["trace", &from, "pod/default/one", "--dport", "8080"])?;
@@ -223,6 +216,10 @@ impl Scene {
     }
 }
 
+fn connect(ways: &[Way]) -> Result<Vec<Connection>> {
+    ways.iter().map(|way| Connection::open(&way.network, way.to)).collect()
+}
+
 fn node_port(shared: &Fixture, node: &str, port: u16) -> Result<Vec<Way>> {
     Ok(ways("outside", shared.network(API_HOST)?, &shared.underlay(node)?, port))
 }
@@ -243,7 +240,7 @@ fn with_policies(test: impl FnOnce(&Fixture, &Scene) -> Result<()>) {
             labelled.try_for_each(|path| label(shared, &path, Value::Null))?;
             let to_who = scene.who.iter().flat_map(|to| ways("one", &scene.one.network, &to.addresses, POD_PORT));
             let all: Vec<_> = to_who.chain(scene.who.iter().flat_map(|from| scene.to_one(from))).collect();
-            wait_for_policies(&all, &[])
+            wait_for_policies(&shared.cluster, &all, &[])
         };
         let cleaned = clean();
         outcome.and(cleaned)

@@ -5,9 +5,10 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, Pod};
-use overlay_tests::kubernetes::client::{Connection, ask, ask_udp, ensure_unanswered};
+use overlay_tests::kubernetes::client::{Connection, ask, ask_udp};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::objects::{POD_PORT, PODS, pod};
+use overlay_tests::kubernetes::silence::ensure_unanswered;
 use overlay_tests::kubernetes::site::{eventually, overlayd_pod};
 use serde_json::{Value, json};
 
@@ -88,7 +89,7 @@ fn audit(shared: &Fixture, server: &Pod) -> Result<()> {
 fn enforce(shared: &Fixture, server: &Pod) -> Result<()> {
     let ([one], who) = (shared.pods("app=one")?, shared.who_on("n1")?);
     shared.kubectl("annotate networkpolicy tried overlay/audit-")?;
-    eventually("the policy to drop", || ensure_unanswered(&who.network, &server.addresses, POD_PORT))?;
+    eventually("the policy to drop", || ensure_unanswered(&shared.cluster, &who.network, &server.addresses, POD_PORT))?;
     ask(&one.network, (server.addresses[0], POD_PORT))?;
     let (code, report) = try_policy(shared, &["--delete"])?;
     let sources: Vec<_> = rows(&report["allowed"], "tcp/8080").into_iter().map(|(from, _)| from).collect();

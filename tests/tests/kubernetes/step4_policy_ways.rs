@@ -1,13 +1,14 @@
 //! Network policies on the ways that the kernel translates or delivers by itself, in both families and over TCP and UDP.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use overlay_netns_harness::kubernetes::API_HOST;
-use overlay_tests::kubernetes::client::{Connection, ensure_answers, ensure_unanswered};
+use overlay_tests::kubernetes::client::{Connection, ensure_answers, polling};
 use overlay_tests::kubernetes::fixture::{Fixture, HOST_NETWORK_PORT, HOST_PORT};
 use overlay_tests::kubernetes::objects::{
     Condition, POD_PORT, SERVICE_PORT, SERVICES, SLICES, create_service, node_port_spec, set_endpoints,
 };
 use overlay_tests::kubernetes::policy::store::{change, create, delete, network_policy};
+use overlay_tests::kubernetes::silence::{ensure_cut, ensure_unanswered};
 use overlay_tests::kubernetes::site::eventually;
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -27,10 +28,10 @@ struct Way<'a> {
 }
 
 /// Waits until the ways with these words answer, and no others.
-fn wait_until_open(ways: &[Way<'_>], words: &[&str]) -> Result<()> {
+fn wait_until_open(shared: &Fixture, ways: &[Way<'_>], words: &[&str]) -> Result<()> {
     let check = |Way { word, client, addresses, port }: &Way<'_>| match words.contains(word) {
-        true => ensure_answers(client, addresses, *port, |_| true),
-        false => ensure_unanswered(client, addresses, *port).map(drop),
+        true => polling(|| ensure_answers(client, addresses, *port, |_| true)),
+        false => ensure_unanswered(&shared.cluster, client, addresses, *port).map(drop),
     };
     eventually(&format!("only {words:?} to be open"), || {
         std::thread::scope(|scope| {
@@ -108,7 +109,7 @@ fn isolated_pod_is_reached_by_its_node_and_by_nobody_who_only_looks_like_it() {
         ];
         let ways = ways.map(|(word, client, addresses, port)| Way { word, client, addresses, port });
         let everybody = ways.each_ref().map(|way| way.word);
-        wait_until_open(&ways, &everybody)?;
+        wait_until_open(shared, &ways, &everybody)?;
 
         let policy = |from: Value| {
             let spec = json!({ "podSelector": { "matchLabels": { "app": "who" } }, "ingress": [{ "from": from }] });
@@ -116,12 +117,12 @@ fn isolated_pod_is_reached_by_its_node_and_by_nobody_who_only_looks_like_it() {
         };
         let neighbour = policy(json!([{ "podSelector": { "matchLabels": { "app": "one" } } }]));
         create(&api, &neighbour)?;
-        let outcome = wait_until_open(&ways, &["node", "itself", "neighbour"]).and_then(|()| {
+        let outcome = wait_until_open(shared, &ways, &["node", "itself", "neighbour"]).and_then(|()| {
             change(&api, &policy(blocks(&[masks(shared, "n2")?, shared.underlay(API_HOST)?.to_vec()].concat())))?;
-            wait_until_open(&ways, &["node", "itself", ".3", "outside"])
+            wait_until_open(shared, &ways, &["node", "itself", ".3", "outside"])
         });
         delete(&api, &neighbour)?;
-        wait_until_open(&ways, &everybody)?;
+        wait_until_open(shared, &ways, &everybody)?;
         for name in ["ways", "detour"] {
             api.delete(&format!("{SERVICES}/{name}"))?;
         }
@@ -143,7 +144,7 @@ fn restricted_pod_reaches_only_the_allowed_ports_of_its_own_node() {
         ];
         let ways = ways.map(|(word, addresses, port)| Way { word, client: &client.network, addresses, port });
         let everything = ways.each_ref().map(|way| way.word);
-        wait_until_open(&ways, &everything)?;
+        wait_until_open(shared, &ways, &everything)?;
         let mut live = Connection::open(&client.network, (underlay[0], HOST_PORT))?;
 
         let policy = |port| {
@@ -156,17 +157,17 @@ fn restricted_pod_reaches_only_the_allowed_ports_of_its_own_node() {
             )
         };
         create(&api, &policy(HOST_PORT))?;
-        let outcome = wait_until_open(&ways, &["hostPort"]).and_then(|()| {
+        let outcome = wait_until_open(shared, &ways, &["hostPort"]).and_then(|()| {
             live.ask()?;
             change(&api, &policy(NODE_PORT + 1))?;
-            wait_until_open(&ways, &["NodePort"])?;
-            ensure!(live.ask().is_err(), "a connection that is no longer allowed still works");
+            wait_until_open(shared, &ways, &["NodePort"])?;
+            ensure_cut(&shared.cluster, &mut [live]).context("it is no longer allowed")?;
             change(&api, &policy(HOST_NETWORK_PORT))?;
-            wait_until_open(&ways, &["hostNetwork"])?;
+            wait_until_open(shared, &ways, &["hostNetwork"])?;
             ensure_answers(shared.network("n2")?, &client.addresses, POD_PORT, |_| true)
         });
         delete(&api, &policy(HOST_PORT))?;
-        wait_until_open(&ways, &everything)?;
+        wait_until_open(shared, &ways, &everything)?;
         api.delete(&format!("{SERVICES}/own-node"))?;
         outcome
     });

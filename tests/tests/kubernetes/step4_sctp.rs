@@ -97,8 +97,14 @@ fn sctp_reaches_a_pod_in_every_way_and_a_policy_decides_by_its_port() {
         let by_number = json!([{ "protocol": "SCTP", "port": 9000 }, { "protocol": "UDP", "port": 9001 }]);
         store::create(&api, &policy(by_number))?;
         wait_for_open_ports(&all, &[9000])?;
-        ensure!(at_once(&cut, |it| it.heartbeat(8)).iter().all(Result::is_err), "a forbidden association goes on");
-        eventually("allowed associations to go on", || kept.iter().try_for_each(|it| it.heartbeat(8)))?;
+        // The silence of the forbidden ones counts only in a round in which all allowed ones are answered.
+        let (both, mut has_survivor) = (Vec::from_iter(kept.iter().chain(&cut)), false);
+        eventually("allowed associations to go on", || {
+            let mut outcomes = at_once(&both, |it| it.heartbeat(8));
+            has_survivor |= outcomes.split_off(kept.len()).iter().any(Result::is_ok);
+            outcomes.into_iter().collect::<Result<()>>()
+        })?;
+        ensure!(!has_survivor, "a forbidden association goes on");
 
         store::change(&api, &policy(json!([{ "protocol": "SCTP", "port": 9001, "endPort": 9002 }])))?;
         wait_for_open_ports(&all, &[9001, 9002])?;

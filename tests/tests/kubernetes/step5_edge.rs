@@ -1,6 +1,7 @@
 //! Addresses of load balancers and egress addresses, on an Ethernet segment that the nodes get for each test.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_netns_harness::timing::{PATIENCE, within};
 use overlay_netns_harness::{netns, workspace};
 use overlay_tests::kubernetes::checks::{is_on, sees};
 use overlay_tests::kubernetes::client::{Connection, ask, ask_udp_here, ensure_answers};
@@ -176,10 +177,12 @@ fn six_services_are_spread_over_the_nodes_that_are_not_excluded() {
             };
             all.iter().map(entrance).collect()
         };
-        let nodes = eventually("every address to answer", entrances)?;
+        let nodes = eventually("every address to answer, through more than one node", || {
+            let nodes = entrances()?;
+            ensure!(nodes.len() > 1, "all are announced by {nodes:?}");
+            Ok(nodes)
+        })?;
         println!("the addresses are announced by {nodes:?}");
-        ensure!(nodes.len() > 1, "all are announced by {nodes:?}");
-
         let excluded = nodes.first().context("there are two")?;
         let label = |value: Value| {
             let labels = json!({ "node.kubernetes.io/exclude-from-external-load-balancers": value });
@@ -254,8 +257,10 @@ impl Fault {
 /// Asks an address again and again until the answer has come through another node than the one with these masks.
 fn wait_for_takeover(segment: &Segment, address: IpAddr, former: &[IpAddr], start: Instant) -> Result<Duration> {
     netns::within(segment.client(), || {
-        while start.elapsed() < TAKEOVER * 10 {
-            match ask_udp_here((address, SERVICE_PORT).into(), Duration::from_millis(100)) {
+        while start.elapsed() < PATIENCE {
+            // Once the limit is missed, a slow answer is worth more than an exact time.
+            let timeout = Duration::from_millis(if start.elapsed() < TAKEOVER { 100 } else { 1000 });
+            match ask_udp_here((address, SERVICE_PORT).into(), timeout) {
                 Ok(answer) if !former.contains(&answer.client) => return Ok(start.elapsed()),
                 _ => std::thread::sleep(Duration::from_millis(10)),
             }
@@ -267,17 +272,16 @@ fn wait_for_takeover(segment: &Segment, address: IpAddr, former: &[IpAddr], star
 /// Watches who answers for an address until a node has been a candidate again for a while.
 fn ensure_no_rival(shared: &Fixture, segment: &Segment, address: IpAddr, node: &str) -> Result<()> {
     let (start, mut back_since, mut rivals_since) = (Instant::now(), None, None);
+    let mut overlap = Duration::ZERO;
     while rivals_since.is_some() || back_since.is_none_or(|since: Instant| since.elapsed() < OVERLAP * 2) {
-        ensure!(start.elapsed() < Duration::from_secs(90), "{node} has not come back");
+        ensure!(start.elapsed() < PATIENCE * 6, "{node} has not come back, or has stayed a rival");
         let (asked, answerers) = (Instant::now(), segment.answerers(address)?);
         rivals_since = (answerers.len() > 1).then(|| rivals_since.unwrap_or_else(Instant::now));
-        ensure!(
-            rivals_since.is_none_or(|since| asked < since + OVERLAP),
-            "{answerers:?} go on answering for {address}"
-        );
+        overlap = overlap.max(rivals_since.map_or(Duration::ZERO, |since| asked.saturating_duration_since(since)));
         let is_back = || edge_entry(shared, node, address).is_ok_and(|entry| entry["here"] != "not_a_candidate");
         back_since = back_since.or_else(|| is_back().then(Instant::now));
     }
+    within(&format!("two nodes answering for {address}"), OVERLAP, overlap);
     Ok(())
 }
 
@@ -289,21 +293,26 @@ fn node_that_fails_is_replaced_within_three_seconds_and_comes_back_as_no_rival()
         let (assigned, pods) = (wait_assigned(shared, "steady")?, shared.who()?);
         let measure = |fault: Fault, family: usize| {
             let address = assigned[family];
-            let node = wait_settled(shared, segment, [address, assigned[1 - family]], 2)?;
-            let (server, former) =
-                (pods.iter().find(|pod| pod.node != node).context("one node")?, masks(shared, &node)?);
-            set_endpoints(&shared.cluster.api(), "steady", &[(server, Condition::Ready)])?;
-            let is_right = |answer: &_| is_on(&server.node)(answer) && sees(&former)(answer);
-            eventually("an answer", || ensure_answers(segment.client(), &[address], SERVICE_PORT, is_right))?;
+            // A stall can move the address, so each attempt looks for its node again.
+            let (node, former) = eventually("an answer through the announcer", || {
+                let node = wait_settled(shared, segment, [address, assigned[1 - family]], 2)?;
+                let server = pods.iter().find(|pod| pod.node != node).context("one node")?;
+                set_endpoints(&shared.cluster.api(), "steady", &[(server, Condition::Ready)])?;
+                let former = masks(shared, &node)?;
+                let is_right = |answer: &_| is_on(&server.node)(answer) && sees(&former)(answer);
+                ensure_answers(segment.client(), &[address], SERVICE_PORT, is_right)?;
+                Ok((node, former))
+            })?;
             let takeover = |start| wait_for_takeover(segment, address, &former, start);
             let time = fault.during((shared, segment), &node, takeover)?;
             println!("{node} {fault:?}: {address} answers again after {time:.2?}");
             ensure_no_rival(shared, segment, address, &node).map(|()| time)
         };
         for (fault, family) in [(Fault::Frozen, 0), (Fault::CutOff, 1), (Fault::Killed, 0)] {
-            // A busy machine may stall once, but a slow takeover is slow every time.
-            let is_fast = measure(fault, family)? <= TAKEOVER || measure(fault, family)? <= TAKEOVER;
-            ensure!(is_fast, "{fault:?}: the takeover took longer than {TAKEOVER:?} twice");
+            // A slow takeover is slow every time, and a second try costs far less than a new cluster in the quiet phase.
+            let first = measure(fault, family)?;
+            let time = if first < TAKEOVER { first } else { measure(fault, family)? };
+            within(&format!("the takeover from a node that is {fault:?}"), TAKEOVER, time);
         }
         NODES.iter().try_for_each(|node| overlayd_pod(&shared.cluster, node).map(drop))
     });
@@ -394,7 +403,7 @@ fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gatewa
         let gateway = wait_settled(shared, segment, fixed, 1)?;
         let greetings =
             netns::within(segment.client(), || Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, GREETING_PORT))?))?;
-        greetings.set_read_timeout(Some(Duration::from_secs(60)))?;
+        greetings.set_read_timeout(Some(PATIENCE * 6))?;
         let mut billing = pod("billing", "n3");
         let [v4, v6] = server.map(|address| SocketAddr::new(address, GREETING_PORT).to_string());
         billing["spec"]["containers"][0]["command"] = json!(["who", POD_PORT.to_string(), v4, v6]);
@@ -413,7 +422,7 @@ fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gatewa
             let trace = shared.overlayctl("n3", &format!("trace {} {} --json", billing.addresses[0], server[0]))?;
             ensure!(trace.contains("\"egress\""), "{trace}");
 
-            let open = || Connection::open_here((server[0], POD_PORT).into(), TAKEOVER * 10);
+            let open = || Connection::open_here((server[0], POD_PORT).into(), PATIENCE * 2);
             let mut connection = netns::within(&billing.network, open)?;
             connection.ask()?;
             Fault::CutOff.during((shared, segment), &gateway, |start| {

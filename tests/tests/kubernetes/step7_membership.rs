@@ -3,10 +3,10 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{CONTROL_PLANE_LABEL, NAMESPACE, OUTSIDE_HOST, Pod};
 use overlay_netns_harness::run_in;
-use overlay_tests::kubernetes::client::ensure_unanswered;
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::guide::{TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::objects::{POD_PORT, pod};
+use overlay_tests::kubernetes::silence::ensure_unanswered;
 use overlay_tests::kubernetes::site::{eventually, status, wait_connected, wait_for_warning, wait_healthy};
 use serde_json::{Value, json};
 
@@ -69,7 +69,7 @@ fn deleted_node_is_revoked_and_gets_its_subnets_again_at_once() {
         cluster.lab().expect_error("revoked this host");
         cluster.api().delete("/api/v1/nodes/n2")?;
         wait_forgotten(shared, "n1", "n2")?;
-        ensure_unanswered(&two.network, &one.addresses, POD_PORT)?;
+        ensure_unanswered(&shared.cluster, &two.network, &one.addresses, POD_PORT)?;
         // Kubernetes would choose the next free ranges; these are the ones that have just been freed.
         let spec = json!({ "podCIDR": ranges[0], "podCIDRs": ranges });
         cluster.api().create("/api/v1/nodes", &json!({ "metadata": { "name": "n2" }, "spec": spec }))?;

@@ -45,7 +45,7 @@ impl<'a> Traffic<'a> {
         template["spec"]["containers"].as_array_mut().context("a template has containers")?.push(direct);
         cluster.api().create(DAEMON_SETS, &workload(&template))?;
         let everywhere = create_service(&cluster.api(), "who", json!({ "selector": { "app": "who" } }))?;
-        let rolling = rollout::deploy(cluster)?;
+        let rolling = rollout::deploy(cluster, 1)?;
         Ok(Self { cluster, everywhere, rolling, requests: Outcome::default(), queries: Outcome::default() })
     }
 

@@ -78,7 +78,7 @@ impl Contender {
         })?;
         store::create(&api, &policy("the-last", "who", &pods_of("who"), PORT.into()))?;
         // The door is written last, so all others are in force once it has moved.
-        let mut door = Door::new(api, &pods)?;
+        let mut door = Door::new(&cluster, &pods)?;
         let delays = (0..20).map(|_| door.move_on()).collect::<Result<_>>()?;
         wait_healthy(&cluster)?;
         let listener = netns::within(&pods[1].network, || Ok(TcpListener::bind((pods[1].addresses[0], PORT))?))?;

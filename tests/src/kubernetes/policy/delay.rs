@@ -4,7 +4,7 @@
 //! server's answer until a datagram has reached the new port on every node. The old port must be closed by then.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::kubernetes::{Api, Pod};
+use overlay_netns_harness::kubernetes::{Api, Kubernetes, Pod};
 use serde_json::{Value, json};
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kdelay"), THREE_NODES, run.binaries.clone())?;
     let pods = start_who(&cluster)?;
-    let mut door = Door::new(cluster.api(), &pods)?;
+    let mut door = Door::new(&cluster, &pods)?;
     let mut times = Vec::new();
     for write in 0..run.count(300, 20) {
         // The pauses vary, so that the writes do not fall in step with a timer.
@@ -58,11 +58,11 @@ pub(super) struct Door<'a> {
 
 impl<'a> Door<'a> {
     /// Creates the policy, and waits until it is in force. No other policy may open the port of `who` to these pods.
-    pub(super) fn new(api: Api, pods: &'a [Pod]) -> Result<Door<'a>> {
-        let mut door = Door { api, pods, port: FIRST_PORT };
+    pub(super) fn new(cluster: &Kubernetes, pods: &'a [Pod]) -> Result<Door<'a>> {
+        let mut door = Door { api: cluster.api(), pods, port: FIRST_PORT };
         store::create(&door.api, &door.policy())?;
         let closed = door.pairs().flat_map(|(from, to)| ways(&from.name, &from.network, &to.addresses, POD_PORT));
-        wait_for_policies(&[], &closed.collect::<Vec<_>>())?;
+        wait_for_policies(cluster, &[], &closed.collect::<Vec<_>>())?;
         door.move_on()?;
         Ok(door)
     }

@@ -3,6 +3,7 @@
 //! The sockets are opened in the network namespaces of pods and hosts and then served by one thread.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::kubernetes::Kubernetes;
 use overlay_netns_harness::netns;
 use socket2::{Domain, Socket, Type};
 use std::collections::HashSet;
@@ -13,9 +14,10 @@ use std::time::{Duration, Instant};
 use super::model::Protocol;
 use crate::kubernetes::load::Way;
 use crate::kubernetes::site::eventually;
+use crate::silence::catch_up;
 
-/// How long a packet that must pass may take on a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+/// The longest that one of several attempts waits for the packets that must pass.
+const LONGEST_ATTEMPT: Duration = Duration::from_secs(3);
 /// How long packets that must not pass are still waited for, once all the others have arrived.
 const GRACE: Duration = Duration::from_millis(150);
 /// The most packets that are sent without waiting for some, so that no queue overflows.
@@ -47,10 +49,16 @@ pub fn probes(open: &[Way], closed: &[Way]) -> Vec<Probe> {
 }
 
 /// Waits until, in one attempt, these ways to `who` are open and those are closed.
-pub fn wait_for_policies(open: &[Way], closed: &[Way]) -> Result<()> {
-    let probes = probes(open, closed);
+pub fn wait_for_policies(cluster: &Kubernetes, open: &[Way], closed: &[Way]) -> Result<()> {
+    wait_for_probes(cluster, &probes(open, closed))
+}
+
+/// Waits until, in one attempt, all these probes end as they must.
+pub fn wait_for_probes(cluster: &Kubernetes, probes: &[Probe]) -> Result<()> {
+    let mut patience = GRACE * 2;
     eventually("the policies to be in force", || {
-        let differences = Servers::default().differences(&probes, GRACE * 2)?;
+        let differences = describe(probes, Servers::default().fates(probes, patience, || catch_up(cluster.lab()))?);
+        patience = LONGEST_ATTEMPT.min(patience * 5 / 4);
         ensure!(differences.is_empty(), "{}", differences.join("\n"));
         Ok(())
     })
@@ -87,14 +95,10 @@ impl Servers {
         })
     }
 
-    /// Tries each probe once, and describes those that do not end as they must. `patience` is for those that must pass.
+    /// Tries each probe once, and describes those that do not end as they must. `patience` is for those that must pass, and their
+    /// arrival shows that the others have had their chance.
     pub fn differences(&self, probes: &[Probe], patience: Duration) -> Result<Vec<String>> {
-        let fates = self.fates(probes, patience)?;
-        let wrong = probes.iter().zip(fates).filter(|(probe, (fate, _))| *fate != probe.expected());
-        let describe = |(probe, (fate, port)): (&Probe, (Fate, u16))| {
-            format!("{:?} {}, from port {port}: {fate:?}, not {:?}", probe.protocol, probe.way, probe.expected())
-        };
-        Ok(wrong.map(describe).collect())
+        Ok(describe(probes, self.fates(probes, patience, || Ok(()))?))
     }
 
     /// Repeats probes that must pass until each has passed once.
@@ -108,15 +112,20 @@ impl Servers {
                 probe.protocol,
                 probe.way
             );
-            let mut fates = self.fates(&probes, patience)?.into_iter().map(|(fate, _)| fate);
+            let mut fates = self.fates(&probes, patience, || Ok(()))?.into_iter().map(|(fate, _)| fate);
             probes.retain(|probe| fates.next() != Some(probe.expected()));
-            patience = PATIENCE.min(patience * 5 / 4);
+            patience = LONGEST_ATTEMPT.min(patience * 5 / 4);
         }
         Ok(())
     }
 
-    /// How far each probe got, and its source port.
-    fn fates(&self, probes: &[Probe], patience: Duration) -> Result<Vec<(Fate, u16)>> {
+    /// How far each probe got, and its source port. `settle` waits for the packets that must not pass.
+    fn fates(
+        &self,
+        probes: &[Probe],
+        patience: Duration,
+        settle: impl FnOnce() -> Result<()>,
+    ) -> Result<Vec<(Fate, u16)>> {
         allow_many_sockets();
         let (mut attempts, mut arrived) = (Vec::new(), HashSet::new());
         let mut serve_until = |deadline: Instant, attempts: &mut [Attempt<'_>], is_done: fn(&Attempt<'_>) -> bool| loop {
@@ -141,6 +150,7 @@ impl Servers {
         }
         serve_until(Instant::now() + patience, &mut attempts, is_through);
         if probes.iter().any(|probe| !probe.passes) {
+            settle()?;
             std::thread::sleep(GRACE);
         }
         serve_until(Instant::now(), &mut attempts, is_through);
@@ -164,6 +174,15 @@ impl Servers {
             }
         }
     }
+}
+
+/// Describes the probes that did not end as they must.
+fn describe(probes: &[Probe], fates: Vec<(Fate, u16)>) -> Vec<String> {
+    let wrong = probes.iter().zip(fates).filter(|(probe, (fate, _))| *fate != probe.expected());
+    let describe = |(probe, (fate, port)): (&Probe, (Fate, u16))| {
+        format!("{:?} {}, from port {port}: {fate:?}, not {:?}", probe.protocol, probe.way, probe.expected())
+    };
+    wrong.map(describe).collect()
 }
 
 /// How far a probe got.

@@ -10,13 +10,14 @@
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, Api, Kubernetes, Pod};
 use overlay_netns_harness::netns;
+use overlay_netns_harness::timing::PATIENCE;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::generator::{Generator, KEYS, NAMESPACES};
 use super::model::{Model, Objects, Protocol, Traffic};
-use super::probe::{PATIENCE, Probe, Servers};
+use super::probe::{Probe, Servers};
 use super::store::{self, cluster_policy, network_policy};
 use crate::figures::{Bound, Figure, Run};
 use crate::kubernetes::client::unbound_socket;
@@ -34,7 +35,7 @@ const PLACES: [(usize, &str); 6] = [(0, "n1"), (0, "n1"), (0, "n2"), (1, "n2"), 
 const MARKER_PORTS: (u16, u16) = (20_000, 29_999);
 /// The label with the number of the round.
 const ROUND: &str = "round";
-const TIMEOUT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
     let cluster = site::install(&lab_name("kmodel"), THREE_NODES, run.binaries.clone())?;

@@ -9,6 +9,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_control::api::{AddressState, IpamRequest, IpamResponse, Request, Response};
 use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, Pod};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::wait_slowly;
 use overlay_wire::Prefix;
 use serde_json::{Value, json};
@@ -17,7 +18,6 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::probe::PATIENCE;
 use super::store::{self, network_policy};
 use crate::figures::{Bound, Figure, Run};
 use crate::kubernetes::client::ask;
@@ -35,6 +35,8 @@ const PAUSE: Duration = Duration::from_millis(4);
 const SENDERS: usize = 4;
 /// How long stopped agents stay behind. It is longer than the kubelet needs to ask for a pod's network.
 const LAG: Duration = Duration::from_millis(1500);
+/// How much longer they stay stopped for a kubelet that is slow. It is less than a plugin waits for its pod's labels.
+const MAX_FURTHER_LAG: Duration = Duration::from_secs(8);
 /// An address whose cooldown ends within so many seconds may be given to the next batch.
 const SOON_FREE: u64 = 8;
 
@@ -105,9 +107,11 @@ impl<'a> Starts<'a> {
     pub fn batch(&mut self, count: usize, agents: Agents) -> Result<()> {
         self.batches += 1;
         let labels = format!("batch={}", self.batches);
+        // The first batch may find a few addresses of earlier pods, and a busy machine may take until all are free.
+        let soon_free = if self.batches == 1 { u64::MAX } else { SOON_FREE };
         let mut lines = Vec::new();
         for (index, local) in self.who.iter().enumerate() {
-            let addresses = next_addresses(self.cluster, &local.node, (count + 1).div_ceil(self.who.len()))?;
+            let addresses = next_addresses(self.cluster, &local.node, (count + 1).div_ceil(self.who.len()), soon_free)?;
             for (from, family) in [local, self.neighbour(index)].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
                 let sender = udp_socket(&from.network, SocketAddr::new(from.addresses[family], 0))?;
                 sender.set_nonblocking(true)?;
@@ -125,7 +129,9 @@ impl<'a> Starts<'a> {
         // If something stays unheard, the counts say so.
         let _ = wait_slowly("the allowed datagrams", PATIENCE, || {
             self.listen();
-            pods.iter().all(|pod| self.places(&pod.name, ALLOWED).count() == TARGETS).then_some(())
+            let is_heard = |pod: &Pod, port| self.places(&pod.name, port).count() == TARGETS;
+            let is_done = |pod: &Pod| is_heard(pod, ALLOWED) && (!is_control(&pod.name) || is_heard(pod, FORBIDDEN));
+            pods.iter().all(is_done).then_some(())
         });
         let foreseen: BTreeSet<IpAddr> = lines.into_iter().flat_map(|(_, addresses)| addresses).collect();
         pods.iter().try_for_each(|pod| self.count(pod, &foreseen))?;
@@ -196,7 +202,15 @@ impl<'a> Starts<'a> {
         }
         let outcome = self.signal_agents("STOP").and_then(|()| create());
         std::thread::sleep(LAG);
+        let is_asked = || self.who.iter().any(|pod| self.runs_plugin(&pod.node)).then_some(());
+        let _ = wait_slowly("a kubelet to ask for a network", MAX_FURTHER_LAG, is_asked);
         self.signal_agents("CONT").and(outcome)
+    }
+
+    fn runs_plugin(&self, node: &str) -> bool {
+        let Ok(processes) = self.cluster.host(node).path("/proc") else { return false };
+        let name = |process: std::fs::DirEntry| std::fs::read_to_string(process.path().join("comm")).ok();
+        std::fs::read_dir(processes).into_iter().flatten().flatten().filter_map(name).any(|it| it == "overlay-cni\n")
     }
 
     fn pod(&self, name: &str, index: usize) -> Result<Value> {
@@ -309,7 +323,7 @@ fn keep_sending(lines: &[(UdpSocket, Vec<IpAddr>)], is_over: &AtomicBool) {
 }
 
 /// For each family, the addresses that a node may give to its next pods. It gives the lowest that are free.
-fn next_addresses(cluster: &Kubernetes, node: &str, count: usize) -> Result<Vec<Vec<IpAddr>>> {
+fn next_addresses(cluster: &Kubernetes, node: &str, count: usize, soon_free: u64) -> Result<Vec<Vec<IpAddr>>> {
     let Response::Ipam(IpamResponse::Addresses(held)) =
         cluster.lab().control(node)?.call(Request::Ipam(IpamRequest::List))?
     else {
@@ -322,7 +336,7 @@ fn next_addresses(cluster: &Kubernetes, node: &str, count: usize) -> Result<Vec<
             match held.iter().find(|it| it.address == address) {
                 None if free == count => break,
                 None => free += 1,
-                Some(it) if it.state == AddressState::Resting && it.seconds <= Some(SOON_FREE) => {}
+                Some(it) if it.state == AddressState::Resting && it.seconds <= Some(soon_free) => {}
                 Some(_) => continue,
             }
             next.push(address);
