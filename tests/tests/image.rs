@@ -5,7 +5,7 @@
 use overlay_netns_harness::engine::{self, EngineHost};
 use overlay_netns_harness::image::{OVERLAYD_IMAGE, build_programs, overlayd_image};
 use overlay_netns_harness::{HostSpec, Lab, Profile, Topology, wait_for};
-use overlay_tests::SharedLab;
+use overlay_tests::{SharedLab, can_use};
 use std::time::Duration;
 
 static LAB: SharedLab<Lab> = SharedLab::new();
@@ -13,6 +13,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
 fn ctr_podman_and_docker_load_the_image_and_its_programs_run() {
+    let engines =
+        [("command -v ctr", "containerd"), ("command -v podman", "podman"), ("command -v dockerd", "docker.io")];
+    if !can_use("image", &engines) {
+        return;
+    }
     let create = |name: &str, binaries| Lab::create(name, Topology::Routed, &HostSpec::numbered(1), binaries);
     let Some(lab) = LAB.lease("image", create, |lab| lab) else { return };
     let host = EngineHost::new(&lab, "h1").unwrap();

@@ -41,7 +41,7 @@ fn pod_lives_from_add_to_del_in_a_root_that_holds_only_the_plugin() {
     config["prevResult"] = call("ADD", &config);
     let other = overlay.container("h2c1");
     for there in [other.v4.to_string(), other.v6.to_string()] {
-        assert!(ping(&view, "-c 1 -W 5", &there).unwrap().is_lossless(), "{there}");
+        assert!(ping(&view, "-c 1 -W 30", &there).unwrap().is_lossless(), "{there}");
     }
     let labels = endpoints(&overlay, "h1").into_iter().find(|one| one.name.starts_with("bare-")).unwrap().labels;
     assert_eq!((labels["K8S_POD_NAMESPACE"].as_str(), labels["K8S_POD_NAME"].len()), ("shop", 63));

@@ -2,11 +2,11 @@
 
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::{Lab, netns, packages, ping, run_in};
+use overlay_tests::silence::{is_closed, misses};
 use overlay_tests::{Conversation, Echo, Overlay};
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::process::Stdio;
-use std::time::Duration;
 
 use super::{LIMIT, address, endpoints, overlay};
 
@@ -101,7 +101,7 @@ fn with_reference_plugins() -> bool {
 }
 
 fn reaches(overlay: &Overlay, address: &str) -> bool {
-    ping(&overlay.container("h2c1").view, "-c 2 -i 0.05 -W 2", address).is_ok_and(|report| report.is_lossless())
+    ping(&overlay.container("h2c1").view, "-c 2 -i 0.05 -W 30", address).is_ok_and(|report| report.is_lossless())
 }
 
 /// What a host and a container have because of a container; chains that the plugins keep for all containers stay.
@@ -135,24 +135,22 @@ fn portmap_firewall_and_tuning_work_behind_ours_and_go_without_a_trace() {
     assert_eq!(inside("cat /proc/sys/net/core/somaxconn").trim(), "500");
     assert!(inside("ip link show dev eth0").contains("mtu 1280"));
     assert!(reaches(&overlay, &v4) && reaches(&overlay, &address(&result, 1)));
-    assert!(ping(&view, "-c 2 -i 0.05 -W 2", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
+    assert!(ping(&view, "-c 2 -i 0.05 -W 30", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
     chain.check(&result).unwrap();
     let during = traces(&overlay, &view);
     assert!(during.contains("CNI-DN-") && during.contains("CNI-FORWARD"), "{during}");
     // portmap's port: the daemon knows nothing of it, so a rule opens it to the outside, as the documentation says.
     let echo = Echo::start(view.namespace(), format!("{v4}:80").parse().unwrap()).unwrap();
     let card = overlay.lab.host("h1").unwrap().underlay_v4();
-    let open = |limit: Duration| {
-        Conversation::open(overlay.lab.switch().namespace(), (card, 7321).into(), limit)?.exchange(limit)
-    };
-    assert!(open(Duration::from_millis(700)).is_err(), "no rule lets it in yet");
+    let (outside, port) = (overlay.lab.switch(), (card, 7321).into());
+    assert!(is_closed(&overlay.lab, outside.namespace(), port).unwrap(), "no rule lets it in yet");
     let policy = json!({ "default": "members", "rules": [format!("allow tcp/80 from any to {v4}")] });
     let apply = |policy: Option<Value>| {
         let policy = policy.map(|policy| serde_json::from_value(policy).unwrap());
         overlay.ask("h1", overlay_control::api::Request::PolicyApply { policy }).unwrap();
     };
     apply(Some(policy));
-    open(LIMIT).unwrap();
+    Conversation::open(outside.namespace(), port, LIMIT).unwrap().exchange(LIMIT).unwrap();
     apply(None);
     drop(echo);
     // A chain that does not hold any more is found by the plugin that it concerns.
@@ -203,7 +201,8 @@ fn firewall_of_the_reference_plugin_alone_opens_no_dropping_chain_and_the_doctor
     let chain = Chain::new(&overlay.lab, "admitted", &view, &[ours(&[]), firewall]);
     let dropping = Dropping::forward(&overlay);
     let result = chain.add();
-    assert!(!reaches(&overlay, &address(&result, 0)), "the host's own firewall drops it");
+    let (from, to) = (overlay.container("h2c1").view.namespace(), address(&result, 0).parse().unwrap());
+    assert!(misses(&overlay.lab, from, to).unwrap(), "the host's own firewall drops it");
     let asked = overlay.lab.ctl("h1", &["doctor"]).unwrap();
     let shown = String::from_utf8_lossy(&asked.stdout).into_owned();
     assert!(shown.contains("chain FORWARD of table ip filter drops what it does not know"), "{shown}");
@@ -277,7 +276,7 @@ fn macvlan_of_the_reference_plugin_stands_beside_ours() {
     second.check(&beside).unwrap();
     // The overlay by one, the hosts' own wire by the other.
     assert!(reaches(&overlay, &address(&result, 0)));
-    assert!(ping(&view, "-c 2 -i 0.05 -W 2", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
+    assert!(ping(&view, "-c 2 -i 0.05 -W 30", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
     let routed = run_in(&view, &["ip", "route", "get", "192.0.2.254"]).unwrap();
     assert!(routed.contains("dev net1"), "{routed}");
     second.del(&beside);

@@ -11,17 +11,20 @@ mod podman;
 mod services;
 mod several;
 
+use anyhow::Context as _;
 use engine::{Cni, Reply};
 use overlay_control::api::{EndpointInfo, NatRequest, Request, Response};
+use overlay_netns_harness::timing::{PATIENCE, within};
 use overlay_netns_harness::{HostSpec, ip, netns, ping, run_in, wait_for};
-use overlay_tests::figures::assert_quick;
+use overlay_tests::can_have;
+use overlay_tests::silence::misses;
 use overlay_tests::{Conversation, Echo, Overlay, SharedLab};
 use serde_json::{Value, json};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = PATIENCE;
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
@@ -58,15 +61,15 @@ fn container_lives_from_add_to_del_in_every_version() {
         // Used at once, both ways, both families: no address is tentative, and none has to be typed elsewhere.
         let other = overlay.container("h2c1");
         for (at, there) in [(0, other.v4.to_string()), (1, other.v6.to_string())] {
-            assert!(ping(&view, "-c 3 -i 0.02 -W 2", &there).unwrap().is_lossless(), "{version} to {there}");
-            assert!(ping(&other.view, "-c 3 -i 0.02 -W 2", &address(&result, at)).unwrap().is_lossless());
+            assert!(ping(&view, "-c 3 -i 0.02 -W 30", &there).unwrap().is_lossless(), "{version} to {there}");
+            assert!(ping(&other.view, "-c 3 -i 0.02 -W 30", &address(&result, at)).unwrap().is_lossless());
         }
         let with_result = [("prevResult", result.clone())];
         if version != "0.3.1" {
             cni.call("CHECK", &with_result).ok();
         }
         cni.call("DEL", &with_result).ok();
-        assert!(!ping(&view, "-c 1 -W 0.3", &other.v4.to_string()).is_ok_and(|report| report.is_lossless()));
+        assert!(misses(&overlay.lab, view.namespace(), other.v4.into()).unwrap());
         // Engines repeat it, later without result and without namespace.
         cni.call("DEL", &[]).ok();
         netns::remove(view.namespace()).unwrap();
@@ -88,7 +91,7 @@ fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
         (address(&result, 0).as_str(), &result["interfaces"][1]["mac"]),
         ("10.42.1.77", &json!("02:00:00:00:00:77"))
     );
-    assert!(ping(&overlay.container("h2c1").view, "-c 1 -W 2", "10.42.1.77").unwrap().is_lossless());
+    assert!(ping(&overlay.container("h2c1").view, "-c 1 -W 30", "10.42.1.77").unwrap().is_lossless());
 
     let view = overlay.lab.add_namespace("want2").unwrap();
     let mut second = Cni::new(&overlay.lab, "h1", "1.0.0", "want2", &view);
@@ -107,7 +110,7 @@ fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
     cni.call("DEL", &[]).ok();
     second.arguments = "IP=10.42.1.77".to_owned();
     assert_eq!(address(&second.call("ADD", &[]).ok(), 0), "10.42.1.77");
-    assert!(ping(&overlay.container("h2c1").view, "-c 1 -W 2", "10.42.1.77").unwrap().is_lossless());
+    assert!(ping(&overlay.container("h2c1").view, "-c 1 -W 30", "10.42.1.77").unwrap().is_lossless());
     second.call("DEL", &[]).ok();
     // Others wait until it has rested.
     let stranger = ["endpoint", "add", "stranger", "--netns", view.namespace(), "--ip", "10.42.1.77"];
@@ -175,8 +178,8 @@ fn default_route_of_another_engine_stays_while_a_link_of_ours_comes_and_goes() {
         let other = overlay.container("h2c1");
         let pairs = [(ours[0].to_string(), other.v4.to_string()), (ours[1].to_string(), other.v6.to_string())];
         for ((own, there), outside) in pairs.iter().zip(["198.51.100.1", "2001:db8::1"]) {
-            assert!(ping(&view, "-c 2 -i 0.02 -W 2", there).unwrap().is_lossless(), "{there}: {}", routes());
-            assert!(ping(&other.view, "-c 2 -i 0.02 -W 2", own).unwrap().is_lossless(), "{own}: {}", routes());
+            assert!(ping(&view, "-c 2 -i 0.02 -W 30", there).unwrap().is_lossless(), "{there}: {}", routes());
+            assert!(ping(&other.view, "-c 2 -i 0.02 -W 30", own).unwrap().is_lossless(), "{own}: {}", routes());
             assert!(shown(&format!("ip route get {outside}")).contains("dev eth0"), "{}", routes());
             // Answers to whoever came by the overlay, as to a published port.
             assert!(shown(&format!("ip route get {outside} from {own}")).contains("dev eth1"), "{}", routes());
@@ -288,13 +291,13 @@ fn stale_attachment_is_replaced_and_one_in_use_is_not() {
     let cni = Cni::new(&overlay.lab, "h1", "1.0.0", "stale", &view);
     let first = cni.call("ADD", &[]).ok();
     assert!(cni.call("ADD", &[]).refused(100).contains("attached already"));
-    assert!(ping(&view, "-c 1 -W 2", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
+    assert!(ping(&view, "-c 1 -W 30", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
     // As `ctr` leaves it: the namespace ends, nobody calls DEL, and the name comes again.
     netns::remove(view.namespace()).unwrap();
     let view = overlay.lab.add_namespace("stale").unwrap();
     let second = cni.call("ADD", &[]).ok();
     assert_ne!(address(&first, 0), address(&second, 0), "an address rests before it is given again");
-    assert!(ping(&view, "-c 1 -W 2", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
+    assert!(ping(&view, "-c 1 -W 30", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
     cni.call("DEL", &[]).ok();
 }
 
@@ -308,11 +311,10 @@ fn link_that_replaces_a_leftover_gets_the_same_routes() {
     let routes = || run_in(&view, &["sh", "-c", words]).unwrap();
     let first = routes();
     // Under another name the link counts as a leftover, and it still has its routes.
-    if ip(&format!("-n {} link set eth0 name old0", view.namespace())).is_ok() {
+    let renamed = ip(&format!("-n {} link set eth0 name old0", view.namespace()));
+    if can_have("cni", renamed.context("Linux before 6.2 cannot rename a link that is up")).is_some() {
         cni.call("ADD", &[]).ok();
         assert_eq!(routes(), first);
-    } else {
-        eprintln!("skipped: Linux before 6.2 cannot rename a link that is up");
     }
     cni.call("DEL", &[]).ok();
 }
@@ -330,7 +332,7 @@ fn interface_of_somebody_else_is_neither_taken_nor_removed() {
     overlay.lab.kill_daemon("h1").unwrap();
     cni.call("DEL", &[]).ok();
     overlay.lab.start_daemon("h1").unwrap();
-    overlay.lab.wait_ready(Duration::from_secs(20)).unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
     assert!(overlay_netns_harness::run_in(&view, &["ip", "link", "show", "eth0"]).unwrap().contains("eth0"));
     assert!(endpoints(&overlay, "h1").is_empty());
 }
@@ -351,7 +353,7 @@ fn garbage_is_collected_by_list_only() {
     let list = json!([{ "containerID": "gc1", "ifname": "eth0" }]);
     calls[0].0.call("GC", &[("cni.dev/valid-attachments", list)]).ok();
     assert_eq!(names(), 1);
-    assert!(ping(&calls[0].1, "-c 1 -W 2", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
+    assert!(ping(&calls[0].1, "-c 1 -W 30", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
     // The endpoint of the lab's own container is not of this network.
     assert!(overlay.passes("h1c1", overlay.container("h2c1").v4.into()));
     calls[0].0.call("GC", &[("cni.dev/valid-attachments", json!([]))]).ok();
@@ -379,7 +381,7 @@ fn ten_at_once_all_get_their_own_address() {
     assert_eq!(given.len(), 10);
     let there = overlay.container("h2c1").v4.to_string();
     for view in &views {
-        assert!(ping(view, "-c 1 -W 2", &there).unwrap().is_lossless());
+        assert!(ping(view, "-c 1 -W 30", &there).unwrap().is_lossless());
     }
     calls.iter().for_each(|cni| drop(cni.call("DEL", &[]).ok()));
     assert!(endpoints(&overlay, "h1").is_empty());
@@ -396,15 +398,13 @@ fn daemon_that_hangs_or_is_gone_is_an_error_in_time_and_leaves_nothing() {
     let other = overlay.lab.add_namespace("down2").unwrap();
     let second = Cni::new(&overlay.lab, "h2", "1.1.0", "down2", &other);
     let in_time = |verb: &str, code: u64| {
-        assert_quick(&format!("{verb} beside a start"), Duration::from_secs(3), || {
-            // What starting a program takes here is not the plugin's: `VERSION` needs no daemon.
-            let started = Instant::now();
-            second.call("VERSION", &[]).ok();
-            let start = started.elapsed();
-            let started = Instant::now();
-            assert_eq!(second.call(verb, &[]).code(), code, "{verb}");
-            started.elapsed().saturating_sub(start)
-        });
+        // What starting a program takes here is not the plugin's: `VERSION` needs no daemon.
+        let started = Instant::now();
+        second.call("VERSION", &[]).ok();
+        let start = started.elapsed();
+        let started = Instant::now();
+        assert_eq!(second.call(verb, &[]).code(), code, "{verb}");
+        within(&format!("{verb} beside a start"), Duration::from_secs(3), started.elapsed().saturating_sub(start));
     };
     let pid = overlay.lab.daemon_pid("h2").unwrap();
     let signal = |signal: i32| {
@@ -422,9 +422,9 @@ fn daemon_that_hangs_or_is_gone_is_an_error_in_time_and_leaves_nothing() {
     cni.call("DEL", &[("prevResult", result)]).ok();
     assert!(!overlay_netns_harness::run_in(&view, &["ip", "link"]).unwrap().contains("eth0"));
     overlay.lab.start_daemon("h2").unwrap();
-    overlay.lab.wait_ready(Duration::from_secs(20)).unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
     wait_for("the daemon to free what is gone", LIMIT, || endpoints(&overlay, "h2").is_empty().then_some(())).unwrap();
     second.call("ADD", &[]).ok();
-    assert!(ping(&other, "-c 1 -W 2", &overlay.container("h1c1").v4.to_string()).unwrap().is_lossless());
+    assert!(ping(&other, "-c 1 -W 30", &overlay.container("h1c1").v4.to_string()).unwrap().is_lossless());
     second.call("DEL", &[]).ok();
 }

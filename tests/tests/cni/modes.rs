@@ -2,6 +2,7 @@
 
 use overlay_control::api::Request;
 use overlay_tests::Overlay;
+use overlay_tests::silence::is_closed;
 use serde_json::json;
 
 use super::podman::{LIMITS, Podman, hosts};
@@ -28,7 +29,7 @@ impl Drop for Rules<'_> {
 fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let engines = hosts(&overlay);
+    let Some(engines) = hosts(&overlay) else { return };
     on_the_hosts_network(&overlay, &engines);
     in_anothers_network(&overlay, &engines);
 }
@@ -38,6 +39,8 @@ fn on_the_hosts_network(overlay: &Overlay, [one, two]: &[Podman; 2]) {
     let web = two.address("web");
     one.start("own", "", "sleep 600");
     one.run(&format!("run -d --name shared {LIMITS} --network host box httpd -f -p 8091 -h /"));
+    two.wait_listening("web", 80);
+    one.wait_listening("shared", 8091);
     let mine: Vec<String> = endpoints(overlay, "h1").into_iter().map(|one| one.name).collect();
     assert_eq!(mine.len(), 1, "the container with a link alone: {mine:?}");
     let gets = |container: &str| one.run_shell(container, &format!("sh /fetch {web}")).ends_with("the page");
@@ -49,8 +52,8 @@ fn on_the_hosts_network(overlay: &Overlay, [one, two]: &[Podman; 2]) {
     drop(rules);
     assert!(gets("shared"));
     // Its ports are the host's: closed to the overlay until a rule opens them.
-    let ask = |what: &str| two.run_shell("web", &format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {what}"));
-    assert_eq!(ask("10.42.1.1 8091"), "");
+    let ask = |what: &str| two.run_shell("web", &format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 30 {what}"));
+    assert!(is_closed(&overlay.lab, &two.network("web"), ([10, 42, 1, 1], 8091).into()).unwrap());
     let rules = Rules::apply(overlay, "h1", "allow tcp/8091 from any to 10.42.1.1");
     assert!(ask("10.42.1.1 8091").ends_with("the page"));
     drop(rules);
@@ -64,6 +67,7 @@ fn in_anothers_network(overlay: &Overlay, [one, two]: &[Podman; 2]) {
     two.start("client", "", "sleep 600");
     let address = one.address("main");
     one.run(&format!("run -d --name beside {LIMITS} --network container:main box httpd -f -p 80 -h /"));
+    one.wait_listening("beside", 80);
     assert_eq!(one.address("beside"), address);
     assert_eq!(endpoints(overlay, "h1").len(), 1, "one endpoint for both");
     let page = || two.run_shell("client", &format!("sh /fetch {address}"));

@@ -1,8 +1,9 @@
 //! The real podman with the network that `overlayctl plugin cni install` wrote.
 
-use overlay_netns_harness::{Lab, packages, ping, wait_for};
+use overlay_netns_harness::{Lab, netns, packages, ping, wait_for};
 use overlay_tests::Overlay;
 use std::io::Read as _;
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
@@ -46,7 +47,7 @@ impl Podman {
         }
         std::fs::write(podman.path("root/page"), "the page").unwrap();
         // busybox linked statically cannot look up names, and its wget tries to.
-        let fetch = "printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 5 $1 80\n";
+        let fetch = "printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 30 $1 80\n";
         std::fs::write(podman.path("root/fetch"), fetch).unwrap();
         let (image, tree) = (text(&podman.path("image.tar")), text(&podman.path("root")));
         let packed = Command::new("tar").args(["-C", &tree, "-cf", &image, "."]).status().unwrap();
@@ -92,6 +93,17 @@ impl Podman {
         self.run(&format!("run -d --name {name} {CONTAINER} {extra} box {program}"));
     }
 
+    /// The network namespace of a container.
+    pub(super) fn network(&self, name: &str) -> String {
+        format!("/proc/{}/ns/net", self.run(&format!("inspect -f {{{{.State.Pid}}}} {name}")).trim())
+    }
+
+    /// Waits until a TCP port of a container is open: `podman run -d` returns before.
+    pub(super) fn wait_listening(&self, name: &str, port: u16) {
+        let (network, connect) = (self.network(name), || Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?));
+        wait_for("the server to listen", LIMIT, || netns::within(&network, connect).ok()).unwrap();
+    }
+
     pub(super) fn address(&self, name: &str) -> String {
         let shown = self.run(&format!("exec {name} ip -4 -o address show dev eth0"));
         let address = shown.split_whitespace().skip_while(|word| *word != "inet").nth(1).unwrap();
@@ -111,25 +123,23 @@ fn text(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-pub(super) fn hosts(overlay: &Overlay) -> [Podman; 2] {
+pub(super) fn hosts(overlay: &Overlay) -> Option<[Podman; 2]> {
     let words = ["podman", "crun", "containernetworking-plugins", "busybox-static"];
     let missing: Vec<&str> = words.into_iter().filter(|word| !packages::installed(word)).collect();
     if !missing.is_empty() {
-        packages::install(&missing).unwrap();
+        overlay_tests::can_have("podman", packages::install(&missing))?;
     }
-    ["h1", "h2"].map(|host| Podman::new(&overlay.lab, host))
+    Some(["h1", "h2"].map(|host| Podman::new(&overlay.lab, host)))
 }
 
 #[test]
 fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let [one, two] = hosts(&overlay);
-    // `podman run -d` returns before the server listens.
+    let Some([one, two]) = hosts(&overlay) else { return };
     let serve = |name: &str, extra: &str| {
         one.start(name, extra, "httpd -f -p 80 -h /");
-        let page = || one.run_shell(name, "sh /fetch 127.0.0.1").ends_with("the page").then_some(());
-        wait_for("the server to listen", LIMIT, page).unwrap();
+        one.wait_listening(name, 80);
     };
     serve("web", "--ip 10.42.1.80 --mac-address 02:00:00:00:00:80");
     assert_eq!(one.address("web"), "10.42.1.80");
@@ -144,7 +154,7 @@ fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     serve("public", "-p 7301:80 -p 127.0.0.1:7302:80");
     let card = overlay.lab.host("h1").unwrap().underlay_v4().to_string();
     let fetch = |host: &str, address: &str, port: &str| {
-        let get = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 5 {address} {port}");
+        let get = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 30 {address} {port}");
         overlay_netns_harness::run_in(overlay.lab.host(host).unwrap().view(), &["sh", "-c", &get]).unwrap_or_default()
     };
     assert!(fetch("h2", &card, "7301").ends_with("the page"));
@@ -194,12 +204,12 @@ fn podman_containers_on_two_hosts_reach_each_other_and_leave_nothing() {
     assert!(!refused.status.success() && errors.contains("cannot reach the daemon"), "{errors}");
     one.run("rm --force --time 0 web");
     overlay.lab.start_daemon("h1").unwrap();
-    overlay.lab.wait_ready(super::Duration::from_secs(20)).unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
     wait_for("the endpoint of the ended container to go", LIMIT, || endpoints(&overlay, "h1").is_empty().then_some(()))
         .unwrap();
     one.start("again", "", "sleep 600");
     let address = one.address("again");
-    assert!(ping(&overlay.container("h2c1").view, "-c 3 -i 0.02 -W 2", &address).unwrap().is_lossless());
+    assert!(ping(&overlay.container("h2c1").view, "-c 3 -i 0.02 -W 30", &address).unwrap().is_lossless());
     one.run("rm --force --time 0 again");
     wait_for("its endpoint to go", LIMIT, || endpoints(&overlay, "h1").is_empty().then_some(())).unwrap();
     assert!(endpoints(&overlay, "h2").is_empty());

@@ -185,7 +185,7 @@ fn port_stays_reachable_when_a_link_is_refused_leaves_or_does_not_ask_for_it() {
     container.assert_port_answers_at(&address(&west, 0));
     for at in [0, 1] {
         let host = overlay.lab.host("h1").unwrap().view();
-        assert!(ping(host, "-c 1 -W 5", &address(&west, at)).unwrap().is_lossless());
+        assert!(ping(host, "-c 1 -W 30", &address(&west, at)).unwrap().is_lossless());
     }
     container.call_with("DEL", "north", &[]).ok();
     // Alone again, the link uses the main table, as in a container that has just started.

@@ -125,7 +125,7 @@ pub(crate) fn call(host: &EngineHost, method: &str, request: &Message) -> Result
         "--unix-socket",
         super::engine::SOCKET,
         "--max-time",
-        "60",
+        "120",
         "-H",
         "content-type: application/grpc",
         "-H",

@@ -1,6 +1,7 @@
 //! A real containerd on a lab host, with the network that `overlayctl plugin cni install` wrote.
 
 use overlay_netns_harness::engine::{self, EngineHost};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Lab, wait_for};
 use std::fs;
 use std::path::Path;
@@ -13,7 +14,7 @@ use crate::cri::{self, Fields, Message};
 pub(crate) const SOCKET: &str = "/run/containerd/containerd.sock";
 /// The image of all containers, also of the first one of a pod.
 pub(crate) const IMAGE: &str = "localhost/box:1";
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE.saturating_mul(2);
 
 /// Plugins where Debian has them; nothing that needs more rights than the machine may have.
 const CONFIG: &str = r#"
@@ -144,7 +145,7 @@ impl Containerd {
         for word in program {
             request = request.text(2, word);
         }
-        let done = self.cri("ExecSync", &request.number(3, 30));
+        let done = self.cri("ExecSync", &request.number(3, LIMIT.as_secs()));
         (done.text(1) + &done.text(2), done.number(3))
     }
 
@@ -183,5 +184,7 @@ fn fill(tree: &Path) {
     fs::create_dir_all(tree.join("etc")).unwrap();
     fs::write(tree.join("page"), "the page").unwrap();
     // busybox linked statically cannot look up names, and its wget tries to.
-    fs::write(tree.join("fetch"), "printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 5 $1 80\n").unwrap();
+    fs::write(tree.join("fetch"), "printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 30 $1 80\n").unwrap();
+    // `ping -c 2` gives its second echo only a second, whatever `-W` says.
+    fs::write(tree.join("ping-twice"), "ping -c 1 -W 30 $1 && ping -c 1 -W 30 $1\n").unwrap();
 }

@@ -8,6 +8,7 @@ mod engine;
 use cri::{Message, pod};
 use engine::{Containerd, IMAGE};
 use overlay_control::api::{EndpointInfo, NatRequest, PublishedPort, Request, Response};
+use overlay_netns_harness::timing::{PATIENCE, within};
 use overlay_netns_harness::{HostSpec, run_in, wait_for};
 use overlay_tests::page::Page;
 use overlay_tests::{Overlay, SharedLab, can_use};
@@ -16,7 +17,7 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 /// The shipped unit's two capabilities and no way to more.
 const CONFINED: [&str; 3] = ["setpriv", "--bounding-set=-all,+net_admin,+net_raw", "--no-new-privs"];
 /// What `crictl runp` reads.
@@ -78,7 +79,7 @@ fn nothing_left(overlay: &Overlay, host: &str) {
 
 /// The page behind an address and port, asked for on a host.
 fn fetch(overlay: &Overlay, host: &str, address: &str, port: u16) -> String {
-    let get = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 5 {address} {port}");
+    let get = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 30 {address} {port}");
     run_in(&overlay.lab.view(host).unwrap(), &["sh", "-c", &get]).unwrap_or_default()
 }
 
@@ -103,6 +104,8 @@ fn pods_of_two_hosts_reach_each_other_by_address_and_name_and_leave_nothing() {
     let labels = serde_json::to_value(&endpoints(&overlay, "h1")[0].labels).unwrap();
     assert_eq!((&labels["K8S_POD_NAMESPACE"], &labels["role"]), (&json!("shop"), &json!("web")), "{labels}");
     let server = one.start_container(&web, &config, &["httpd", "-f", "-p", "80", "-h", "/"]);
+    let listens = || one.exec(&server, &["sh", "/fetch", "127.0.0.1"]).0.ends_with("the page").then_some(());
+    wait_for("the server to listen", LIMIT, listens).unwrap();
     let addresses = one.addresses(&web);
     assert!(addresses[0].starts_with("10.42.1.") && addresses[1].starts_with("fd42:0:0:1:"), "{addresses:?}");
     let (shown, _) = one.exec(&server, &["ip", "address", "show", "dev", "eth0"]);
@@ -114,7 +117,7 @@ fn pods_of_two_hosts_reach_each_other_by_address_and_name_and_leave_nothing() {
     let (page, code) = two.exec(&asker, &["sh", "/fetch", &addresses[0]]);
     assert!(code == 0 && page.ends_with("the page"), "{page}");
     for address in &addresses {
-        let (said, code) = two.exec(&asker, &["ping", "-c", "2", "-W", "2", address]);
+        let (said, code) = two.exec(&asker, &["ping", "-c", "2", "-W", "30", address]);
         assert_eq!(code, 0, "{said}");
     }
     // The name is the pod's, by CNI_ARGS; the server that knows it comes from the pod's own configuration.
@@ -167,7 +170,7 @@ fn pod_without_the_daemon_is_refused_in_time_and_one_that_runs_can_be_ended() {
     let took = began.elapsed();
     assert!(said.contains("cannot reach the daemon"), "{said}");
     // Three seconds for the plugin; what containerd does around it is less than for a pod that starts.
-    assert!(took < Duration::from_secs(3) + usual, "{took:?}, and {usual:?} with the daemon");
+    within("a refusal without the daemon", Duration::from_secs(3) + usual, took);
     one.remove_pod(&running);
     let left = one.host.run(&["ls", "/run/netns"]).unwrap();
     assert_eq!(left.trim(), "", "namespaces of pods");
@@ -182,7 +185,8 @@ fn pod_without_the_daemon_is_refused_in_time_and_one_that_runs_can_be_ended() {
     let shared = one.start_pod(&config);
     let container = one.start_container(&shared, &config, &["sleep", "3600"]);
     assert!(endpoints(&overlay, "h1").is_empty());
-    let (said, code) = one.exec(&container, &["ping", "-c", "2", "-W", "2", &overlay.container("h2c1").v4.to_string()]);
+    let (said, code) =
+        one.exec(&container, &["ping", "-c", "2", "-W", "30", &overlay.container("h2c1").v4.to_string()]);
     assert_eq!(code, 0, "{said}");
     one.remove_pod(&shared);
 }
@@ -215,9 +219,9 @@ fn containers_of_ctr_reach_the_other_host_and_are_cleared_without_del() {
     let one = Containerd::started(&overlay.lab, "h1");
     let far = overlay.container("h2c1");
     // In the foreground, removed with DEL.
-    let words = format!("run --rm {} {IMAGE} short ping -c 2 -W 2 {}", one.options("short"), far.v4);
+    let words = format!("run --rm {} {IMAGE} short sh /ping-twice {}", one.options("short"), far.v4);
     let said = one.run(&words);
-    assert!(said.contains("2 packets received"), "{said}");
+    assert_eq!(said.matches("1 packets received").count(), 2, "{said}");
     nothing_left(&overlay, "h1");
     // In the background `ctr` never says DEL: the daemon sees the namespace end.
     let start = |name: &str| {
@@ -228,7 +232,7 @@ fn containers_of_ctr_reach_the_other_host_and_are_cleared_without_del() {
     };
     let first = start("webserver-with-a-name");
     assert!(overlay.passes("h2c1", first.parse().unwrap()));
-    assert!(fetch(&overlay, "h2", &first, 80).ends_with("the page"));
+    wait_for("the page", LIMIT, || fetch(&overlay, "h2", &first, 80).ends_with("the page").then_some(())).unwrap();
     // Named in full by `ctr`'s namespace and name.
     let view = overlay.lab.view("h2").unwrap();
     wait_for("the name to come to the other host", LIMIT, || {

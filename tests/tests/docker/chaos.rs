@@ -1,6 +1,7 @@
 //! Plugin and daemon killed at any instant while containers start and end, and disks that are full: nothing is given twice,
 //! nothing is left, and the answer comes in time.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::{run_in, wait_for};
 use overlay_tests::Overlay;
 use std::collections::BTreeMap;
@@ -93,7 +94,7 @@ fn plugin_and_daemon_killed_at_any_instant_leak_nothing_and_give_nothing_twice()
     // A container that Docker could not start may be there still.
     docker.command(&["sh", "-c", "docker ps -aq | xargs -r docker rm -f"]).output().unwrap();
     // All of it works again, and then goes.
-    docker.start("last", "--network hit", "httpd -f -p 80 -h /");
+    docker.serve("last", "--network hit", 80);
     docker.start("asker", "--network hit", "sleep 600");
     assert!(docker.fetch("asker", &docker.address("last", "hit")).ends_with("the page"), "seed {seed}");
     docker.run("rm -f last asker");
@@ -177,7 +178,7 @@ fn full_disk_of_plugin_or_daemon_refuses_in_time_and_leaves_nothing() {
             let began = Instant::now();
             let said = docker.refused("run --name refused --network net box sleep 1");
             let took = began.elapsed();
-            assert!(took < Duration::from_secs(5) + own, "{directory}: {took:?}, and {own:?} without a network");
+            within(&format!("a refusal with {directory} full"), Duration::from_secs(5) + own, took);
             assert!(said.contains("overlayd") && said.contains("o space left") && said.contains(whose), "{said}");
             assert!(overlay.passes("h2c1", running.parse().unwrap()), "what runs is not touched");
             assert_eq!(endpoints(&overlay, "h1").len(), 1);

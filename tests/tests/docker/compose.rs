@@ -1,6 +1,7 @@
 //! One compose file on two hosts: what `overlayctl plugin docker install` writes, and names across hosts by it.
 
 use overlay_netns_harness::wait_for;
+use overlay_tests::refusal::{Denial, POLICY_DROPS};
 
 use super::engine::Docker;
 use super::{LIMIT, nothing_left, overlay};
@@ -86,7 +87,8 @@ fn services_of_one_compose_file_on_two_hosts_find_each_other_by_name() {
     one.run("rm -f enclosed");
     one.run("network rm own shut");
     // What is of nobody's network does not reach them.
-    assert!(!overlay.reaches("h2c1", address.parse().unwrap()));
+    let denial = Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS);
+    denial.of_ping(&overlay.container("h2c1").view, address.parse().unwrap()).unwrap();
     for (docker, host) in hosts.iter().zip(["h1", "h2"]) {
         docker.compose(&["down", "-t", "0"]);
         nothing_left(&overlay, host);

@@ -42,7 +42,7 @@ fn containers_are_reached_at_a_public_address_and_leave_with_an_egress_address()
     let server = netns::within(outside.namespace(), || Ok(TcpListener::bind("0.0.0.0:25")?)).unwrap();
     server.set_nonblocking(true).unwrap();
     // It connects as soon as it runs, when its labels may not be known yet.
-    one.start("mail", "--network front --label role=mail", "nc -w 15 192.0.2.100 25");
+    one.start("mail", "--network front --label role=mail", "nc -w 60 192.0.2.100 25");
     let ((_, client), _) = wait_for("the connection", LIMIT, || server.accept().ok()).unwrap();
     assert_eq!(client.ip(), Lan::addresses(90)[0]);
 }

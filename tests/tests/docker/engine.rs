@@ -1,7 +1,9 @@
 //! A real dockerd on a lab host, and the plugin beside it.
 
 use overlay_netns_harness::engine::{self, EngineHost};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Lab, wait_for};
+use overlay_tests::silence::misses;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -9,7 +11,7 @@ use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
 /// How long dockerd and the plugin may take to answer.
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE.saturating_mul(2);
 /// Options that make the driver.
 pub(crate) const DRIVER: &str = "-d overlayd --ipam-driver overlayd";
 /// What puts a Docker network into the network `default` of the cluster, where the lab's own containers are.
@@ -159,19 +161,42 @@ impl<'a> Docker<'a> {
         self.run(&format!("inspect -f {{{{.NetworkSettings.Networks.{network}.IPAddress}}}} {name}"))
     }
 
-    /// Whether echo requests from inside a container are answered.
+    /// Starts a container that serves the page at a port, and waits until it listens.
+    pub(crate) fn serve(&self, name: &str, extra: &str, port: u16) {
+        self.start(name, extra, &format!("httpd -f -p {port} -h /"));
+        self.wait_listening(name, port);
+    }
+
+    /// Waits until a TCP port of a container is open: `docker run -d` returns before.
+    pub(crate) fn wait_listening(&self, container: &str, port: u16) {
+        let (process, port) = (self.process(container), format!(":{port:04X} "));
+        let listens = |file: &str| {
+            let sockets = std::fs::read_to_string(format!("{process}/net/{file}")).unwrap_or_default();
+            sockets.lines().any(|socket| socket.contains(&port) && socket.contains(":0000 0A "))
+        };
+        wait_for("the server to listen", PATIENCE, || (listens("tcp6") || listens("tcp")).then_some(())).unwrap();
+    }
+
+    /// The directory in `/proc` of a container's first process.
+    fn process(&self, container: &str) -> String {
+        let pid = self.run(&format!("inspect -f {{{{.State.Pid}}}} {container}"));
+        self.host.path(&format!("/proc/{pid}")).display().to_string()
+    }
+
+    /// Whether one of two echo requests from inside a container is answered.
     pub(crate) fn pings(&self, container: &str, to: &str) -> bool {
-        self.output(&format!("exec {container} ping -c 2 -W 2 {to}")).status.success()
+        let script = format!("ping -c 1 -W 1 {to} || ping -c 1 -W {} {to}", PATIENCE.as_secs());
+        self.command(&["docker", "exec", container, "sh", "-c", &script]).output().unwrap().status.success()
     }
 
     /// Whether an echo request from inside a container is not answered; what is answered has been shown beside it.
     pub(crate) fn misses(&self, container: &str, to: &str) -> bool {
-        !self.output(&format!("exec {container} ping -c 1 -W 1 {to}")).status.success()
+        misses(self.lab, &format!("{}/ns/net", self.process(container)), to.parse().unwrap()).unwrap()
     }
 
     /// The page that a web server in a container serves.
     pub(crate) fn fetch(&self, container: &str, from: &str) -> String {
-        let script = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 5 {from} 80");
+        let script = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 30 {from} 80");
         let output = self.command(&["docker", "exec", container, "sh", "-c", &script]).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
@@ -221,7 +246,7 @@ pub(crate) fn call(socket: &Path, path: &str, body: &str) -> (u16, serde_json::V
 /// Sends bytes to the plugin and reads until it closes.
 pub(crate) fn exchange(socket: &Path, parts: &[&[u8]]) -> Vec<u8> {
     let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     for part in parts {
         // A plugin that has refused already does not read on.
         if stream.write_all(part).is_err() {

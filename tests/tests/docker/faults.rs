@@ -1,7 +1,7 @@
 //! dockerd, plugin and daemon ended and held up in turn: errors in time, nothing lost and nothing left.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::wait_for;
-use overlay_tests::figures::assert_quick;
 use std::time::{Duration, Instant};
 
 use super::engine::{DEFAULT, DRIVER, Docker, call};
@@ -50,7 +50,7 @@ fn engine_and_plugin_killed_and_restarted_keep_containers_and_forget_none() {
     docker.start_dockerd(&["--live-restore=false"]);
     docker.end_dockerd(libc::SIGKILL);
     docker.start_dockerd(&[]);
-    wait_for("the container to be back", Duration::from_secs(40), || is_back(kept)).unwrap();
+    wait_for("the container to be back", LIMIT * 2, || is_back(kept)).unwrap();
     assert_eq!(endpoints(&overlay, "h1").len(), 1, "{:?}", endpoints(&overlay, "h1"));
     docker.run("rm -f kept");
     docker.run("network rm kept");
@@ -83,14 +83,11 @@ fn daemon_down_or_hung_is_an_error_in_time_and_its_return_settles_everything() {
             ("/NetworkDriver.DeleteEndpoint", r#"{"NetworkID":"n","EndpointID":"e"}"#),
             ("/IpamDriver.ReleaseAddress", r#"{"PoolID":"none","Address":"10.42.2.9"}"#),
         ] {
-            assert_quick(&format!("{what}: {path}"), ANSWER, || {
-                let began = Instant::now();
-                let (_, answer) = call(&socket, path, body);
-                let took = began.elapsed();
-                assert_eq!(answer["Err"], answer["Error"], "both kinds of drivers are told");
-                assert_eq!(answer["Err"].is_string(), path.contains("Request"), "{what}: {path}: {answer}");
-                took
-            });
+            let began = Instant::now();
+            let (_, answer) = call(&socket, path, body);
+            within(&format!("{what}: {path}"), ANSWER, began.elapsed());
+            assert_eq!(answer["Err"], answer["Error"], "both kinds of drivers are told");
+            assert_eq!(answer["Err"].is_string(), path.contains("Request"), "{what}: {path}: {answer}");
         }
     };
     let own = docker.own_time();
@@ -99,8 +96,7 @@ fn daemon_down_or_hung_is_an_error_in_time_and_its_return_settles_everything() {
     let began = Instant::now();
     let said = docker.refused("run --rm --network net box sleep 1");
     assert!(said.contains("overlayd"), "{said}");
-    let took = began.elapsed();
-    assert!(took < ANSWER + Duration::from_secs(2) + own, "docker run took {took:?}, and {own:?} without a network");
+    within("docker run with the daemon hung", ANSWER + Duration::from_secs(2) + own, began.elapsed());
     signal(libc::SIGCONT);
     overlay.lab.kill_daemon("h2").unwrap();
     in_time("down");
@@ -109,10 +105,9 @@ fn daemon_down_or_hung_is_an_error_in_time_and_its_return_settles_everything() {
     docker.run("rm -f second");
     docker.end_dockerd(libc::SIGTERM);
     let took = docker.start_dockerd(&[]);
-    println!("dockerd started in {took:?} with the daemon down, in {usual:?} before");
-    assert!(took <= usual + HELD_UP, "dockerd took {took:?} to start with the daemon down, and {usual:?} before");
+    within("a start of dockerd with the daemon down", usual + HELD_UP, took);
     overlay.lab.start_daemon("h2").unwrap();
-    overlay.lab.wait_ready(Duration::from_secs(20)).unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
     docker.run("restart -t 0 first");
     wait_for("one endpoint to be left", LIMIT, || (endpoints(&overlay, "h2").len() == 1).then_some(())).unwrap();
     assert!(docker.pings("first", &overlay.container("h1c1").v4.to_string()));

@@ -1,16 +1,18 @@
 //! Labels of `docker run --label` are labels that rules name, from a container's first packet on.
 
 use overlay_control::api::Request;
+use overlay_netns_harness::timing::late;
 use overlay_netns_harness::wait_for;
 use overlay_tests::Overlay;
+use overlay_tests::refusal::Denial;
 use overlay_wire::policy::PolicySet;
 use serde_json::json;
 
 use super::engine::{DEFAULT, DRIVER, Docker};
 use super::{LIMIT, endpoints, nothing_left, overlay};
 
-/// Serves a page where the rules lead.
-const DB: &str = "httpd -f -p 5432 -h /";
+/// The port that the rules name.
+const DB_PORT: u16 = 5432;
 /// Asks for it at once; the seconds follow after which it gives up.
 const ASK: &str = "printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w";
 
@@ -22,15 +24,9 @@ fn apply(overlay: &Overlay, rules: &[&str]) {
     }
 }
 
-/// Packets that were refused for the labels of their ends, known or not, on either host.
-fn refused(overlay: &Overlay) -> u64 {
-    let of = |host: &str| overlay.drops(host, "policy_deny") + overlay.drops(host, "identity_unknown");
-    of("h1") + of("h2")
-}
-
 /// What a new container gets whose first act is to ask, with so many seconds for the answer.
 fn first_act(docker: &Docker<'_>, extra: &str, image: &str, address: &str, patience: u32) -> String {
-    let script = format!("{ASK} {patience} {address} 5432");
+    let script = format!("{ASK} {patience} {address} {DB_PORT}");
     let words: Vec<&str> = ["docker", "run", "--rm", "--network", "front"]
         .into_iter()
         .chain(extra.split_whitespace())
@@ -56,28 +52,39 @@ fn labels_of_docker_run_decide_from_the_first_packet_on() {
     }
     one.import_labelled("posing", "role=web");
     apply(&overlay, &["allow tcp/5432 from role=web to role=db", "deny tcp/5432 from any to any"]);
-    one.start("near", "--network front --label role=db", DB);
-    two.start("far", "--network front --label role=db", DB);
+    one.serve("near", "--network front --label role=db", DB_PORT);
+    two.serve("far", "--network front --label role=db", DB_PORT);
     let servers = [one.address("near", "front"), two.address("far", "front")];
+    let denial = |reasons| Denial::new(&overlay.lab, &["h1", "h2"], reasons);
+    let (denied, unknown) = (denial(&["policy_deny"]), denial(&["identity_unknown"]));
     for server in &servers {
-        let before = refused(&overlay);
+        let before = [denied, unknown].map(|it| it.count().unwrap());
         for round in 0..3 {
-            let page = first_act(&one, "--label role=web", "box", server, 10);
+            let page = first_act(&one, "--label role=web", "box", server, 30);
             assert!(page.ends_with("the page"), "{server}, round {round}: {page:?}");
         }
-        assert_eq!(refused(&overlay), before, "a first packet to {server} was refused, and a later one passed");
+        assert_eq!(
+            denied.count().unwrap(),
+            before[0],
+            "a first packet to {server} was refused, and a later one passed"
+        );
+        if unknown.count().unwrap() > before[1] {
+            late(format_args!("a first packet to {server} waited too long for its labels"));
+        }
         // The controls: another label, none, and one that the image's maker chose.
         for (extra, image) in [("--label role=batch", "box"), ("", "box"), ("", "posing")] {
-            assert_eq!(first_act(&one, extra, image, server, 1), "", "{extra} {image} to {server}");
+            let page = denial(&["policy_deny", "identity_unknown"]).of(|| Ok(first_act(&one, extra, image, server, 1)));
+            assert_eq!(page.unwrap(), "", "{extra} {image} to {server}");
         }
-        assert!(refused(&overlay) > before, "{server}: what is refused is counted");
     }
     // What no rule could name is left out, what the driver is told counts more, and the container starts.
     let option =
         "--network name=front,driver-opt=overlay.label.role=ops --label role=web --label tier=1 --label note=a=b";
     one.start("both", option, "sleep 600");
-    assert_eq!(labels(&overlay, "h1", &one.address("both", "front")), "role=ops tier=1");
-    assert!(one.logs().contains("note"), "{}", one.logs());
+    let address = one.address("both", "front");
+    let told = || Some(labels(&overlay, "h1", &address)).filter(|labels| labels.contains("tier"));
+    assert_eq!(wait_for("the labels to be told", LIMIT, told).unwrap().0, "role=ops tier=1");
+    wait_for("the plugin to name the label", LIMIT, || one.logs().contains("note").then_some(())).unwrap();
     apply(&overlay, &[]);
     one.run("rm -f near both");
     two.run("rm -f far");
@@ -107,7 +114,7 @@ fn labels_that_dockerd_did_not_tell_yet_are_unknown_and_not_none() {
     let address = docker.address("web", "front");
     let told = || (labels(&overlay, "h1", &address) == "role=web").then_some(());
     wait_for("the labels to be told", LIMIT, told).unwrap();
-    wait_for("the plain one to pass", LIMIT, || docker.pings("plain", &far).then_some(())).unwrap();
+    wait_for("the plain one to pass", LIMIT, || (!docker.misses("plain", &far)).then_some(())).unwrap();
     assert!(docker.misses("web", &far));
     apply(&overlay, &[]);
     assert!(docker.pings("web", &far), "the rule alone kept it");

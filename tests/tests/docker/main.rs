@@ -18,16 +18,21 @@ mod transcripts;
 
 use engine::{DEFAULT, DRIVER, Docker};
 use overlay_control::api::{AddressBook, EndpointInfo, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Container, HostSpec, packages, run_in, wait_for};
+use overlay_tests::silence::misses;
 use overlay_tests::{Overlay, SharedLab, can_have};
 use std::sync::MutexGuard;
 use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-pub(crate) const LIMIT: Duration = Duration::from_secs(20);
-/// How long a leftover of a lost call may last. Plugin, daemon and dockerd are compared every 30 s, anything younger than 30 s is
-/// spared, and a comparison is skipped while a release is pending.
-const COMPARED: Duration = Duration::from_secs(100);
+pub(crate) const LIMIT: Duration = PATIENCE;
+/// How often the plugin compares itself with the daemon and dockerd: `FULL_COMPARISON_TICKS` in its reconciler.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(30);
+/// A comparison spares anything younger than this: `GRACE_PERIOD_S` in the same place.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How long a leftover of a lost call may last. One comparison may be skipped because a release is pending.
+const COMPARED: Duration = GRACE_PERIOD.saturating_add(COMPARISON_INTERVAL.saturating_mul(2)).saturating_add(PATIENCE);
 
 /// Two hosts with daemons, and Docker installed.
 pub(crate) fn overlay() -> Option<MutexGuard<'static, Overlay>> {
@@ -84,8 +89,12 @@ impl<'a> Outsider<'a> {
     }
 
     pub(crate) fn reaches(&self, address: &str) -> bool {
-        let report = overlay_netns_harness::ping(&self.container.view, "-c 1 -W 2", address);
+        let report = overlay_netns_harness::ping(&self.container.view, "-c 1 -W 30", address);
         report.is_ok_and(|report| report.is_lossless())
+    }
+
+    pub(crate) fn misses(&self, address: &str) -> bool {
+        misses(&self.overlay.lab, self.container.view.namespace(), address.parse().unwrap()).unwrap()
     }
 }
 
@@ -194,7 +203,7 @@ fn container_in_several_networks_answers_and_asks_in_each_and_an_internal_one_ha
     for (number, network) in ["left", "right"].into_iter().enumerate() {
         let address = docker.address("both", network);
         assert!(far[number].reaches(&address), "{address} in {network}");
-        assert!(!far[1 - number].reaches(&address), "{address} from another network than {network}");
+        assert!(far[1 - number].misses(&address), "{address} from another network than {network}");
         // From its address of that network, over that network's link.
         assert!(pings("both", &v4[number]) && pings("both", &far[number].container.v6.to_string()), "{network}");
     }

@@ -14,7 +14,7 @@ fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     let docker = Docker::started(&overlay.lab, "h1");
     docker.run(&format!("network create {DRIVER} {DEFAULT} front"));
     docker.start("main", "--network front", "sleep 600");
-    docker.start("beside", "--network container:main", "httpd -f -p 80 -h /");
+    docker.serve("beside", "--network container:main", 80);
     docker.start("shared", "--network host", "sleep 600");
     let address = docker.address("main", "front");
     assert_eq!(endpoints(&overlay, "h1").len(), 1, "one link for the three");
@@ -22,7 +22,7 @@ fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     assert!(docker.fetch("main", "127.0.0.1").ends_with("the page"));
     let there = overlay.container("h2c1");
     let page = || {
-        let get = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 3 {address} 80");
+        let get = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 30 {address} 80");
         overlay_netns_harness::run_in(&there.view, &["sh", "-c", &get]).unwrap_or_default()
     };
     assert!(page().ends_with("the page"));
@@ -37,7 +37,7 @@ fn host_is_the_host_to_the_overlay_and_container_shares_anothers_address() {
     // Host mode: the container is the host, its neighbours are not.
     let echo = Echo::start(there.view.namespace(), format!("{}:7", there.v4).parse().unwrap()).unwrap();
     let talks = |container: &str| {
-        let script = format!("printf hello | nc -w 2 {} 7", echo.address().ip());
+        let script = format!("printf hello | nc -w 30 {} 7", echo.address().ip());
         let words = ["docker", "exec", container, "sh", "-c", &script];
         String::from_utf8_lossy(&docker.command(&words).output().unwrap().stdout).into_owned()
     };

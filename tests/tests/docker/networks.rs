@@ -2,6 +2,7 @@
 
 use overlay_control::api::Request;
 use overlay_netns_harness::wait_for;
+use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_wire::Prefix;
 use overlay_wire::policy::PolicySet;
 use serde_json::json;
@@ -29,7 +30,7 @@ fn docker_network_of_one_name_on_two_hosts_is_one_network_apart_from_others() {
     one.run(&format!("network create {DRIVER} {DEFAULT} plain"));
     // The name is known to the cluster before there is a container.
     wait_for("the networks to be known", LIMIT, || (networks(&overlay, "h1").len() == 2).then_some(())).unwrap();
-    one.start("web", "--network front --mac-address 02:00:00:00:00:80", "httpd -f -p 80 -h /");
+    one.serve("web", "--network front --mac-address 02:00:00:00:00:80", 80);
     two.start("client", "--network front --network-alias asker", "sleep 600");
     one.start("db", "--network back", "sleep 600");
     one.start("common", "--network plain", "sleep 600");
@@ -59,7 +60,9 @@ fn docker_network_of_one_name_on_two_hosts_is_one_network_apart_from_others() {
     {
         assert!(docker.misses(from, to), "{from} reaches {to}");
     }
-    assert!(!overlay.reaches("h2c1", web.parse().unwrap()) && !outsider.reaches(&db));
+    let denial = Denial::new(&overlay.lab, &["h1", "h2"], POLICY_DROPS);
+    denial.of_ping(&overlay.container("h2c1").view, web.parse().unwrap()).unwrap();
+    denial.of_ping(&outsider.container.view, db.parse().unwrap()).unwrap();
     // Unless a rule says so.
     let policy: PolicySet =
         serde_json::from_value(json!({ "rules": ["allow icmp from net:back to net:front"] })).unwrap();

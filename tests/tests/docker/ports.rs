@@ -4,18 +4,18 @@ use overlay_control::api::{NatRequest, PublishedPort, Request, Response};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::{ip, load, netns, wait_for};
 use overlay_tests::{Overlay, udp_socket};
-use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::engine::{DRIVER, Docker, end};
 use super::{LIMIT, nothing_left, overlay};
 
 /// An outside client's address of IPv6.
 const CLIENT_V6: &str = "2001:db8::fd";
-/// How long something is waited for that must not come.
-const MOMENT: Duration = Duration::from_millis(700);
+/// How long one datagram is waited for before the next is sent.
+const RESEND: Duration = Duration::from_millis(700);
 
 /// Answers every datagram with itself, in both families.
 const ECHO: &str = "import socket
@@ -40,32 +40,29 @@ pub(crate) fn page(from: &View, to: SocketAddr, limit: Duration) -> Option<Strin
 
 /// Whether a container gets the page behind an address and port.
 fn gets(docker: &Docker<'_>, container: &str, address: Ipv4Addr, port: u16) -> bool {
-    let script = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 5 {address} {port}");
+    let script = format!("printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 30 {address} {port}");
     let output = docker.command(&["docker", "exec", container, "sh", "-c", &script]).output().unwrap();
     output.stdout.ends_with(b"the page")
 }
 
-/// Starts a container that serves the page at a port, and waits until it does: `docker run -d` returns before.
-fn serve(docker: &Docker<'_>, name: &str, extra: &str, port: u16) {
-    docker.start(name, extra, &format!("httpd -f -p {port} -h /"));
-    wait_for("the server to listen", LIMIT, || gets(docker, name, Ipv4Addr::LOCALHOST, port).then_some(())).unwrap();
+/// Whether a connection from a namespace is answered with a reset.
+fn is_refused(from: &View, to: SocketAddr) -> bool {
+    let attempt = netns::within(from.namespace(), || Ok(TcpStream::connect_timeout(&to, LIMIT))).unwrap();
+    attempt.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Whether a datagram comes back.
-fn echoes(from: &View, to: SocketAddr, limit: Duration) -> bool {
+/// Sends datagrams until one is answered or refused, and returns whether it came back.
+fn echoes(from: &View, to: SocketAddr) -> bool {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = udp_socket(from.namespace(), any.parse().unwrap()).unwrap();
     socket.connect(to).unwrap();
-    socket.set_read_timeout(Some(MOMENT)).unwrap();
-    let ended = Instant::now() + limit;
+    socket.set_read_timeout(Some(RESEND)).unwrap();
     let mut buffer = [0; 16];
-    while Instant::now() < ended {
-        if socket.send(b"who").is_ok() && matches!(socket.recv(&mut buffer), Ok(length) if &buffer[..length] == b"who")
-        {
-            return true;
-        }
-    }
-    false
+    let outcome = || match socket.send(b"who").and_then(|_| socket.recv(&mut buffer)) {
+        Ok(length) => Some(&buffer[..length] == b"who"),
+        Err(error) => (error.kind() == ErrorKind::ConnectionRefused).then_some(false),
+    };
+    wait_for(&format!("an answer of {to}"), LIMIT, outcome).unwrap().0
 }
 
 pub(crate) fn published(overlay: &Overlay) -> Vec<PublishedPort> {
@@ -106,7 +103,7 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     docker.run(&format!("network create {DRIVER} --ipv6 front"));
     docker.run(&format!("network create {DRIVER} --internal inside"));
     let ports = "-p 8080:80 -p 5353:53/udp -p 127.0.0.1:8090:80 -p 9000-9002:80 -p 0.0.0.0:8084:80 -p [::]:8086:80";
-    serve(&docker, "web", &format!("--network front {ports}"), 80);
+    docker.serve("web", &format!("--network front {ports}"), 80);
     let _echo = Echo::start(&docker, "web");
     let v4 = |port| SocketAddr::new(host.underlay_v4().into(), port);
     let v6 = |port| SocketAddr::new(host.underlay_v6().into(), port);
@@ -116,17 +113,17 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     }
     // An address of all zeros stands for its own family alone.
     for (open, shut) in [(v4(8084), v6(8084)), (v6(8086), v4(8086))] {
-        assert!(page(&outside, open, LIMIT).is_some() && page(&outside, shut, MOMENT).is_none(), "{open}");
+        assert!(page(&outside, open, LIMIT).is_some() && is_refused(&outside, shut), "{open}");
     }
-    assert!(echoes(&outside, v4(5353), LIMIT) && echoes(&outside, v6(5353), LIMIT));
+    assert!(echoes(&outside, v4(5353)) && echoes(&outside, v6(5353)));
     // Another host of the overlay, by the underlay.
     assert!(page(overlay.lab.host("h2").unwrap().view(), v4(8080), LIMIT).is_some());
     // The host itself; a port of its loopback address is reached by that alone.
     for to in [loopback(8080), loopback(8090), v4(8080)] {
         assert!(page(host.view(), to, LIMIT).is_some(), "{to} from the host");
     }
-    assert!(echoes(host.view(), loopback(5353), LIMIT));
-    assert!(page(&outside, v4(8090), MOMENT).is_none() && page(&outside, v4(8079), MOMENT).is_none());
+    assert!(echoes(host.view(), loopback(5353)));
+    assert!(is_refused(&outside, v4(8090)) && is_refused(&outside, v4(8079)));
     // The container itself and its neighbour, by the host's address.
     docker.start("other", "--network front", "sleep 600");
     let by_host = |container: &str| gets(&docker, container, host.underlay_v4(), 8080);
@@ -150,19 +147,19 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     assert!(page(&outside, v4(8080), LIMIT).is_some(), "who had it has it still");
     // The next of a range, and with none left a refusal.
     for number in [1, 2] {
-        serve(&docker, &format!("range{number}"), "--network front -p 9000-9002:80", 80);
+        docker.serve(&format!("range{number}"), "--network front -p 9000-9002:80", 80);
         assert!(page(&outside, v4(9000 + number), LIMIT).is_some());
     }
     let said = docker.refused("run --name refused --network front -p 9000-9002:80 box sleep 1");
     assert!(said.contains("publishes"), "{said}");
     docker.run("rm -f refused range1 range2");
     // A range onto a range is one port each.
-    serve(&docker, "many", "--network front -p 9100-9102:80-82", 82);
-    assert!(page(&outside, v4(9102), LIMIT).is_some() && page(&outside, v4(9101), MOMENT).is_none());
+    docker.serve("many", "--network front -p 9100-9102:80-82", 82);
+    assert!(page(&outside, v4(9102), LIMIT).is_some() && is_refused(&outside, v4(9101)));
     docker.run("rm -f many");
     // Both families named for a container that has one.
     docker.run(&format!("network create {DRIVER} four"));
-    serve(&docker, "four", "--network four -p 0.0.0.0:8087:80 -p [::]:8087:80", 80);
+    docker.serve("four", "--network four -p 0.0.0.0:8087:80 -p [::]:8087:80", 80);
     assert!(page(&outside, v4(8087), LIMIT).is_some());
     docker.run("rm -f four");
     docker.run("network rm four");
@@ -172,17 +169,18 @@ fn published_ports_are_reached_from_everywhere_and_end_with_their_container() {
     docker.run("rm -f large");
     // An internal network publishes nothing, as Docker's own do.
     let before = published(&overlay).len();
-    serve(&docker, "shut", "--network inside -p 8085:80", 80);
+    docker.serve("shut", "--network inside -p 8085:80", 80);
     assert_eq!(published(&overlay).len(), before);
-    assert!(page(&outside, v4(8085), MOMENT).is_none() && page(host.view(), loopback(8085), MOMENT).is_none());
+    assert!(is_refused(&outside, v4(8085)) && is_refused(host.view(), loopback(8085)));
     // A connection ends with its container, and so does the port, for those that were in use too.
     let mut open = netns::within(outside.namespace(), || load::connect(v4(8080), LIMIT)).unwrap();
     docker.run("rm -f web");
     wait_for("the ports to go", LIMIT, || published(&overlay).is_empty().then_some(())).unwrap();
-    open.set_read_timeout(Some(MOMENT)).unwrap();
+    // Its server is gone, so no answer can be on its way.
+    open.set_read_timeout(Some(RESEND)).unwrap();
     let _ = open.write_all(b"GET /page HTTP/1.0\r\n\r\n");
     assert!(!matches!(open.read(&mut [0; 16]), Ok(length) if length > 0));
-    assert!(page(&outside, v4(8080), MOMENT).is_none() && !echoes(&outside, v4(5353), MOMENT));
+    assert!(is_refused(&outside, v4(8080)) && !echoes(&outside, v4(5353)));
     docker.run("rm -f other shut");
     docker.run("network rm front inside");
     nothing_left(&overlay, "h1");

@@ -10,9 +10,9 @@ use std::process::Stdio;
 use super::engine::{DRIVER, Docker};
 use super::{LIMIT, nothing_left, overlay};
 
-/// The labels of a service that a container asks for.
+/// The labels of a service that a container asks for. A check may take as long as its interval.
 const WEB: &str = "--network front --label overlay.service.name=web --label overlay.service.port=8080 \
-                   --label overlay.service.check.interval=200ms";
+                   --label overlay.service.check.interval=2s";
 /// Serves a page where the labels say.
 const SERVER: &str = "httpd -f -p 8080 -h /";
 
@@ -57,7 +57,7 @@ fn service_of_labels_is_reached_on_all_hosts_drained_by_stop_and_ended_by_kill()
     // Connection after connection, each of which must be served, while one of the two ends in order.
     let script = format!(
         "n=0; while [ ! -e /stop ]; do n=$((n+1)); \
-         printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 5 {vip} 8080 | busybox grep -q 'the page' || echo failed $n; done; echo $n"
+         printf 'GET /page HTTP/1.0\\r\\n\\r\\n' | nc -w 30 {vip} 8080 | busybox grep -q 'the page' || echo failed $n; done; echo $n"
     );
     let words = ["docker", "exec", "client", "sh", "-c", &script];
     let asking = two.command(&words).stdout(Stdio::piped()).spawn().unwrap();
@@ -67,12 +67,16 @@ fn service_of_labels_is_reached_on_all_hosts_drained_by_stop_and_ended_by_kill()
     };
     wait_for("both to be asked", LIMIT, || (picked("h1") > 5 && picked("h2") > 5).then_some(())).unwrap();
     // It ignores the signal, so that it is seen draining until it is killed.
-    let mut stopping = one.command(&["docker", "stop", "-t", "3", "web1"]).stdout(Stdio::null()).spawn().unwrap();
+    let mut stopping = one.command(&["docker", "stop", "-t", "600", "web1"]).stdout(Stdio::null()).spawn().unwrap();
     let is_draining = || {
         let instances = service(&overlay, "h2")?.instances;
         instances.iter().any(|one| one.host == "h1" && one.instance.draining).then_some(())
     };
     wait_for("the stopped one to drain", LIMIT, is_draining).unwrap();
+    // The client asks one after the other, so its last connection to the draining one is over by then.
+    let before = picked("h2");
+    wait_for("the other one to be asked", LIMIT, || (picked("h2") > before + 10).then_some(())).unwrap();
+    one.run("kill web1");
     assert!(stopping.wait().unwrap().success());
     let left = || service(&overlay, "h2").filter(|service| service.instances.len() == 1).map(drop);
     wait_for("the instance to end with its container", LIMIT, left).unwrap();

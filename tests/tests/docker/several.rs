@@ -12,7 +12,7 @@ use super::{LIMIT, nothing_left, overlay};
 
 /// A container that is a service and has a port.
 const WEB: &str = "--name web -p 8080:80 --label overlay.service.name=web --label overlay.service.port=80 \
-                   --label overlay.service.check.interval=200ms";
+                   --label overlay.service.check.interval=1s";
 
 /// The container speaks to the other host from its addresses in this network.
 fn assert_routes(docker: &Docker<'_>, network: &str) {

@@ -1,6 +1,7 @@
 //! What dockerd 20.10 was recorded to send, call by call, replayed against the plugin: all of it is answered in time and as
 //! dockerd needs it. Addresses, pools and address spaces are those that this plugin gave.
 
+use overlay_netns_harness::timing::within;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -219,7 +220,7 @@ impl Replay {
 fn timed(socket: &Path, path: &str, body: &str) -> Value {
     let began = Instant::now();
     let (status, answer) = call(socket, path, body);
-    assert!(began.elapsed() < ANSWER, "{path} took {:?}: {body}", began.elapsed());
+    within(path, ANSWER, began.elapsed());
     assert_eq!(status, 200, "{path} {body}: {answer}");
     assert_eq!(answer.get("Err"), answer.get("Error"), "both kinds of drivers are told: {answer}");
     answer

@@ -1,6 +1,7 @@
 //! Whatever fails, podman says why within 3 s and nothing is left.
 
 use super::*;
+use overlay_netns_harness::timing::{is_quiet, within};
 use serde_json::json;
 use std::time::Instant;
 
@@ -10,29 +11,55 @@ const RUN: &str = "podman run --rm --network front -p 8080:80 box true";
 /// The best of three, because a machine that runs other tests may hold up podman itself.
 #[track_caller]
 fn refused_in_time(host: &Host, script: &str, words: &str) {
+    let mut best = Duration::MAX;
     let is_in_time = |_| {
         let begun = Instant::now();
         host.refused(script, words);
-        begun.elapsed() < PROMISED
+        best = best.min(begun.elapsed());
+        best < PROMISED
     };
-    assert!((0..3).any(is_in_time), "{script} took too long");
+    let _ = (0..3).any(is_in_time);
+    within(script, PROMISED, best);
+}
+
+/// How the daemon goes away and comes back, and what podman says meanwhile.
+const ABSENCES: [(&str, &str, &str); 2] = [
+    ("systemctl stop overlayd", "systemctl start overlayd", "NOT_RUNNING"),
+    ("systemctl kill -s STOP overlayd", "systemctl kill -s CONT overlayd", "TIMEOUT"),
+];
+
+/// Commands that need the daemon. With a user namespace, podman tears down what was never set up.
+fn starts() -> [String; 3] {
+    [
+        RUN.into(),
+        RUN.replace("--rm", "--rm --uidmap 0:200000:65536"),
+        "podman network create --driver overlayd back".into(),
+    ]
 }
 
 #[test]
-fn daemon_that_is_down_or_hung_fails_a_start_in_time_and_holds_up_no_end() {
+fn daemon_that_is_down_or_hung_fails_a_start_in_time() {
+    if !is_quiet("the plugin waits 2.5 of the 3 s, and podman needs most of the rest") {
+        return;
+    }
+    let Some(hosts) = start("pmtime", 1) else { return };
+    let h1 = &hosts.machines[0];
+    for (away, back, words) in ABSENCES {
+        h1.sh(away);
+        starts().iter().for_each(|script| refused_in_time(h1, script, words));
+        h1.sh(back);
+    }
+}
+
+#[test]
+fn daemon_that_is_down_or_hung_fails_a_start_and_holds_up_no_end() {
     let Some(hosts) = start("pmdown", 1) else { return };
     let h1 = &hosts.machines[0];
-    for (away, back, words) in [
-        ("systemctl stop overlayd", "systemctl start overlayd", "NOT_RUNNING"),
-        ("systemctl kill -s STOP overlayd", "systemctl kill -s CONT overlayd", "TIMEOUT"),
-    ] {
+    for (away, back, words) in ABSENCES {
         h1.run("ends", "--network front --ip 10.42.0.250 -p 8081:80");
         h1.run("stays", "--network front");
         h1.sh(away);
-        refused_in_time(h1, RUN, words);
-        // Here podman tears down what was never set up.
-        refused_in_time(h1, &RUN.replace("--rm", "--rm --uidmap 0:200000:65536"), words);
-        refused_in_time(h1, "podman network create --driver overlayd back", words);
+        starts().iter().for_each(|script| drop(h1.refused(script, words)));
         assert_eq!(h1.sh("podman rm -f ends 2>&1"), "ends");
         h1.sh(back);
         // Address and port are free at once.

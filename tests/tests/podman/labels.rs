@@ -25,7 +25,7 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
     let db = &h2.addresses("db", "front")[0];
     h1.sh("podman network create --driver overlayd --opt network=front --opt overlay.label.role=app apps
            podman pod create --network front --label role=app pod1; echo open | podman secret create word -");
-    h1.until(&format!("podman run --rm --network front --label role=app box fetch {db}"));
+    h1.until(&format!("podman run --rm --network front --label role=app box fetch {db} 3"));
     for (options, passes) in [
         ("--network front --label role=app", true),
         ("--network front:overlay.label.role=web", true),
@@ -39,11 +39,15 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
         ("--network front --label role=web", true),
         ("--network front", false),
     ] {
-        assert_eq!(h1.succeeds(&format!("podman run --rm {options} box fetch {db}")), passes, "{options}");
+        let fetch = format!("podman run --rm {options} box fetch {db}");
+        match passes {
+            true => drop(h1.sh(&fetch)),
+            false => hosts.assert_dropped(h1, &format!("{fetch} 3")),
+        }
     }
     // A pod from a manifest tells its labels only when it runs; its first packet waits for them.
-    for (role, end) in [("app", "0"), ("other", "143")] {
-        play(h1, role, &format!("role: {role}"), &format!("fetch, {db}"));
+    for (role, seconds, end) in [("app", 30, "0"), ("other", 3, "143")] {
+        play(h1, role, &format!("role: {role}"), &format!("fetch, {db}, '{seconds}'"));
         assert_eq!(h1.sh(&format!("podman wait {role}-box")), end);
     }
     let elsewhere = "--root /var/lib/containers/other --runroot /run/other --tmpdir /run/other/tmp";
@@ -65,7 +69,7 @@ fn labels_make_instances_of_a_service_that_end_with_their_container() {
     assert_eq!(h2.answers("client", "shop.svc.overlay.internal"), "one");
     play(h1, "two", "overlay.service.name: shop, overlay.service.port: '80'", "serve");
     h1.sh("podman rm -f one");
-    h2.until("podman exec client fetch shop.svc.overlay.internal | grep '^two '");
+    h2.until("podman exec client fetch shop.svc.overlay.internal 3 | grep '^two '");
     h1.sh("podman pod rm -f two");
     h2.until("! overlayctl instance list | grep shop");
     h1.refused("podman run --rm --network front --label overlay.service.port=80 box true", "name is missing");

@@ -11,19 +11,22 @@ mod ports;
 mod units;
 
 use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, wait_for};
+use overlay_tests::refusal::{POLICY_DROPS, counted};
 use overlay_tests::{can_make_namespaces, lab_name};
 use serde_json::Value;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE.saturating_mul(2);
 
 /// Makes the image `box`. It serves a page with the container's host name and the client's address at port 80, and `fetch` gets one.
+/// Its second argument says after how many seconds it gives up, for a try that is repeated or must fail.
 const IMAGE: &str = r#"
 mkdir -p /tmp/box/bin /tmp/box/etc /tmp/box/www/cgi-bin; cd /tmp/box
 cp /bin/busybox bin; for name in $(busybox --list | grep -vx busybox); do ln -s busybox bin/$name; done
 printf '#!/bin/sh\necho; echo $(hostname) $REMOTE_ADDR\n' >www/cgi-bin/page
-printf '#!/bin/sh\ntimeout 3 wget -qO- "http://$1/cgi-bin/page" & wait $!\n' >bin/fetch
+printf '#!/bin/sh\ntimeout ${2:-30} wget -qO- "http://$1/cgi-bin/page" & wait $!\n' >bin/fetch
 printf '#!/bin/sh\ntrap exit TERM; httpd -h /www; sleep 3600 & wait\n' >bin/serve
 chmod +x www/cgi-bin/page bin/fetch bin/serve; cp bin/fetch /usr/bin; ln -s busybox /usr/bin/wget
 tar -c . | podman import -q -c 'CMD ["serve"]' -c LABEL=role=web - box
@@ -55,6 +58,21 @@ fn start(subject: &str, count: usize) -> Option<Hosts> {
     Some(Hosts { machines, lab })
 }
 
+impl Hosts {
+    /// Runs a script whose connection must fail, and waits until one of the hosts has counted a drop.
+    #[track_caller]
+    fn assert_dropped(&self, host: &Host, script: &str) {
+        let has_passed = counted(|| Ok(self.machines.iter().map(Host::drops).sum()), || Ok(host.succeeds(script)));
+        assert!(matches!(has_passed, Ok(false)), "{script}: {has_passed:?}");
+    }
+
+    /// The same for one attempt of a container to get a page.
+    #[track_caller]
+    fn assert_misses(&self, host: &Host, from: &str, to: &str) {
+        self.assert_dropped(host, &format!("podman exec {from} fetch {} 1", in_url(to)));
+    }
+}
+
 impl Host {
     /// What a script printed; it must succeed.
     #[track_caller]
@@ -82,10 +100,12 @@ impl Host {
             .map_or_else(|_| self.sh(script), |(said, _)| said.trim().to_owned())
     }
 
-    /// Starts a container of the image, whose host name is its name.
+    /// Starts a container of the image, whose host name is its name, and waits until it listens.
     #[track_caller]
     fn run(&self, name: &str, options: &str) {
-        self.sh(&format!("podman run -d --name {name} --hostname {name} {options} box"));
+        let id = self.sh(&format!("podman run -d --name {name} --hostname {name} {options} box"));
+        let pid = format!("$(cat /run/containers/storage/*-containers/{id}/userdata/pidfile)");
+        self.until(&format!("grep -q ':0050 0*:0000 0A ' /proc/{pid}/net/tcp*"));
     }
 
     #[track_caller]
@@ -103,12 +123,16 @@ impl Host {
     /// The name of the container that answers another one at a name or address.
     #[track_caller]
     fn answers(&self, from: &str, to: &str) -> String {
-        first_word(&self.until(&format!("podman exec {from} fetch {}", in_url(to))))
+        first_word(&self.until(&format!("podman exec {from} fetch {} 3", in_url(to))))
     }
 
-    /// Whether one attempt gets a page.
-    fn reaches(&self, from: &str, to: &str) -> bool {
-        self.succeeds(&format!("podman exec {from} timeout 1 fetch {}", in_url(to)))
+    /// How many packets the policy has dropped, and the kernel for leaving an internal network.
+    fn drops(&self) -> u64 {
+        let drops = &self.json("overlayctl --json status")["drops"];
+        let rules = self.sh("nft list ruleset | grep 'outside of an internal network' || true");
+        let in_kernel =
+            rules.lines().filter_map(|rule| rule.split_once("packets ")?.1.split(' ').next()?.parse::<u64>().ok());
+        POLICY_DROPS.iter().filter_map(|reason| drops[reason].as_u64()).chain(in_kernel).sum()
     }
 
     /// Waits until nothing is left of any container: no endpoint, link, port, address in use, record or process.

@@ -11,10 +11,10 @@ fn container_in_a_bridge_and_the_overlay_finds_names_and_ways_of_both_at_every_s
     h1.run("near", "--network local");
     h1.sh("pgrep -x aardvark-dns");
     let [far4, far6] = h2.addresses("far", "front");
-    h1.until("podman run --rm --network front box fetch far");
+    h1.until("podman run --rm --network front box fetch far 3");
     // The order of the networks, and of their servers, is left to chance at each start, and put right a moment later.
     let script = format!(
-        "for try in $(seq 100); do grep -q \"^search dns.podman\" /etc/resolv.conf && sed -n 2p /etc/resolv.conf | grep -q 10.42 && break
+        "for try in $(seq 3000); do grep -q \"^search dns.podman\" /etc/resolv.conf && sed -n 2p /etc/resolv.conf | grep -q 10.42 && break
          sleep 0.01; done; cat /etc/resolv.conf; for to in far near {far4} [{far6}]; do fetch $to | cut -d\" \" -f1; done
          ip route get 192.0.2.2 | cut -d\" \" -f3"
     );

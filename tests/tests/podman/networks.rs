@@ -30,12 +30,12 @@ fn networks_are_apart_and_a_container_in_two_keeps_its_ports_and_names_as_they_c
     };
     reaches_both();
     leads("back");
-    assert!(h2.addresses("db", "back").iter().all(|db| !h2.reaches("web", db)));
+    h2.addresses("db", "back").iter().for_each(|db| hosts.assert_misses(h2, "web", db));
 
     // podman takes the server of names away with the network; the first question after that is answered all the same.
     assert_eq!(first_word(&h1.sh("podman network disconnect back app; podman exec app fetch web")), "web");
     leads("front");
-    assert!(!h1.reaches("app", &h2.addresses("db", "back")[0]));
+    hosts.assert_misses(h1, "app", &h2.addresses("db", "back")[0]);
     h1.sh("podman network connect --alias extra back app");
     reaches_both();
     leads("back");
@@ -70,7 +70,8 @@ fn internal_network_has_no_way_out_and_no_ports() {
     h1.run("inner", "--network vault -p 8080:80");
     h1.run("closed", "--network closed");
     assert_eq!([h1.answers("inner", "db"), h1.answers("open", "192.0.2.2:8000")], ["db", "outside"]);
-    assert!(!h1.reaches("inner", "192.0.2.2:8000") && !h1.reaches("closed", "192.0.2.2:8000"));
+    hosts.assert_misses(h1, "inner", "192.0.2.2:8000");
+    hosts.assert_misses(h1, "closed", "192.0.2.2:8000");
     assert!(!h1.sh("overlayctl nat list").contains("8080"));
     // The other network of a container gives it both.
     h1.sh("podman network connect front inner");

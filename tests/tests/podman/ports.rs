@@ -34,7 +34,7 @@ fn ports_open_where_they_are_asked_for_in_both_families() {
     let unheard = || h1.sh("podman exec web awk '/^Udp: [0-9]/ { print $3 }' /proc/net/snmp");
     assert_eq!(unheard(), "0");
     h2.sh("timeout 1 busybox nslookup -port=5300 name 192.0.2.1 || true");
-    assert_ne!(unheard(), "0");
+    wait_for("the datagram to be counted", LIMIT, || (unheard() != "0").then_some(())).unwrap();
 
     // podman holds the port in IPv4 only; a program that has it in IPv6 is in the way, and so is a port published by hand.
     let namespace = hosts.lab.view("h1").unwrap();

@@ -29,7 +29,7 @@ fn quadlet_unit_has_its_address_and_port_after_every_restart_reboot_and_crash() 
         for (to, name) in [("10.42.0.250", "web"), ("web", "web"), ("shop.svc.overlay.internal", "web")] {
             assert_eq!(h2.answers("client", to), name, "{step}: {to}");
         }
-        let pages = [8080, 8081].map(|port| first_word(&h2.until(&format!("fetch 192.0.2.1:{port}"))));
+        let pages = [8080, 8081].map(|port| first_word(&h2.until(&format!("fetch 192.0.2.1:{port} 3"))));
         assert_eq!(pages, ["web", "always"], "{step}");
         assert_eq!(h1.sh("overlayctl endpoint list | grep -c 10.42.0."), "2", "{step}");
         assert!(!h1.sh("journalctl -b -u web -u podman-restart").contains("plugin"), "{step}");
