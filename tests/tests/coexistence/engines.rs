@@ -41,15 +41,12 @@ fn internal_network_gets_no_names_whichever_firewall_keeps_it_in() {
             container
         })
         .collect();
-    let is_answered = |container: &View| {
-        sh(container, "dig +short +time=1 +tries=1 @10.42.1.1 h2.node.overlay.internal || true").trim() == "10.42.2.1"
-    };
-    until("the ordinary network to be answered", || is_answered(&containers[ENCLOSURES.len()]));
-    std::thread::scope(|scope| {
-        for (container, enclose) in containers.iter().zip(ENCLOSURES) {
-            scope.spawn(move || until(&format!("silence after `{enclose}`"), || !is_answered(container)));
-        }
-    });
+    let (enclosed, ordinary) = (&containers[..ENCLOSURES.len()], &containers[ENCLOSURES.len()]);
+    until("the ordinary network to be answered", || has_names(ordinary, "10.42.1.1"));
+    assert!(!lack_names(std::slice::from_ref(ordinary), ordinary), "the control");
     let unheard = || sh(&h1, "nft list set inet overlay unheard").matches("\"br").count();
     until("the daemon to know all of them", || unheard() == ENCLOSURES.len());
+    for (container, enclose) in enclosed.chunks(1).zip(ENCLOSURES) {
+        assert!(lack_names(container, ordinary), "there is an answer after `{enclose}`");
+    }
 }

@@ -3,7 +3,6 @@
 use super::*;
 use overlay_netns_harness::nft;
 use overlay_tests::{Certified, Conversation, Echo};
-use std::net::IpAddr;
 
 /// What `ufw default deny incoming` comes to.
 const UFW: &str = "table inet filter {

@@ -5,7 +5,7 @@ use overlay_netns_harness::newest::Newest;
 use overlay_netns_harness::nft;
 use overlay_tests::page::Block;
 use overlay_tests::{Conversation, Echo, can_have, can_use};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 /// The programs are written in Python, and start slowly on a busy machine.
 const SLOW: Duration = Duration::from_secs(120);
@@ -69,14 +69,18 @@ impl Scene {
     }
 
     fn has_names(&self, server: &str) -> bool {
-        let question = format!("dig +short +time=1 +tries=1 @{server} h2.node.overlay.internal || true");
-        sh(&self.overlay.container("h1c1").view, &question).trim() == "10.42.2.1"
+        has_names(&self.overlay.container("h1c1").view, server)
+    }
+
+    /// Whether the container gets no names while its host does.
+    fn lacks_names(&self) -> bool {
+        lack_names(std::slice::from_ref(&self.overlay.container("h1c1").view), &self.overlay.lab.view("h1").unwrap())
     }
 
     #[track_caller]
     fn wait_everything_works(&self) {
         for (from, to) in &self.ways {
-            until(&format!("{} to reach {to}", from.namespace()), || connects(from, *to));
+            until(&format!("{} to reach {to}", from.namespace()), || connects(from, *to, Duration::from_secs(1)));
         }
         until("names", || self.has_names("10.42.1.1") && self.has_names("fd42:0:0:1::1"));
     }
@@ -118,8 +122,7 @@ impl Scene {
     }
 }
 
-fn connects(from: &View, to: SocketAddr) -> bool {
-    let limit = Duration::from_secs(1);
+fn connects(from: &View, to: SocketAddr, limit: Duration) -> bool {
     Conversation::open(from.namespace(), to, limit).and_then(|mut talk| talk.exchange(limit)).is_ok()
 }
 
@@ -131,7 +134,7 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     let before = policy_table(&scene);
     let own =
         Echo::start(scene.overlay.lab.view("h1").unwrap().namespace(), "10.42.1.1:7000".parse().unwrap()).unwrap();
-    assert!(connects(&scene.overlay.container("h1c1").view, own.address()));
+    assert!(connects(&scene.overlay.container("h1c1").view, own.address(), LIMIT));
     assert!(policy_table(&scene).contains("# count"), "this nft does not count elements");
     // A saved ruleset must load with this nft too.
     let saved = scene.newest.sh("nft list ruleset | sed '/^table netdev/,/^}/d'").unwrap();
@@ -148,7 +151,7 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     scene.follow_guide("firewall-cmd");
     scene.mend("drops forwarded packets");
     assert!(scene.newest.sh("nft list table inet firewalld").unwrap().contains("udp dport 51821 accept"));
-    assert!(!scene.has_names("10.42.1.1") && scene.named().iter().any(|found| found.what.contains("containers ask")));
+    assert!(scene.lacks_names() && scene.named().iter().any(|found| found.what.contains("containers ask")));
     scene.mend("published ports");
     scene.mend("drops IPv6 packets");
     scene.mend_bridge();
@@ -164,7 +167,7 @@ fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloade
     scene.follow_guide("ufw allow");
     assert!(scene.newest.sh("iptables -S ufw-user-input").unwrap().contains("udp --dport 51821 -j ACCEPT"));
     scene.mend("drops forwarded packets");
-    assert!(!scene.has_names("10.42.1.1"));
+    assert!(scene.lacks_names());
     scene.mend("containers ask 10.42.1.1");
     scene.mend("containers ask fd42:0:0:1::1");
     scene.mend_bridge();
@@ -183,10 +186,10 @@ fn old_iptables_that_drops_forwarded_packets_is_named_fixed_and_put_back() {
     let rules = || sh(&h1, "iptables-legacy -w -S; ip6tables-legacy -w -S");
     sh(&h1, "iptables-legacy -w -P FORWARD DROP; ip6tables-legacy -w -P FORWARD DROP");
     let before = rules();
-    // The old iptables sends no notification, and the next full look may be half a minute away.
+    // The old iptables sends no notification, so this saves the wait for the next full check.
     nft(h1.namespace(), "table inet nudge { chain c { }; }\n").unwrap();
     until("status to name both chains", || problems(&overlay, "h1", "FORWARD_DROPPED").len() == 2);
-    assert!(!overlay.reaches("h1c1", far.v4.into()));
+    assert!(misses(&overlay, "h1c1", far.v4.into()));
     overlay.lab.ctl("h1", &["doctor", "--fix"]).unwrap();
     for address in [far.v4.to_string(), far.v6.to_string()] {
         wait_reaches(&overlay.container("h1c1").view, &address);

@@ -12,11 +12,18 @@ mod systemd;
 
 use overlay_control::api::Problem;
 use overlay_netns_harness::netns::View;
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, Cluster, HostSpec, ping, run_in, wait_for};
+use overlay_tests::refusal::has_arrived;
+use overlay_tests::silence;
+use overlay_tests::udp_socket;
 use overlay_tests::{Overlay, can_make_namespaces, lab_name};
+use std::net::IpAddr;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+/// How often the daemon checks the host without being told of a change: `FULL_CHECK` in the plumbing crate.
+const FULL_CHECK: Duration = Duration::from_secs(30);
+const LIMIT: Duration = FULL_CHECK.saturating_add(PATIENCE);
 /// The addresses of the machine that [`plug`] makes.
 const MACHINE: [&str; 2] = ["192.168.7.9", "fd07::9"];
 
@@ -49,6 +56,29 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
 fn wait_reaches(from: &View, to: &str) {
     let what = format!("{} to reach {to}", from.namespace());
     until(&what, || ping(from, "-c 1 -W 0.5", to).is_ok_and(|report| report.is_lossless()));
+}
+
+/// Whether an echo request from a container gets no reply.
+fn misses(overlay: &Overlay, from: &str, to: IpAddr) -> bool {
+    silence::misses(&overlay.lab, overlay.container(from).view.namespace(), to).unwrap()
+}
+
+/// Whether one question to a server of names is answered within a second.
+fn has_names(from: &View, server: &str) -> bool {
+    sh(from, &format!("dig +short +time=1 +tries=1 @{server} h2.node.overlay.internal || true")).trim() == "10.42.2.1"
+}
+
+/// Whether h1 answers none of these clients' questions, while it answers the control's, which is sent after them.
+fn lack_names(clients: &[View], control: &View) -> bool {
+    const QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x02h2\x04node\x07overlay\x08internal\0\0\x01\0\x01";
+    let ask = |from: &View| {
+        let socket = udp_socket(from.namespace(), ([0, 0, 0, 0], 0).into()).unwrap();
+        socket.send_to(QUESTION, "10.42.1.1:53").unwrap();
+        socket
+    };
+    let asked: Vec<_> = clients.iter().map(ask).collect();
+    until("the control to be answered", || has_names(control, "10.42.1.1"));
+    !asked.iter().any(has_arrived)
 }
 
 fn problems(overlay: &Overlay, host: &str, code: &str) -> Vec<Problem> {

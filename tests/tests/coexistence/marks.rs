@@ -24,7 +24,7 @@ fn marked_packets_keep_their_route_and_their_tracking_also_after_an_upgrade() {
     for machine in MACHINE {
         wait_reaches(&overlay.container("h1c1").view, machine);
         for mark in MARKS {
-            sh(&h1, &format!("ping -c 1 -W 5 -m {mark} {machine}"));
+            sh(&h1, &format!("ping -c 1 -W 30 -m {mark} {machine}"));
         }
     }
     for mark in MARKS {
@@ -78,7 +78,7 @@ fn rules_of_others_that_take_our_packets_are_named_with_a_setting_that_helps() {
     ] {
         both(rule);
         let advice = advice_for(&overlay, priority);
-        assert!(!overlay.reaches("h1c1", far.v4.into()) && !overlay.reaches("h1c1", far.v6.into()), "{rule}");
+        assert!(misses(&overlay, "h1c1", far.v4.into()) && misses(&overlay, "h1c1", far.v6.into()), "{rule}");
         let setting = advice.rsplit_once("set ").unwrap().1.split(" under").next().unwrap();
         settings += &format!("{setting}\n");
         overlay.cluster.extra.insert("h1".into(), settings.clone());

@@ -56,7 +56,7 @@ fn route_of_the_host_wins_from_when_it_comes_until_it_goes() {
     ] {
         wait_reaches(&container.view, machine);
         sh(&h2, &format!("ip route add {route}"));
-        until(route, || !is_led(&h2, machine) && !overlay.reaches("h2c1", machine.parse().unwrap()));
+        until(route, || !is_led(&h2, machine) && misses(&overlay, "h2c1", machine.parse().unwrap()));
         sh(&h2, &format!("ip route del {route}"));
         wait_reaches(&h2, machine);
     }
@@ -117,6 +117,6 @@ fn machine_behind_a_host_needs_a_route_back_when_translation_is_off() {
         wait_reaches(&overlay.container("h2c1").view, address);
         sh(&machine, &format!("ip route del {back}"));
         wait_reaches(&overlay.container("h1c1").view, address);
-        assert!(!overlay.reaches("h2c1", address.parse().unwrap()), "{address}");
+        assert!(misses(&overlay, "h2c1", address.parse().unwrap()), "{address}");
     }
 }

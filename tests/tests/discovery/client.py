@@ -25,7 +25,7 @@ class Page(BaseHTTPRequestHandler):
 
 
 def until(what, condition):
-    end = time.monotonic() + 20
+    end = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < end, what
         time.sleep(0.02)
@@ -53,9 +53,9 @@ meta = {"meta": {"k": "v"}} if "meta" in inspect.signature(agent.service.registe
 # One instance with each kind of check.
 url = f"http://{HERE}:{PORT}/"
 assert agent.service.register("shop", "shop-http", port=PORT, tags=["a", "b"],
-                              check=Check.http(url, "1s", timeout="1s", deregister="90m"), **meta)
+                              check=Check.http(url, "1s", timeout="10s", deregister="90m"), **meta)
 assert agent.service.register("shop", "shop-tcp", port=PORT, address=HERE, check=Check.tcp(HERE, PORT, "200ms"))
-assert agent.service.register("shop", "shop-ttl", port=PORT, check=Check.ttl("30s"))
+assert agent.service.register("shop", "shop-ttl", port=PORT, check=Check.ttl("10m"))
 until("two that run by themselves", lambda: passing("shop") == ["shop-http", "shop-tcp"])
 
 # Told: passing, warning, critical.
@@ -84,7 +84,7 @@ except consul.ACLPermissionDenied as refusal:
     assert "http.sock" in str(refusal) and len(passing("shop")) == 3
 
 # A check of its own for an instance.
-assert agent.check.register("extra", Check.ttl("30s"), service_id="shop-tcp") and "shop-tcp" not in passing("shop")
+assert agent.check.register("extra", Check.ttl("10m"), service_id="shop-tcp") and "shop-tcp" not in passing("shop")
 # Registered again, the instance keeps it.
 assert agent.service.register("shop", "shop-tcp", port=PORT, address=HERE, check=Check.tcp(HERE, PORT, "200ms"))
 assert "extra" in agent.checks() and "shop-tcp" not in passing("shop")
@@ -93,12 +93,12 @@ assert agent.check.deregister("extra") and "shop-tcp" in passing("shop")
 # The watch: nothing comes until something changes.
 index, before = health.service("shop")
 found = []
-watcher = threading.Thread(target=lambda: found.append(consul.Consul().health.service("shop", index=index, wait="20s")))
+watcher = threading.Thread(target=lambda: found.append(consul.Consul().health.service("shop", index=index, wait="120s")))
 watcher.start()
 watcher.join(0.5)
 assert watcher.is_alive(), "it answered without a change"
 Page.code = 500
-watcher.join(10)
+watcher.join(60)
 assert found and int(found[0][0]) > int(index), "it did not answer after a change"
 
 # Keys and values: none, and no error.

@@ -5,12 +5,13 @@ use std::net::{SocketAddr, TcpStream};
 
 use overlay_netns_harness::{Container, netns, wait_for};
 use overlay_tests::Overlay;
+use overlay_tests::silence::is_closed;
 
 use crate::{Answer, LIMIT, ask, by_file, get, overlay};
 
 /// A request of a container to the address of a host.
 fn ask_from(from: &Container, to: SocketAddr, method: &str, path: &str, body: &str) -> Option<Answer> {
-    let stream = netns::within(from.view.namespace(), || Ok(TcpStream::connect_timeout(&to, LIMIT / 10)?)).ok()?;
+    let stream = netns::within(from.view.namespace(), || Ok(TcpStream::connect_timeout(&to, LIMIT)?)).ok()?;
     exchange(stream, to, method, path, body)
 }
 
@@ -57,7 +58,7 @@ fn containers_find_services_and_register_themselves_where_they_may() {
     }
     // Users of the host may look by this address as well.
     let host = overlay.lab.host("h1").unwrap().view().namespace();
-    let connect = || Ok(TcpStream::connect_timeout(&h1, LIMIT / 10)?);
+    let connect = || Ok(TcpStream::connect_timeout(&h1, LIMIT)?);
     let by_host = |method: &str, path: &str| exchange(netns::within(host, connect).unwrap(), h1, method, path, "");
     assert_eq!(by_host("GET", "/v1/overlay/status").unwrap().status, 200);
     assert_eq!(by_host("PUT", "/v1/agent/maintenance?enable=true").unwrap().status, 403);
@@ -65,7 +66,7 @@ fn containers_find_services_and_register_themselves_where_they_may() {
     let web = r#"{"Name":"inside","Port":80}"#;
     assert_eq!(status(reader, h1, "PUT", "/v1/agent/service/register", web), Some(403), "only where it is allowed");
     // Another host's containers have no business here: its own port is closed to them.
-    assert_eq!(status(writer, h1, "GET", "/v1/catalog/services", ""), None);
+    assert!(is_closed(lab, writer.view.namespace(), h1).unwrap());
 
     // Where it is allowed, a container registers itself and nobody else.
     let register = |body: &str| status(writer, h2, "PUT", "/v1/agent/service/register", body);

@@ -24,7 +24,7 @@ def ids(what):
 
 
 async def until(what, condition):
-    for _ in range(1000):
+    for _ in range(3000):
         if condition():
             return
         await asyncio.sleep(0.02)

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, http_get, netns, ping, wait_for};
+use overlay_tests::silence;
 use overlay_tests::{Certified, Overlay, SharedLab, can_make_namespaces, lab_name};
 use serde_json::{Value, json};
 
@@ -46,7 +47,11 @@ impl Drop for Server {
 }
 
 fn is_closed(overlay: &Overlay, at: &str) -> bool {
-    ["h1c1", "h2c1"].iter().all(|container| page(overlay, container, at.parse().unwrap(), "/").is_none())
+    ["h1c1", "h2c1"].iter().all(|container| is_closed_to(overlay, container, at))
+}
+
+fn is_closed_to(overlay: &Overlay, container: &str, at: &str) -> bool {
+    silence::is_closed(&overlay.lab, overlay.container(container).view.namespace(), at.parse().unwrap()).unwrap()
 }
 
 fn has_problem(overlay: &Overlay, why: &str) -> Option<()> {
@@ -115,7 +120,8 @@ fn rule_that_names_the_port_keeps_it_closed_to_everybody_else() {
     assert_reached(&overlay, "picky", "10.42.1.1", "/", "hello");
     apply(vec![format!("allow tcp/7005 from {} to service:picky", overlay.container("h2c1").v4)]);
     let passes = |container| page(&overlay, container, "10.42.1.1:7005".parse().unwrap(), "/").is_some();
-    wait_for("the rule to count", LIMIT, || (passes("h2c1") && !passes("h1c1")).then_some(())).unwrap();
+    let counts = || is_closed_to(&overlay, "h1c1", "10.42.1.1:7005") && passes("h2c1");
+    wait_for("the rule to count", LIMIT, || counts().then_some(())).unwrap();
     apply(Vec::new());
     deregister(lab, "picky");
 }
@@ -224,8 +230,11 @@ fn registered_port_is_closed_to_internal_networks() {
             let pings = || ping(&inside, "-c 1 -W 1", "10.42.1.1").ok().filter(|report| report.is_lossless());
             wait_for("a way to the host", LIMIT, pings).unwrap();
             for at in [SocketAddr::from(([10, 42, 1, 1], 7007)), SocketAddr::new(vip, 7007)] {
-                let passes = || http_get(inside.namespace(), &at.to_string(), "/").is_ok();
-                wait_for(&format!("{name} to {at}: {is_open}"), LIMIT, || (passes() == is_open).then_some(())).unwrap();
+                let is_right = || match is_open {
+                    true => http_get(inside.namespace(), &at.to_string(), "/").is_ok(),
+                    false => silence::is_closed(lab, inside.namespace(), at).unwrap(),
+                };
+                wait_for(&format!("{name} to {at}: {is_open}"), LIMIT, || is_right().then_some(())).unwrap();
             }
             lab.ctl_ok(host, &["endpoint", "rm", &name]).unwrap();
             lab.ctl_ok(host, &["network", "rm", &name]).unwrap();

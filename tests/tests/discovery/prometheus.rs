@@ -120,7 +120,7 @@ fn prometheus_finds_exactly_what_is_registered() {
             last = targets(lab);
             (last.as_ref() == Some(&expected(ids))).then_some(())
         };
-        let waited = wait_for("the targets", LIMIT, same);
+        let waited = wait_for("the targets", crate::site::START_TIMEOUT, same);
         waited.unwrap_or_else(|error| panic!("{error}: {last:?}")).1
     };
     wait(&["one", "two"]);

@@ -1,7 +1,9 @@
 //! What is refused: wrong bodies with the field named, foreign names for this host, pages in a browser, and nobody from outside.
 
 use anyhow::Context as _;
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::{netns, wait_for};
+use overlay_tests::silence::is_closed;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -82,15 +84,16 @@ fn only_this_host_is_served_under_its_own_name() {
     // Containers come in by their own host's address on the overlay, and other hosts not at all.
     let reached = |namespace: &str, address: &str| {
         let address: SocketAddr = address.parse().unwrap();
-        let connect = || TcpStream::connect_timeout(&address, Duration::from_secs(1)).map(drop).context("refused");
+        let connect = || TcpStream::connect_timeout(&address, LIMIT).map(drop).context("refused");
         netns::within(namespace, connect).is_ok()
     };
+    let is_closed = |namespace: &str, address: &str| is_closed(lab, namespace, address.parse().unwrap()).unwrap();
     let container = overlay.container("h1c1").view.namespace();
     assert!(reached(container, "10.42.1.1:8500"));
     for address in ["10.42.2.1:8500", "127.0.0.1:8500", "192.0.2.1:8500"] {
-        assert!(!reached(container, address), "a container reaches {address}");
+        assert!(is_closed(container, address), "a container reaches {address}");
     }
-    assert!(!reached(lab.host("h2").unwrap().view().namespace(), "192.0.2.1:8500"));
+    assert!(is_closed(lab.host("h2").unwrap().view().namespace(), "192.0.2.1:8500"));
     assert!(reached(lab.host("h1").unwrap().view().namespace(), "127.0.0.1:8500"), "the control");
 }
 
@@ -163,7 +166,7 @@ fn slow_clients_delay_nobody() {
         times[10]
     };
     let before = median();
-    let mut slow = Vec::new();
+    let (mut slow, start) = (Vec::new(), Instant::now());
     for number in 0..200 {
         let mut stream = connect(lab, "h1").unwrap();
         let text = if number % 2 == 0 {
@@ -175,7 +178,9 @@ fn slow_clients_delay_nobody() {
         slow.push(stream);
     }
     let beside = median();
-    assert!(beside < before + Duration::from_millis(100), "{beside:?}, and {before:?} without them");
+    within("an answer beside slow clients", before + Duration::from_millis(100), beside);
+    // The server waits this long for a body: `BODY_WITHIN` in the daemon.
+    within("the stay of the slow clients", Duration::from_secs(10), start.elapsed());
 }
 
 #[test]

@@ -2,10 +2,12 @@
 //! the answers: a field of another type ends them.
 
 use overlay_netns_harness::Lab;
+use overlay_netns_harness::timing::within;
+use overlay_netns_harness::wait_for;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-use crate::{Answer, deregister, get, overlay, put, register};
+use crate::{Answer, LIMIT, deregister, get, overlay, put, register};
 
 /// Fields by their path, with the type that the program decodes them into.
 fn check(value: &Value, fields: &[(&str, &str)]) {
@@ -45,16 +47,23 @@ const ENTRY: &[(&str, &str)] = &[
     ("/0/Checks/0/ServiceTags", "texts"),
 ];
 
-/// Reads as they all do: the second time with the number of the first answer, which waits.
+/// Reads as they all do: the second time with the number of the first answer, which waits. A first result of a check, or
+/// news of an earlier test from the other host, can end the wait, and then both are asked again.
 fn twice(lab: &Lab, path: &str) -> Answer {
     let separator = if path.contains('?') { '&' } else { '?' };
-    let first = get(lab, "h1", path);
-    assert_eq!(first.status, 200, "{path}: {}", first.body);
-    let start = Instant::now();
-    let second = get(lab, "h1", &format!("{path}{separator}index={}&wait=300ms", first.index));
-    assert!(start.elapsed() >= Duration::from_millis(300), "{path} did not wait");
-    assert_eq!((second.index, &second.body), (first.index, &first.body), "{path}");
-    first
+    let undisturbed = || {
+        let first = get(lab, "h1", path);
+        assert_eq!(first.status, 200, "{path}: {}", first.body);
+        let start = Instant::now();
+        let second = get(lab, "h1", &format!("{path}{separator}index={}&wait=300ms", first.index));
+        if second.index > first.index {
+            return None;
+        }
+        assert!(start.elapsed() >= Duration::from_millis(300), "{path} did not wait");
+        assert_eq!((second.index, &second.body), (first.index, &first.body), "{path}");
+        Some(first)
+    };
+    wait_for(&format!("{path} to stay the same"), LIMIT, undisturbed).unwrap().0
 }
 
 #[test]
@@ -93,7 +102,7 @@ fn fabio_registers_itself_renews_and_waits_for_keys_in_peace() {
     let lab = &overlay.lab;
     let _logs = lab.logs_on_failure();
     let body = r#"{"ID":"fabio-h1-9998","Name":"fabio","Tags":null,"Port":9998,"Address":"10.42.1.1","Checks":[
-        {"CheckID":"fabio-ttl","TTL":"15s"},{"HTTP":"http://10.42.1.1:9998/health","Interval":"1s","Timeout":"3s"}]}"#;
+        {"CheckID":"fabio-ttl","TTL":"15m"},{"HTTP":"http://10.42.1.1:9998/health","Interval":"1s","Timeout":"3s"}]}"#;
     register(lab, body);
     put(lab, "/v1/agent/check/update/fabio-ttl", r#"{"Status":"passing","Output":""}"#);
     assert!(get(lab, "h1", "/v1/agent/services").json()["fabio-h1-9998"].is_object());
@@ -110,6 +119,7 @@ fn fabio_registers_itself_renews_and_waits_for_keys_in_peace() {
     let took = start.elapsed();
     assert!(second.status == 404 && second.index == first.index, "{second:?}");
     // As long as was asked for, and not five minutes, which is what counts where nothing is.
-    assert!((Duration::from_secs(1)..Duration::from_secs(10)).contains(&took), "{took:?}");
+    assert!(took >= Duration::from_secs(1), "{took:?}");
+    within("a wait of one second", Duration::from_secs(10), took);
     deregister(lab, "fabio-h1-9998");
 }

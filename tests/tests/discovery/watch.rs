@@ -1,5 +1,6 @@
 //! Waiting for changes: who watches a part is told of its changes, soon, all of them and no others, also over restarts.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::{Lab, wait_for};
 use overlay_tests::can_have;
 use overlay_tests::http::{connect_many, waiting};
@@ -94,7 +95,7 @@ fn numbers_grow_over_restarts_and_registrations_stay() {
         // Who asks with the number of an earlier run is answered at once.
         let start = Instant::now();
         let after = get(lab, "h1", &format!("{path}?index={}&wait=60s", before.index));
-        assert!(start.elapsed() < Duration::from_secs(30), "it waited for a change");
+        within("an answer to the number of an earlier run", Duration::from_secs(30), start.elapsed());
         assert!(after.index > before.index, "{} after {}", after.index, before.index);
         let is_there = || (get(lab, "h1", path).json()[0]["Service"]["ID"] == "kept").then_some(());
         wait_for("the registration", LIMIT, is_there).unwrap();

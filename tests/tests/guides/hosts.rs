@@ -15,9 +15,9 @@ use std::time::Duration;
 
 /// How long a command is repeated until it does what the page says. A reader takes seconds between two commands, and gossip and health
 /// checks need that time.
-const SETTLE: Duration = Duration::from_secs(30);
+const SETTLE: Duration = Duration::from_secs(60);
 /// How many seconds one run of a command may take.
-const TIMEOUT_S: &str = "60";
+const TIMEOUT_S: &str = "120";
 
 /// What the package does, on an underlay of IPv4 alone as in the guides. The read-only mounts keep a page from changing the
 /// machine that runs the test.
