@@ -36,7 +36,20 @@ pub(crate) const MEMBERSHIP: Set = Set {
 /// What containers are promised.
 pub(crate) const CONTAINERS: Set = Set {
     name: "containers",
-    rows: &["add", "absent", "kills", "faults", "dockerd", "neighbours", "hostile", "limits", "shares", "dns"],
+    rows: &[
+        "add",
+        "absent",
+        "kills",
+        "faults",
+        "dockerd",
+        "neighbours",
+        "hostile",
+        "limits",
+        "packets",
+        "slow",
+        "shares",
+        "dns",
+    ],
     open: &[],
     program: "overlay-containers-soak",
 };

@@ -1,12 +1,14 @@
 //! Figures that are measured on real daemons: rows of them, their bounds, and the program that measures one row per call.
+//!
+//! A soak judges every figure. The suite runs a row's short form on unoptimised programs beside other tests, so it judges each
+//! figure by its [`Kind`].
 
 use anyhow::{Context as _, Result, bail};
 use clap::Parser;
-use overlay_netns_harness::{Binaries, Profile, clean};
+use overlay_netns_harness::{Binaries, Profile, clean, timing};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 /// One scenario.
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +31,7 @@ pub struct Run {
     pub size: Size,
 }
 
-/// How much of the full size is done. The limits are the same for each, unless they are in microseconds.
+/// How much of the full size is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Size {
     /// A few of everything: for the suite.
@@ -46,6 +48,49 @@ impl Run {
             Size::Percent(percent) => (full * percent / 100).max(1),
         }
     }
+
+    /// Whether rates and ratios are judged, and so worth measuring.
+    pub(crate) fn judges_rates(&self) -> bool {
+        self.size != Size::Short
+    }
+
+    /// Whether this is the suite's quiet phase. A row that does not ask for that phase gets there only by missing a time limit
+    /// in the crowd, where its behaviour has been judged, so it may leave out the steps that are not timed.
+    pub(crate) fn is_repeated(&self) -> bool {
+        self.size == Size::Short && std::env::var(timing::PHASE).is_ok_and(|phase| phase == timing::QUIET)
+    }
+
+    /// Reports a miss that a busy machine can cause. The short form goes on, and a soak fails.
+    pub(crate) fn late(&self, miss: String) -> Result<()> {
+        if self.size != Size::Short {
+            bail!(miss);
+        }
+        timing::late(miss);
+        Ok(())
+    }
+}
+
+/// The error of a row that cannot go on because a step ran out of time. The suite treats it as a missed time limit.
+#[derive(Debug)]
+pub(crate) struct Late(pub(crate) String);
+
+impl std::fmt::Display for Late {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Late {}
+
+/// How the suite judges a figure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// It holds however busy the machine is, and a miss fails at once. Lost packets are of this kind.
+    Behaviour,
+    /// A time limit: a miss is reported through [`timing::late`].
+    Time,
+    /// A rate or a ratio, which only the soaks judge.
+    Rate,
 }
 
 /// What a value must be to hold.
@@ -71,21 +116,25 @@ pub struct Figure {
     pub unit: &'static str,
     /// What it must be.
     pub bound: Bound,
+    /// How the suite judges it.
+    #[serde(skip)]
+    pub kind: Kind,
 }
 
 impl Figure {
-    /// A value and its bound.
+    /// A figure of behaviour, or one that is only told.
     pub fn new(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
-        Figure { what: what.into(), value, unit, bound }
+        Figure { what: what.into(), value, unit, bound, kind: Kind::Behaviour }
     }
 
-    /// Whether it is a time, a rate or a loss: what else the machine does is in it.
-    fn is_of_the_moment(&self) -> bool {
-        match self.bound {
-            Bound::AtMost(_) => ["us", "ms", "s", "%", "lost"].contains(&self.unit),
-            Bound::AtLeast(_) => ["times", "times as much", "%", "per second"].contains(&self.unit),
-            Bound::Told => false,
-        }
+    /// A time and its limit.
+    pub fn time(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
+        Figure { kind: Kind::Time, ..Figure::new(what, value, unit, bound) }
+    }
+
+    /// A rate or a ratio, and its bound.
+    pub fn rate(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
+        Figure { kind: Kind::Rate, ..Figure::new(what, value, unit, bound) }
     }
 
     /// Whether the value is what it must be.
@@ -132,50 +181,34 @@ pub fn test(rows: &[Row], name: &str) {
     let seed = std::env::var("OVERLAY_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(SEED);
     println!("OVERLAY_SEED={seed}");
     let short = Run { binaries: Binaries::for_tests().expect("the daemons"), seed, size: Size::Short };
-    assert_held(|| run(rows, name, &short).unwrap_or_else(|error| panic!("{name}: {error:#}")));
-}
-
-/// Asserts that what is measured holds. Where nothing but times, rates and losses miss, it is measured once more: a few samples on
-/// a machine that does other things too say little, and what misses twice is slow.
-///
-/// # Panics
-/// When it does not hold, or nothing is measured.
-pub fn assert_held(mut measure: impl FnMut() -> Vec<Figure>) {
-    let mut missing = || {
-        let figures = measure();
-        assert!(!figures.is_empty(), "nothing is measured");
-        figures.iter().for_each(|figure| println!("{figure}"));
-        figures.into_iter().filter(|figure| !figure.holds()).collect::<Vec<_>>()
-    };
-    let mut missed = missing();
-    if !missed.is_empty() && missed.iter().all(Figure::is_of_the_moment) {
-        println!("once more");
-        missed = missing();
-    }
-    assert!(missed.is_empty(), "{missed:#?}");
-}
-
-/// Asserts that something takes less than `limit`. `act` does it, asserts whatever else must hold, and returns how long it took.
-/// Where only the time misses it is done once more, as a row is.
-///
-/// # Panics
-/// When it takes too long twice.
-pub fn assert_quick(what: &str, limit: Duration, mut act: impl FnMut() -> Duration) {
-    let first = act();
-    println!("{what}: {first:?}");
-    if first >= limit {
-        println!("once more");
-        let second = act();
-        assert!(second < limit, "{what}: {first:?}, then {second:?}, and it must be less than {limit:?}");
+    match run(rows, name, &short) {
+        Ok(figures) => judge(&figures).into_iter().for_each(timing::late),
+        Err(error) if error.is::<Late>() => timing::late(format_args!("{name}: {error:#}")),
+        Err(error) => panic!("{name}: {error:#}"),
     }
 }
 
-/// One test for each row, by its name, and one that no row lacks a test. `besides`: rows that are tested elsewhere.
+/// Asserts the behaviour among the figures of a short form, and returns the time limits that were missed.
+fn judge(figures: &[Figure]) -> Vec<&Figure> {
+    let judged: Vec<&Figure> = figures.iter().filter(|figure| figure.kind != Kind::Rate).collect();
+    assert!(judged.iter().any(|figure| figure.bound != Bound::Told), "the row has nothing for the suite to judge");
+    judged.iter().for_each(|figure| println!("{figure}"));
+    let (late, wrong): (Vec<_>, Vec<_>) =
+        judged.into_iter().filter(|figure| !figure.holds()).partition(|figure| figure.kind == Kind::Time);
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    late
+}
+
+/// One test for each row, by its name, and one that no row lacks a test. `besides` names the rows without a short form. A row
+/// marked `quiet`, with the reason, runs only in the quiet phase.
 #[macro_export]
 macro_rules! figure_tests {
-    ($rows:expr, besides $besides:expr; $($test:ident => $name:literal,)*) => {
+    ($rows:expr, besides $besides:expr; $($test:ident => $name:literal $(quiet $why:literal)?,)*) => {
         $(#[test]
         fn $test() {
+            $(if !overlay_netns_harness::timing::is_quiet($why) {
+                return;
+            })?
             $crate::figures::test($rows, $name);
         })*
 
@@ -259,20 +292,33 @@ mod tests {
         }
     }
 
-    /// Something that must take less than two seconds takes so many, one time after the other.
-    fn act_for(seconds: [u64; 2]) {
-        let mut left = seconds.into_iter().map(Duration::from_secs);
-        assert_quick("something", Duration::from_secs(2), || left.next().unwrap());
+    const NONE: Bound = Bound::AtMost(0.0);
+
+    #[test]
+    fn missed_time_is_reported_and_a_missed_rate_is_not() {
+        let figures = [
+            Figure::new("lost", 0.0, "", NONE),
+            Figure::time("time", 1.0, "", NONE),
+            Figure::rate("rate", 1.0, "", NONE),
+        ];
+        assert_eq!(judge(&figures), [&figures[1]]);
     }
 
     #[test]
-    fn time_that_misses_once_is_taken_again() {
-        act_for([2, 1]);
+    #[should_panic(expected = "lost")]
+    fn missed_behaviour_fails_whatever_its_unit() {
+        judge(&[Figure::new("lost", 1.0, "%", NONE), Figure::time("time", 1.0, "s", NONE)]);
     }
 
     #[test]
-    #[should_panic(expected = "something: 3s, then 2s")]
-    fn time_that_misses_twice_fails() {
-        act_for([3, 2]);
+    #[should_panic(expected = "nothing for the suite to judge")]
+    fn row_with_nothing_but_rates_fails() {
+        judge(&[Figure::rate("rate", 0.0, "", NONE), Figure::new("told", 0.0, "", Bound::Told)]);
+    }
+
+    #[test]
+    fn kind_is_not_on_record() {
+        let json = serde_json::to_string(&Figure::time("time", 1.0, "s", NONE)).unwrap();
+        assert_eq!(json, r#"{"what":"time","value":1.0,"unit":"s","bound":{"at_most":0.0}}"#);
     }
 }

@@ -1,17 +1,18 @@
-//! The figures of containers in their short form; `cargo lab soak containers` has the full counts and the same limits.
+//! The figures of containers in their short form; `cargo lab soak containers` has the full counts, and judges the rates.
 
 use overlay_tests::containers::ROWS;
 
 overlay_tests::figure_tests! {
     // How soon dockerd starts without our daemon is among the faults of `--test docker`, which have one running.
-    ROWS, besides ["dockerd"];
-    container_is_attached_in_time => "add",
+    // The rows of limits have only rates; `--test limits` checks their behaviour.
+    ROWS, besides ["dockerd", "limits", "packets"];
+    container_is_attached_in_time => "add" quiet "its limits are tenths of a second of processor time",
     plugins_answer_in_time_without_the_daemon => "absent",
     kills_of_plugin_and_daemon_leave_nothing => "kills",
     faults_get_an_answer_in_time_and_leave_nothing => "faults",
-    neighbours_are_faster_than_wireguard_between_hosts => "neighbours",
+    neighbours_talk_through_the_filter => "neighbours",
     nothing_forged_leaves_a_container => "hostile",
-    rates_are_kept => "limits",
-    flood_of_a_container_takes_no_more_than_its_share => "shares",
-    names_are_answered_beside_floods => "dns",
+    stream_passes_beside_packets_to_a_slow_host_and_to_one_that_is_cut_off => "slow",
+    flood_of_a_container_costs_its_neighbour_few_packets => "shares" quiet "it counts losses beside a flood",
+    names_are_answered_beside_floods => "dns" quiet "it counts losses beside a flood",
 }

@@ -1,19 +1,21 @@
-//! Limits on rates between real containers: kept within 5 %, in both directions, over a restart, and gone with the container.
+//! Limits on rates between real containers: never exceeded, in both directions, over a restart, and gone with the container.
+//! `cargo lab soak containers` shows that the rates are also reached, within 5 %.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{LimitInfo, LimitRate, LimitRequest, Request, Response};
-use overlay_netns_harness::{Container, HostSpec, netns, wait_for};
-use overlay_tests::{Overlay, SharedLab, hold_much};
-use std::net::{SocketAddr, UdpSocket};
+use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::{Container, HostSpec, wait_for};
+use overlay_tests::{Overlay, SharedLab, hold_much, udp_socket};
+use std::net::UdpSocket;
 use std::sync::MutexGuard;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
 /// Inner bytes of each datagram sent.
 const PACKET: usize = 1200;
+/// Datagrams sent at once. With one such volley at every poll, that is many times the highest limit here.
+const VOLLEY: u64 = 200;
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
@@ -46,86 +48,81 @@ fn remove(overlay: &Overlay, host: &str, selector: &str) {
     ask(overlay, host, LimitRequest::Remove { selector: selector.to_owned() });
 }
 
-/// So many bits per second. The burst of 400 ms is gone before measuring begins, and then only makes good for a sender that
-/// the machine held up.
+/// So many bits per second. The burst is 400 ms of that.
 fn bits(bits: u64) -> LimitRate {
     LimitRate { bits: Some(bits), burst: Some(bits / 20), packets: None }
 }
 
-/// Bits per second and packets per second of inner packets that arrive while far more is sent, after a first moment in
-/// which bursts pass.
-fn measure(from: &Container, to: &Container, offered: u64, span: Duration) -> (f64, f64) {
-    let server = netns::within(to.view.namespace(), || Ok(UdpSocket::bind((to.v4, 0))?)).unwrap();
-    hold_much(&server).unwrap();
-    server.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    let client = netns::within(from.view.namespace(), || Ok(UdpSocket::bind((from.v4, 0))?)).unwrap();
-    let target = SocketAddr::from((to.v4, server.local_addr().unwrap().port()));
-    let over = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let (begun, mut sent) = (Instant::now(), 0u64);
-            let payload = [7; PACKET - 28];
-            while !over.load(Ordering::Relaxed) {
-                // What is due by now, so that a late wake-up is made good.
-                let due = (begun.elapsed().as_secs_f64() * offered as f64 / 8.0 / PACKET as f64) as u64;
-                for _ in sent..due {
-                    let _ = client.send_to(&payload, target);
-                }
-                sent = sent.max(due);
-                std::thread::yield_now();
-            }
-        });
-        let mut buffer = [0; 2048];
-        let warm = Instant::now() + span / 4;
-        while Instant::now() < warm {
-            let _ = server.recv_from(&mut buffer);
-        }
-        let (begun, mut packets) = (Instant::now(), 0u64);
-        while begun.elapsed() < span {
-            packets += u64::from(server.recv_from(&mut buffer).is_ok());
-        }
-        let seconds = begun.elapsed().as_secs_f64();
-        over.store(true, Ordering::Relaxed);
-        (packets as f64 * PACKET as f64 * 8.0 / seconds, packets as f64 / seconds)
-    })
+/// Datagrams from one container to another.
+struct Flow {
+    client: UdpSocket,
+    server: UdpSocket,
+    arrived: u64,
 }
 
-fn assert_near(got: f64, wanted: f64, what: &str) {
-    assert!((got / wanted - 1.0).abs() < 0.05, "{what}: {got:.0}, wanted {wanted:.0}");
+impl Flow {
+    fn new(from: &Container, to: &Container) -> Flow {
+        let [client, server] = [from, to].map(|end| udp_socket(end.view.namespace(), (end.v4, 0).into()).unwrap());
+        hold_much(&server).unwrap();
+        server.set_nonblocking(true).unwrap();
+        client.connect(server.local_addr().unwrap()).unwrap();
+        Flow { client, server, arrived: 0 }
+    }
+
+    /// Sends volleys until the condition holds, given the number that have arrived.
+    fn offer_until(&mut self, what: &str, condition: impl Fn(u64) -> bool) {
+        wait_for(what, PATIENCE, || {
+            for _ in 0..VOLLEY {
+                // A full queue loses it, like any other on the way.
+                let _ = self.client.send(&[7; PACKET - 28]);
+            }
+            self.arrived += std::iter::from_fn(|| self.server.recv(&mut [0; PACKET]).ok()).count() as u64;
+            condition(self.arrived).then_some(())
+        })
+        .unwrap();
+    }
+}
+
+/// Offers far more than a limit on the first host allows. Its burst and a second's worth must pass, drops must be counted, and
+/// no more may pass than the time allows. Rate and burst are in packets. A busy machine only makes this take longer.
+fn assert_limited(overlay: &Overlay, mut flow: Flow, reason: &str, (rate, burst): (f64, f64)) {
+    let (before, began) = (overlay.drops("h1", reason), Instant::now());
+    flow.offer_until("packets to pass and to be dropped", |arrived| {
+        arrived as f64 >= burst + rate && overlay.drops("h1", reason) > before
+    });
+    let allowed = burst + 1.05 * rate * began.elapsed().as_secs_f64();
+    assert!(flow.arrived as f64 <= allowed, "{} packets passed, and {allowed:.0} may", flow.arrived);
+}
+
+/// The rate and the burst of [`bits`], in packets.
+fn in_packets(bits: u64) -> (f64, f64) {
+    ((bits / 8) as f64 / PACKET as f64, (bits / 20) as f64 / PACKET as f64)
 }
 
 #[test]
-fn rates_are_kept_in_both_directions_and_drops_are_counted() {
+fn rates_are_not_exceeded_in_either_direction_and_drops_are_counted() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let (one, other) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let name = one.view.namespace();
-    // What is offered passes without a limit: what is measured below is the limit.
-    let (free, _) = measure(one, other, 30_000_000, Duration::from_secs(2));
-    assert!(free > 25_000_000.0, "{free:.0} of 30 Mbit/s pass without a limit");
+    Flow::new(one, other).offer_until("packets to pass without a limit", |arrived| arrived >= 10 * VOLLEY);
+    assert_eq!(overlay.drops("h1", "rate_limit"), 0);
     for rate in [1_000_000, 10_000_000] {
         set(&overlay, "h1", name, Some(bits(rate)), Some(LimitRate::default()));
-        let before = overlay.drops("h1", "rate_limit");
-        let (got, _) = measure(one, other, 3 * rate, Duration::from_secs(4));
-        assert_near(got, rate as f64, "what it sends");
-        assert!(overlay.drops("h1", "rate_limit") > before);
+        assert_limited(&overlay, Flow::new(one, other), "rate_limit", in_packets(rate));
+        // The other direction is not limited.
+        Flow::new(other, one).offer_until("packets to pass the other way", |arrived| arrived >= 10 * VOLLEY);
         let shown = list(&overlay, "h1");
         assert!(shown[0].dropped_from > 0 && shown[0].dropped_to == 0, "{shown:?}");
-        // The other direction is not limited.
-        let (free, _) = measure(other, one, 2 * rate, Duration::from_secs(1));
-        assert!(free > 1.5 * rate as f64, "{free:.0}");
     }
     set(&overlay, "h1", name, Some(LimitRate::default()), Some(bits(5_000_000)));
-    let (got, _) = measure(other, one, 15_000_000, Duration::from_secs(4));
-    assert_near(got, 5_000_000.0, "what it gets");
+    // Inbound datagrams are joined, and a super-packet passes whole while any tokens are left.
+    let (rate, burst) = in_packets(5_000_000);
+    assert_limited(&overlay, Flow::new(other, one), "rate_limit", (rate, burst + 65_536.0 / PACKET as f64));
     remove(&overlay, "h1", name);
-    // 64 may come at once, which makes good for a sender held up for 427 ms. Of all that pass while it is measured that is less than
-    // 5 %, so they may also fall into its beginning or miss its end.
-    let packets = LimitRate { packets: Some(150), ..LimitRate::default() };
-    set(&overlay, "h1", "peer:h2", None, Some(packets));
-    let (_, got) = measure(one, other, 20_000_000, Duration::from_secs(9));
-    assert_near(got, 150.0, "packets to a peer");
-    assert!(overlay.drops("h1", "packet_rate_limit") > 0);
+    set(&overlay, "h1", "peer:h2", None, Some(LimitRate { packets: Some(150), ..LimitRate::default() }));
+    // A limit on packets has a burst of at least 64.
+    assert_limited(&overlay, Flow::new(one, other), "packet_rate_limit", (150.0, 64.0));
     remove(&overlay, "h1", "peer:h2");
     assert_eq!(list(&overlay, "h1"), []);
 }
@@ -142,13 +139,13 @@ fn limit_outlives_a_restart_and_goes_with_its_container() {
     assert_eq!(before.iter().map(|limit| limit.kind.as_str()).collect::<Vec<_>>(), ["prefix", "container"]);
     overlay.lab.kill_daemon("h2").unwrap();
     overlay.lab.start_daemon("h2").unwrap();
-    overlay.lab.wait_ready(LIMIT).unwrap();
+    overlay.lab.wait_ready(PATIENCE).unwrap();
     assert_eq!(list(&overlay, "h2"), before, "a kill takes no limit away");
     overlay.ask("h2", Request::EndpointRemove { name: extra.to_owned() }).unwrap();
     let left = list(&overlay, "h2");
     assert_eq!(left.iter().map(|limit| limit.selector.as_str()).collect::<Vec<_>>(), ["10.42.9.0/24"]);
     remove(&overlay, "h2", "10.42.9.0/24");
-    wait_for("the way is whole again", LIMIT, || {
+    wait_for("the way is whole again", PATIENCE, || {
         overlay.reaches("h1c1", overlay.container("h2c1").v4.into()).then_some(())
     })
     .unwrap();

@@ -1,4 +1,4 @@
-//! The figures of membership in their short form; `cargo lab soak membership` has the full counts and the same limits.
+//! The figures of membership in their short form; `cargo lab soak membership` has the full counts, and judges the rates.
 
 use overlay_tests::membership::ROWS;
 
@@ -9,7 +9,7 @@ overlay_tests::figure_tests! {
     forged_announcements_change_no_route_and_are_shown => "forged",
     inner_source_of_another_owner_is_not_delivered => "spoofed",
     garbage_is_dropped_without_an_answer_and_memory_stays_flat => "garbage",
-    handshake_flood_starves_neither_a_flow_nor_a_join => "flood",
+    handshake_flood_starves_neither_a_flow_nor_a_join => "flood" quiet "it counts losses beside a flood",
     packets_repeated_and_out_of_order_arrive_once => "replay",
     no_inner_packet_is_on_the_underlay => "canary",
     daemons_killed_at_random_instants_lose_nothing => "kills",

@@ -1,9 +1,10 @@
-//! The figures of services in their short form; `cargo lab soak services` has the full counts and the same limits.
+//! The figures of services in their short form; `cargo lab soak services` has the full counts, and judges the rates.
 
 use overlay_tests::services::ROWS;
 
 overlay_tests::figure_tests! {
-    ROWS, besides [];
+    // The row of speed has only ratios; `--test services` sends a stream through a service's address.
+    ROWS, besides ["speed"];
     instance_is_known_everywhere_at_once => "registration",
     killed_instance_fails_no_connect => "killed",
     silent_instance_delays_few_connects => "silent",
@@ -11,7 +12,6 @@ overlay_tests::figure_tests! {
     rolling_drain_fails_nothing => "drain",
     connections_are_spread_as_promised => "balance",
     hosts_choose_alike => "maglev",
-    address_of_a_service_costs_next_to_nothing => "speed",
     watchers_are_told_at_once_and_cost_little => "watch",
     thousands_of_instances_are_known_in_time => "many",
 }

@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::engine::SOCKET;
 use super::pod::Pod;
@@ -53,7 +53,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
                 }
             }
         }
-        figures.push(Figure::new(
+        figures.push(Figure::time(
             format!("daemon {state}, {calls} calls of CNI: slowest answer"),
             slowest,
             "s",
@@ -63,7 +63,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         figures.push(Figure::new(what, f64::from(wrong), "answers", Bound::AtMost(0.0)));
         let (slowest, wrong) = ask_plugin(&plugin.socket, rounds)?;
         let what = format!("daemon {state}, Docker's plugin: slowest answer");
-        figures.push(Figure::new(what, slowest, "s", Bound::AtMost(3.0)));
+        figures.push(Figure::time(what, slowest, "s", Bound::AtMost(3.0)));
         let what = format!("daemon {state}, Docker's plugin: calls that got no error");
         figures.push(Figure::new(what, f64::from(wrong), "calls", Bound::AtMost(0.0)));
     }
@@ -143,7 +143,7 @@ impl Plugin {
         let mut command = lab.command("h1", &[&program])?;
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let plugin = Plugin { child, socket: lab.host("h1")?.path(SOCKET) };
-        wait_for("the plugin's socket", Duration::from_secs(10), || UnixStream::connect(&plugin.socket).ok())?;
+        wait_for("the plugin's socket", LIMIT, || UnixStream::connect(&plugin.socket).ok())?;
         Ok(plugin)
     }
 }

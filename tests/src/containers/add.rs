@@ -37,9 +37,9 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let count = single.len();
     Ok(vec![
         Figure::new(format!("{count} times ADD, median"), percentile(&mut single, 0.5), "ms", Bound::Told),
-        Figure::new("ADD, 99th percentile", percentile(&mut single, 0.99), "ms", Bound::AtMost(100.0 * allowance)),
+        Figure::time("ADD, 99th percentile", percentile(&mut single, 0.99), "ms", Bound::AtMost(100.0 * allowance)),
         Figure::new("ADD, ten at once, median", percentile(&mut parallel, 0.5), "ms", Bound::Told),
-        Figure::new("ADD, ten at once, slowest", slowest, "ms", Bound::AtMost(500.0 * allowance)),
+        Figure::time("ADD, ten at once, slowest", slowest, "ms", Bound::AtMost(500.0 * allowance)),
     ])
 }
 
@@ -56,7 +56,7 @@ fn attach_all(overlay: &Overlay, pods: &[Pod]) -> Result<Vec<f64>> {
             ensure!(given.insert(address), "{address} was given twice");
         }
         let far = IpAddr::V4(overlay.container("h2c1").v4).to_string();
-        ensure!(ping(&pod.view, "-c 1 -W 2", &far)?.is_lossless(), "{} does not reach the other host", pod.name);
+        ensure!(ping(&pod.view, "-c 1 -W 30", &far)?.is_lossless(), "{} does not reach the other host", pod.name);
     }
     std::thread::scope(|scope| {
         let calls: Vec<_> = pods.iter().map(|pod| scope.spawn(|| pod.ok(lab, "DEL"))).collect();

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::{Bound, Figure, LIMIT, Run, Size, pair, percentile, stream};
+use super::{Bound, Figure, LIMIT, Run, pair, percentile, stream};
 use crate::processors::pin;
 use crate::{Overlay, resident_kib, udp_socket};
 
@@ -17,6 +17,8 @@ use crate::{Overlay, resident_kib, udp_socket};
 const MIN_RATE: f64 = 30_000.0;
 /// Questions of one client under way.
 const WINDOW: usize = 64;
+/// Questions in the short form, each of which must be answered.
+const QUESTIONS: u64 = 20_000;
 /// Questions per second at which the time of each is measured.
 const PACE: u64 = 10_000;
 /// Questions per second of the honest client beside a flood.
@@ -29,23 +31,26 @@ const GROWTH_KIB: f64 = 1024.0;
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overlay = pair("dnsload", run, &[2, 1], Topology::Routed)?;
     let server = SocketAddr::new(overlay.lab.host("h1")?.overlay_v4().into(), 53);
-    let seconds = run.count(10, 2);
-    let mut figures = capacity(&overlay, server, Duration::from_secs(seconds))?;
-    let client = overlay.container("h1c1");
-    // Not more than one of five: what the machine does besides is not the server's.
-    let calm = paced(client, server, PACE, Duration::from_secs(seconds))?;
-    let what = format!("at {} a second: {}", PACE, calm.total);
-    figures.push(Figure::new(format!("{what} questions without an answer"), calm.lost(), "lost", Bound::AtMost(0.0)));
-    figures.push(Figure::new(format!("{what} answers, median"), calm.percentile_ms(0.5), "ms", Bound::Told));
-    // The suite runs beside other things on an unoptimized build.
-    let bound = if run.size == Size::Short { 10.0 } else { 1.0 };
-    figures.push(Figure::new(
-        format!("{what} answers, 99th percentile"),
-        calm.percentile_ms(0.99),
-        "ms",
-        Bound::AtMost(bound),
-    ));
+    let mut figures = if run.judges_rates() {
+        speed(&overlay, server, Duration::from_secs(run.count(10, 2)))?
+    } else {
+        ask_ahead(overlay.container("h1c1"), server, |asked| asked < QUESTIONS)?;
+        Vec::new()
+    };
     figures.extend(flood(&overlay, server, run)?);
+    Ok(figures)
+}
+
+/// How many questions the server answers, and how it keeps up with an even rate.
+fn speed(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec<Figure>> {
+    let mut figures = capacity(overlay, server, time)?;
+    let calm = paced(overlay.container("h1c1"), server, PACE, time)?;
+    let what = format!("at {} a second: {}", PACE, calm.total);
+    figures.extend([
+        Figure::new(format!("{what} questions without an answer"), calm.lost(), "lost", Bound::AtMost(0.0)),
+        Figure::new(format!("{what} answers, median"), calm.percentile_ms(0.5), "ms", Bound::Told),
+        Figure::rate(format!("{what} answers, 99th percentile"), calm.percentile_ms(0.99), "ms", Bound::AtMost(1.0)),
+    ]);
     Ok(figures)
 }
 
@@ -90,30 +95,39 @@ impl ServerThread {
 fn capacity(overlay: &Overlay, server: SocketAddr, time: Duration) -> Result<Vec<Figure>> {
     let thread = ServerThread::find(overlay.lab.daemon_pid("h1")?)?;
     pin(thread.id, 0)?;
-    let socket = client_socket(overlay.container("h1c1"), server)?;
     let (used, began) = (thread.used()?, Instant::now());
-    let (mut asked, mut answered) = (0_u64, 0_u64);
-    let mut reply = [0; 512];
-    while began.elapsed() < time {
-        while asked - answered < WINDOW as u64 {
-            socket.send(&question(asked as u16))?;
-            asked += 1;
-        }
-        let length = socket.recv(&mut reply).context("a question was not answered")?;
-        ensure!(is_answer(&reply[..length]), "a wrong answer");
-        answered += 1;
-    }
+    let answered = ask_ahead(overlay.container("h1c1"), server, |_| began.elapsed() < time)?;
     let rate = answered as f64 / began.elapsed().as_secs_f64();
     let per_second = answered as f64 / (thread.used()? - used).as_secs_f64();
     Ok(vec![
         Figure::new("answers in a second, the server pinned to one processor", rate, "", Bound::Told),
-        Figure::new(
+        Figure::rate(
             "answers in a second of the server's processor time",
             per_second,
             "per second",
             Bound::AtLeast(MIN_RATE),
         ),
     ])
+}
+
+/// Keeps a window of questions under way while `goes_on` says so, given the number asked. Every question must be answered.
+/// Returns how many there were.
+fn ask_ahead(container: &Container, server: SocketAddr, goes_on: impl Fn(u64) -> bool) -> Result<u64> {
+    let socket = client_socket(container, server)?;
+    let (mut asked, mut answered) = (0_u64, 0_u64);
+    let mut reply = [0; 512];
+    loop {
+        while asked - answered < WINDOW as u64 && goes_on(asked) {
+            socket.send(&question(asked as u16))?;
+            asked += 1;
+        }
+        if answered == asked {
+            return Ok(answered);
+        }
+        let length = socket.recv(&mut reply).context("a question was not answered")?;
+        ensure!(is_answer(&reply[..length]), "a wrong answer");
+        answered += 1;
+    }
 }
 
 fn client_socket(container: &Container, server: SocketAddr) -> Result<UdpSocket> {
@@ -255,7 +269,7 @@ fn flood(overlay: &Overlay, server: SocketAddr, run: &Run) -> Result<Vec<Figure>
     Ok(vec![
         Figure::new("garbage sent", rate, "datagrams a second", Bound::Told),
         Figure::new("answered meanwhile of 1,000 questions a second", share, "%", Bound::AtLeast(99.0)),
-        Figure::new("their 99th percentile", asked.percentile_ms(0.99), "ms", Bound::AtMost(100.0)),
+        Figure::time("their 99th percentile", asked.percentile_ms(0.99), "ms", Bound::AtMost(100.0)),
         Figure::new("memory grown by garbage", grown, "KiB", Bound::AtMost(GROWTH_KIB)),
     ])
 }
@@ -278,6 +292,9 @@ fn paced_gently(container: &Container, server: SocketAddr, rate: u64, time: Dura
                 let id = usize::from(u16::from_be_bytes([reply[0], reply[1]]));
                 if let (true, Some(at)) = (is_answer(&reply[..length]), sent.get(id)) {
                     times.push((began.elapsed().as_nanos() as u64 - at.load(Ordering::Acquire)) as f64 / 1e9);
+                }
+                if times.len() as u64 == total {
+                    break;
                 }
             }
             times

@@ -47,6 +47,6 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     Ok(vec![
         Figure::new(format!("{what} {rounds}: daemon running"), slowest[0], "s", Bound::Told),
         Figure::new(format!("{what} {rounds}: daemon hung"), slowest[1], "s", Bound::Told),
-        Figure::new(format!("{what} {rounds}: daemon stopped"), slowest[2], "s", Bound::AtMost(5.0)),
+        Figure::time(format!("{what} {rounds}: daemon stopped"), slowest[2], "s", Bound::AtMost(5.0)),
     ])
 }

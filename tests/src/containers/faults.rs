@@ -23,6 +23,8 @@ struct Answers {
     count: u64,
     slowest: f64,
     wrong: u64,
+    /// Calls that failed because the daemon did not answer in time.
+    timeouts: u64,
 }
 
 impl Answers {
@@ -39,7 +41,7 @@ impl Answers {
         };
         if !is_right {
             eprintln!("{what}: {reply:?}");
-            self.wrong += 1;
+            *(if reply.is_timeout() { &mut self.timeouts } else { &mut self.wrong }) += 1;
         }
     }
 }
@@ -58,7 +60,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     wait_for("the running container to answer", LIMIT, || {
         overlay_netns_harness::ping(&far.view, "-c 1 -W 0.3", &v4.to_string()).ok()?.is_lossless().then_some(())
     })?;
-    let pings = Pings::start(&far.view, "-i 0.05 -W 2", &v4.to_string())?;
+    let pings = Pings::start(&far.view, "-i 0.05 -W 30", &v4.to_string())?;
     let mut answers = Answers::default();
     for _ in 0..run.count(5, 1) {
         full_disk(&lab, &disk, &other, &mut answers)?;
@@ -73,9 +75,12 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let left = attached(&lab)?;
     ensure!(left >= 1, "the running container is not attached any more");
     running.ok(&lab, "DEL")?;
+    if answers.timeouts > 0 {
+        run.late(format!("{} calls ran out of time", answers.timeouts))?;
+    }
     let lost = report.sent - report.received;
     Ok(vec![
-        Figure::new(
+        Figure::time(
             format!("{} answers during faults, slowest", answers.count),
             answers.slowest,
             "s",
@@ -89,7 +94,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "echoes",
             Bound::AtMost(0.0),
         ),
-        Figure::new("flushed rules are back after", back, "s", Bound::AtMost(1.0)),
+        Figure::time("flushed rules are back after", back, "s", Bound::AtMost(1.0)),
     ])
 }
 

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd as _;
 use super::{Bound, Figure, LIMIT, Run, pair};
 use crate::forge::{ipv4, udp};
 use crate::traffic::bind_device;
-use crate::{Capture, Overlay, udp_socket};
+use crate::{Capture, Overlay, hold_much, udp_socket};
 
 /// Forged packets to one that is honest.
 const HONEST_EVERY: u64 = 100;
@@ -140,12 +140,17 @@ impl Place<'_> {
         let arrivals = [honest(near.view.namespace())?, honest(far.view.namespace())?];
         // Somebody takes the honest ones, so that nothing is answered.
         let listeners = [near, far].map(|to| udp_socket(to.view.namespace(), SocketAddr::new(to.v4.into(), OPEN)));
-        let _listeners = listeners.into_iter().collect::<Result<Vec<_>>>()?;
+        let listeners = listeners.into_iter().collect::<Result<Vec<_>>>()?;
+        for listener in &listeners {
+            hold_much(listener)?;
+            listener.set_nonblocking(true)?;
+        }
         let before = (dropped(&h1, kind.chain)?, self.taken()?);
         let mut allowed = 0;
         for number in 0..count {
             wire.send(&kind.frames[number as usize % kind.frames.len()])?;
-            if number % HONEST_EVERY == 0 {
+            // The last packets are honest ones, so that nothing forged is under way once they have arrived.
+            if (count - 1 - number).is_multiple_of(HONEST_EVERY) {
                 allowed += 1;
                 for target in [near.v4, far.v4] {
                     wire.send(&self.v4(self.from.v4, target, 17, &udp(OPEN, HONEST)))?;
@@ -158,6 +163,14 @@ impl Place<'_> {
         });
         let counted =
             counted.map_or_else(|_| dropped(&h1, kind.chain).map(|now| now - before.0), |(now, _)| Ok(now))?;
+        // Any that are still missing after this show in the figure.
+        let mut heard = 0;
+        let _ = wait_for("the honest packets", LIMIT, || {
+            for listener in &listeners {
+                heard += std::iter::from_fn(|| listener.recv(&mut [0; 64]).ok()).count() as u64;
+            }
+            (heard >= 2 * allowed).then_some(())
+        });
         let mut passed = 0;
         for (what, capture) in watched {
             let found = capture.finish().matches;
@@ -184,7 +197,15 @@ impl Place<'_> {
     /// What the daemon has refused of what came to its sockets: what a container sends must not come so far.
     fn taken(&self) -> Result<u64> {
         let drops = self.overlay.status("h1")?.drops;
-        let of_sockets = ["unknown_source", "unknown_session", "malformed", "gre_header", "inner", "authentication"];
+        let of_sockets = [
+            "plain_unknown_source",
+            "wireguard_unknown_session",
+            "wireguard_authentication",
+            "underlay_malformed",
+            "malformed",
+            "gre_header",
+            "inner_malformed",
+        ];
         Ok(of_sockets.iter().filter_map(|name| drops.get(*name)).sum())
     }
 

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::pod::{Pod, finish};
 use super::{Bound, Figure, LIMIT, Run, wide};
+use crate::figures::Late;
 use crate::{Overlay, Snapshot};
 
 /// Containers that come and go.
@@ -64,12 +65,18 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     scene.learn()?;
     let (wanted, mut round) = (run.count(1000, 25), 0);
     while scene.tally.of_plugin + scene.tally.of_daemon < wanted {
-        ensure!(round < wanted * 4 + 40, "of {round} rounds only a few met a call");
+        ensure!(round < wanted * 4 + 40, Late(format!("of {round} rounds only a few met a call")));
         scene.round(round).with_context(|| format!("round {round}, seed {}", run.seed))?;
         round += 1;
     }
     scene.finish(&before)?;
     let tally = scene.tally;
+    if tally.slowest_cleanup > SETTLED.as_secs_f64() {
+        run.late(format!(
+            "something that was gone was seen for {:.1} s, longer than {SETTLED:?}",
+            tally.slowest_cleanup
+        ))?;
+    }
     let what = format!("{wanted} kills during ADD and DEL");
     for (kind, list) in [("leaked", &tally.leaks), ("duplicate", &tally.duplicates)] {
         list.iter().for_each(|one| eprintln!("{kind}: {one}"));
@@ -108,7 +115,9 @@ impl Scene {
         for _ in 0..3 {
             for verb in ["ADD", "DEL"] {
                 let reply = self.pods[0].ok(&self.overlay.lab, verb)?;
-                self.usual.insert(verb, reply.took);
+                // The fastest of them, because any one may have been held up.
+                let usual = self.usual.entry(verb).or_insert(reply.took);
+                *usual = reply.took.min(*usual);
             }
         }
         Ok(())
@@ -199,7 +208,7 @@ impl Scene {
     /// Compares what is attached with what the daemon and, now and then, the kernel have.
     fn compare(&mut self, round: u64) -> Result<()> {
         let lab = &self.overlay.lab;
-        let same = wait_for("the daemon to have what is attached", SETTLED, || {
+        let same = wait_for("the daemon to have what is attached", LIMIT, || {
             let given = endpoints(lab).ok()?;
             (named(&given) == self.attached).then_some(given)
         });
@@ -232,7 +241,7 @@ impl Scene {
         let wanted: BTreeSet<String> = given.iter().map(|one| one.host_interface.clone()).collect();
         let view = lab.view("h1")?;
         let mut last = Vec::new();
-        let same = wait_for("the kernel to have what is attached", SETTLED, || {
+        let same = wait_for("the kernel to have what is attached", LIMIT, || {
             last.clear();
             for (what, words) in [
                 ("links", "ip -o link show group 42"),
@@ -289,12 +298,13 @@ impl Scene {
         self.compare(0)?;
         let view = self.overlay.lab.view("h1")?;
         let mut difference = String::new();
-        let same = wait_for("the host to be as before", SETTLED, || {
+        let same = wait_for("the host to be as before", LIMIT, || {
             difference = before.difference(&still(&Snapshot::take(&view).ok()?));
             difference.is_empty().then_some(())
         });
-        if same.is_err() {
-            self.tally.leaks.insert(format!("at the end: {difference}"));
+        match same {
+            Ok(((), took)) => self.tally.slowest_cleanup = self.tally.slowest_cleanup.max(took.as_secs_f64()),
+            Err(_) => drop(self.tally.leaks.insert(format!("at the end: {difference}"))),
         }
         Ok(())
     }

@@ -5,16 +5,14 @@ use overlay_netns_harness::{Container, Lab, Topology};
 use std::time::Duration;
 
 use super::stream::{self, Spans};
-use super::{Bound, Figure, Run, Size, pair};
+use super::{Bound, Figure, Run, pair};
 
 /// Bits per second.
 const RATES: [u64; 6] = [1_000_000, 10_000_000, 100_000_000, 500_000_000, 1_000_000_000, 2_000_000_000];
 /// Up to this a rate is measured for longer: a TCP stream sways by a burst, which is much of what passes in a second.
 const SLOW: u64 = 10_000_000;
-/// Those of the suite, whose build is slower.
-const SHORT: [u64; 3] = [1_000_000, 10_000_000, 100_000_000];
 /// How far a rate may be off, in percent.
-const LIMIT: f64 = 5.0;
+pub(super) const LIMIT: f64 = 5.0;
 /// Datagrams are offered at so many times the rate, where the machine can.
 const SURPLUS: f64 = 3.0;
 const FASTEST: f64 = 2_600_000_000.0;
@@ -24,13 +22,9 @@ const TCP_PACKET: (f64, f64) = (1420.0, 1368.0);
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overlay = pair("rates", run, &[1, 1], Topology::Direct)?;
     let (one, other) = (overlay.container("h1c1"), overlay.container("h2c1"));
-    let rates: &[u64] = if run.size == Size::Short { &SHORT } else { &RATES };
-    let percent = match run.size {
-        Size::Short => 40,
-        Size::Percent(percent) => percent,
-    };
+    let percent = run.count(100, 40);
     let mut figures = Vec::new();
-    for rate in rates {
+    for rate in &RATES {
         for direction in ["egress", "ingress"] {
             let (from, to) = if direction == "egress" { (one, other) } else { (other, one) };
             for protocol in ["UDP", "TCP"] {
@@ -39,7 +33,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
                 })?;
                 let off = 100.0 * (got / *rate as f64 - 1.0);
                 let what = format!("{protocol}, {direction} {} Mbit/s: off by", rate / 1_000_000);
-                let figure = Figure::new(what, off.abs(), "%", Bound::AtMost(LIMIT));
+                let figure = Figure::rate(what, off.abs(), "%", Bound::AtMost(LIMIT));
                 eprintln!("{figure} ({:.3} Mbit/s)", got / 1e6);
                 figures.push(figure);
             }
@@ -47,7 +41,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         // The control: what is measured is the limit and not the way.
         let free = measure(one, other, *rate as f64, "TCP", spans(*rate, 10))? / *rate as f64;
         let what = format!("without a limit of {} Mbit/s passes", rate / 1_000_000);
-        figures.push(Figure::new(what, free, "times as much", Bound::AtLeast(1.1)));
+        figures.push(Figure::rate(what, free, "times as much", Bound::AtLeast(1.1)));
     }
     Ok(figures)
 }
@@ -68,7 +62,8 @@ fn measure(from: &Container, to: &Container, rate: f64, protocol: &str, spans: S
     }
 }
 
-fn with_limit(
+/// Does some work while a container of the first host has a limit in one direction.
+pub(super) fn with_limit(
     lab: &Lab,
     container: &Container,
     rate: u64,

@@ -1,5 +1,5 @@
 //! What containers are promised, measured on real daemons, plugins and engines in namespaces. Each row has one scenario; the
-//! suite runs it small and `cargo lab soak containers` in full, with the same limits.
+//! suite runs it small and `cargo lab soak containers` in full. Only the soak judges rates and ratios.
 
 mod absent;
 mod add;
@@ -11,17 +11,19 @@ mod hostile;
 mod kills;
 mod limits;
 mod neighbours;
+mod packets;
 mod pod;
 mod shares;
+mod slow;
 mod stream;
 
 use anyhow::Result;
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Cluster, HostSpec, Lab, Topology};
 use std::time::Duration;
 
-use crate::figures::{Bound, Figure, Row, Run, Size};
+use crate::figures::{Bound, Figure, Row, Run};
 use crate::{Overlay, lab_name};
-pub use stream::offer;
 
 /// Every row, in the order of the soak.
 pub const ROWS: &[Row] = &[
@@ -37,12 +39,18 @@ pub const ROWS: &[Row] = &[
     },
     Row { name: "hostile", about: "nothing that a container forges leaves it or is accepted", run: hostile::run },
     Row { name: "limits", about: "rates are kept from 1 Mbit/s to 2 Gbit/s", run: limits::run },
+    Row {
+        name: "packets",
+        about: "a packet rate is kept, and a limit leaves the other direction alone",
+        run: packets::run,
+    },
+    Row { name: "slow", about: "a stream keeps its rate beside packets to a slow or lost host", run: slow::run },
     Row { name: "shares", about: "a flood of one container takes no more than its share", run: shares::run },
     Row { name: "dns", about: "names are answered fast, beside floods of garbage too", run: dns::run },
 ];
 
 /// How long anything may take where the figure is not the point.
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 
 /// Two hosts with containers, on one cable.
 fn pair(subject: &str, run: &Run, containers: &[usize; 2], topology: Topology) -> Result<Overlay> {

@@ -35,6 +35,16 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let refused = overlay_netns_harness::netns::within(one.view.namespace(), || {
         Ok(load::connect(closed.address(), Duration::from_millis(500)).is_err())
     })?;
+    wait_for("the filter to count the refusal", LIMIT, || (overlay.drops("h1", "policy_deny") > 0).then_some(()))?;
+    let refused =
+        Figure::new("closed port of a neighbour refused", f64::from(u8::from(refused)), "", Bound::AtLeast(1.0));
+    if !run.judges_rates() {
+        for (_, from, to) in ways {
+            let server = Server::start(to.view.namespace(), SocketAddr::new(to.v4.into(), 0))?;
+            load::send(from.view.namespace(), server.address(), Amount::Bytes(4 << 20), Content::Verified)?;
+        }
+        return Ok(vec![refused]);
+    }
     let time = Duration::from_millis(run.count(2000, 700).max(200));
     let mut rates = [const { Vec::new() }; 3];
     for round in 0..run.count(7, 3) as usize {
@@ -50,11 +60,11 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let ratio = percentile(&mut ratios, 0.5);
     let [near, bridge, far] = rates.each_mut().map(|rates| percentile(rates, 0.5));
     Ok(vec![
-        Figure::new("closed port of a neighbour refused", f64::from(u8::from(refused)), "", Bound::AtLeast(1.0)),
+        refused,
         Figure::new("one host, routed, filter on, median", near, "Mbit/s", Bound::Told),
         Figure::new("one host, bridge, median", bridge, "Mbit/s", Bound::Told),
         Figure::new("two hosts, WireGuard, median", far, "Mbit/s", Bound::Told),
-        Figure::new("routed / WireGuard, median of rounds", ratio, "times", Bound::AtLeast(MIN_RATIO)),
+        Figure::rate("routed / WireGuard, median of rounds", ratio, "times", Bound::AtLeast(MIN_RATIO)),
     ])
 }
 

@@ -9,6 +9,11 @@ use std::net::IpAddr;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::figures::Late;
+
+/// How long the plugin waits for the daemon: `BUDGET` in `plugins/src/daemon.rs`.
+const BUDGET: Duration = Duration::from_millis(2500);
+
 /// One container to be.
 #[derive(Debug)]
 pub(super) struct Pod {
@@ -35,6 +40,11 @@ impl Reply {
     /// The code of an error.
     pub(super) fn code(&self) -> Option<u64> {
         if self.success { None } else { self.value["code"].as_u64() }
+    }
+
+    /// Whether the call failed after using up its time, as it may on a busy machine.
+    pub(super) fn is_timeout(&self) -> bool {
+        !self.success && self.took >= BUDGET
     }
 
     /// The addresses that were given.
@@ -99,7 +109,9 @@ impl Pod {
     pub(super) fn ok(&self, lab: &Lab, verb: &str) -> Result<Reply> {
         let reply = self.call(lab, verb)?;
         if !reply.success {
-            bail!("{verb} of {}: {} {}", self.name, reply.value, reply.errors);
+            let failure = format!("{verb} of {}: {} {}", self.name, reply.value, reply.errors);
+            ensure!(!reply.is_timeout(), Late(failure));
+            bail!(failure);
         }
         Ok(reply)
     }

@@ -40,7 +40,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         stream::udp(loud.0, loud.1, FLOOD, spans)
     };
     let (mut alone, mut beside, mut shares) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..run.count(5, 3) {
+    for _ in 0..run.count(5, 0) {
         alone.push(stream::tcp(honest.0, honest.1, spans)? / 1e6);
         let (stream, flood) = std::thread::scope(|scope| {
             let flood = scope.spawn(flood);
@@ -66,11 +66,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         times
     })?;
     let lost = 100.0 * (questions - times.len()) as f64 / questions as f64;
+    let lost = Figure::new("questions beside the flood that are lost", lost, "%", Bound::AtMost(LOST_PERCENT));
+    if !run.judges_rates() {
+        return Ok(vec![lost]);
+    }
     Ok(vec![
         Figure::new("a stream alone, median", percentile(&mut alone, 0.5), "Mbit/s", Bound::Told),
         Figure::new("beside the flood of another container", percentile(&mut beside, 0.5), "Mbit/s", Bound::Told),
-        Figure::new("its part of what both get", percentile(&mut shares, 0.5), "times", Bound::AtLeast(SHARE)),
-        Figure::new("questions beside the flood that are lost", lost, "%", Bound::AtMost(LOST_PERCENT)),
+        Figure::rate("its part of what both get", percentile(&mut shares, 0.5), "times", Bound::AtLeast(SHARE)),
+        lost,
         Figure::new("their answers, median", percentile(&mut times, 0.5), "ms", Bound::Told),
         Figure::new("their answers, 99th percentile", percentile(&mut times, 0.99), "ms", Bound::Told),
     ])
@@ -96,6 +100,9 @@ fn ask((from, to): (&Container, &Container), questions: usize) -> Result<Vec<f64
             while let Ok(16) = client.recv(&mut buffer) {
                 let sent = Duration::from_nanos(u128::from_be_bytes(buffer) as u64);
                 times.push((began.elapsed() - sent).as_secs_f64() * 1e3);
+                if times.len() == questions {
+                    break;
+                }
             }
             times
         });

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// Bytes of IP and UDP headers.
 const UDP_HEADERS: usize = 28;
 /// Inner bytes of each datagram sent, and the payload among them.
-const PACKET: usize = 1400;
+pub(super) const PACKET: usize = 1400;
 const PAYLOAD: usize = PACKET - UDP_HEADERS;
 /// Datagrams handed to the kernel at once, at most.
 const SEGMENTS: usize = 32;
@@ -121,7 +121,7 @@ pub(super) fn udp(from: &Container, to: &Container, offered: f64, spans: Spans) 
 }
 
 /// Sends datagrams until told to stop, whether they arrive or not: so many bits of inner packets per second.
-pub fn offer(from: &Container, to: SocketAddr, bits_per_second: f64, over: &AtomicBool) -> Result<()> {
+pub(super) fn offer(from: &Container, to: SocketAddr, bits_per_second: f64, over: &AtomicBool) -> Result<()> {
     send_evenly(&client(from, to)?, bits_per_second, over);
     Ok(())
 }

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use blake2::digest::Mac as _;
 use blake2::{Blake2s256, Blake2sMac, Digest as _, digest::consts::U16};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{netns, ping, wait_for};
 use overlay_wire::gossip::{HostBody, RecordKind};
 use rand_chacha::ChaCha20Rng;
@@ -23,7 +24,7 @@ const RATE: u64 = 20_000;
 const SOURCES: u32 = 4096;
 /// Datagrams of the flow per second, and their bytes.
 const FLOW: (u64, usize) = (2000, 1000);
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let joiners = run.count(10, 1) as usize;
@@ -35,8 +36,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         certified.lab.add_container(host, "c1")?;
     }
     wait_for("traffic before", LIMIT, || certified.reaches("h2c1", "h1c1").then_some(()))?;
-    let seconds = run.count(20, 3);
-    let calm = flow(&certified, seconds)?;
+    let seconds = run.count(20, 2);
+    let calm = flow(&certified, run.count(20, 1))?;
     ensure!(calm >= 0.99, "only {calm} of the flow arrives without a flood");
     let key = wireguard_key(&certified, "h2", "h1")?;
     let refused = || -> Result<u64> { Ok(certified.status("h1")?.drops.values().sum()) };
@@ -61,9 +62,14 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     let rate = flood.finish()?;
     Ok(vec![
-        Figure::new("forged handshakes with a right first MAC", rate, "per second", Bound::AtLeast(0.95 * RATE as f64)),
+        Figure::rate(
+            "forged handshakes with a right first MAC",
+            rate,
+            "per second",
+            Bound::AtLeast(0.95 * RATE as f64),
+        ),
         Figure::new("of an established flow meanwhile", 100.0 * share, "%", Bound::AtLeast(90.0)),
-        Figure::new("an honest host joins and carries data after", slowest, "s", Bound::AtMost(2.0)),
+        Figure::time("an honest host joins and carries data after", slowest, "s", Bound::AtMost(2.0)),
     ])
 }
 
@@ -90,7 +96,7 @@ fn flow(certified: &Certified, seconds: u64) -> Result<f64> {
     let counting = std::thread::spawn(move || {
         let (mut count, mut buffer) = (0_u64, [0; 2048]);
         let start = Instant::now();
-        while start.elapsed() < Duration::from_secs(seconds + 10) {
+        while count < total && start.elapsed() < Duration::from_secs(seconds + 10) {
             match receiver.recv(&mut buffer) {
                 Ok(_) => count += 1,
                 Err(_) if count > 0 => break,

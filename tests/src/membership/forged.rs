@@ -49,7 +49,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     Ok(vec![
         Figure::new(format!("{what}: routes changed"), changes as f64, "routes", Bound::AtMost(0.0)),
         Figure::new(format!("{what}: claims"), claims.len() as f64, "claims", Bound::AtLeast(24.0)),
-        Figure::new(format!("{what}: shown as refused by all after"), slowest.as_secs_f64(), "s", Bound::AtMost(1.0)),
+        Figure::time(format!("{what}: shown as refused by all after"), slowest.as_secs_f64(), "s", Bound::AtMost(1.0)),
     ])
 }
 

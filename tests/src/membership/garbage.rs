@@ -40,11 +40,12 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let full = run.count(1_000_000, 20_000);
     let read = rig.send(full, &mut random)?;
     let grown = rig.memory()?.saturating_sub(before);
-    let answers = rig.answers()?;
     let lost = u64::from(rig.overlay.lab.daemon_pid("h1")? != rig.pid || !rig.is_alive());
     let panics = lost + rig.overlay.lab.log("h1")?.matches("panicked").count() as u64;
     let to = IpAddr::V4(rig.overlay.container("h1c1").v4);
     wait_for("traffic after the garbage", LIMIT, || rig.overlay.reaches("h2c1", to).then_some(()))?;
+    // That traffic came after the garbage, so any answer has been sent by now.
+    let answers = rig.answers()?;
     // The control: one echo request to the same address is counted.
     ping(rig.overlay.lab.host("h1")?.view(), "-c 1 -W 1", &STRANGER.to_string())?;
     ensure!(rig.answers()? > answers, "the counter of answers counts nothing");

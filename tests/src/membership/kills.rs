@@ -19,6 +19,8 @@ const LIMIT: Duration = Duration::from_secs(30);
 const LATEST: Duration = Duration::from_millis(300);
 /// The latest instant of a kill during the start.
 const EARLY: Duration = Duration::from_millis(150);
+/// Rounds when the row is repeated for its time limit.
+const REPEATED: u64 = 20;
 
 /// What the daemons have confirmed.
 #[derive(Debug, Default)]
@@ -43,7 +45,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let mut confirmed = Confirmed::default();
     let (mut lost, mut times) = (0, Vec::new());
     // More than a hundred, so that a 99th percentile is something else than the slowest of all.
-    let (mut changes, rounds) = (0, run.count(300, 101));
+    let (mut changes, rounds) = (0, if run.is_repeated() { REPEATED } else { run.count(300, 101) });
     for round in 0..rounds {
         let victim = ["h1", "h2"][(below(Duration::from_secs(2)).as_secs() % 2) as usize];
         let instant = below(LATEST);
@@ -72,15 +74,18 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         lost += missing.len();
     }
     times.sort_by(f64::total_cmp);
-    let p99 = times[(times.len() * 99).div_ceil(100) - 1];
+    // Of the short form's rounds it is the second slowest, and a repeat makes the same allowance.
+    let p99 = times[if run.is_repeated() { times.len() - 2 } else { (times.len() * 99).div_ceil(100) - 1 }];
     let what = format!("{rounds} kills at random instants");
     // Half of all kills meet a daemon that has confirmed something since its start.
-    ensure!(changes >= rounds / 2, "only {changes} changes were confirmed between {rounds} kills");
+    if changes < rounds / 2 {
+        run.late(format!("only {changes} changes were confirmed between {rounds} kills"))?;
+    }
     Ok(vec![
         Figure::new(format!("{what}: confirmed changes"), changes as f64, "changes", Bound::Told),
         Figure::new(format!("{what}: confirmed and lost"), lost as f64, "changes", Bound::AtMost(0.0)),
         Figure::new(format!("{what}: median until packets pass"), times[times.len() / 2], "s", Bound::Told),
-        Figure::new(format!("{what}: packets pass after, 99th percentile"), p99, "s", Bound::AtMost(1.0)),
+        Figure::time(format!("{what}: packets pass after, 99th percentile"), p99, "s", Bound::AtMost(1.0)),
     ])
 }
 

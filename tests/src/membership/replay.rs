@@ -1,6 +1,7 @@
 //! A wire that hands over the packets of a tunnel out of order, and each of them a second time.
 
 use anyhow::{Result, anyhow, bail, ensure};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{HostSpec, netns, run_in, wait_for};
 use std::net::{SocketAddr, UdpSocket};
@@ -9,15 +10,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::flood::paced;
-use super::{Bound, Figure, Run};
+use super::{Bound, Figure, Run, Size};
 use crate::{Overlay, hold_much, lab_name, udp_socket};
 
 /// No packet is overtaken by as many others.
 const DEPTH: usize = 1000;
+/// Sent at once in the short form. The queue of the sender's device holds a thousand.
+const BLOCK: usize = 990;
 /// Sent per second, and under way at most.
 const RATE: u64 = 10_000;
 const UNDER_WAY: u64 = 4000;
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 
 /// What arrived.
 #[derive(Default)]
@@ -47,16 +50,29 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         let arrived = arrived.clone();
         std::thread::spawn(move || take(&receiver, count, &arrived))
     };
-    let mut is_stuck = false;
-    paced(RATE, |number| {
-        let missing = || number.saturating_sub(arrived.once.load(Ordering::Relaxed));
-        if missing() >= UNDER_WAY {
-            is_stuck = wait_for("packets under way", LIMIT, || (missing() < UNDER_WAY).then_some(())).is_err();
+    let once = || arrived.once.load(Ordering::Relaxed);
+    // An overloaded receiver sheds packets on purpose, after the tunnel has accepted them. Only the suite overloads it.
+    let shed = || if run.size == Size::Short { overlay.drops("h2", "share") } else { 0 };
+    let send = |number: u64| drop(sender.send_to(&number.to_be_bytes(), (to.v4, 7400)));
+    if run.size == Size::Short {
+        // One block and its repetitions fit every queue on the way, however long a daemon is held up.
+        for start in (0..count).step_by(BLOCK) {
+            let end = count.min(start + BLOCK as u64);
+            (start..end).for_each(send);
+            let is_done = || once() + shed() >= end && refused() - before >= end;
+            if wait_for("a block", LIMIT, || is_done().then_some(())).is_err() {
+                break;
+            }
         }
-        let _ = sender.send_to(&number.to_be_bytes(), (to.v4, 7400));
-        !is_stuck && number + 1 < count
-    });
-    let all = wait_for("all packets", LIMIT, || (arrived.once.load(Ordering::Relaxed) >= count).then_some(()));
+    } else {
+        paced(RATE, |number| {
+            let has_room = || (number.saturating_sub(once()) < UNDER_WAY).then_some(());
+            let is_stuck = wait_for("packets under way", LIMIT, has_room).is_err();
+            send(number);
+            !is_stuck && number + 1 < count
+        });
+    }
+    let all = wait_for("all packets", LIMIT, || (once() + shed() >= count).then_some(()));
     // Each packet passes the wire twice; the second of each is refused by the tunnel, if it was handed over at all.
     let second = wait_for("the repetitions", LIMIT, || (refused() - before >= count).then_some(()));
     arrived.stop.store(true, Ordering::Relaxed);
@@ -67,7 +83,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overtaken = arrived.overtaken.load(Ordering::Relaxed);
     ensure!(overtaken > count / 4, "the wire put only {overtaken} of {count} packets out of order");
     let again = arrived.again.load(Ordering::Relaxed) as f64;
-    let lost = (count - arrived.once.load(Ordering::Relaxed)) as f64;
+    let lost = count.saturating_sub(once() + shed()) as f64;
     if lost > 0.0 {
         for host in ["h1", "h2"] {
             println!("drops on {host}: {:?}", overlay.status(host)?.drops);
@@ -80,7 +96,6 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     Ok(vec![
         Figure::new(format!("{what}: repetitions refused"), repeated, "packets", Bound::AtLeast(count as f64)),
         Figure::new(format!("{what}: arrived twice"), again, "packets", Bound::AtMost(0.0)),
-        // A receiver that is short of processor time sheds part of a block on purpose, so a loss is measured twice.
         Figure::new(format!("{what}: lost"), lost, "lost", Bound::AtMost(0.0)),
     ])
 }

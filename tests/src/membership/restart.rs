@@ -51,5 +51,5 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     }
     let pairs = (HOSTS - 1) * (HOSTS - 2);
     let what = format!("{HOSTS} hosts killed and started without the issuer, two with new addresses: {pairs} pairs");
-    Ok(vec![Figure::new(format!("{what} carry data after"), slowest, "s", Bound::AtMost(10.0))])
+    Ok(vec![Figure::time(format!("{what} carry data after"), slowest, "s", Bound::AtMost(10.0))])
 }

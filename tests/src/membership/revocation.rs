@@ -30,8 +30,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         cut = cut.max(latest.as_secs_f64());
     }
     Ok(vec![
-        Figure::new(format!("revoked on {HOSTS} hosts after"), everywhere, "s", Bound::AtMost(2.0)),
-        Figure::new("last packet of a revoked member after its revocation arrived", cut, "s", Bound::AtMost(1.0)),
+        Figure::time(format!("revoked on {HOSTS} hosts after"), everywhere, "s", Bound::AtMost(2.0)),
+        Figure::time("last packet of a revoked member after its revocation arrived", cut, "s", Bound::AtMost(1.0)),
     ])
 }
 

@@ -1,16 +1,18 @@
 //! Whether connections are spread as each algorithm promises.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use overlay_dataplane::service::{Algorithm, Backend, Frontend, FrontendOptions};
 use overlay_netns_harness::wait_for;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::site::LIMIT;
-use super::{Bound, Figure, Run, address, ask, service, site};
+use super::{Bound, Figure, Late, Run, address, ask, service, site};
 
 /// The critical value of chi squared with 3 degrees of freedom at 0.1 percent.
 const CHI_SQUARED: f64 = 16.27;
+/// The kernel repeats an unanswered SYN after this long.
+const SYN_REPEATED_MS: f64 = 1000.0;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let site = site("svcbal", run, 2, 2, &["--lb", "rr"])?;
@@ -50,6 +52,13 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let off = [("h1c1", 3.0), ("h1c2", 2.0), ("h2c1", 1.0), ("h2c2", 1.0)];
     let off = off.iter().map(|(id, weight)| (part(id) - weight / 7.0).abs() * 100.0).fold(0.0, f64::max);
     let failed = turns.errors.len() + weighted.errors.len();
+    // A client that repeats its SYN is given another instance, out of turn. The balance then says nothing.
+    let slowest = turns.slowest().max(weighted.slowest());
+    let is_even = spread(&turns.answers) <= 1 && off <= 2.0;
+    ensure!(is_even || slowest < SYN_REPEATED_MS, Late(format!("a connect took {slowest:.0} ms, and upset the turns")));
+    for met in [&turns, &weighted] {
+        ensure!(!met.has_only_timeouts(), Late(format!("clients gave up waiting: {:?}", met.errors)));
+    }
     Ok(vec![
         Figure::new("failed connects", failed as f64, "", Bound::AtMost(0.0)),
         Figure::new(
@@ -116,7 +125,7 @@ pub(super) fn maglev(run: &Run) -> Result<Vec<Figure>> {
         others += u32::from(["h2", "h3"].iter().any(|host| choice(host).ok().as_ref() != Some(&first)));
         seen.insert(first);
     }
-    anyhow::ensure!(seen.len() == 6, "not every instance was chosen: {seen:?}");
+    ensure!(seen.len() == 6, "not every instance was chosen: {seen:?}");
     Ok(vec![
         Figure::new(format!("{clients} clients: other choice on another host"), others.into(), "", Bound::AtMost(0.0)),
         Figure::new("one of 50 leaves: clients of others that move", moved(50), "%", Bound::AtMost(1.0)),

@@ -5,7 +5,7 @@ use overlay_netns_harness::{Lab, run_in, wait_for};
 use std::time::{Duration, Instant};
 
 use super::site::LIMIT;
-use super::{Bound, Crowd, Figure, Run, address, errors, service, site, usable};
+use super::{Bound, Crowd, Figure, Run, address, ensure_answered, errors, service, site, usable};
 
 /// An instance whose connects failed is left out for 10 s the first time, and 10 s longer each time.
 const LEFT_OUT: Duration = Duration::from_secs(60);
@@ -41,13 +41,17 @@ pub(super) fn killed(run: &Run) -> Result<Vec<Figure>> {
     let mut critical = 0.0_f64;
     for round in 0..run.count(5, 1) as usize {
         let (place, id) = VICTIMS[round % VICTIMS.len()];
-        drop(site.servers.remove(place));
+        // A connection that the server has not accepted yet would be reset, which no balancer can prevent.
+        crowd.between_questions(|| drop(site.servers.remove(place)));
         let since = Instant::now();
         for host in ["h1", "h2"] {
             wait_for("the instance to be critical", LIMIT, || is_critical(lab, host, id))?;
         }
         critical = critical.max(since.elapsed().as_secs_f64());
         crowd.wait_for_more(500)?;
+        if run.is_repeated() {
+            break;
+        }
         site.servers.insert(place, super::Named::start(site.overlay.container(id))?);
         all_see(lab, &["h1", "h2"], 4, Instant::now(), LEFT_OUT)?;
         crowd.wait_for_more(200)?;
@@ -56,7 +60,7 @@ pub(super) fn killed(run: &Run) -> Result<Vec<Figure>> {
     let count = met.connects.len();
     Ok(vec![
         errors(&format!("{count} connects while an instance is killed"), &met),
-        Figure::new("critical on every host after", critical, "s", Bound::AtMost(3.0)),
+        Figure::time("critical on every host after", critical, "s", Bound::AtMost(3.0)),
         Figure::new("slowest connect", met.slowest(), "ms", Bound::Told),
     ])
 }
@@ -81,9 +85,12 @@ pub(super) fn silent(run: &Run) -> Result<Vec<Figure>> {
         critical = critical.max(since.elapsed().as_secs_f64());
         crowd.wait_for_more(100)?;
         let met = crowd.finish()?;
-        anyhow::ensure!(met.errors.is_empty(), "connects failed: {:?}", met.errors);
+        ensure_answered("connects failed", &met)?;
         slowest = slowest.max(met.slowest());
         slow = slow.max(met.connects.iter().filter(|took| **took > 500.0).count());
+        if run.is_repeated() {
+            break;
+        }
         run_in(&mute, &["nft", "delete", "table", "inet", "mute"])?;
         // What was held against it is over after its time.
         all_see(lab, &["h1", "h2"], 4, Instant::now(), LEFT_OUT)?;
@@ -93,9 +100,9 @@ pub(super) fn silent(run: &Run) -> Result<Vec<Figure>> {
         })?;
     }
     Ok(vec![
-        Figure::new("instance cut off: slowest connect", slowest / 1e3, "s", Bound::AtMost(1.3)),
+        Figure::time("instance cut off: slowest connect", slowest / 1e3, "s", Bound::AtMost(1.3)),
         Figure::new("connects that were slow, most of one round", slow as f64, "", Bound::Told),
-        Figure::new("critical on every host after", critical, "s", Bound::AtMost(3.0)),
+        Figure::time("critical on every host after", critical, "s", Bound::AtMost(3.0)),
     ])
 }
 
@@ -113,7 +120,7 @@ pub(super) fn host(run: &Run) -> Result<Vec<Figure>> {
         lab.cut("h3")?;
         gone = gone.max(all_see(lab, &["h1", "h2"], 2, since, LIMIT)?);
         let met = super::ask(&client, to, 30)?;
-        anyhow::ensure!(met.errors.is_empty(), "a connect went to the lost host: {met:?}");
+        ensure_answered("a connect went to the lost host", &met)?;
         slowest = slowest.max(met.slowest());
         let since = Instant::now();
         lab.heal("h3")?;
@@ -122,9 +129,9 @@ pub(super) fn host(run: &Run) -> Result<Vec<Figure>> {
         anyhow::ensure!(met.answers.contains_key("h3c1"), "the host that is back gets nothing: {met:?}");
     }
     Ok(vec![
-        Figure::new("host gone: no new connection to it after", gone, "s", Bound::AtMost(4.0)),
+        Figure::time("host gone: no new connection to it after", gone, "s", Bound::AtMost(4.0)),
         // One that went to it would be sent again after a second.
-        Figure::new("slowest connect from then on", slowest, "ms", Bound::AtMost(500.0)),
-        Figure::new("host back: its instances are used after", back, "s", Bound::AtMost(3.0)),
+        Figure::time("slowest connect from then on", slowest, "ms", Bound::AtMost(500.0)),
+        Figure::time("host back: its instances are used after", back, "s", Bound::AtMost(3.0)),
     ])
 }

@@ -1,5 +1,5 @@
 //! What services promise, measured on real daemons in namespaces. Each row has one scenario; the suite runs it small and
-//! `cargo lab soak services` in full, with the same limits.
+//! `cargo lab soak services` in full. Only the soak judges rates and ratios.
 
 mod balance;
 mod drain;
@@ -10,10 +10,10 @@ mod site;
 mod speed;
 mod watch;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use overlay_netns_harness::HostSpec;
 
-use crate::figures::{Bound, Figure, Row, Run};
+use crate::figures::{Bound, Figure, Late, Row, Run};
 use crate::{Overlay, lab_name};
 pub use site::{Crowd, FRONT, Met, Named, PORT, address, ask, register, service, usable};
 
@@ -63,5 +63,14 @@ fn errors(what: &str, met: &Met) -> Figure {
     for error in met.errors.iter().take(5) {
         eprintln!("{what}: {error}");
     }
-    Figure::new(format!("{what}: failed connects"), met.errors.len() as f64, "", Bound::AtMost(0.0))
+    // A client that only gave up waiting has missed a time limit.
+    let figure = if met.has_only_timeouts() { Figure::time } else { Figure::new };
+    figure(format!("{what}: failed connects"), met.errors.len() as f64, "", Bound::AtMost(0.0))
+}
+
+/// Fails if any client got no answer.
+fn ensure_answered(what: &str, met: &Met) -> Result<()> {
+    ensure!(!met.has_only_timeouts(), Late(format!("{what}: {:?}", met.errors)));
+    ensure!(met.errors.is_empty(), "{what}: {:?}", met.errors);
+    Ok(())
 }

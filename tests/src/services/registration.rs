@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use overlay_netns_harness::{HostSpec, wait_for};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use super::site::LIMIT;
 use super::{Bound, Figure, Run, service};
 use crate::containers::percentile;
 use crate::{Overlay, lab_name};
@@ -27,7 +28,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             // Asked at once, so that one host's answer does not wait for another's.
             let took = std::thread::scope(|scope| {
                 let wait = |host: &str| {
-                    wait_for(&format!("{host} to hear of {id}"), Duration::from_secs(10), || {
+                    wait_for(&format!("{host} to hear of {id}"), LIMIT, || {
                         let has = service(lab, host, "web").is_ok_and(|it| it["instances"].to_string().contains(&id));
                         (has == (command == "add")).then(|| began.elapsed().as_secs_f64())
                     })
@@ -51,7 +52,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "s",
             Bound::Told,
         ),
-        Figure::new("the same, slowest", percentile(&mut known, 1.0), "s", Bound::AtMost(1.0)),
-        Figure::new("forgotten on all hosts, slowest", percentile(&mut forgotten, 1.0), "s", Bound::AtMost(1.0)),
+        Figure::time("the same, slowest", percentile(&mut known, 1.0), "s", Bound::AtMost(1.0)),
+        Figure::time("forgotten on all hosts, slowest", percentile(&mut forgotten, 1.0), "s", Bound::AtMost(1.0)),
     ])
 }

@@ -1,13 +1,14 @@
 //! Servers that say their name, and clients that ask for it.
 
 use anyhow::{Context as _, Result};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Container, Lab, load, netns, wait_for};
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::AsRawFd as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,9 @@ pub const PORT: u16 = 8080;
 /// The port of the service.
 pub const FRONT: u16 = 80;
 /// For what must come.
-pub(super) const LIMIT: Duration = Duration::from_secs(20);
+pub(super) const LIMIT: Duration = PATIENCE;
+/// How long a client waits for a connection, and then for its answer.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server that tells everybody its name. Dropped, its port is closed as that of a process that was killed.
 #[derive(Debug)]
@@ -80,6 +83,8 @@ pub struct Met {
     pub connects: Vec<f64>,
     /// What went wrong.
     pub errors: Vec<String>,
+    /// How many of the errors are clients that gave up waiting.
+    timeouts: usize,
 }
 
 impl Met {
@@ -88,19 +93,28 @@ impl Met {
         self.connects.iter().copied().fold(0.0, f64::max)
     }
 
+    /// Whether there were errors, and each was a client that gave up waiting.
+    pub(super) fn has_only_timeouts(&self) -> bool {
+        self.timeouts > 0 && self.timeouts == self.errors.len()
+    }
+
     fn ask(&mut self, to: SocketAddr) {
         let began = Instant::now();
-        let asked = load::connect(to, Duration::from_secs(5)).and_then(|mut stream| {
+        let asked = load::connect(to, CLIENT_TIMEOUT).and_then(|mut stream| {
             self.connects.push(began.elapsed().as_secs_f64() * 1e3);
             let mut name = String::new();
-            stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+            stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
             stream.read_to_string(&mut name).context("no answer")?;
             Ok(name)
         });
         match asked {
             Ok(name) if !name.is_empty() => *self.answers.entry(name).or_default() += 1,
             Ok(_) => self.errors.push("closed without an answer".to_owned()),
-            Err(error) => self.errors.push(format!("{error:#} after {:?}", began.elapsed())),
+            Err(error) => {
+                let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+                self.timeouts += usize::from(matches!(kind, Some(ErrorKind::TimedOut | ErrorKind::WouldBlock)));
+                self.errors.push(format!("{error:#} after {:?}", began.elapsed()));
+            }
         }
     }
 }
@@ -119,6 +133,8 @@ pub fn ask(namespace: &str, to: SocketAddr, count: u64) -> Result<Met> {
 pub struct Crowd {
     stop: Arc<AtomicBool>,
     asked: Arc<AtomicU64>,
+    /// Held for reading during each question.
+    asking: Arc<RwLock<()>>,
     threads: Vec<JoinHandle<Result<Met>>>,
 }
 
@@ -126,13 +142,17 @@ impl Crowd {
     /// Begins: so many clients, each with so many questions a second.
     pub fn start(namespace: &str, to: SocketAddr, clients: u32, rate: u32) -> Crowd {
         let (stop, asked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let asking = Arc::new(RwLock::new(()));
         let one = |_| {
+            let asking = Arc::clone(&asking);
             let (stop, asked, namespace) = (Arc::clone(&stop), Arc::clone(&asked), namespace.to_owned());
             std::thread::spawn(move || {
                 netns::within(&namespace, || {
                     let (mut met, mut due) = (Met::default(), Instant::now());
                     while !stop.load(Ordering::Relaxed) {
+                        let question = asking.read().unwrap_or_else(PoisonError::into_inner);
                         met.ask(to);
+                        drop(question);
                         asked.fetch_add(1, Ordering::Relaxed);
                         due += Duration::from_secs(1) / rate;
                         std::thread::park_timeout(due.saturating_duration_since(Instant::now()));
@@ -142,7 +162,7 @@ impl Crowd {
             })
         };
         let threads = (0..clients).map(one).collect();
-        Crowd { stop, asked, threads }
+        Crowd { stop, asked, asking, threads }
     }
 
     /// Waits until so many more questions were asked.
@@ -150,6 +170,12 @@ impl Crowd {
         let goal = self.asked.load(Ordering::Relaxed) + count;
         wait_for("clients to ask", LIMIT, || (self.asked.load(Ordering::Relaxed) >= goal).then_some(()))?;
         Ok(())
+    }
+
+    /// Does something while no question is open.
+    pub(super) fn between_questions(&self, act: impl FnOnce()) {
+        let _paused = self.asking.write().unwrap_or_else(PoisonError::into_inner);
+        act();
     }
 
     /// Ends, and tells what they met.
@@ -161,6 +187,7 @@ impl Crowd {
             met.answers.into_iter().for_each(|(name, count)| *all.answers.entry(name).or_default() += count);
             all.connects.extend(met.connects);
             all.errors.extend(met.errors);
+            all.timeouts += met.timeouts;
         }
         Ok(all)
     }

@@ -8,13 +8,10 @@ use std::time::{Duration, Instant};
 
 use super::{Bound, FRONT, Figure, Named, PORT, Run, address};
 use crate::containers::percentile;
-use crate::figures::Size;
 use crate::{Overlay, lab_name};
 
 /// Where the load's server listens.
 const LOAD: u16 = 8081;
-/// How much longer a connect may take in the suite, as a part of the direct one.
-const SHORT_FORM_PART: f64 = 0.15;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let specs = overlay_netns_harness::HostSpec::numbered(2);
@@ -61,18 +58,16 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let mut longer: Vec<f64> = connects[1].iter().zip(&connects[0]).map(|(vip, direct)| vip - direct).collect();
     let (direct, longer) = (percentile(&mut connects[0], 0.5), percentile(&mut longer, 0.5));
     let [direct_rate, rate] = rates.each_mut().map(|rates| percentile(rates, 0.5));
-    // The suite's programs are not optimised, and its machine may have any speed, so there the limit is a part of the direct connect.
-    let limit = if run.size == Size::Short { direct * SHORT_FORM_PART } else { 20.0 };
     Ok(vec![
         Figure::new("to the instance, median", direct_rate, "Mbit/s", Bound::Told),
         Figure::new("by the service's address, median", rate, "Mbit/s", Bound::Told),
-        Figure::new(
+        Figure::rate(
             "service / instance, median of rounds",
             percentile(&mut ratios, 0.5),
             "times",
             Bound::AtLeast(0.95),
         ),
         Figure::new("connect to the instance, median", direct, "us", Bound::Told),
-        Figure::new("connect by the service's address: longer by", longer, "us", Bound::AtMost(limit)),
+        Figure::rate("connect by the service's address: longer by", longer, "us", Bound::AtMost(20.0)),
     ])
 }

@@ -112,7 +112,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "ms",
             Bound::Told,
         ),
-        Figure::new("told after, 99th percentile", percentile(&mut times, 0.99), "ms", Bound::AtMost(100.0)),
+        Figure::time("told after, 99th percentile", percentile(&mut times, 0.99), "ms", Bound::AtMost(100.0)),
         Figure::new(format!("{WATCHERS} who wait: memory"), grown as f64 / 1024.0, "MiB", Bound::AtMost(64.0)),
         Figure::new("half of them told of one change, the last after", last.as_secs_f64() * 1e3, "ms", Bound::Told),
         Figure::new("told of a change that does not concern them", woken.into(), "", Bound::AtMost(0.0)),
