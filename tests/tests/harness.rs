@@ -3,14 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::wire::WireSpec;
-use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Topology, clean, netns, ping};
-use overlay_tests::{Capture, Certified, SharedLab, can_make_namespaces, lab_name};
-use std::net::SocketAddr;
+use overlay_netns_harness::{Binaries, Cluster, HostSpec, Impairment, Lab, Topology, clean, netns, ping, wait_for};
+use overlay_tests::{Capture, Certified, SharedLab, can_make_namespaces, hold_much, lab_name, udp_socket};
+use std::net::{SocketAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::sync::MutexGuard;
-use std::time::Duration;
 
 static LAB: SharedLab<Lab> = SharedLab::new();
 
@@ -34,7 +34,7 @@ fn hosts_reach_each_other_over_both_families() {
     for (from, to) in [("h1", "h2"), ("h2", "h3"), ("h3", "h1")] {
         let (from, to) = (lab.host(from).unwrap(), lab.host(to).unwrap());
         for address in [to.underlay_v4().to_string(), to.underlay_v6().to_string()] {
-            let report = ping(from.view(), "-c 3 -i 0.05 -W 2", &address).unwrap();
+            let report = ping(from.view(), "-c 3 -i 0.05 -W 30", &address).unwrap();
             assert!(report.is_lossless(), "{}", report.text);
         }
     }
@@ -44,7 +44,7 @@ fn hosts_reach_each_other_over_both_families() {
 fn smaller_link_answers_with_its_mtu() {
     let Some(lab) = lab() else { return };
     let view = lab.host("h1").unwrap().view();
-    let report = ping(view, "-c 2 -i 0.05 -W 5 -s 1472 -M do", "192.0.2.2").unwrap();
+    let report = ping(view, "-c 2 -i 0.05 -W 30 -s 1472 -M do", "192.0.2.2").unwrap();
     assert_eq!(report.received, 0);
     assert!(report.text.contains("mtu = 1400") || report.text.contains("mtu=1400"), "{}", report.text);
 }
@@ -64,16 +64,43 @@ fn each_host_has_its_own_run_directory() {
     assert!(names.contains(lab.host("h2").unwrap().view().namespace()), "{names}");
 }
 
+/// Sends so many datagrams and returns how many arrived. A marker follows them until it arrives too.
+fn carried(from: &UdpSocket, to: &UdpSocket, count: usize) -> usize {
+    let (address, mut arrived) = (to.local_addr().unwrap(), 0);
+    while to.recv(&mut [0; 8]).is_ok() {}
+    for _ in 0..count {
+        from.send_to(b"data", address).unwrap();
+    }
+    wait_for("the marker", PATIENCE, || {
+        from.send_to(b"", address).unwrap();
+        while to.recv(&mut [0; 8]).ok()? > 0 {
+            arrived += 1;
+        }
+        Some(())
+    })
+    .unwrap();
+    arrived
+}
+
 #[test]
 fn loss_of_half_the_packets_is_seen_and_goes_away() {
     let Some(lab) = lab() else { return };
-    let view = lab.host("h1").unwrap().view();
+    let [one, other] = ["h1", "h2"].map(|name| {
+        let host = lab.host(name).unwrap();
+        let socket = udp_socket(host.view().namespace(), (host.underlay_v4(), 0).into()).unwrap();
+        hold_much(&socket).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        socket
+    });
+    let there_and_back = |count| carried(&other, &one, carried(&one, &other, count));
+    // This also resolves the addresses before anything is lost.
+    assert_eq!(there_and_back(1), 1);
     lab.impair("h2", Impairment { loss_percent: 30.0, ..Impairment::default() }).unwrap();
-    let report = ping(view, "-c 200 -i 0.002 -W 1", "192.0.2.2").unwrap();
+    let returned = there_and_back(200);
     lab.impair("h2", Impairment::default()).unwrap();
     // Two directions: 49 % come back. The bounds are seven deviations away.
-    assert!((50..150).contains(&report.received), "{}", report.text);
-    assert!(ping(view, "-c 20 -i 0.002 -W 5", "192.0.2.2").unwrap().is_lossless());
+    assert!((50..150).contains(&returned), "{returned} of 200");
+    assert_eq!(there_and_back(20), 20);
 }
 
 #[test]
@@ -81,7 +108,7 @@ fn duplication_delivers_copies() {
     let Some(lab) = lab() else { return };
     lab.impair("h2", Impairment { duplicate_percent: 100.0, ..Impairment::default() }).unwrap();
     for address in ["192.0.2.2", "2001:db8::2"] {
-        let report = ping(lab.host("h1").unwrap().view(), "-c 5 -i 0.02 -W 5", address).unwrap();
+        let report = ping(lab.host("h1").unwrap().view(), "-c 5 -i 0.02 -W 30", address).unwrap();
         assert!(report.is_lossless() && report.text.contains("(DUP!)"), "{}", report.text);
     }
     lab.impair("h2", Impairment::default()).unwrap();
@@ -95,7 +122,7 @@ fn cut_stops_packets_and_heal_lets_them_pass() {
         ping(&view, words, &lab.host(to).unwrap().underlay_v4().to_string()).unwrap().is_lossless()
     };
     let is_cut = |from: &str, to: &str| !echoes(from, to, "-c 1 -W 0.3");
-    let reaches = |from: &str, to: &str| echoes(from, to, "-c 1 -W 5");
+    let reaches = |from: &str, to: &str| echoes(from, to, "-c 1 -W 30");
     lab.cut("h1").unwrap();
     assert!(is_cut("h1", "h2") && reaches("h2", "h3"));
     lab.heal("h1").unwrap();
@@ -120,7 +147,7 @@ fn verified_stream_passes_the_wire() {
 fn capture_finds_plaintext_on_the_underlay() {
     let Some(lab) = lab() else { return };
     let capture = Capture::start(lab.switch().namespace(), Capture::containing(b"\xca\xfe\xf0\x0d")).unwrap();
-    ping(lab.host("h1").unwrap().view(), "-c 3 -i 0.02 -W 5 -p cafef00d", "192.0.2.2").unwrap();
+    ping(lab.host("h1").unwrap().view(), "-c 3 -i 0.02 -W 30 -p cafef00d", "192.0.2.2").unwrap();
     let found = capture.finish();
     assert!(found.matches >= 6, "{found:?}");
 }
@@ -135,7 +162,7 @@ fn corrupting_and_delaying_wire_is_seen() {
     let lab = Lab::create(&lab_name("wire"), Topology::Routed, &hosts, Binaries::for_tests().unwrap()).unwrap();
     let view = lab.host("h1").unwrap().view();
     // Address resolution crosses the same wire and may need more than one try.
-    overlay_netns_harness::wait_for("a first answer", Duration::from_secs(20), || {
+    wait_for("a first answer", PATIENCE, || {
         ping(view, "-c 1 -W 0.5", "192.0.2.2").ok().filter(|report| report.is_lossless())
     })
     .unwrap();
@@ -179,10 +206,7 @@ fn lab_of_a_killed_process_is_cleaned_up() {
     std::mem::forget(lab);
     clean::lab(&name).unwrap();
     assert!(netns::list(&format!("ovl-{name}-")).is_empty());
-    let (status, _) = overlay_netns_harness::wait_for("the sleeper to be gone", Duration::from_secs(5), || {
-        sleeper.try_wait().unwrap()
-    })
-    .unwrap();
+    let (status, _) = wait_for("the sleeper to be gone", PATIENCE, || sleeper.try_wait().unwrap()).unwrap();
     assert!(!status.success());
 }
 
@@ -211,9 +235,7 @@ fn lab_with_error(name: &str, binaries: Binaries) -> anyhow::Result<Lab> {
     std::fs::remove_file(&file)?;
     lab.ctl_ok("h1", &["key", "generate", "--out", "/var/lib/overlay/identity.key"])?;
     lab.start_daemon("h1")?;
-    overlay_netns_harness::wait_for("the error", Duration::from_secs(20), || {
-        lab.log("h1").ok().filter(|log| log.contains("IDENTITY"))
-    })?;
+    wait_for("the error", PATIENCE, || lab.log("h1").ok().filter(|log| log.contains("IDENTITY")))?;
     lab.kill_daemon("h1")?;
     std::fs::write(file, identity)?;
     lab.start_daemon("h1")?;

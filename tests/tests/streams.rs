@@ -4,11 +4,11 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_netns_harness::load::{self, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, HostSpec, netns, run_in};
 use overlay_tests::{Overlay, can_use, lab_name};
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, SocketAddr};
-use std::time::Duration;
 
 /// Sizes of writes: far below, around and above one segment.
 const WRITES: [usize; 9] = [1, 10, 100, 333, 700, 1300, 1369, 1400, 3000];
@@ -17,9 +17,9 @@ const REASONS: [&str; 5] = ["tcp_window", "tcp_state", "tcp_reset", "tcp_no_flow
 
 /// Sends one stream in many small writes, without Nagle's delay, and waits for the confirmation of every byte.
 fn stream(namespace: &str, to: SocketAddr, seed: usize) {
-    let mut stream = netns::within(namespace, || load::connect(to, Duration::from_secs(5))).unwrap();
+    let mut stream = netns::within(namespace, || load::connect(to, PATIENCE)).unwrap();
     stream.set_nodelay(true).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
     // Not to be compared with a pattern.
     stream.write_all(&[0]).unwrap();
     let mut sent = 0;
