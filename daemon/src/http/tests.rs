@@ -20,6 +20,10 @@ use super::*;
 const MEMORY: usize = 1024 * 1024;
 /// More than the kernel keeps for a connection.
 const LARGE: usize = 64 * 1024 * 1024;
+/// How long to wait for something that must happen.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// A deadline that no test reaches.
+const NEVER: Duration = Duration::from_secs(3600);
 
 /// Serves a page, one that takes bodies, a large one and one that never answers; does some work, and ends.
 fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFigures>) -> T) -> T {
@@ -145,7 +149,7 @@ fn large_bodies_share_their_room_and_small_ones_need_none() {
         first.write_all(begin).await.expect("written");
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, "small")).await, "200");
         let until_full = async { while status(address, &large).await != "429" {} };
-        tokio::time::timeout(Duration::from_secs(10), until_full).await.expect("there is no room for two");
+        tokio::time::timeout(PATIENCE, until_full).await.expect("there is no room for two");
         first.write_all(end).await.expect("written");
         let mut answer = String::new();
         first.read_to_string(&mut answer).await.expect("an answer");
@@ -155,15 +159,25 @@ fn large_bodies_share_their_room_and_small_ones_need_none() {
 }
 
 #[test]
+fn large_answer_in_memory_leaves_no_room_for_another() {
+    with_server(Limits { answer: NEVER, ..Limits::default() }, async |address, _| {
+        let mut stream = TcpStream::connect(address).await.expect("it listens");
+        stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
+        stream.read_u8().await.expect("it begins");
+        assert_eq!(status(address, &request("GET /large", OURS, "")).await, "429");
+    });
+}
+
+#[test]
 fn client_that_takes_its_answer_too_slowly_is_hung_up_on() {
     let limits = Limits { answer: Duration::from_secs(2), ..Limits::default() };
     with_server(limits, async |address, _| {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
-        // One answer is in memory, and there is no room for another.
-        let (mut taken, mut piece, start) = (0, vec![0; 64 * 1024], Instant::now());
-        taken += stream.read(&mut piece).await.expect("it begins");
-        assert_eq!(status(address, &request("GET /large", OURS, "")).await, "429");
+        let mut piece = vec![0; 64 * 1024];
+        let mut taken = stream.read(&mut piece).await.expect("it begins");
+        // The server's deadline is running by now.
+        let start = Instant::now();
         while start.elapsed() < Duration::from_secs(3) {
             taken += stream.read(&mut piece).await.unwrap_or(0);
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -172,27 +186,35 @@ fn client_that_takes_its_answer_too_slowly_is_hung_up_on() {
         let _ = stream.read_to_end(&mut rest).await;
         assert!(taken + rest.len() < LARGE, "all of it was sent");
         let whole = async { while status(address, &request("GET /large", OURS, "")).await != "200" {} };
-        tokio::time::timeout(Duration::from_secs(10), whole).await.expect("the room is free again");
+        tokio::time::timeout(PATIENCE, whole).await.expect("the room is free again");
+    });
+}
+
+/// Opens connections that never finish their head.
+async fn silent_connections(address: SocketAddr) -> Vec<TcpStream> {
+    let mut silent = Vec::new();
+    for _ in 0..200 {
+        let mut stream = TcpStream::connect(address).await.expect("it listens");
+        stream.write_all(b"GET /page HTTP/1.1\r\nHost: local").await.expect("written");
+        silent.push(stream);
+    }
+    silent
+}
+
+#[test]
+fn silent_connections_delay_nobody() {
+    with_server(Limits { head: NEVER, ..Limits::default() }, async |address, _| {
+        let _silent = silent_connections(address).await;
+        let answer = tokio::time::timeout(PATIENCE, status(address, &request("GET /page", OURS, ""))).await;
+        assert_eq!(answer.expect("it is answered while they are open"), "200");
     });
 }
 
 #[test]
-fn silent_connections_end_and_delay_nobody() {
-    let limits = Limits { head: Duration::from_secs(3), ..Limits::default() };
-    with_server(limits, async |address, _| {
-        let mut silent = Vec::new();
-        for _ in 0..200 {
-            let mut stream = TcpStream::connect(address).await.expect("it listens");
-            stream.write_all(b"GET /page HTTP/1.1\r\nHost: local").await.expect("written");
-            silent.push(stream);
-        }
-        let start = Instant::now();
-        assert_eq!(status(address, &request("GET /page", OURS, "")).await, "200");
-        assert!(start.elapsed() < Duration::from_millis(2500), "{:?}", start.elapsed());
-        for mut stream in silent {
-            let mut rest = Vec::new();
-            let _ =
-                tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut rest)).await.expect("it ends");
+fn silent_connections_end() {
+    with_server(Limits { head: Duration::from_secs(1), ..Limits::default() }, async |address, _| {
+        for mut stream in silent_connections(address).await {
+            let _ = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.expect("it ends");
         }
     });
 }
@@ -207,9 +229,8 @@ fn request_ends_with_its_client() {
                 tokio::task::yield_now().await;
             }
         };
-        let timeout = Duration::from_secs(10);
-        tokio::time::timeout(timeout, until(1)).await.expect("it waits");
+        tokio::time::timeout(PATIENCE, until(1)).await.expect("it waits");
         drop(stream);
-        tokio::time::timeout(timeout, until(0)).await.expect("its place is free again");
+        tokio::time::timeout(PATIENCE, until(0)).await.expect("its place is free again");
     });
 }

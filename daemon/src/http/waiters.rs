@@ -103,26 +103,26 @@ mod tests {
         let part = |name: &str| Part::Service(name.to_owned());
         let (web, db) = (part("web"), part("db"));
         let known = |part: &Part| view.load().index(part);
-        let timeout = Duration::from_secs(1);
+        // No wait here runs out, so one that ends was woken.
+        let (never, patience) = (Duration::from_secs(3600), Duration::from_secs(30));
         let change = async {
             // The others are asked first, so they wait by now.
             tokio::task::yield_now().await;
             says(&view, &[("web", 81), ("db", 80)]);
         };
-        let is_woken = async |part: &Part| {
-            let start = Instant::now();
-            waiters.wait(&view, part, known(part), timeout).await;
-            start.elapsed() < timeout
-        };
-        let work = async { tokio::join!(is_woken(&web), is_woken(&web), is_woken(&db), change) };
-        let (one, two, other, ()) = tokio::select! {
-            outcome = work => outcome,
+        let wait = async |part: &Part| waiters.wait(&view, part, known(part), never).await;
+        let work = async { tokio::join!(wait(&web), wait(&web), change) };
+        tokio::select! {
+            biased;
+            () = wait(&db) => panic!("woken by a change of another service"),
+            outcome = tokio::time::timeout(patience, work) => assert!(outcome.is_ok(), "not both were woken"),
             () = waiters.run(&view) => unreachable!("the view lives"),
-        };
-        assert_eq!((one, two, other), (true, true, false));
+        }
         assert!(waiters.parts.lock().is_empty(), "nothing is left of those who waited");
-        let start = Instant::now();
-        waiters.wait(&view, &web, 5, timeout).await;
-        assert!(start.elapsed() < timeout, "who knows an old number does not wait");
+        let old = tokio::time::timeout(patience, waiters.wait(&view, &web, 5, never)).await;
+        assert!(old.is_ok(), "who knows an old number does not wait");
+        let short = Duration::from_millis(10);
+        let unchanged = tokio::time::timeout(patience, waiters.wait(&view, &db, known(&db), short)).await;
+        assert!(unchanged.is_ok(), "a wait without a change runs out");
     }
 }

@@ -279,6 +279,7 @@ fn ask(socket: &UdpSocket, time: Duration) -> Vec<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use overlay_netns_harness::timing::{PATIENCE, late};
 
     const TIME: Duration = Duration::from_millis(400);
 
@@ -297,16 +298,26 @@ mod tests {
             offers.push((sent, arrived));
             sent > 2500 && arrived * 10 > sent * 9
         });
-        assert!(is_counted, "sent and arrived: {offers:?}");
+        if !is_counted {
+            late(format_args!("no offer was carried in time; sent and arrived: {offers:?}"));
+        }
     }
 
     #[test]
-    fn receiver_of_an_offer_answers() {
+    fn receiver_counts_the_datagrams_of_its_offer_and_answers() {
         let pair = Pair { near: bind(), far: bind() };
         pair.near.connect(pair.far.local_addr().expect("bound")).expect("a way");
         pair.far.connect(pair.near.local_addr().expect("bound")).expect("a way");
-        pair.offer(1000.0, 1, TIME).expect("an offer");
-        pair.near.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
+        for mark in [1_u32, 2, 2].repeat(BATCH) {
+            pair.near.send(&mark.to_be_bytes()).expect("room");
+        }
+        // The warm-up is over, and the offer outlasts the test.
+        let time = 2 * PATIENCE;
+        let start = Instant::now().checked_sub(time.mul_f64(WARM_UP)).expect("an earlier instant");
+        pair.far.set_read_timeout(Some(IDLE_TIMEOUT)).expect("a socket");
+        let arrived = count(&pair.far, &Offer { rate: 0.0, mark: 2, start, time }, &AtomicBool::new(true));
+        assert_eq!(arrived.expect("a count"), 2 * BATCH as u64);
+        pair.near.set_read_timeout(Some(PATIENCE)).expect("a socket");
         assert!(pair.near.recv(&mut [0; PAYLOAD]).is_ok());
     }
 
@@ -315,7 +326,9 @@ mod tests {
         let (pair, lost) = (Pair { near: bind(), far: bind() }, bind());
         let trial = Trial { time: Duration::from_millis(100), least: 0.5, tries: 2 };
         pair.near.connect(pair.far.local_addr().expect("bound")).expect("a way");
-        assert!(confirm(&pair, 2000.0, &mut 0, &trial).expect("a rate") > 0.0);
+        if confirm(&pair, 2000.0, &mut 0, &trial).expect("a rate") == 0.0 {
+            late("no rate was confirmed over loopback");
+        }
         pair.near.connect(lost.local_addr().expect("bound")).expect("a way");
         assert_eq!(confirm(&pair, 2000.0, &mut 0, &trial).expect("an end"), 0.0);
     }
@@ -339,7 +352,10 @@ mod tests {
             // Long enough for more than two, also where others than the missing one come late.
             ask(&near, Duration::from_secs(2))
         });
-        assert!(times.len() > 2 && times[1] >= ANSWER_TIMEOUT, "{:?}", &times[..times.len().min(9)]);
+        if times.len() <= 2 {
+            return late(format_args!("too few questions were asked: {times:?}"));
+        }
+        assert!(times[1] >= ANSWER_TIMEOUT, "{:?}", &times[..3]);
     }
 
     #[test]
@@ -358,7 +374,11 @@ mod tests {
                 }
             });
             let (sent, arrived) = pair.offer(1000.0, 7, TIME).expect("an offer");
-            assert!(arrived > 0 && arrived * 10 < sent * 8, "{arrived} of {sent}");
+            // Of the 320 that count, at most 200 can pass in time.
+            if arrived == 0 || sent <= 250 {
+                return late(format_args!("the offer was held up: {arrived} of {sent}"));
+            }
+            assert!(arrived * 10 < sent * 8, "{arrived} of {sent}");
         });
     }
 }

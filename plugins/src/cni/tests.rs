@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::{Answer, MAX_INPUT_BYTES, SUPPORTED, answer};
+use crate::daemon::BUDGET;
 
 fn call(verb: &str, extra: &[(&str, &str)], body: &str) -> Answer {
     let mut variables = BTreeMap::from([
@@ -63,8 +64,10 @@ fn daemon_that_is_down_is_named_with_the_code_of_the_command() {
     }
 }
 
+/// The row `absent` of the containers' figures times the real program.
 #[test]
-fn daemon_that_hangs_costs_less_than_three_seconds() {
+fn daemon_that_hangs_is_given_up_when_the_budget_is_spent() {
+    assert!(BUDGET < Duration::from_secs(3));
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("hung.sock");
     let _listener = UnixListener::bind(&socket).unwrap();
@@ -73,15 +76,11 @@ fn daemon_that_hangs_costs_less_than_three_seconds() {
         for (verb, expected) in [("ADD", 11), ("STATUS", 51)] {
             let body = &body;
             scope.spawn(move || {
-                let limit = Duration::from_secs(3);
-                let asked = || {
-                    let started = Instant::now();
-                    assert_eq!(code(&call(verb, &[], body)), expected, "{verb}");
-                    started.elapsed()
-                };
-                // The machine may have stalled briefly, so only a second miss counts as slow.
-                let took = Some(asked()).filter(|took| *took < limit).unwrap_or_else(asked);
-                assert!(took < limit, "{verb} took {took:?}");
+                let started = Instant::now();
+                let answer = call(verb, &[], body);
+                assert_eq!(code(&answer), expected, "{verb}");
+                assert!(answer.text.contains(&format!("no answer within {BUDGET:?}")), "{answer:?}");
+                assert!(started.elapsed() > BUDGET / 2, "{verb} did not wait");
             });
         }
     });

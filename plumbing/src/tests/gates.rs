@@ -130,9 +130,11 @@ impl<'a> Flow<'a> {
     /// Whether a datagram arrives at the server, and whether one of the server arrives at the client.
     fn passes(&mut self) -> [bool; 2] {
         let _ = self.client.send(b"?");
+        Bounce::settle();
         let seen = self.server.recv_from(&mut [0; 8]).ok().map(|(_, from)| from);
         self.seen = seen.or(self.seen);
         let is_sent = self.seen.is_some_and(|seen| self.server.send_to(b"!", seen).is_ok());
+        Bounce::settle();
         [seen.is_some(), is_sent && self.client.recv(&mut [0; 8]).is_ok()]
     }
 }
@@ -161,7 +163,7 @@ impl Node {
         for (number, pod) in pods.iter().enumerate() {
             attach(&mut plumber, pod, &format!("pod{number}")).await;
             // Neighbour discovery may take longer than a test waits for a datagram.
-            pod.sh("ping -c 1 -W 5 fd42:0:0:1::1");
+            pod.sh("ping -c 1 -W 30 fd42:0:0:1::1");
         }
         let host_ports = addresses_of(1).map(|address| PublishRequest {
             owner: "cli".into(),

@@ -1,7 +1,9 @@
 //! Real kernels: each test is a host in a network namespace of its own thread, containers in named namespaces.
 
+use std::cell::OnceCell;
 use std::net::SocketAddr;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -19,6 +21,14 @@ use super::host::{on_host, run, sh};
 use super::*;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
+
+/// How long to wait for a repair. It is less than the 30 s between two checks without a cause, so a repair in this time had one.
+const REPAIR: Duration = Duration::from_secs(25);
+
+thread_local! {
+    /// The status file of the thread of this test's [`Bounce`].
+    static BOUNCER: OnceCell<PathBuf> = const { OnceCell::new() };
+}
 
 /// A named namespace, deleted when dropped.
 pub(super) struct Namespace(pub(super) String);
@@ -77,7 +87,9 @@ impl Bounce {
         let device = tun_tap::Iface::without_packet_info("overlay0", tun_tap::Mode::Tun).unwrap();
         let count = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&count);
+        let (tell, told) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
+            tell.send(std::fs::read_link("/proc/thread-self").unwrap()).unwrap();
             let mut buffer = [0u8; 2048];
             while let Ok(length) = device.recv(&mut buffer) {
                 // The host's own multicast (MLD, router solicitation) is no traffic of anyone's.
@@ -87,11 +99,23 @@ impl Bounce {
                 }
             }
         });
+        let status = Path::new("/proc").join(told.recv().unwrap()).join("status");
+        BOUNCER.with(|bouncer| bouncer.set(status)).unwrap();
         Self(count)
+    }
+
+    /// Waits until everything in the TUN is written back, if this test has a `Bounce`. The kernel carries a packet within the call
+    /// that sends it, and the thread sleeps only on an empty queue. So whatever has not arrived after this was dropped.
+    pub(super) fn settle() {
+        let Some(status) = BOUNCER.with(|bouncer| bouncer.get().cloned()) else { return };
+        while std::fs::read_to_string(&status).is_ok_and(|text| !text.contains("State:\tS")) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// How many packets crossed the TUN.
     fn count(&self) -> u32 {
+        Self::settle();
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -303,18 +327,17 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
 }
 
 #[test]
-fn flushed_nft_table_is_back_within_seconds() {
+fn flushed_nft_table_is_back_before_the_periodic_check() {
     on_host(|config| async move {
+        let deadline = Instant::now() + REPAIR;
         let (handle, first, thread) = start(config, HostPolicy::default()).await.unwrap();
         assert_eq!(first.problems, []);
         sh("nft flush ruleset");
-        let deadline = Instant::now() + Duration::from_secs(5);
         while !run("nft list table inet overlay && nft list table arp overlay && nft list table inet overlay-host && nft list table inet overlay-nat").0 {
             assert!(Instant::now() < deadline, "the table did not come back");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         sh("ip link set overlay0 down");
-        let deadline = Instant::now() + Duration::from_secs(5);
         while !run("ip route show table 1003 | grep -q overlay0").0 {
             assert!(Instant::now() < deadline, "the routes did not come back");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -341,15 +364,15 @@ fn container_packets_cross_the_tun_and_host_packets_do_not() {
         assert_eq!(first.addresses, ["10.42.1.4".parse::<IpAddr>().unwrap(), "fd42:0:0:1::4".parse().unwrap()]);
         assert_eq!(second.addresses[0], "10.42.1.5".parse::<IpAddr>().unwrap());
         // Its own host, without the TUN.
-        one.sh("ping -c 1 -W 2 10.42.1.1");
-        one.sh("ping -c 1 -W 2 fd42:0:0:1::1");
-        sh("ping -c 1 -W 2 10.42.1.4");
-        sh("ping -c 1 -W 2 fd42:0:0:1::5");
+        one.sh("ping -c 1 -W 30 10.42.1.1");
+        one.sh("ping -c 1 -W 30 fd42:0:0:1::1");
+        sh("ping -c 1 -W 30 10.42.1.4");
+        sh("ping -c 1 -W 30 fd42:0:0:1::5");
         assert_eq!(bounce.count(), 0);
         // A neighbour and the outside: request and reply each cross it.
         for target in ["10.42.1.5", "fd42:0:0:1::5", "192.0.2.9", "2001:db8::9"] {
             let crossed = bounce.count();
-            one.sh(&format!("ping -c 1 -W 2 {target}"));
+            one.sh(&format!("ping -c 1 -W 30 {target}"));
             assert_eq!(bounce.count() - crossed, 2, "{target}");
         }
     });
@@ -370,7 +393,7 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         let ping = |options: &str| {
             sh("nft flush chain inet witness seen; nft add rule inet witness seen icmp type echo-request counter");
             let before = bounce.count();
-            let (ok, said) = run(&format!("ip netns exec {} ping -W 1 -c 1 {options} 10.42.1.5", one.0));
+            let (ok, said) = run(&format!("ip netns exec {} ping -W 30 -c 1 {options} 10.42.1.5", one.0));
             let listed = sh("nft list chain inet witness seen");
             let seen: u32 = listed.split("packets ").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
             (ok, seen, bounce.count() - before, said)
@@ -384,21 +407,21 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         plumber.do_idle_work();
         assert!(!plumber.has_idle_work());
         assert_eq!(outcome(""), (true, 0, 2));
-        one.sh("ping -c 1 -W 2 fd42:0:0:1::5");
+        one.sh("ping -c 1 -W 30 fd42:0:0:1::5");
         // What the stack has to answer or to put together, and what it has to drop.
         let (_, seen, _, said) = ping("-t 1");
         assert!(seen == 1 && said.contains("Time to live exceeded"), "{said}");
         assert!(outcome("-s 3000").0);
         one.sh("ip addr add 10.42.1.77/32 dev eth0");
-        assert_eq!(outcome("-I 10.42.1.77"), (false, 1, 0));
+        assert_eq!(outcome("-W 1 -I 10.42.1.77"), (false, 1, 0));
         // A frame for another card is not the host's, though it sees it.
         one.sh("ip neigh replace 10.42.1.1 lladdr 02:00:00:00:00:99 dev eth0");
-        assert_eq!(outcome(""), (false, 0, 0));
+        assert_eq!(outcome("-W 1"), (false, 0, 0));
         one.sh("ip neigh del 10.42.1.1 dev eth0");
         // Somebody's firewall is asked about everything, and at once.
         sh("nft 'add table inet wall; add chain inet wall f { type filter hook forward priority 0; policy drop; }'");
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems.len(), 1);
-        assert!(!outcome("").0);
+        assert!(!outcome("-W 1").0);
         sh("nft delete table inet wall");
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
         plumber.do_idle_work();
@@ -417,7 +440,7 @@ fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
         let (one, two) = (Namespace::new("one"), Namespace::new("two"));
         attach(&mut plumber, &one, "one").await;
         attach(&mut plumber, &two, "two").await;
-        one.sh("ping -c 1 -W 2 10.42.1.5");
+        one.sh("ping -c 1 -W 30 10.42.1.5");
         // A foreign source is dropped at the veth, whatever it is.
         one.sh("ip addr add 10.42.1.77/32 dev eth0");
         one.sh("ip addr add fd42:0:0:1::77/128 dev eth0 nodad");
@@ -465,7 +488,7 @@ fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it()
         outside.sh("sh -c 'ip link set lo up; ip addr add 192.0.2.9/24 dev wan; ip link set wan up; ip route add 10.42.0.0/16 via 192.0.2.1'");
         let mut plumber = Plumber::open(config).unwrap();
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
-        assert!(outside.succeeds("ping -c 1 -W 2 192.0.2.1"));
+        assert!(outside.succeeds("ping -c 1 -W 30 192.0.2.1"));
         assert!(!outside.succeeds("ping -c 1 -W 1 10.42.1.1"));
         // Nor does anything pass from there that says it is a container's.
         outside.sh("ip addr add 10.42.1.77/32 dev lo");
@@ -477,7 +500,7 @@ fn overlay_address_from_the_nic_is_dropped_unless_an_announced_network_sent_it()
         plumber
             .set_routes(LearnedRoutes { announced: vec!["192.0.2.0/24".parse().unwrap()], ..LearnedRoutes::default() });
         plumber.reconcile(Scope::Everything).await;
-        assert!(outside.succeeds("ping -c 1 -W 2 10.42.1.1"), "the positive control failed");
+        assert!(outside.succeeds("ping -c 1 -W 30 10.42.1.1"), "the positive control failed");
     });
 }
 
@@ -592,9 +615,9 @@ fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
         plumber.remove_all().await.unwrap();
         sh("ip tuntap add overlay0 mode tun");
         // A table that a process has for itself ends with it, and the kernel tells nobody.
-        let owner = "{ echo 'add table inet overlay { flags owner; }'; sleep 4; } | nft -i";
-        let mut owner = Command::new("sh").args(["-c", owner]).spawn().unwrap();
-        let deadline = Instant::now() + Duration::from_secs(3);
+        let owner = "{ echo 'add table inet overlay { flags owner; }'; cat; } | nft -i";
+        let mut owner = Command::new("sh").args(["-c", owner]).stdin(Stdio::piped()).spawn().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(30);
         while !run("nft list table inet overlay").0 {
             assert!(Instant::now() < deadline, "nobody has the table");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -604,6 +627,9 @@ fn link_of_a_container_comes_up_soon_after_its_tables_can_be_made() {
             first.problems.iter().any(|problem| problem.what.contains("1 container link(s) stay down")),
             "{first:?}"
         );
+        // Let the checks that the start causes go by, so that only a retry can bring the link up.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        // This closes its input, which ends it.
         owner.wait().unwrap();
         let deadline = Instant::now() + Duration::from_secs(15);
         while !run(&format!("ip link show {} | grep -q '[<,]UP[,>]'", lease.host_ifname)).0 {

@@ -245,7 +245,7 @@ async fn what_doctor_waits_for_holds_up_nothing_else_of_the_runtime() {
     let other = std::thread::spawn(move || {
         let _running = RUNNING.lock();
         hold.send(()).unwrap();
-        let _ = released.recv_timeout(Duration::from_secs(5));
+        let _ = released.recv_timeout(Duration::from_secs(30));
     });
     held.recv().unwrap();
     let mut examining = std::pin::pin!(run(DoctorMode::Check, &config, Inputs::default()));

@@ -84,6 +84,7 @@ impl Host {
         // SAFETY: takes its argument by value, and only this thread is moved.
         if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
             assert!(std::env::var_os("CI").is_none(), "no network namespace can be made");
+            eprintln!("SKIPPED: this test needs root");
             return None;
         }
         let mtu = Mtu::new(TUN_MTU).expect("an MTU");

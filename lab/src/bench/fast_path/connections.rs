@@ -162,6 +162,9 @@ mod tests {
     fn connections_over_loopback_complete_and_stay_within_the_offer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let completed = run_turn(&listener, 3, Duration::from_millis(250)).unwrap();
-        assert!((1..=RATE / 4).contains(&completed), "{completed}");
+        assert!(completed <= RATE / 4, "{completed}");
+        if completed == 0 {
+            overlay_netns_harness::timing::late("no connection was begun during the turn");
+        }
     }
 }

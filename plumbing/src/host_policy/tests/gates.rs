@@ -1,6 +1,6 @@
 //! Kubernetes' network policies in the kernel's table, against the same policies in the filter.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_dataplane::Published;
 use overlay_dataplane::policy::Node;
@@ -152,6 +152,14 @@ fn pod_that_gets_an_egress_gate_replaces_the_table_and_one_with_an_ingress_gate_
     assert!(crate::nft_elements::difference(&text("free"), &text("in")).unwrap().starts_with("add element"));
 }
 
+/// Processor time of this thread and of the programs that have ended. Unlike the clock, it does not grow on a busy machine.
+fn processor_time() -> Duration {
+    let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+    // Fields 14 to 17 of proc_pid_stat(5), in hundredths of a second.
+    let ticks = stat.rsplit_once(") ").unwrap().1.split(' ').skip(11).take(4);
+    Duration::from_millis(10 * ticks.map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>())
+}
+
 /// Each of 110 pods has 90 policies of its own, and 100 more apply to all of them. Every policy opens another port.
 #[test]
 fn ten_thousand_policies_give_the_same_table_every_time_and_the_kernel_takes_it_quickly() {
@@ -165,14 +173,15 @@ fn ten_thousand_policies_give_the_same_table_every_time_and_the_kernel_takes_it_
         };
         let apps: Vec<Option<&str>> = names.iter().map(|name| Some(name.as_str())).collect();
         let [gates, again] = [(); 2].map(|()| gates_of((0..10_000).map(policy).collect(), &apps));
-        let start = Instant::now();
+        let start = processor_time();
         let policy = with_gates(&gates);
-        let derived = start.elapsed();
+        let derived = processor_time() - start;
         assert!(policy == with_gates(&again) && policy.groups(Crossing::ToNode).len() == 110);
-        let start = Instant::now();
+        let start = processor_time();
         let output = crate::nft::run(&["-f", "-"], &script(&config, &policy)).unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        println!("derived in {derived:.1?}, installed in {:.1?}", start.elapsed());
-        assert!(derived + start.elapsed() < Duration::from_secs(30));
+        let installed = processor_time() - start;
+        println!("derived in {derived:.1?}, installed in {installed:.1?}");
+        assert!(derived + installed < Duration::from_secs(30));
     });
 }
