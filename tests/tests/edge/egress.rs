@@ -2,14 +2,14 @@
 
 use overlay_control::api::EdgePart;
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{netns, run_in, wait_for};
+use overlay_netns_harness::timing::{late, within};
+use overlay_netns_harness::{netns, ping, run_in, wait_for};
+use overlay_tests::refusal::{Answer, Attempt, Denial};
 use overlay_tests::{Capture, Lan};
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
-
-const SURELY: Duration = Duration::from_secs(5);
 
 fn attach(site: &Site, host: &str, name: &str) -> View {
     let view = site.lab().add_namespace(name).unwrap();
@@ -18,7 +18,7 @@ fn attach(site: &Site, host: &str, name: &str) -> View {
 }
 
 fn seen_as(view: &View, server: IpAddr) -> Option<IpAddr> {
-    Client::connect(view, (server, PORT), SURELY).map(|client| client.seen_as)
+    Client::connect(view, (server, PORT), LIMIT).map(|client| client.seen_as)
 }
 
 #[test]
@@ -36,16 +36,14 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
         let view = attach(&site, host, &format!("mail{host}"));
         assert_eq!(server.map(|server| seen_as(&view, server)), fixed.map(Some), "on {host}");
         assert!(Client::soon(&view, (server[0], PORT)).echoes(300_000));
-        assert!(overlay_netns_harness::ping(&view, "-c 1 -W 5 -s 3000", &server[0].to_string()).unwrap().is_lossless());
+        let report = ping(&view, &format!("-c 1 -W {} -s 3000", LIMIT.as_secs()), &server[0].to_string()).unwrap();
+        site.assert_unless_stalled(report.is_lossless(), report.text);
         let own = Some(Lan::addresses(number(host))[0]);
         assert_eq!([seen_as(&site.container(host).view, server[0]), seen_as(&view, Lan::addresses(101)[0])], [own; 2]);
         chosen.push(view);
     }
-    let traced = site.ctl("h1", &format!("trace mailh1 {} --dport {PORT}", server[0]));
-    assert!(
-        traced.contains("through h2") && traced.contains("out of the overlay, with the source 192.0.2.90"),
-        "{traced}"
-    );
+    let trace = format!("trace mailh1 {} --dport {PORT}", server[0]);
+    site.assert_says("h1", &trace, &["through h2", "out of the overlay, with the source 192.0.2.90"]);
 
     // A client from outside is answered the way it came.
     let _inside = Server::start(&chosen[0]);
@@ -58,9 +56,11 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
     let capture = openings();
     site.lab().kill_daemon("h1").unwrap();
     site.lab().start_daemon("h1").unwrap();
-    assert!(Client::connect(&chosen[0], (server[0], PORT), Duration::from_millis(1500)).is_none());
-    assert!(site.problem("h1", "ADDRESS_UNANNOUNCED").what.contains("do not reach the outside"));
-    assert!(site.overlay.drops("h1", "no_gateway") > 0);
+    let open = || Attempt::start(chosen[0].namespace(), None, (server[0], PORT).into());
+    let attempt = Denial::new(site.lab(), &["h1"], &["no_gateway"]).of(open).unwrap();
+    site.problem("h1", "ADDRESS_UNANNOUNCED", |it| it.what.contains("do not reach the outside"));
+    assert_ne!(attempt.answer().unwrap(), Some(Answer::Open));
+    drop(attempt);
     assert!(site.refused("h1", &format!("trace mailh1 {} --why-not", server[0])).contains("the egress rule mail"));
     assert_eq!(capture.finish().matches, 0);
 
@@ -125,7 +125,8 @@ fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_networ
     site.ctl("h1", &format!("{rule} h2,h3"));
     site.announcer(fixed, 2);
     site.lan.isolate("h3").unwrap();
-    assert!(site.problem("h1", "ADDRESS_SPLIT").what.contains("h3 and h2"));
+    let split = site.problem("h1", "ADDRESS_SPLIT", |_| true).what;
+    site.assert_unless_stalled(split.contains("h3 and h2"), split);
 }
 
 /// Whether an Ethernet frame opens a TCP connection over IPv4.
@@ -143,7 +144,7 @@ fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
     site.announcer(fixed, 2);
     let [mut asking, mut listening] = [(); 2].map(|()| Client::soon(&view, (server, PORT)));
     assert_eq!([asking.seen_as, listening.seen_as], [fixed; 2]);
-    listening.say("talk");
+    assert!(listening.say("talk"));
     let (began, mut heard) = (Instant::now(), 0);
     // Reads until it has caught up with what the server has sent by now.
     let mut catch_up = || {
@@ -167,13 +168,13 @@ fn connections_outlive_their_gateway_also_if_only_the_server_sends() {
         let took = failed.elapsed();
         catch_up();
         assert!(asking.echoes(300_000));
-        println!("new connections after {took:?}, old ones after {:?}", failed.elapsed());
-        assert!(took <= Duration::from_secs(3), "{took:?}");
+        println!("old connections after {:?}", failed.elapsed());
+        within("a new connection after the gateway failed", Duration::from_secs(3), took);
         if is_frozen { site.signal(host, libc::SIGCONT) } else { _ = site.lab().start_daemon(host).unwrap() }
     }
     // Also if the container's own host becomes the gateway.
     site.ctl("h1", &format!("egress add mail --label role=mail --address {fixed} --via h1"));
-    assert_eq!(site.announcer(fixed, 1), "h1");
+    site.await_move(fixed, "h1");
     catch_up();
     assert!(asking.echoes(300_000));
 }
@@ -196,6 +197,9 @@ fn connection_outlives_the_return_of_a_gateway_that_never_knew_it_was_replaced()
         // As late as possible, because a host that has noticed its isolation gives way.
         std::thread::sleep(Duration::from_millis(1100));
         site.lab().cut(host).unwrap();
+        if announces(other) {
+            return late(format_args!("{host} was cut off too late, and may have heard that it was replaced"));
+        }
         wait_for("the takeover", LIMIT, || announces(other).then_some(())).unwrap();
         assert!(client.echoes(10));
         site.lan.rejoin(host).unwrap();

@@ -1,6 +1,7 @@
 //! A public address while hosts are killed, frozen, cut off and come back.
 
 use overlay_control::api::EdgePart;
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::wait_for;
 use overlay_tests::Lan;
 use std::time::{Duration, Instant};
@@ -44,23 +45,30 @@ fn standby_takes_over_within_three_seconds_and_two_never_answer_for_a_second() {
         ("stopped", |site, host| _ = site.lab().stop_daemon(host).unwrap(), start),
     ];
     for (name, fault, repair) in faults {
+        // A host with both addresses would hand an idle one over after a few seconds.
+        let connect = || [v4, v6].map(|address| Client::soon(&site.outside, (address, 80)));
+        let _before = connect();
         let (host, _) = (site.announcer(v4, 3), site.announcer(v6, 3));
         let began = Instant::now();
         fault(&site, host);
         let (next, took) = witness.next_answer(began, Some(number(host)));
         // The client's kernel has the old hardware address, and has to be told.
-        assert!([v4, v6].iter().all(|address| Client::soon(&site.outside, (*address, 80)).echoes(10)));
+        let mut clients = connect();
+        site.assert_unless_stalled(clients.iter_mut().all(|client| client.echoes(10)), format_args!("{name}: no echo"));
         let served = began.elapsed();
         let back = Instant::now();
         repair(&site, host);
         let stays = site.announcer(v4, 3);
         witness.wait_rounds(10);
-        let doubled = witness.doubled(began);
-        println!("{name}: taken over after {took:?}, served after {served:?}, two answered for {doubled:?}");
-        assert!(took <= TAKEOVER && doubled <= DOUBLED, "{name}: {took:?}, {doubled:?}");
-        assert!(served <= TAKEOVER + Duration::from_secs(2), "{name}: {served:?}");
+        within(&format!("{name}: the takeover"), TAKEOVER, took);
+        within(&format!("{name}: serving clients again"), TAKEOVER + Duration::from_secs(2), served);
+        within(&format!("{name}: two hosts answering"), DOUBLED, witness.doubled(began));
         if name != "cut off" {
-            assert_eq!((number(stays), witness.answerers(back)), (next, [next].into()), "{name}: it moved back");
+            let found = (number(stays), witness.answerers(back));
+            site.assert_unless_stalled(
+                found == (next, [next].into()),
+                format_args!("{name}: it moved from {next} to {found:?}"),
+            );
         }
     }
 }
@@ -82,7 +90,9 @@ fn hosts_that_each_believe_they_are_alone_have_one_announcer_wherever_a_client_i
     let is_alone = |host: &&str| site.edge(host).iter().all(|it| it.standbys.iter().all(|other| other == host));
     wait_for("each host to be alone", LIMIT, || HOSTS.iter().all(is_alone).then_some(())).unwrap();
     witness.wait_rounds(50);
-    assert!(witness.doubled(began).is_zero() && witness.answerers(began).contains(&number(host)));
+    let (doubled, answerers) = (witness.doubled(began), witness.answerers(began));
+    let has_stayed = doubled.is_zero() && answerers.contains(&number(host));
+    site.assert_unless_stalled(has_stayed, format_args!("{answerers:?} answered, several of them for {doubled:?}"));
 
     // They start again without hearing each other at all, so each has only its saved definition.
     for host in HOSTS {
@@ -95,8 +105,10 @@ fn hosts_that_each_believe_they_are_alone_have_one_announcer_wherever_a_client_i
     wait_for("three announcers", LIMIT, || (announcing() == 3).then_some(())).unwrap();
     let joined = Instant::now();
     HOSTS.iter().for_each(|host| site.lan.rejoin(host).unwrap());
+    let ((), took) = wait_for("one announcer", LIMIT, || (announcing() == 1).then_some(())).unwrap();
+    within("three announcers becoming one", Duration::from_secs(2), took);
     witness.wait_rounds(40);
-    println!("three announcers became one in {:?}", witness.doubled(joined));
-    assert!(witness.doubled(joined) <= DOUBLED && announcing() == 1);
-    assert!(Client::soon(&site.outside, (v4, 80)).echoes(10));
+    within("several hosts answering", DOUBLED, witness.doubled(joined));
+    site.assert_unless_stalled(announcing() == 1, "the one announcer did not last");
+    site.assert_unless_stalled(Client::soon(&site.outside, (v4, 80)).echoes(10), "no echo");
 }

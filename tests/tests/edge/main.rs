@@ -6,4 +6,5 @@ mod egress;
 mod failover;
 mod public;
 mod site;
+mod stalls;
 mod witness;

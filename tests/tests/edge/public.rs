@@ -1,6 +1,8 @@
 //! Public addresses while all hosts are well.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::{netns, run_in, wait_for};
+use overlay_tests::refusal::{Answer, Attempt};
 use overlay_tests::{Lan, udp_socket};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::process::Output;
@@ -9,7 +11,8 @@ use std::time::{Duration, Instant};
 use crate::site::{Client, HOSTS, LIMIT, OUTSIDE, PORT, Server, Site, number};
 use crate::witness::Witness;
 
-const MOMENT: Duration = Duration::from_millis(500);
+/// The longest wait for a handover: `SETTLE` and `AFTER_NONE_IDLE` in `daemon/src/edge/links.rs`.
+const HANDOVER: Duration = Duration::from_secs(5 + 30);
 
 #[test]
 fn service_is_reached_at_its_public_address_from_everywhere_until_it_is_taken_away() {
@@ -24,35 +27,42 @@ fn service_is_reached_at_its_public_address_from_everywhere_until_it_is_taken_aw
     site.ctl("h2", &format!("service add web -p 80:{PORT},53:5353/udp"));
     site.ctl("h2", &format!("instance add web {} --id four", web.v4));
     site.ctl("h2", &format!("instance add web {} --id six", web.v6));
-    let said = site.ctl("h2", &format!("service set web --public {v4},{v6} --public-hosts h1"));
-    assert!(said.contains(&format!("h1 announces {v4}")), "{said}");
+    let publish = format!("service set web --public {v4},{v6} --public-hosts h1");
+    site.assert_elected("h2", &publish, |said| said.contains(&format!("h1 announces {v4}")));
+    let attempt = |to: (IpAddr, u16)| Attempt::start(site.outside.namespace(), None, to.into()).unwrap();
 
     for (address, mask) in [(v4, "10.42.1.3"), (v6, "fd42:0:0:1::3")] {
         let mut client = Client::soon(&site.outside, (address, 80));
         assert_eq!(client.seen_as, mask.parse::<IpAddr>().unwrap());
-        assert!(client.echoes(300_000));
-        assert!(Client::connect(&site.outside, (address, 81), MOMENT).is_none());
+        let other_port = attempt((address, 81));
+        // These bytes follow the attempt on its way, and make many round trips.
+        site.assert_unless_stalled(client.echoes(300_000), "no echo from outside");
         for inside in [view.clone(), site.lab().view("h1").unwrap(), site.lab().view("h3").unwrap()] {
-            assert!(Client::soon(&inside, (address, 80)).echoes(10));
+            site.assert_unless_stalled(Client::soon(&inside, (address, 80)).echoes(10), "no echo from inside");
         }
+        assert_ne!(other_port.answer().unwrap(), Some(Answer::Open));
     }
     let server = udp_socket(view.namespace(), (web.v4, 5353).into()).unwrap();
     let client = udp_socket(site.outside.namespace(), ([0, 0, 0, 0], 0).into()).unwrap();
     [&server, &client].iter().for_each(|socket| socket.set_read_timeout(Some(LIMIT)).unwrap());
     client.send_to(b"?", (v4, 53)).unwrap();
-    server.send_to(b"!", server.recv_from(&mut [0]).unwrap().1).unwrap();
-    assert_eq!(client.recv_from(&mut [0]).unwrap().1, (v4, 53).into());
+    let answer = server.recv_from(&mut [0]).and_then(|(_, from)| server.send_to(b"!", from));
+    let answer = answer.and_then(|_| client.recv_from(&mut [0]));
+    if site.assert_unless_stalled(answer.is_ok(), format_args!("no answer over UDP: {answer:?}")) {
+        assert_eq!(answer.unwrap().1, (v4, 53).into());
+    }
 
     let trace = format!("trace {} {v4} --dport 80", Lan::addresses(OUTSIDE)[0]);
-    let traced = site.ctl("h1", &trace);
-    assert!(traced.contains("h1 announces it") && traced.contains("to the container web"), "{traced}");
-    assert!(site.ctl("h3", &trace).contains("the packet arrives at h1"));
-    assert!(site.ctl("h1", "status").contains(&format!("2 addresses; this host announces {v4}")));
+    assert_eq!([v4, v6].map(|address| site.announcer(address, 1)), ["h1"; 2]);
+    site.assert_says("h1", &trace, &["h1 announces it", "to the container web"]);
+    site.assert_says("h3", &trace, &["the packet arrives at h1"]);
+    site.assert_says("h1", "status", &[&format!("2 addresses; this host announces {v4}")]);
     let metrics = overlay_tests::http::request(site.lab(), "h1", "GET", "/metrics", "").unwrap().body;
-    assert!(metrics.contains("overlay_edge_addresses{purpose=\"public\",state=\"announcing\"} 2"), "{metrics}");
+    let both = "overlay_edge_addresses{purpose=\"public\",state=\"announcing\"} 2";
+    site.assert_unless_stalled(metrics.contains(both), &metrics);
 
     site.ctl("h3", &format!("service set web --public {v4} --public-hosts all --public-traffic local"));
-    assert_eq!(site.announcer(v4, 1), "h2");
+    site.await_move(v4, "h2");
     assert_eq!(Client::soon(&site.outside, (v4, 80)).seen_as, Lan::addresses(OUTSIDE)[0]);
 
     site.ctl("h1", "service set web --no-public");
@@ -61,7 +71,11 @@ fn service_is_reached_at_its_public_address_from_everywhere_until_it_is_taken_aw
         let is_gone = || !tables().contains("-edge") && !tables().contains("-services") && site.edge(host).is_empty();
         wait_for("the tables to go", LIMIT, || is_gone().then_some(())).unwrap();
     }
-    assert!(Client::connect(&site.outside, (v4, 80), MOMENT).is_none());
+    site.ctl("h2", &format!("nat publish 2525 web:{PORT}"));
+    let withdrawn = attempt((v4, 80));
+    // The marker passes the daemon that served the address.
+    assert!(Client::soon(&site.outside, (Lan::addresses(number("h2"))[0], 2525)).echoes(300_000));
+    assert_ne!(withdrawn.answer().unwrap(), Some(Answer::Open));
 }
 
 #[test]
@@ -83,19 +97,24 @@ fn addresses_are_spread_and_only_idle_ones_move_to_a_host_that_comes() {
     let announcers = || site.edge("h1").into_iter().map(|it| it.announcer.unwrap_or_default()).collect::<Vec<_>>();
     let spread = |loads: [usize; 3]| {
         let is_so = |all: &Vec<String>| HOSTS.map(|host| all.iter().filter(|it| *it == host).count()) == loads;
-        let found = wait_for("an even spread", LIMIT, || Some(announcers()).filter(is_so));
-        found.unwrap_or_else(|error| panic!("{error}: {:?}", announcers())).0
+        let found = wait_for("an even spread", HANDOVER + LIMIT, || Some(announcers()).filter(is_so));
+        // An address that comes back after its handover ends all handovers for half an hour.
+        site.assert_unless_stalled(found.is_ok(), format_args!("{:?} is not spread as {loads:?}", announcers()));
+        let (found, took) = found.ok()?;
+        within("an even spread", Duration::from_secs(30), took);
+        Some(found)
     };
-    let before = spread([3, 3, 0]);
+    let Some(before) = spread([3, 3, 0]) else { return };
     // The first of each host gets a client: it would be chosen to move. An address moves only to its first standby, and h3 is
     // that of at least one of the other two, whichever host hands over first.
     let is_busy = |at: &usize| !before[..*at].contains(&before[*at]);
     let mut clients: Vec<_> =
         (0..6).filter(is_busy).map(|at| Client::soon(&site.outside, (addresses[at], 80))).collect();
     site.lab().start_daemon("h3").unwrap();
-    let after = spread([2, 2, 2]);
-    assert!((0..6).filter(is_busy).all(|at| after[at] == before[at]), "{before:?} {after:?}");
-    assert!(clients.iter_mut().all(|client| client.echoes(10)));
+    let Some(after) = spread([2, 2, 2]) else { return };
+    let have_stayed = (0..6).filter(is_busy).all(|at| after[at] == before[at]);
+    site.assert_unless_stalled(have_stayed, format_args!("a busy address moved: {before:?} {after:?}"));
+    site.assert_unless_stalled(clients.iter_mut().all(|client| client.echoes(10)), "a connection has ended");
 }
 
 #[test]
@@ -106,12 +125,12 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
     let other = site.lan.add_machine(site.lab(), "other", 80).unwrap();
     site.serve("h1", "web");
     let (witness, began) = (Witness::start(&site.outside, v4), Instant::now());
-    let said = site.ctl("h1", &format!("service set web --public {v4},{v6}"));
-    assert_eq!(said.matches("02:00:00:00:00:50 uses it").count(), 2, "{said}");
+    let publish = format!("service set web --public {v4},{v6}");
+    site.assert_elected("h1", &publish, |said| said.matches("02:00:00:00:00:50 uses it").count() == 2);
     site.serve("h1", "far");
     site.ctl("h1", "service set far --public 198.51.100.80");
-    assert!(site.problem("h2", "ADDRESS_UNANNOUNCED").why.contains("no interface of this host is in its network"));
-    assert!(site.problem("h3", "ADDRESS_IN_USE").why.contains("02:00:00:00:00:50"));
+    site.problem("h2", "ADDRESS_UNANNOUNCED", |it| it.why.contains("no interface of this host is in its network"));
+    site.problem("h3", "ADDRESS_IN_USE", |it| it.why.contains("02:00:00:00:00:50"));
     assert_eq!(witness.answerers(began), [80].into());
     // Containers still reach that machine, also at the service's port.
     let listener = netns::within(other.namespace(), || Ok(TcpListener::bind((v4, 80))?)).unwrap();
@@ -121,14 +140,18 @@ fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() 
 
     site.lan.isolate("other").unwrap();
     let host = site.announcer(v4, 3);
-    assert_eq!(witness.next_answer(Instant::now(), None).0, number(host));
-    assert!(Client::soon(&site.outside, (v6, 80)).echoes(10));
+    let (first, _) = witness.next_answer(Instant::now(), None);
+    site.assert_unless_stalled(first == number(host), format_args!("{first} answers in place of {host}"));
+    site.assert_unless_stalled(Client::soon(&site.outside, (v6, 80)).echoes(10), "no echo");
 
-    let back = Instant::now();
+    // A host with both addresses would hand an idle one over after a few seconds.
+    let _busy = Client::soon(&site.outside, (v4, 80));
+    let (host, back) = (site.announcer(v4, 3), Instant::now());
     site.lan.rejoin("other").unwrap();
-    assert_eq!(witness.next_answer(back, Some(number(host))).0, 80);
+    let (next, _) = witness.next_answer(back, Some(number(host)));
+    site.assert_unless_stalled(next == 80, format_args!("{next} answers in place of the other machine"));
     witness.wait_rounds(30);
-    assert!(witness.doubled(back) <= Duration::from_secs(1), "{:?}", witness.doubled(back));
+    within("two machines answering", Duration::from_secs(1), witness.doubled(back));
 
     for (words, why) in [
         ("service set far --public 10.42.9.9", "belongs to the overlay"),

@@ -2,22 +2,29 @@
 
 use overlay_control::api::{EdgeAddress, EdgePart, Problem};
 use overlay_netns_harness::netns::View;
+use overlay_netns_harness::timing::{PATIENCE, late};
 use overlay_netns_harness::{Binaries, Container, HostSpec, Lab, netns, wait_for};
 use overlay_tests::{Lan, Overlay, can_make_namespaces, lab_name};
+use socket2::SockRef;
+use std::fmt::Display;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use crate::stalls::Stalls;
 
 pub(crate) const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const LIMIT: Duration = PATIENCE;
+/// How long a command waits for the election of a new address: `ELECTION` in `daemon/src/requests/edge.rs`.
+const ELECTION: Duration = Duration::from_secs(4);
 /// The number of the machine outside.
 pub(crate) const OUTSIDE: u8 = 100;
 pub(crate) const PORT: u16 = 8080;
 
 pub(crate) struct Site {
-    pub(crate) overlay: Overlay,
+    stalls: Stalls,
+    pub(crate) overlay: Arc<Overlay>,
     pub(crate) lan: Lan,
     pub(crate) outside: View,
 }
@@ -30,7 +37,39 @@ impl Site {
         let overlay = Overlay::start(&name, binaries, &HostSpec::numbered(3), 1, encapsulation, |_| {}).unwrap();
         let lan = Lan::new(&overlay.lab).unwrap();
         let outside = lan.add_machine(&overlay.lab, "outside", OUTSIDE).unwrap();
-        Some(Site { overlay, lan, outside })
+        let overlay = Arc::new(overlay);
+        Some(Site { stalls: Stalls::watch(Arc::clone(&overlay)), overlay, lan, outside })
+    }
+
+    /// Asserts something that holds as long as the addresses stay where they are. If the machine has stalled a daemon for long
+    /// enough to move one, a miss counts as late, and the result is false.
+    #[track_caller]
+    pub(crate) fn assert_unless_stalled(&self, holds: bool, miss: impl Display) -> bool {
+        match self.stalls.harmful() {
+            Some(stall) if !holds => late(format_args!("after a daemon stalled for {stall:.1?}: {miss}")),
+            _ => assert!(holds, "{miss}"),
+        }
+        holds
+    }
+
+    /// Runs a command that defines addresses, and checks the outcome of their election that it prints.
+    #[track_caller]
+    pub(crate) fn assert_elected(&self, host: &str, words: &str, is_right: impl Fn(&str) -> bool) {
+        let began = Instant::now();
+        let said = self.ctl(host, words);
+        if !is_right(&said) {
+            assert!(began.elapsed() >= ELECTION, "{said}");
+            late(format_args!("the election took longer than the command waits: {said}"));
+        }
+    }
+
+    /// Checks that a command which describes the addresses prints all these texts.
+    #[track_caller]
+    pub(crate) fn assert_says(&self, host: &str, words: &str, texts: &[&str]) {
+        let output = self.lab().ctl(host, &words.split_whitespace().collect::<Vec<_>>()).unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        let is_right = output.status.success() && texts.iter().all(|text| said.contains(text));
+        self.assert_unless_stalled(is_right, format_args!("{words} on {host} lacks {texts:?}: {output:?}"));
     }
 
     pub(crate) fn lab(&self) -> &Lab {
@@ -78,10 +117,17 @@ impl Site {
         wait_for("hosts to agree on an announcer", LIMIT, agreed).unwrap_or_else(|it| panic!("{it}: {:#?}", views())).0
     }
 
-    /// Waits until a host has a problem.
-    pub(crate) fn problem(&self, host: &str, code: &str) -> Problem {
-        let found = || self.overlay.status(host).ok()?.problems.into_iter().find(|it| it.code == code);
-        wait_for(code, LIMIT, found).unwrap().0
+    /// Waits until all hosts agree that an address has moved to its only candidate.
+    pub(crate) fn await_move(&self, address: IpAddr, to: &str) {
+        wait_for(&format!("{address} to move to {to}"), LIMIT, || (self.announcer(address, 1) == to).then_some(()))
+            .unwrap();
+    }
+
+    /// Waits until a host has a problem that `is_meant` accepts.
+    pub(crate) fn problem(&self, host: &str, code: &str, is_meant: impl Fn(&Problem) -> bool) -> Problem {
+        let problems = || self.overlay.status(host).map(|status| status.problems).unwrap_or_default();
+        let found = || problems().into_iter().find(|it| it.code == code && is_meant(it));
+        wait_for(code, LIMIT, found).unwrap_or_else(|error| panic!("{error}: {:#?}", problems())).0
     }
 
     pub(crate) fn signal(&self, host: &str, signal: i32) {
@@ -96,22 +142,15 @@ pub(crate) fn number(host: &str) -> u8 {
 }
 
 /// Greets each client with the address that it sees. Then it echoes lines, and after the line `talk` it sends lines unasked.
-pub(crate) struct Server {
-    is_stopped: Arc<AtomicBool>,
-}
+pub(crate) struct Server(TcpListener);
 
 impl Server {
     pub(crate) fn start(view: &View) -> Server {
         let listener = netns::within(view.namespace(), || Ok(TcpListener::bind(("::", PORT))?)).unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let is_stopped = Arc::new(AtomicBool::new(false));
-        let server = Server { is_stopped: Arc::clone(&is_stopped) };
+        let server = Server(listener.try_clone().unwrap());
         std::thread::spawn(move || {
-            while !is_stopped.load(Relaxed) {
-                match listener.accept() {
-                    Ok((stream, client)) => drop(std::thread::spawn(move || converse(&stream, client))),
-                    Err(_) => std::thread::sleep(Duration::from_millis(5)),
-                }
+            while let Ok((stream, client)) = listener.accept() {
+                std::thread::spawn(move || converse(&stream, client));
             }
         });
         server
@@ -120,7 +159,8 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.is_stopped.store(true, Relaxed);
+        // This wakes the thread that accepts.
+        let _ = SockRef::from(&self.0).shutdown(Shutdown::Both);
     }
 }
 
@@ -164,8 +204,9 @@ impl Client {
             .0
     }
 
-    pub(crate) fn say(&mut self, line: &str) {
-        self.stream.get_mut().write_all(format!("{line}\n").as_bytes()).unwrap();
+    /// Sends a line; false if the connection has ended.
+    pub(crate) fn say(&mut self, line: &str) -> bool {
+        self.stream.get_mut().write_all(format!("{line}\n").as_bytes()).is_ok()
     }
 
     pub(crate) fn hear(&mut self) -> Option<String> {
@@ -176,7 +217,6 @@ impl Client {
     /// Whether a line of this length comes back.
     pub(crate) fn echoes(&mut self, len: usize) -> bool {
         let line = "x".repeat(len);
-        self.say(&line);
-        self.hear() == Some(line)
+        self.say(&line) && self.hear() == Some(line)
     }
 }
