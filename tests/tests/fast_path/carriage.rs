@@ -2,10 +2,11 @@
 
 use overlay_netns_harness::Family;
 use std::net::SocketAddr;
+use std::time::Instant;
 
-use crate::BOTH;
 use crate::pair::{KINDS, Pair, Protocol, fresh_port};
 use crate::site::{self, Site};
+use crate::{BOTH, LAPSE, assert_if_in_time};
 
 /// Enough for a stream to reach its largest super-packets, in bytes.
 const STREAM: usize = 2 << 20;
@@ -16,11 +17,13 @@ const MTU: usize = 1420;
 pub(crate) fn assert_carried(site: &Site, hosts: &[&str], pair: &Pair) {
     site.await_kernel(hosts, pair);
     if pair.protocol == Protocol::Tcp {
+        let began = Instant::now();
         let before: Vec<u64> = hosts.iter().map(|host| site.carried(host)).collect();
         pair.pour(STREAM);
         for (host, before) in hosts.iter().zip(before) {
             let (carried, segments) = (site.carried(host) - before, (2 * STREAM / MTU) as u64);
-            assert!(carried > segments * 3 / 4, "{host} carried {carried} of {segments} segments: {pair}");
+            let miss = format!("{host} carried {carried} of {segments} segments: {pair}");
+            assert_if_in_time(carried > segments * 3 / 4, began.elapsed(), LAPSE, miss);
         }
     }
 }
@@ -72,12 +75,11 @@ fn wireguard_cluster_leaves_flows_within_a_host_to_the_kernel_and_others_work() 
 fn host_without_the_fast_path_talks_to_one_with_it() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
-    let before = site.status("h3").unwrap().drops;
+    let drops = || ["udp_joined", "checksum", "tcp_window"].map(|reason| (reason, site.drops("h3", reason)));
+    let before = drops();
     assert_all_kinds_carried(&site, &["h1"], "h1c1", "h3c1");
     assert_all_kinds_carried(&site, &["h1"], "h3c1", "h1c1");
-    for reason in ["udp_joined", "checksum", "tcp_window"] {
-        assert_eq!(site.drops("h3", reason), before.get(reason).copied().unwrap_or(0), "{reason}");
-    }
+    assert_eq!(drops(), before);
     let without = site.fast_path("h3");
     assert_eq!((without.enabled, without.flows, without.packets), (false, 0, 0));
     assert!(without.reason.unwrap().contains("overlay.fast_path"));

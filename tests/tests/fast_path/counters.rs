@@ -1,7 +1,8 @@
 //! What the kernel carries is counted as if the daemon had carried it.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::wait_for;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::pair::{MESSAGE, Protocol};
 use crate::site;
@@ -27,7 +28,12 @@ fn packets_in_the_kernel_count_for_their_flow_their_peer_and_the_host() {
             let peer = [peer.tx_packets, peer.rx_packets, peer.tx_bytes, peer.rx_bytes];
             (site.carried(host), exact, [&peer[..], &[accepted("outbound"), accepted("inbound")]].concat())
         };
-        let ((before, after, last), _) = wait_for("the kernel to carry every packet", LIMIT, || {
+        let sent = SENT.map(|count| count + 1);
+        let (packets, bytes) = ([sent[out], sent[back]], [sent[out] * PACKET, sent[back] * PACKET]);
+        let least = [packets, bytes, bytes].concat();
+        let grown = |before: &[u64], after: &[u64]| after.iter().zip(before).map(|(a, b)| a - b).collect::<Vec<_>>();
+        let mut got = Vec::new();
+        let counted = wait_for("the kernel to carry every packet, and each to count once", LIMIT, || {
             let before = look();
             for _ in 0..SENT[1] {
                 assert!((0..SENT[0] / SENT[1]).all(|_| pair.forth(LIMIT)));
@@ -36,20 +42,20 @@ fn packets_in_the_kernel_count_for_their_flow_their_peer_and_the_host() {
             let last = Instant::now();
             pair.exchange();
             let after = look();
-            (after.0 - before.0 == SENT[0] + SENT[1] + 2).then_some((before, after, last))
-        })
-        .unwrap();
-        let sent = SENT.map(|count| count + 1);
-        let grown = |before: &[u64], after: &[u64]| after.iter().zip(before).map(|(a, b)| a - b).collect::<Vec<_>>();
-        assert_eq!(grown(&before.1, &after.1), [sent[0], sent[1], sent[0] * PACKET, sent[1] * PACKET], "{host}");
-        // Probes count too, so these may grow a little more. Nothing may count twice.
-        let (packets, bytes) = ([sent[out], sent[back]], [sent[out] * PACKET, sent[back] * PACKET]);
-        let (got, least) = (grown(&before.2, &after.2), [packets, bytes, bytes].concat());
-        let is_near = |(got, least): (&u64, &u64)| (*least..2 * least).contains(got);
-        assert!(got.iter().zip(&least).all(is_near), "{host}: {got:?}, and {least:?} were sent");
+            (after.0 - before.0 == SENT[0] + SENT[1] + 2).then_some(())?;
+            assert_eq!(grown(&before.1, &after.1), [sent[0], sent[1], sent[0] * PACKET, sent[1] * PACKET], "{host}");
+            got = grown(&before.2, &after.2);
+            assert!(
+                got.iter().zip(&least).all(|(got, least)| got >= least),
+                "{host}: {got:?}, and {least:?} were sent"
+            );
+            // Probes count too, and the long ones of a path check can spoil a try. What counts twice spoils every try.
+            got.iter().zip(&least).all(|(got, least)| *got < 2 * least).then_some(last)
+        });
+        let (last, _) = counted.unwrap_or_else(|error| panic!("{error}: {host}: {got:?}, and {least:?} were sent"));
         // The flow's timeout runs from its last packet, give or take a tick of the table's clock.
-        let idle_ms = u128::from(site.flow(host, &pair).unwrap().idle_ms);
-        assert!(idle_ms <= last.elapsed().as_millis() + 1000, "{host}: idle for {idle_ms} ms");
+        let idle = Duration::from_millis(site.flow(host, &pair).unwrap().idle_ms);
+        within("the lag of the flow's clock", Duration::from_secs(1), idle.saturating_sub(last.elapsed()));
     }
     for host in BOTH {
         let status = site.fast_path(host);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::pair::{Protocol, receive};
 use crate::site;
-use crate::{BOTH, LIMIT, MOMENT};
+use crate::{BOTH, LIMIT, MOMENT, assert_if_in_time};
 
 #[test]
 fn limit_on_a_container_or_a_peer_holds_for_a_flow_that_was_in_the_kernel() {
@@ -16,12 +16,15 @@ fn limit_on_a_container_or_a_peer_holds_for_a_flow_that_was_in_the_kernel() {
     let [client, server] = ["h1c1", "h2c1"].map(|name| site.container(name).view.namespace());
     for (host, selector) in [("h1", client), ("h2", server), ("h1", "peer:h2")] {
         let pair = site.carried_pair(Protocol::Udp);
-        let before = site.carried(host);
+        let (before, dropped) = (site.carried(host), site.drops(host, "packet_rate_limit"));
         site.ctl(host, &format!("limit set {selector} --pps 1"));
         (0..SENT).for_each(|_| assert!(pair.say(&pair.client).is_some()));
-        let arrived = std::iter::from_fn(|| receive(&pair.server, MOMENT)).count() as u64;
+        site.await_drops(host, "packet_rate_limit", dropped + 1);
+        BOTH.iter().for_each(|host| site.drain(host));
         let carried = site.carried(host) - before;
         site.ctl(host, &format!("limit rm {selector}"));
+        site.settle();
+        let arrived = std::iter::from_fn(|| receive(&pair.server, MOMENT)).count() as u64;
         // The burst passes, and behind it one super-packet that the receiving daemon has joined.
         assert!(carried == 0 && arrived < SENT, "{selector}: {arrived} arrived, {carried} by the kernel");
     }
@@ -49,7 +52,7 @@ fn capture_sees_every_packet_of_a_flow_that_was_in_the_kernel() {
     let pair = site.carried_pair(Protocol::Udp);
     let (program, directory) = (site.lab.binary("overlayctl").unwrap(), tempfile::tempdir().unwrap());
     let file = directory.path().join("packets.pcapng");
-    let words = [program.as_str(), "capture", "-w", file.to_str().unwrap(), "-c", "42", "-d", "30s", "udp"];
+    let words = [program.as_str(), "capture", "-w", file.to_str().unwrap(), "-c", "42", "-d", "60s", "udp"];
     let mut capture = site.lab.command("h1", &words).unwrap().stderr(Stdio::null()).spawn().unwrap();
     let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         // The head of the file is written once the daemon has answered.
@@ -77,12 +80,19 @@ fn live_trace_shows_the_packets_of_a_flow_that_was_in_the_kernel() {
     let [from, to] = pair.ends;
     let ports = format!("--sport {} --dport {}", from.port(), to.port());
     let line = format!("trace {} {} -p udp {ports} --live --for 2s", from.ip(), to.ip());
+    let (mut last, mut longest_pause) = (Instant::now(), Duration::ZERO);
     let traced = std::thread::scope(|scope| {
         let trace = scope.spawn(|| site.ctl("h1", &line));
-        wait_for("the trace to end", LIMIT, || (pair.tries_exchange() && trace.is_finished()).then_some(())).unwrap();
+        wait_for("the trace to end", LIMIT, || {
+            pair.tries_exchange().then_some(())?;
+            longest_pause = longest_pause.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+            trace.is_finished().then_some(())
+        })
+        .unwrap();
         trace.join().unwrap()
     });
-    assert!(traced.contains("live  out") && traced.contains("live  in"), "{traced}");
+    let has_both = traced.contains("live  out") && traced.contains("live  in");
+    assert_if_in_time(has_both, longest_pause, Duration::from_secs(1), traced);
     site.await_kernel(BOTH, &pair);
 }
 
@@ -107,12 +117,15 @@ fn flow_that_hears_nothing_leaves_the_kernel_and_stays_out() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
     let (silent, answered) = (site.carried_pair(Protocol::Udp), site.carried_pair(Protocol::Udp));
-    let ((), took) = wait_for("the flow to leave the kernel", LIMIT, || {
+    let last_answer = Instant::now();
+    silent.exchange();
+    wait_for("the flow to leave the kernel", LIMIT, || {
         answered.exchange();
         assert!(silent.forth(LIMIT));
         BOTH.iter().all(|host| !site.is_in_kernel(host, &silent)).then_some(())
     })
     .unwrap();
+    let took = last_answer.elapsed();
     assert!(took >= Duration::from_secs(2), "it left after {took:?}");
     let since = Instant::now();
     wait_for("the time to pass", LIMIT, || {

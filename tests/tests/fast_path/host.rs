@@ -1,10 +1,10 @@
 //! The fast path beside the host's firewall and the filters of others, and what it leaves behind.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::wait_for;
-use overlay_tests::figures::assert_quick;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::pair::{Protocol, receive};
+use crate::pair::{MESSAGE, Protocol, hears, receive};
 use crate::site;
 use crate::{BOTH, LIMIT, MOMENT};
 
@@ -27,20 +27,36 @@ fn drop_rule_that_is_added_to_the_firewall_stops_a_flow_in_the_kernel() {
         let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
         site.for_now("h2", &format!("nft 'table inet wall {{ {chain}; }}'"), "nft delete table inet wall")
     };
-    // Without word of the change, the flow would go on for up to 3 s, until the last probe has lapsed.
-    assert_quick("a new rule to take hold", Duration::from_secs(1), || {
+    {
         let pair = site.carried_pair(Protocol::Udp);
-        let _wall = add("ip saddr 192.0.2.1 ip protocol 4 counter drop");
-        let ((), took) = wait_for("the flow to stop", LIMIT, || {
+        // The first counter is for the flow's messages, behind two IPv4 headers and that of UDP. The second is for probes.
+        let tunnel = "ip saddr 192.0.2.1 ip protocol 4";
+        let _wall = add(&format!("{tunnel} ip length {} counter drop; {tunnel} counter drop", 48 + MESSAGE));
+        let added = Instant::now();
+        let is_dropped_as = |number: u32| {
+            let message = pair.say(&pair.client).unwrap();
+            let is_counted = || {
+                let table = site.sh("h2", "nft list table inet wall");
+                table.lines().any(|rule| rule.contains("length") && rule.contains(&format!("packets {number} ")))
+            };
+            let fate = || {
+                if hears(&pair.server, message, Duration::ZERO) { Some(false) } else { is_counted().then_some(true) }
+            };
+            wait_for("a message to arrive or to be dropped", LIMIT, fate).unwrap().0
+        };
+        let (took, _) = wait_for("the flow to stop", LIMIT, || {
             // The answers keep the flow from being taken out for silence.
             assert!(pair.back(LIMIT));
-            (!pair.forth(MOMENT)).then_some(())
+            let sent = added.elapsed();
+            is_dropped_as(1).then_some(sent)
         })
         .unwrap();
-        assert!(!pair.forth(MOMENT), "the flow is back");
-        assert!(!site.sh("h2", "nft list table inet wall").contains("packets 0 "));
-        took
-    });
+        // Without word of the change, the flow would go on for up to 3 s, until the last probe has lapsed.
+        within("a new rule to take hold", Duration::from_secs(1), took);
+        // This gives a review the time to put the flow back.
+        assert_eq!(receive(&pair.server, MOMENT), None);
+        assert!(is_dropped_as(2), "the flow is back");
+    }
     site.await_peers("ipip");
     let pair = site.carried_pair(Protocol::Udp);
     let _harmless = add("tcp dport 9 drop");
@@ -74,6 +90,7 @@ fn filter_of_somebody_else_in_front_has_the_first_word() {
         site.await_kernel(BOTH, &pair);
         let before = site.carried("h2");
         pair.client.send(&[7; 1200]).unwrap();
+        site.settle();
         assert_eq!(receive(&pair.server, patience).is_some(), arrives, "result {result}");
         assert_eq!(site.carried("h2"), before, "result {result}");
     }

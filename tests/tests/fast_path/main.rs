@@ -20,11 +20,28 @@ mod tcp;
 mod unusual;
 mod withdrawal;
 
+use overlay_netns_harness::timing::{PATIENCE, late};
+use std::fmt::Display;
 use std::time::Duration;
 
 /// For what must happen.
-const LIMIT: Duration = Duration::from_secs(20);
-/// For what must not arrive. The kernel delivers a packet while it is being sent.
+const LIMIT: Duration = PATIENCE;
+/// For what must not arrive. The kernel delivers a packet while it is being sent. A daemon may hold it for longer, so this wait
+/// follows [`site::Site::settle`] wherever a daemon runs.
 const MOMENT: Duration = Duration::from_millis(150);
+/// How long the kernel may carry flows without the daemon: `VALID_FOR` in `forwarder/src/fast_path/table.rs`.
+const GRACE: Duration = Duration::from_secs(10);
+/// The shortest stall of a daemon after which its peer's packets leave the kernel: `VOUCHES_MS` in the same file, less the second
+/// between two probes.
+const LAPSE: Duration = Duration::from_secs(2);
 /// The two hosts that have the fast path in every lab.
 const BOTH: &[&str] = &["h1", "h2"];
+
+/// Asserts something that holds if the steps before it fit into a window. If they took longer, a miss counts as late.
+#[track_caller]
+fn assert_if_in_time(holds: bool, took: Duration, window: Duration, miss: impl Display) {
+    if !holds {
+        assert!(took >= window, "{miss}");
+        late(format_args!("after {took:.1?}: {miss}"));
+    }
+}

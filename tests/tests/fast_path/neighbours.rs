@@ -78,13 +78,14 @@ fn what_xdp_and_tcx_drop_stays_dropped_and_the_rest_is_carried() {
         let link = match hook.attach(&site.namespace("h2")) {
             // tcx came with Linux 6.6.
             Err(error) if hook.attach_type == TCX.attach_type && std::env::var_os("CI").is_none() => {
-                return eprintln!("SKIPPED: no tcx: {error:#}");
+                return eprintln!("SKIPPED tcx: this kernel has none: {error:#}");
             }
             link => link.unwrap(),
         };
         site.await_kernel(BOTH, &datagrams);
         site.await_kernel(BOTH, &stream);
         datagrams.client.send(&[7; 1200]).unwrap();
+        site.settle();
         assert_eq!(receive(&datagrams.server, MOMENT), None, "{hook:?}");
         detach(&link);
         datagrams.client.send(&[7; 1200]).unwrap();

@@ -106,11 +106,6 @@ impl Pair {
         self.forth(TRY) && self.back(TRY)
     }
 
-    /// Sends one message each way at once, and checks that neither arrives.
-    pub(crate) fn assert_cut(&self, why: &str) {
-        assert_all_cut(&[self], why);
-    }
-
     /// Sends a new message from one of the ends, unless the connection has ended.
     pub(crate) fn say(&self, from: &Socket) -> Option<[u8; MESSAGE]> {
         let message = (self.said.fetch_add(1, Relaxed) + 1).to_be_bytes();
@@ -140,10 +135,11 @@ impl std::fmt::Display for Pair {
     }
 }
 
-/// Sends one message each way on all these flows at once, and checks that none arrives.
-pub(crate) fn assert_all_cut(pairs: &[&Pair], why: &str) {
+/// Sends one message each way on all these flows at once, and checks that none has arrived after `settle`.
+pub(crate) fn assert_all_cut(pairs: &[&Pair], why: &str, settle: impl FnOnce()) {
     let said: Vec<_> = pairs.iter().map(|pair| [pair.say(&pair.client), pair.say(&pair.server)]).collect();
     let deadline = Instant::now() + MOMENT;
+    settle();
     for (pair, messages) in pairs.iter().zip(said) {
         for ((who, to), message) in [("server", &pair.server), ("client", &pair.client)].into_iter().zip(messages) {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -160,7 +156,7 @@ pub(crate) fn receive(socket: &Socket, patience: Duration) -> Option<Vec<u8>> {
 }
 
 /// Whether this message arrives. Earlier ones are skipped.
-fn hears(socket: &Socket, message: [u8; MESSAGE], patience: Duration) -> bool {
+pub(crate) fn hears(socket: &Socket, message: [u8; MESSAGE], patience: Duration) -> bool {
     let (deadline, mut buffer) = (Instant::now() + patience, [0; MESSAGE]);
     while read(socket, &mut buffer, deadline).is_some() {
         if buffer == message {

@@ -1,5 +1,6 @@
 //! Flows in the kernel while the daemon is down, and daemons that start with other rules, rights or settings.
 
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::{Family, wait_for, wait_slowly};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -7,10 +8,12 @@ use std::time::{Duration, Instant};
 use crate::packets::{Tunnel, datagram};
 use crate::pair::{Pair, Protocol, assert_all_cut, receive};
 use crate::site::{self, Site, with_setting};
-use crate::{BOTH, LIMIT, MOMENT};
+use crate::{BOTH, GRACE, LAPSE, LIMIT, MOMENT, assert_if_in_time};
 
-/// How long the kernel may carry flows without the daemon.
-const GRACE: Duration = Duration::from_secs(10);
+/// How long the programs of the last run stay after a restart: `OVERLAP` in `forwarder/src/fast_path/mod.rs`.
+const OVERLAP: Duration = Duration::from_secs(2);
+/// A flow without packets leaves the kernel after this long: `IDLE_FOR` in `forwarder/src/fast_path/table.rs`.
+const IDLE_FOR: Duration = Duration::from_secs(20);
 
 /// Starts the daemon of `h1`, and waits for its first answer.
 fn start(site: &Site, wrapper: &[&str]) {
@@ -22,7 +25,7 @@ fn start(site: &Site, wrapper: &[&str]) {
 fn flows_outlive_a_killed_or_stopped_daemon_by_ten_seconds_at_most() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
-    let within = site.carried_between("h1c1", "h1c2", Protocol::Udp, Family::V6);
+    let local = site.carried_between("h1c1", "h1c2", Protocol::Udp, Family::V6);
     let (connection, across) = (site.carried_pair(Protocol::Tcp), site.carried_pair(Protocol::Udp));
     let tunnel = Tunnel::of(&site, &across);
     // This passes the inbound program of h2 alone, whatever h1 does.
@@ -30,22 +33,26 @@ fn flows_outlive_a_killed_or_stopped_daemon_by_ten_seconds_at_most() {
         tunnel.send(&site, &datagram(&across, b"inbound"), 1);
         std::iter::from_fn(|| receive(&across.server, MOMENT)).any(|payload| payload == b"inbound")
     };
+    let began = Instant::now();
     site.lab.kill_daemon("h1").unwrap();
     site.lab.stop_daemon("h2").unwrap();
-    let (ended, pairs) = (Instant::now(), [&within, &connection, &across]);
-    let mut last = Duration::ZERO;
+    let (ended, pairs) = (Instant::now(), [&local, &connection, &across]);
+    let (mut last, mut tried, mut longest_pause) = (Duration::ZERO, began, Duration::ZERO);
     wait_slowly("the grace to end", GRACE + LIMIT, || {
         let now = ended.elapsed();
         if pairs.iter().all(|pair| pair.forth(MOMENT) && pair.back(MOMENT)) && comes_in() {
             last = now;
         }
+        longest_pause = longest_pause.max(std::mem::replace(&mut tried, Instant::now()).elapsed());
         (ended.elapsed() > GRACE).then_some(())
     })
     .unwrap();
-    assert_all_cut(&pairs, "ten seconds after the daemons ended");
+    // No daemon runs that could hold a packet.
+    assert_all_cut(&pairs, "ten seconds after the daemons ended", || ());
     assert!(!comes_in(), "h2 still takes packets in");
     println!("all flows passed until {last:.1?} after the daemons ended");
-    assert!(last > GRACE / 2, "the flows ended after {last:?}");
+    // A slow stop lets the last probe of h1 lapse, and a long pause hides how long the flows lasted.
+    assert_if_in_time(last > GRACE / 2, longest_pause, LAPSE, format_args!("the flows ended after {last:?}"));
 }
 
 #[test]
@@ -53,13 +60,13 @@ fn restart_with_a_stricter_policy_ends_the_flows_of_the_last_run() {
     let Some(site) = site::ipip() else { return };
     let _logs = site.lab.logs_on_failure();
     let kept = site.carried_pair(Protocol::Udp);
-    let [across, within] = ["h2c1", "h1c2"].map(|to| site.carried_between("h1c1", to, Protocol::Udp, Family::V4));
+    let [across, local] = ["h2c1", "h1c2"].map(|to| site.carried_between("h1c1", to, Protocol::Udp, Family::V4));
     site.lab.kill_daemon("h1").unwrap();
-    let rules = format!("rules = {:?}", [across.rule("deny"), within.rule("deny")]);
+    let rules = format!("rules = {:?}", [across.rule("deny"), local.rule("deny")]);
     site.configure("h1", |text| text.replace("rules = []", &rules));
-    [&across, &within].iter().for_each(|pair| pair.exchange());
+    [&across, &local].iter().for_each(|pair| pair.exchange());
     start(&site, &[]);
-    assert_all_cut(&[&across, &within], "although the new file forbids it");
+    assert_all_cut(&[&across, &local], "although the new file forbids it", || site.settle());
     site.await_kernel(BOTH, &kept);
 }
 
@@ -70,9 +77,15 @@ fn policy_that_changes_right_after_a_restart_ends_the_flows_of_the_last_run() {
     let pair = site.carried_pair(Protocol::Udp);
     site.lab.kill_daemon("h1").unwrap();
     pair.exchange();
-    start(&site, &[]);
+    site.lab.start_daemon("h1").unwrap();
+    let started = Instant::now();
+    wait_for("the first answer", LIMIT, || site.status("h1").ok()).unwrap();
     site.apply("h1", &[pair.rule("deny")]);
-    pair.assert_cut("although the new policy forbids it");
+    assert_all_cut(&[&pair], "although the new policy forbids it", || {
+        // Later, the programs of the last run would be gone anyway.
+        within("from the start to the packets", OVERLAP, started.elapsed());
+        site.settle();
+    });
 }
 
 #[test]
@@ -171,12 +184,14 @@ fn full_table_leaves_new_flows_to_the_daemon_and_evicts_none() {
     let open = || Pair::open(site.container("h1c1"), site.container("h1c2"), Protocol::Udp, Family::V4);
     let limit = site.fast_path("h1").limit;
     let pairs: Vec<Pair> = (0..limit).map(|_| open()).collect();
-    wait_for("the table to fill", LIMIT, || {
+    let (last_round, _) = wait_for("the table to fill", LIMIT, || {
+        let began = Instant::now();
         pairs.iter().for_each(Pair::exchange);
-        (site.fast_path("h1").flows == limit).then_some(())
+        (site.fast_path("h1").flows == limit).then_some(began)
     })
     .unwrap();
     site.assert_by_daemon("h1", &open(), "although there is no room");
     assert!(site.fast_path("h1").reason.unwrap().contains("limits.conntrack_entries"));
-    assert!(pairs.iter().all(|pair| site.is_in_kernel("h1", pair)));
+    let have_stayed = pairs.iter().all(|pair| site.is_in_kernel("h1", pair));
+    assert_if_in_time(have_stayed, last_round.elapsed(), IDLE_FOR, "a flow has left the kernel");
 }

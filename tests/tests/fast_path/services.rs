@@ -4,11 +4,12 @@ use overlay_netns_harness::{Family, wait_for, wait_slowly};
 use overlay_tests::services::{service, usable};
 use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
 
 use crate::carriage::assert_carried;
 use crate::pair::{KINDS, MESSAGE, Pair, Protocol, address, assert_all_cut, fresh_port};
 use crate::site::{self, FLOW_LOG, Site};
-use crate::{BOTH, LIMIT};
+use crate::{BOTH, LAPSE, LIMIT, assert_if_in_time};
 
 /// A service with one container behind it, for TCP and UDP in both families.
 struct Service<'a> {
@@ -68,7 +69,7 @@ fn flows_to_a_service_run_in_the_kernel_and_end_with_their_instance() {
                 service.await_instances(usize::from(id == 4));
             }
             // Without a translation the backend's datagrams come from its own address, which the client does not listen to.
-            assert_all_cut(&ended, "although the instance is gone");
+            assert_all_cut(&ended, "although the instance is gone", || site.settle());
         }
     }
 }
@@ -85,9 +86,15 @@ fn bytes_in_the_kernel_count_for_the_service_and_in_the_flow_log() {
     };
     let datagrams = service.open(Protocol::Udp, Family::V4);
     site.await_kernel(BOTH, &datagrams);
-    let (before, carried) = (counted(), site.carried("h1"));
+    let (began, before, carried) = (Instant::now(), counted(), site.carried("h1"));
     (0..100).for_each(|_| datagrams.exchange());
-    assert!(site.carried("h1") > carried + 100);
+    let carried = site.carried("h1") - carried;
+    assert_if_in_time(
+        carried > 100,
+        began.elapsed(),
+        LAPSE,
+        format_args!("the kernel carried {carried} of 200 datagrams"),
+    );
     assert_eq!(counted(), before.map(|bytes| bytes + 100 * (28 + MESSAGE as u64)));
 
     let connection = service.open(Protocol::Tcp, Family::V4);

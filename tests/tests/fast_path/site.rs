@@ -1,22 +1,30 @@
 //! The labs of these tests, and what their daemons say about the fast path.
 
 use anyhow::Result;
-use overlay_control::api::{DataState, FastPathStatus, Flow, FlowSelector, Request, Response};
+use overlay_control::api::{DataState, FastPathStatus, Flow, FlowSelector, Request, Response, Status};
+use overlay_netns_harness::timing::late;
 use overlay_netns_harness::{
     Binaries, CONFIG_PATH, Cluster, Container, Family, HostSpec, Lab, Topology, http_get, run_in, wait_for, wait_slowly,
 };
 use overlay_tests::{Certified, Overlay, POOL, SharedLab, can_use, lab_name};
 use std::ops::Deref;
 use std::sync::MutexGuard;
+use std::time::{Duration, Instant};
 
-use crate::LIMIT;
 use crate::pair::{Pair, Protocol};
+use crate::{BOTH, LIMIT};
 
 static IPIP: SharedLab<Site> = SharedLab::new();
 static GRE: SharedLab<Site> = SharedLab::new();
 const TOOLS: [(&str, &str); 2] = [("command -v ethtool", "ethtool"), ("command -v tc", "iproute2")];
 /// Exchanges that show who carries a flow.
 const SAMPLE: u64 = 10;
+/// A flow enters the kernel within this time, unless a stall has made it look unanswered.
+const ENTERS_WITHIN: Duration = Duration::from_secs(20);
+/// How long such a flow stays out: `SUSPECTED_FOR` in `forwarder/src/fast_path/table.rs`.
+const SUSPECTED_FOR: Duration = Duration::from_secs(60);
+/// How long `status` waits for the workers' counters: `ANSWER_WITHIN` in `forwarder/src/worker/handle.rs`.
+const WORKERS_ANSWER_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) const FLOW_LOG: &str = "/run/flows.json";
 
 /// Hosts with containers. `h1` has two, and a host named `h3` has no fast path.
@@ -183,7 +191,10 @@ impl Site {
 
     /// One value of a host's page of metrics.
     pub(crate) fn metric(&self, host: &str, name: &str) -> u64 {
-        let page = http_get(&self.namespace(host), "127.0.0.1:9821", "/metrics").unwrap();
+        // There is no page while a worker is held up.
+        let page =
+            || http_get(&self.namespace(host), "127.0.0.1:9821", "/metrics").ok().filter(|it| it.contains("overlay_"));
+        let (page, _) = wait_for("the page of metrics", LIMIT, page).unwrap();
         let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok());
         value.unwrap_or_else(|| panic!("no {name} in\n{page}")) as u64
     }
@@ -215,7 +226,7 @@ impl Site {
             let tracked = self.flow(host, pair).map_or(0, |flow| flow.packets + flow.reply_packets);
             (tracked, self.carried(host))
         };
-        let waited = wait_for("the kernel to carry the flow", LIMIT, || {
+        let waited = wait_for("the kernel to carry the flow", SUSPECTED_FOR + LIMIT, || {
             let before: Vec<_> = hosts.iter().map(counts).collect();
             (0..SAMPLE).all(|_| pair.tries_exchange()).then_some(())?;
             let is_carried = |(host, before): (&&str, (u64, u64))| {
@@ -225,12 +236,15 @@ impl Site {
             };
             hosts.iter().zip(before).all(is_carried).then_some(())
         });
-        if let Err(error) = waited {
+        let ((), took) = waited.unwrap_or_else(|error| {
             let state = |host: &&str| {
                 let status = self.status(host).unwrap();
                 format!("{host}: {:?}\n{:?}\n{:?}", self.flow(host, pair), status.fast_path, status.drops)
             };
             panic!("{error}: {pair}\n{}", hosts.iter().map(state).collect::<Vec<_>>().join("\n"));
+        });
+        if took >= ENTERS_WITHIN {
+            late(format_args!("the kernel carried {pair} only after {took:.1?}"));
         }
     }
 
@@ -252,6 +266,33 @@ impl Site {
         (0..2 * SAMPLE).for_each(|_| pair.exchange());
         assert_eq!(self.carried(host), before, "the kernel of {host} carries {pair}, {why}");
         assert!(!self.flow(host, pair).unwrap().in_kernel, "{host} lists {pair} as in the kernel, {why}");
+    }
+
+    /// A status to which every worker has contributed. A slow one may show no drops at all.
+    fn whole_status(&self, host: &str) -> Status {
+        let whole = || {
+            let asked = Instant::now();
+            Some(self.status(host).unwrap()).filter(|_| asked.elapsed() < WORKERS_ANSWER_WITHIN)
+        };
+        wait_for(&format!("the workers of {host} to answer"), LIMIT, whole).unwrap().0
+    }
+
+    /// How often a host has dropped a packet for a reason.
+    pub(crate) fn drops(&self, host: &str, reason: &str) -> u64 {
+        self.whole_status(host).drops.get(reason).copied().unwrap_or(0)
+    }
+
+    /// Waits until the daemon of a host has handled what its containers have sent. Each worker has a whole turn between two answers.
+    pub(crate) fn drain(&self, host: &str) {
+        (0..2).for_each(|_| drop(self.whole_status(host)));
+    }
+
+    /// Waits until everything that the containers of `h1` and `h2` have sent has arrived or was dropped. The marker is an echo, which
+    /// always takes the way through both daemons.
+    pub(crate) fn settle(&self) {
+        BOTH.iter().for_each(|host| self.drain(host));
+        let far = self.container("h2c1").v4.into();
+        wait_for("the marker", LIMIT, || self.reaches("h1c1", far).then_some(())).unwrap();
     }
 
     /// Waits until a host has dropped this many packets for a reason.

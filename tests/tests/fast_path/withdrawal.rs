@@ -1,15 +1,17 @@
 //! What takes a permission away ends the flow in the kernel before the command answers.
 
 use overlay_control::api::{Request, Response};
+use overlay_netns_harness::timing::within;
 use overlay_netns_harness::{Family, netns, wait_for};
 use overlay_tests::{hold_much, udp_socket};
 use socket2::Socket;
 use std::net::{SocketAddr, UdpSocket};
+use std::time::Instant;
 
 use crate::packets::Tap;
-use crate::pair::{KINDS, Pair, Protocol, assert_all_cut, fresh_port, receive};
+use crate::pair::{KINDS, Pair, Protocol, assert_all_cut, fresh_port, hears, receive};
 use crate::site;
-use crate::{BOTH, LIMIT, MOMENT};
+use crate::{BOTH, GRACE, LIMIT, MOMENT};
 
 /// More flows than a command reviews by itself.
 const MANY: u64 = 600;
@@ -22,7 +24,7 @@ fn changed_policy_ends_the_flows_that_it_forbids_and_no_others() {
     for (host, to) in [("h1", "h2c1"), ("h2", "h2c1"), ("h1", "h1c2")] {
         let pairs = KINDS.map(|(protocol, family)| site.carried_between("h1c1", to, protocol, family));
         site.apply(host, &pairs.each_ref().map(|pair| pair.rule("deny")));
-        assert_all_cut(&pairs.each_ref(), &format!("although {host} forbids it"));
+        assert_all_cut(&pairs.each_ref(), &format!("although {host} forbids it"), || site.settle());
         site.await_kernel(BOTH, &kept);
         site.apply(host, &[]);
     }
@@ -67,6 +69,7 @@ fn changed_policy_ends_hundreds_of_flows_at_once_and_the_others_return() {
             client.send_to(b"late", target).unwrap();
             server.send_to(b"late", client.local_addr().unwrap()).unwrap();
         }
+        site.settle();
         assert_eq!(receive(&Socket::from(server), MOMENT), None, "{host} lets a question pass");
         for client in &clients {
             client.set_nonblocking(true).unwrap();
@@ -92,7 +95,9 @@ fn killed_flow_leaves_the_kernel_at_once() {
         site.apply(host, &[format!("deny udp from {} to any", site.container("h2c1").v4)]);
         let (killed, kept) = (site.carried_pair(Protocol::Udp), site.carried_pair(Protocol::Udp));
         kill(host, &killed);
-        assert!(!killed.back(MOMENT), "an answer passes {host} without a flow");
+        let answer = killed.say(&killed.server).unwrap();
+        site.settle();
+        assert!(!hears(&killed.client, answer, MOMENT), "an answer passes {host} without a flow");
         kept.exchange();
         assert!(site.is_in_kernel(host, &kept));
 
@@ -113,10 +118,14 @@ fn revoked_host_is_cut_off_before_the_command_answers() {
     site.lab.expect_error("an authority revoked this host");
     let pairs = KINDS.map(|(protocol, family)| site.carried_between("h1c1", "h2c1", protocol, family));
     // The kernel of h2 carries on, as that of a host would that does not obey.
+    let killed = Instant::now();
     site.lab.kill_daemon("h2").unwrap();
     pairs.iter().for_each(Pair::exchange);
     site.ctl("h1", "cert revoke h2");
-    assert_all_cut(&pairs.each_ref(), "although h2 is revoked");
+    assert_all_cut(&pairs.each_ref(), "although h2 is revoked", || {
+        within("from the kill to the packets", GRACE, killed.elapsed());
+        site.drain("h1");
+    });
     assert_eq!(site.fast_path("h1").flows, 0);
 }
 
