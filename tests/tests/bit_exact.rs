@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::wait_for;
+use overlay_tests::refusal::Denial;
 use overlay_tests::{
     Capture, ECN_COMBINED, FOREIGN_V4, FOREIGN_V6, Foreign, Outer, SharedLab, can_use, raw_sender, raw_sender_v6,
     udp_socket,
@@ -15,13 +17,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 static LAB: SharedLab<Foreign> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = PATIENCE;
 const SCAPY: &str = include_str!("bit_exact.py");
 const PORT: u16 = 7400;
 const PYTHON: &str = "/usr/bin/python3";
 
 fn foreign(test: &str) -> Option<MutexGuard<'static, Foreign>> {
-    if !can_use(test, &[("/usr/bin/python3 -c 'import scapy.all'", "python3-scapy")]) {
+    if !can_use(test, &[("/usr/bin/python3 -c 'import scapy'", "python3-scapy")]) {
         return None;
     }
     LAB.lease("bits", Foreign::start, |foreign| &foreign.lab)
@@ -382,16 +384,17 @@ fn unknown_outer_source_is_neither_delivered_nor_answered() {
             spec(stranger, "stranger again", next()),
             spec(shape.their_outer(), "right", next()),
         ];
-        let before = foreign.status().unwrap().drops.get("plain_unknown_source").copied().unwrap_or(0);
+        let denial = Denial::new(&foreign.lab, &["h1"], &["plain_unknown_source"]);
+        let before = denial.count().unwrap();
         for (_, packet) in scapy.build(&specs) {
             send_raw(outside.namespace(), &packet, shape.our_outer());
         }
         assert_eq!(received_until(&socket, "right"), ["right"], "{shape:?}");
+        wait_for("the drops to be counted", LIMIT, || (denial.count().unwrap() >= before + 2).then_some(()))
+            .unwrap_or_else(|error| panic!("{error}: {shape:?}"));
         let found = answers.finish();
         assert!(found.frames >= 3, "the capture saw nothing: {found:?}");
         assert_eq!(found.matches, 0, "{shape:?}: something was sent to the stranger");
-        let after = foreign.status().unwrap().drops.get("plain_unknown_source").copied().unwrap_or(0);
-        assert!(after >= before + 2, "{shape:?}: the drops are counted");
     }
 }
 

@@ -4,20 +4,24 @@
 
 use overlay_control::api::{Flow, FlowSelector, Request, Response};
 use overlay_netns_harness::netns::View;
-use overlay_netns_harness::{Binaries, HostSpec, ping, run_in, wait_for};
-use overlay_tests::figures::assert_quick;
+use overlay_netns_harness::timing::{PATIENCE, within};
+use overlay_netns_harness::{Binaries, HostSpec, WaitError, ping, run_in, wait_for};
+use overlay_tests::refusal::{Answer, Attempt};
 use overlay_tests::{
     Conversation, Echo, Foreign, Overlay, Snapshot, can_make_namespaces, can_use, lab_name, make_key, udp_socket,
 };
+use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = PATIENCE;
 /// Traffic is back within this time after a kill.
 const BACK: Duration = Duration::from_secs(2);
+/// How often flows are saved: `EVERY` in `daemon/src/storage/flows/saver.rs`.
+const SAVE_EVERY: Duration = Duration::from_secs(3);
 
 fn overlay(subject: &str, encapsulation: &str) -> Option<Overlay> {
     if !can_make_namespaces(subject) {
@@ -54,7 +58,7 @@ fn traffic_is_back_within_two_seconds_after_a_kill() {
         let Some(overlay) = overlay(&format!("kill{}", &encapsulation[..1]), encapsulation) else { return };
         for host in ["h2", "h1"] {
             let what = format!("traffic after a kill of {host}, {encapsulation}");
-            assert_quick(&what, BACK, || kill_and_restart(&overlay, host));
+            within(&what, BACK, kill_and_restart(&overlay, host));
         }
     }
 }
@@ -63,17 +67,19 @@ fn traffic_is_back_within_two_seconds_after_a_kill() {
 fn both_daemons_killed_at_once_come_back() {
     let Some(overlay) = overlay("killboth", "wireguard") else { return };
     let to = IpAddr::V4(overlay.container("h2c1").v4);
-    assert_quick("traffic after a kill of both", BACK, || {
-        for host in ["h1", "h2"] {
-            overlay.lab.kill_daemon(host).unwrap();
-        }
-        let start = Instant::now();
-        for host in ["h1", "h2"] {
-            overlay.lab.spawn_daemon(host).unwrap();
-        }
-        wait_for("traffic", LIMIT, || overlay.reaches("h1c1", to).then_some(())).unwrap();
-        start.elapsed()
-    });
+    for host in ["h1", "h2"] {
+        overlay.lab.kill_daemon(host).unwrap();
+    }
+    let start = Instant::now();
+    for host in ["h1", "h2"] {
+        overlay.lab.spawn_daemon(host).unwrap();
+    }
+    wait_for("traffic", LIMIT, || overlay.reaches("h1c1", to).then_some(())).unwrap();
+    within("traffic after a kill of both", BACK, start.elapsed());
+}
+
+fn is_answered(from: &View, to: IpAddr) -> bool {
+    ping(from, &format!("-c 1 -W {}", LIMIT.as_secs()), &to.to_string()).unwrap().is_lossless()
 }
 
 /// What filters and leads packets on a host.
@@ -101,9 +107,11 @@ fn stopped_daemons_leave_containers_up_and_filtered_and_their_connections_wait()
         assert!(status.success(), "{status}");
     }
     assert_eq!(before.difference(&plumbing_of(h2)), "", "what a stop changes on the host");
-    // The rules let a host ping its containers, and open no connection to them.
-    assert!(ping(h2, "-c 1 -W 2", &to.v4.to_string()).unwrap().is_lossless(), "a host reaches its own container");
-    assert!(Conversation::open(h2.namespace(), echo.address(), Duration::from_millis(300)).is_err());
+    // The rules let a host ping its containers, and open no connection to them. The ping is the marker behind the attempt.
+    let attempt = Attempt::start(h2.namespace(), None, echo.address()).unwrap();
+    assert!(is_answered(h2, to.v4.into()), "a host reaches its own container");
+    assert_ne!(attempt.answer().unwrap(), Some(Answer::Open));
+    drop(attempt);
     std::thread::scope(|scope| {
         let begun = scope.spawn(|| Conversation::open(from.view.namespace(), echo.address(), LIMIT));
         let waits = || run_in(&from.view, &["ss", "-Htn", "state", "syn-sent"]).ok().filter(|list| !list.is_empty());
@@ -124,7 +132,7 @@ fn plumbing_remove_clears_a_stopped_host_and_the_next_start_takes_its_containers
     assert!(refused.contains("systemctl stop overlayd"), "{refused}");
     overlay.lab.stop_daemon("h2").unwrap();
     let h2 = overlay.lab.host("h2").unwrap().view();
-    assert!(ping(h2, "-c 1 -W 5", &overlay.container("h2c1").v6.to_string()).unwrap().is_lossless());
+    assert!(is_answered(h2, overlay.container("h2c1").v6.into()));
     for changed in [true, false] {
         assert_eq!(overlay.lab.ctl_json("h2", &words).unwrap()["changed"], changed);
     }
@@ -173,10 +181,12 @@ fn daemon_that_starts_again_knows_its_containers_and_routes_from_the_first_packe
                 std::thread::sleep(Duration::from_micros(200));
             }
         });
-        let runs = [(); 3].map(|()| foreign.restart(&peer).and_then(|()| foreign.status()));
+        // The peer has no address, so each packet that a worker takes is dropped for some reason.
+        let dropped = || Some(foreign.status().ok()?.drops).filter(|drops| !drops.is_empty());
+        let runs = [(); 3].map(|()| foreign.restart(&peer).and_then(|()| Ok(wait_for("a drop", LIMIT, dropped)?.0)));
         over.store(true, Relaxed);
         for run in runs {
-            let drops = run.unwrap().drops;
+            let drops = run.unwrap();
             assert_eq!(drops.get("spoofed_source"), None, "{drops:?}");
         }
     });
@@ -209,6 +219,8 @@ fn one_way(subject: &str) -> Option<Overlay> {
 struct Asked {
     near: UdpSocket,
     far: UdpSocket,
+    /// The number of the next answer. It tells a new answer from one that was held up.
+    next: Cell<u64>,
 }
 
 impl Asked {
@@ -217,34 +229,51 @@ impl Asked {
         let near = udp_socket(from.view.namespace(), SocketAddr::new(from.v4.into(), port - 4000)).unwrap();
         let far = udp_socket(to.view.namespace(), SocketAddr::new(to.v4.into(), port)).unwrap();
         for socket in [&near, &far] {
-            socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+            socket.set_nonblocking(true).unwrap();
         }
-        let asked = Asked { near, far };
+        let asked = Asked { near, far, next: Cell::new(0) };
         let question = || {
             asked.near.send_to(b"question", asked.far.local_addr().unwrap()).unwrap();
             asked.far.recv(&mut [0; 64]).ok()
         };
         wait_for("a question to arrive", LIMIT, question).unwrap();
-        wait_for("an answer to arrive", LIMIT, || asked.answers().then_some(())).unwrap();
+        asked.await_answer().unwrap();
         asked
     }
 
-    /// Whether something that h2c1 says now, unasked, reaches h1c1.
-    fn answers(&self) -> bool {
-        self.far.send_to(b"answer", self.near.local_addr().unwrap()).unwrap();
-        self.near.recv(&mut [0; 64]).is_ok()
+    /// Has h2c1 say something unasked.
+    fn speak(&self) {
+        let number = self.next.replace(self.next.get() + 1);
+        self.far.send_to(&number.to_be_bytes(), self.near.local_addr().unwrap()).unwrap();
     }
 
-    /// Speaks until a host has refused it three times for a reason; nothing must have arrived.
+    /// Whether the answer with this number, or a later one, has reached h1c1.
+    fn has_heard(&self, first: u64) -> bool {
+        let mut number = [0; 8];
+        std::iter::from_fn(|| self.near.recv(&mut number).ok().map(|_| u64::from_be_bytes(number)))
+            .any(|it| it >= first)
+    }
+
+    /// Speaks until something that is said from now on arrives.
+    fn await_answer(&self) -> Result<(), WaitError> {
+        let first = self.next.get();
+        let arrives = || {
+            self.speak();
+            self.has_heard(first).then_some(())
+        };
+        wait_for("an answer by state alone", LIMIT, arrives).map(drop)
+    }
+
+    /// Speaks until a host has refused it so many times for a reason; nothing must have arrived.
     fn is_refused(&self, overlay: &Overlay, host: &str, reason: &str, times: u64) {
-        let before = overlay.drops(host, reason);
-        let mut arrived = false;
+        let (before, first) = (overlay.drops(host, reason), self.next.get());
         wait_for(&format!("{reason} on {host}"), LIMIT, || {
-            arrived |= self.answers();
-            (arrived || overlay.drops(host, reason) >= before + times).then_some(())
+            self.speak();
+            let is_counted = overlay.drops(host, reason) >= before + times;
+            assert!(!self.has_heard(first), "an answer passed that {host} had to refuse");
+            is_counted.then_some(())
         })
         .unwrap();
-        assert!(!arrived, "an answer passed that {host} had to refuse");
     }
 }
 
@@ -258,7 +287,7 @@ fn wait_saved(overlay: &Overlay, host: &str) {
     let stamp = || path.metadata().ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
     for _ in 0..2 {
         let before = stamp();
-        wait_for("flows to be saved", LIMIT * 3, || (stamp() != before).then_some(())).unwrap();
+        wait_for("flows to be saved", SAVE_EVERY + LIMIT, || (stamp() != before).then_some(())).unwrap();
     }
 }
 
@@ -304,8 +333,7 @@ fn flows_go_on_over_a_kill_and_a_clean_restart() {
         assert_eq!(flow.state, "established", "{host}, killed {kill}");
         assert!(flow.packets > 2 && flow.reply_packets > 1, "{host}, killed {kill}: {flow:?}");
         wait_traffic(&overlay);
-        wait_for("an answer by state alone", LIMIT, || asked.answers().then_some(()))
-            .unwrap_or_else(|error| panic!("{host}, killed {kill}: {error}"));
+        asked.await_answer().unwrap_or_else(|error| panic!("{host}, killed {kill}: {error}"));
         kept.exchange(LIMIT).unwrap_or_else(|error| panic!("{host}, killed {kill}: {error:#}"));
     }
 }
@@ -343,7 +371,7 @@ fn flow_that_the_new_policy_forbids_ends_with_the_restart() {
         overlay.cluster.write_config(&overlay.lab, overlay.lab.host("h1").unwrap()).unwrap();
     });
     wait_traffic(&overlay);
-    wait_for("an answer of the flow still allowed", LIMIT, || allowed.answers().then_some(())).unwrap();
+    allowed.await_answer().expect("the flow is still allowed");
     forbidden.is_refused(&overlay, "h1", "policy_revoked", 1);
     forbidden.is_refused(&overlay, "h1", "policy_default", 3);
 }

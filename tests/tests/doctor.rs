@@ -3,11 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::api::{DoctorMode, Finding, FindingStatus, Request, Response};
+use overlay_netns_harness::timing::{PATIENCE, late, within};
 use overlay_netns_harness::{Binaries, HostSpec, Lab, nft, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, can_use, lab_name};
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE;
 /// What `doctor --peer` promises to stay within, and the commands it runs on the host itself.
 const PROMISED: Duration = Duration::from_secs(20);
 
@@ -21,15 +22,19 @@ fn start(subject: &str, encapsulation: &str) -> Option<Overlay> {
 
 /// Asks the daemon of h1 about h2. A look of the host at its own clock and firewalls is not judged.
 fn asked(lab: &Lab) -> Vec<Finding> {
+    asked_about(lab, Some("h2"))
+}
+
+fn asked_about(lab: &Lab, peer: Option<&str>) -> Vec<Finding> {
     let mut client = lab.control("h1").unwrap();
-    client.set_timeout(PROMISED).unwrap();
+    client.set_timeout(LIMIT).unwrap();
     let begun = Instant::now();
-    let request = Request::Doctor { mode: DoctorMode::Check, peer: Some("h2".to_owned()) };
+    let request = Request::Doctor { mode: DoctorMode::Check, peer: peer.map(str::to_owned) };
     let findings = match client.call(request).unwrap() {
         Response::Findings(findings) => findings,
         other => panic!("an answer of the wrong kind: {}", other.name()),
     };
-    assert!(begun.elapsed() < PROMISED, "doctor took {:?}", begun.elapsed());
+    within("doctor", PROMISED, begun.elapsed());
     findings
 }
 
@@ -50,6 +55,24 @@ fn await_status(lab: &Lab, check: &str, status: FindingStatus) -> Vec<Finding> {
     last
 }
 
+/// Asks for findings that must be right at the first try. `doctor` waits only about a second for its peer, so a first try that a
+/// later one corrects counts as late.
+#[track_caller]
+fn right_at_once(ask: impl Fn() -> Vec<Finding>, is_right: impl Fn(&[Finding]) -> bool) -> Vec<Finding> {
+    let first = ask();
+    if is_right(&first) {
+        return first;
+    }
+    let later = wait_for("the right findings", LIMIT, || Some(ask()).filter(|found| is_right(found)));
+    let (later, _) = later.unwrap_or_else(|error| panic!("{error}: {first:#?}"));
+    late(format_args!("the first findings were wrong: {first:?}"));
+    later
+}
+
+fn are_ok(findings: &[Finding], check: &str) -> bool {
+    all(findings, check).iter().all(|finding| finding.status == FindingStatus::Ok)
+}
+
 fn drop_at_input(overlay: &Overlay, host: &str, what: &str) {
     let namespace = overlay.lab.host(host).unwrap().view().namespace();
     let chain = "type filter hook input priority 0; policy accept;";
@@ -65,10 +88,8 @@ fn closed_udp_port_of_the_peer_is_named() {
     let Some(overlay) = start("docudp", "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
     // The control: nothing is wrong, and everything was asked.
-    let good = asked(&overlay.lab);
-    for check in ["peer-udp", "peer-data", "peer-mtu", "clock"] {
-        assert!(all(&good, check).iter().all(|found| found.status == FindingStatus::Ok), "{check}: {good:#?}");
-    }
+    let checks = ["peer-udp", "peer-data", "peer-mtu", "clock"];
+    right_at_once(|| asked(&overlay.lab), |found| checks.iter().all(|check| are_ok(found, check)));
     drop_at_input(&overlay, "h2", "udp dport 51821");
     let found = await_status(&overlay.lab, "peer-udp", FindingStatus::Bad);
     let udp = all(&found, "peer-udp")[0];
@@ -125,15 +146,17 @@ fn filtered(subject: &str, encapsulation: &str, protocols: &[u8]) {
     assert_eq!(all(&good, "peer-data").len(), protocols.len(), "{good:#?}");
     for protocol in protocols {
         drop_at_input(&overlay, "h2", &format!("meta l4proto {protocol}"));
-        let found = asked(&overlay.lab);
-        let data = all(&found, "peer-data");
-        let (bad, rest): (Vec<&Finding>, Vec<&Finding>) =
-            data.into_iter().partition(|finding| finding.why.contains(&format!("IP protocol {protocol} is dropped")));
-        assert_eq!(bad.len(), 1, "{found:#?}");
-        assert_eq!(bad[0].status, FindingStatus::Bad);
-        assert!(bad[0].fix.as_ref().unwrap().contains(&format!("meta l4proto {protocol} accept")), "{bad:?}");
-        assert!(rest.iter().all(|finding| finding.status == FindingStatus::Ok), "{rest:?}");
-        assert_eq!(all(&found, "peer-udp")[0].status, FindingStatus::Ok, "{found:#?}");
+        let is_named = |finding: &&Finding| finding.why.contains(&format!("IP protocol {protocol} is dropped"));
+        let is_right = |found: &[Finding]| {
+            let (bad, rest): (Vec<&Finding>, Vec<&Finding>) = all(found, "peer-data").into_iter().partition(is_named);
+            bad.len() == 1
+                && rest.iter().all(|finding| finding.status == FindingStatus::Ok)
+                && are_ok(found, "peer-udp")
+        };
+        let found = right_at_once(|| asked(&overlay.lab), is_right);
+        let bad = all(&found, "peer-data").into_iter().find(is_named).unwrap();
+        assert_eq!(bad.status, FindingStatus::Bad);
+        assert!(bad.fix.as_ref().unwrap().contains(&format!("meta l4proto {protocol} accept")), "{bad:?}");
         open_input(&overlay, "h2");
         await_status(&overlay.lab, "peer-data", FindingStatus::Ok);
     }
@@ -175,11 +198,15 @@ fn swallowing(subject: &str, encapsulation: &str, largest: u32) {
     })
     .unwrap_or_else(|error| panic!("{error}: {}", used(&lab)));
     // Both daemons find it by themselves, and the echoes of `doctor` confirm what they found.
-    let good = await_status(&lab, "peer-mtu", FindingStatus::Ok);
-    let found = all(&good, "peer-mtu");
-    assert!(found[0].why.contains(&format!("packets of {largest} bytes, the inner MTU")), "{good:?}");
-    assert!(found[1].why.contains("packets to h2 are kept within 1400 bytes"), "{good:?}");
-    assert_eq!(all(&good, "peer-data")[0].status, FindingStatus::Ok);
+    await_status(&lab, "peer-mtu", FindingStatus::Ok);
+    let texts =
+        [format!("packets of {largest} bytes, the inner MTU"), "packets to h2 are kept within 1400 bytes".to_owned()];
+    let is_right = |found: &[Finding]| {
+        let sizes = all(found, "peer-mtu");
+        let are_told = sizes.len() >= 2 && sizes.iter().zip(&texts).all(|(finding, text)| finding.why.contains(text));
+        are_told && are_ok(found, "peer-mtu") && all(found, "peer-data")[0].status == FindingStatus::Ok
+    };
+    right_at_once(|| asked(&lab), is_right);
 }
 
 /// The library that changes a program's clock, of the package `faketime`.
@@ -197,8 +224,7 @@ fn clock_of_the_peer_is_compared() {
     }
     let Some(overlay) = start(subject, "wireguard") else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let clock = |lab: &Lab| all(&asked(lab), "clock")[0].clone();
-    assert_eq!(clock(&overlay.lab).status, FindingStatus::Ok);
+    right_at_once(|| asked(&overlay.lab), |found| all(found, "clock")[0].status == FindingStatus::Ok);
     overlay.lab.stop_daemon("h2").unwrap();
     // The program `faketime` stays the daemon's parent, and would be what is stopped at the end.
     let [preload, ahead] = [format!("LD_PRELOAD={}", faketime_library()), "FAKETIME=+2h".to_owned()];
@@ -215,11 +241,7 @@ fn clock_of_the_peer_is_compared() {
     assert!((7198..=7202).contains(&ahead), "{}", far.why);
     assert!(far.fix.as_ref().unwrap().contains("timedatectl set-ntp true"), "{far:?}");
     // Without a name the reachable members are asked too.
-    let all_asked = match overlay.ask("h1", Request::Doctor { mode: DoctorMode::Check, peer: None }).unwrap() {
-        Response::Findings(findings) => findings,
-        other => panic!("an answer of the wrong kind: {}", other.name()),
-    };
-    assert!(all(&all_asked, "clock")[0].why.contains("h2 is 7"), "{all_asked:#?}");
+    right_at_once(|| asked_about(&overlay.lab, None), |found| all(found, "clock")[0].why.contains("h2 is 7"));
 }
 
 #[test]

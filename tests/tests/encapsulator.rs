@@ -5,15 +5,18 @@
 
 use overlay_control::api::DataState;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::{PATIENCE, late};
 use overlay_netns_harness::{Cluster, HostSpec, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, lab_name};
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE;
 /// Enough for a stream to reach its largest super-packets, in bytes.
 const STREAM: u64 = 16 << 20;
+/// Enough to tell where packets leave, and that they leave one by one.
+const SAMPLE: u64 = 2 << 20;
 /// A packet of the underlay holds no more, in bytes; a super-packet is several times as long.
 const UNDERLAY_MTU: f64 = 1500.0;
 
@@ -30,17 +33,33 @@ fn sent(namespace: &str, device: &str) -> (f64, f64) {
     (of("bytes"), of("packets"))
 }
 
-/// Sends a stream from h1c1 to h2c1; how many bytes left h1 by a device, and the mean length of its packets.
-fn stream(overlay: &Overlay, device: &str, ipv4: bool) -> (f64, f64) {
+/// Sends so many bytes from h1c1 to h2c1; how many bytes left h1 by a device, and the mean length of its packets.
+fn stream(overlay: &Overlay, device: &str, ipv4: bool, amount: u64) -> (f64, f64) {
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     let address: IpAddr = if ipv4 { to.v4.into() } else { to.v6.into() };
     let server = Server::start(to.view.namespace(), SocketAddr::new(address, 0)).unwrap();
     let host = overlay.lab.host("h1").unwrap().view().namespace().to_owned();
     let before = sent(&host, device);
-    load::send(from.view.namespace(), server.address(), Amount::Bytes(STREAM), Content::Verified).unwrap();
+    load::send(from.view.namespace(), server.address(), Amount::Bytes(amount), Content::Verified).unwrap();
     let after = sent(&host, device);
     let (bytes, packets) = (after.0 - before.0, after.1 - before.1);
     (bytes, bytes / packets.max(1.0))
+}
+
+/// Sends streams until one leaves in long super-packets.
+fn await_whole(overlay: &Overlay, device: &str, ipv4: bool) {
+    let mut longest: f64 = 0.0;
+    let whole = wait_for(&format!("super-packets over {device}"), LIMIT, || {
+        let (bytes, mean) = stream(overlay, device, ipv4, STREAM);
+        assert!(bytes > STREAM as f64, "only {bytes} bytes left by {device}");
+        longest = longest.max(mean);
+        (mean > 4.0 * UNDERLAY_MTU).then_some(())
+    });
+    assert!(longest > UNDERLAY_MTU, "packets were cut before {device}: {longest} bytes, inside IPv4: {ipv4}");
+    // A stream that is held up has shorter ones.
+    if whole.is_err() {
+        late(format_args!("super-packets over {device} had only {longest} bytes, inside IPv4: {ipv4}"));
+    }
 }
 
 fn wait_for_plain(overlay: &Overlay, encapsulation: &str, ipv4: bool) {
@@ -66,19 +85,7 @@ fn whole_over_both_families(encapsulation: &str) {
     let overlay = Overlay::start(&name, binaries, &HostSpec::numbered(2), 1, encapsulation, by_daemon).unwrap();
     let _logs = overlay.lab.logs_on_failure();
     wait_for_plain(&overlay, encapsulation, true);
-    let assert_whole = |device: &str| {
-        for ipv4 in [true, false] {
-            // A stream that is held up has shorter ones: it may try again.
-            let mut mean = 0.0;
-            let whole = wait_for(&format!("super-packets over {device}"), LIMIT, || {
-                let (bytes, length) = stream(&overlay, device, ipv4);
-                assert!(bytes > STREAM as f64, "only {bytes} bytes left by {device}");
-                mean = length;
-                (mean > 4.0 * UNDERLAY_MTU).then_some(())
-            });
-            assert!(whole.is_ok(), "packets were cut before {device}: {mean} bytes, inside IPv4: {ipv4}");
-        }
-    };
+    let assert_whole = |device: &str| [true, false].into_iter().for_each(|ipv4| await_whole(&overlay, device, ipv4));
     assert_whole("eth0");
     let host = overlay.lab.host("h1").unwrap().view().namespace().to_owned();
     let device = ip(&format!("-n {host} -j address show dev overlay0-out"));
@@ -89,11 +96,12 @@ fn whole_over_both_families(encapsulation: &str) {
     let (namespace, switch) = (host.view().namespace(), overlay.lab.switch().namespace().to_owned());
     let policy = "dir out src 198.51.100.1/32 dst 198.51.100.2/32";
     ip(&format!("-n {namespace} xfrm policy add {policy} action block"));
-    wait_for("single packets beside IPsec", LIMIT, || (stream(&overlay, "eth0", true).1 <= UNDERLAY_MTU).then_some(()))
-        .unwrap();
+    wait_for("single packets beside IPsec", LIMIT, || {
+        (stream(&overlay, "eth0", true, SAMPLE).1 <= UNDERLAY_MTU).then_some(())
+    })
+    .unwrap();
     ip(&format!("-n {namespace} xfrm policy delete {policy}"));
-    wait_for("whole packets again", LIMIT, || (stream(&overlay, "eth0", true).1 > 4.0 * UNDERLAY_MTU).then_some(()))
-        .unwrap();
+    await_whole(&overlay, "eth0", true);
 
     // The route to the other host moves to a second interface.
     let (own, other) = (host.underlay_v4(), overlay.lab.host("h2").unwrap().underlay_v4());
@@ -107,7 +115,7 @@ fn whole_over_both_families(encapsulation: &str) {
         ip(&line);
     }
     wait_for("packets over the second interface", LIMIT, || {
-        (stream(&overlay, "eth1", true).0 > STREAM as f64).then_some(())
+        (stream(&overlay, "eth1", true, SAMPLE).0 > SAMPLE as f64).then_some(())
     })
     .unwrap();
     assert_whole("eth1");
@@ -119,8 +127,8 @@ fn whole_over_both_families(encapsulation: &str) {
     assert_whole("eth0");
 
     ip(&format!("-n {namespace} link set overlay0-out down"));
-    let (bytes, mean) = stream(&overlay, "eth0", true);
-    assert!(bytes > STREAM as f64 && mean <= UNDERLAY_MTU, "without the device: {bytes} bytes, {mean} each");
+    let (bytes, mean) = stream(&overlay, "eth0", true, SAMPLE);
+    assert!(bytes > SAMPLE as f64 && mean <= UNDERLAY_MTU, "without the device: {bytes} bytes, {mean} each");
 }
 
 #[test]

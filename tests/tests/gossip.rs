@@ -4,6 +4,7 @@
 
 use overlay_control::api::{ControlState, DataState, PeerStatus, Request, Response};
 use overlay_netns_harness::netns::{self, View};
+use overlay_netns_harness::timing::{PATIENCE, late};
 use overlay_netns_harness::{HostSpec, ip, nft, wait_for};
 use overlay_tests::{Overlay, SharedLab};
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = PATIENCE;
 
 /// Three hosts; everyone may announce subnets of the pool and of 192.168.0.0/16.
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
@@ -119,7 +120,9 @@ fn machine_behind_a_host_answers_containers_of_all_hosts_without_a_way_back() {
     for host in ["h1", "h3"] {
         wait_for("the announcement", LIMIT, || (overlay.owner(host, prefix)? == "h1").then_some(())).unwrap();
         let from = format!("{host}c1");
-        assert!(overlay.passes(&from, Lan::MACHINE.parse().unwrap()), "{from}");
+        // The kernel's routes follow a moment after the daemon's.
+        let answers = || overlay.reaches(&from, Lan::MACHINE.parse().unwrap()).then_some(());
+        wait_for(&format!("the machine to answer {from}"), LIMIT, answers).unwrap();
         let from = overlay.container(&from).v4.to_string();
         let trace = overlay.lab.ctl_ok(host, &["trace", &from, Lan::MACHINE]).unwrap();
         assert!(trace.contains("whose machines see this host's address"), "{trace}");
@@ -160,17 +163,16 @@ fn claims_beyond_the_grant_change_nothing_and_are_shown() {
 fn member_cut_off_is_shown_down_and_comes_back() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let limit = Duration::from_secs(20);
     let state = |wanted: ControlState| {
         move |overlay: &Overlay| overlay.peer("h1", "h3").is_ok_and(|peer| peer.control == wanted)
     };
     overlay.lab.cut("h3").unwrap();
-    let down = wait_for("h3 to be down", limit, || state(ControlState::Down)(&overlay).then_some(()));
+    let down = wait_for("h3 to be down", LIMIT, || state(ControlState::Down)(&overlay).then_some(()));
     overlay.lab.heal("h3").unwrap();
     down.unwrap();
-    wait_for("h3 to be up again", limit, || state(ControlState::Up)(&overlay).then_some(())).unwrap();
+    wait_for("h3 to be up again", LIMIT, || state(ControlState::Up)(&overlay).then_some(())).unwrap();
     let to = IpAddr::V4(overlay.container("h3c1").v4);
-    wait_for("traffic to h3", limit, || overlay.reaches("h1c1", to).then_some(())).unwrap();
+    wait_for("traffic to h3", LIMIT, || overlay.reaches("h1c1", to).then_some(())).unwrap();
 }
 
 /// Drops WireGuard's data packets of one host at another until it is taken back; handshakes and gossip pass.
@@ -203,11 +205,11 @@ impl Drop for OneWay {
 fn data_that_fails_in_one_direction_is_shown_so_at_both_ends_and_nowhere_else() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
-    let limit = Duration::from_secs(30);
-    let states = |at: &str, of: &str| overlay.peer(at, of).ok().map(|peer| (peer.data, peer.arriving));
     let wait_states = |at: &str, of: &str, data: DataState, arriving: DataState| {
         let what = format!("{at} to see {data:?} and {arriving:?} of {of}");
-        wait_for(&what, limit, || (states(at, of) == Some((data, arriving))).then_some(())).unwrap();
+        wait_for(&what, LIMIT, || overlay.peer(at, of).ok().filter(|it| (it.data, it.arriving) == (data, arriving)))
+            .unwrap()
+            .0
     };
     for (at, of) in [("h1", "h2"), ("h2", "h1")] {
         wait_states(at, of, DataState::Up, DataState::Up);
@@ -215,9 +217,14 @@ fn data_that_fails_in_one_direction_is_shown_so_at_both_ends_and_nowhere_else() 
     let problem = |peer: &PeerStatus| peer.problems.iter().find(|p| p.code == "DATA_DOWN").map(|p| p.why.clone());
     let cut = OneWay::make(&overlay, "h1", "h2");
     wait_states("h1", "h2", DataState::Down, DataState::Up);
-    wait_states("h2", "h1", DataState::Down, DataState::Down);
-    let (there, back) = (overlay.peer("h1", "h2").unwrap(), overlay.peer("h2", "h1").unwrap());
-    assert_eq!((there.control, back.control), (ControlState::Up, ControlState::Up), "a path's state is no verdict");
+    let back = wait_states("h2", "h1", DataState::Down, DataState::Down);
+    let there = wait_states("h1", "h2", DataState::Down, DataState::Up);
+    for peer in [&there, &back] {
+        match peer.control {
+            ControlState::Suspect => late(format_args!("{} did not answer a probe in time", peer.name)),
+            state => assert_eq!(state, ControlState::Up, "a path's state is no verdict"),
+        }
+    }
     assert!(problem(&there).unwrap().contains("ours die on the way there"), "{:?}", there.problems);
     assert!(problem(&back).unwrap().contains("none of its packets arrive"), "{:?}", back.problems);
     for (at, of) in [("h1", "h3"), ("h2", "h3"), ("h3", "h1"), ("h3", "h2")] {

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use overlay_netns_harness::timing::{PATIENCE, within};
 use overlay_netns_harness::{Binaries, HostSpec, Nat, ip, wait_for};
 use overlay_routing::membership::{JoinEvent, Token};
-use overlay_tests::figures::assert_quick;
 use overlay_tests::{Certified, SharedLab, Snapshot, TestJoiner, can_make_namespaces, fresh_identity, lab_name};
 use overlay_wire::membership::{Admission, CaId, JoinRefusal};
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 static LAB: SharedLab<Certified> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 
 /// A founded cluster of `h1`, and `h2` in standby.
 fn founded() -> Option<MutexGuard<'static, Certified>> {
@@ -45,34 +45,26 @@ fn one_string_makes_a_standby_host_a_member_and_leaving_makes_it_standby_again()
     if !can_make_namespaces("one_string") {
         return;
     }
-    let mut joined = None;
-    assert_quick("one string to pings between the containers", Duration::from_secs(3), || {
-        // Once more is from the start: a host that was a member before is known already.
-        drop(joined.take());
-        let lab = Certified::standby(&lab_name("string"), Binaries::for_tests().unwrap(), 2).unwrap();
-        let view = lab.lab.host("h2").unwrap().view().clone();
-        // The first look makes the kernel create its default tables.
-        let before = Snapshot::take(&view).and_then(|_| Snapshot::take(&view)).unwrap();
-        for host in ["h1", "h2"] {
-            let (code, text) = lab.refused(host, &["status"]).unwrap();
-            assert_eq!(code, 8, "{text}");
-            assert!(text.contains("not a member: run overlayctl init or join"), "{text}");
-        }
-        lab.init("h1").unwrap();
-        lab.lab.add_container("h1", "c1").unwrap();
-        let token = lab.invite("h1", &["--label", "role=web"]).unwrap();
-        let pid = lab.lab.daemon_pid("h2").unwrap();
-        let start = Instant::now();
-        lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
-        let member = start.elapsed();
-        lab.lab.add_container("h2", "c1").unwrap();
-        wait_for("pings between the containers", LIMIT, || lab.reaches("h2c1", "h1c1").then_some(())).unwrap();
-        let took = start.elapsed();
-        println!("a member after {member:?}");
-        joined = Some((lab, view, before, token, pid));
-        took
-    });
-    let (lab, view, before, token, pid) = joined.unwrap();
+    let lab = Certified::standby(&lab_name("string"), Binaries::for_tests().unwrap(), 2).unwrap();
+    let view = lab.lab.host("h2").unwrap().view().clone();
+    // The first look makes the kernel create its default tables.
+    let before = Snapshot::take(&view).and_then(|_| Snapshot::take(&view)).unwrap();
+    for host in ["h1", "h2"] {
+        let (code, text) = lab.refused(host, &["status"]).unwrap();
+        assert_eq!(code, 8, "{text}");
+        assert!(text.contains("not a member: run overlayctl init or join"), "{text}");
+    }
+    lab.init("h1").unwrap();
+    lab.lab.add_container("h1", "c1").unwrap();
+    let token = lab.invite("h1", &["--label", "role=web"]).unwrap();
+    let pid = lab.lab.daemon_pid("h2").unwrap();
+    let start = Instant::now();
+    lab.lab.ctl_ok("h2", &["join", &token, "--name", "h2", "--timeout", "20s"]).unwrap();
+    let member = start.elapsed();
+    lab.lab.add_container("h2", "c1").unwrap();
+    wait_for("pings between the containers", LIMIT, || lab.reaches("h2c1", "h1c1").then_some(())).unwrap();
+    within("one string to pings between the containers", Duration::from_secs(3), start.elapsed());
+    println!("a member after {member:?}");
     assert!(lab.passes("h1c1", "h2c1"));
     assert_eq!(lab.lab.daemon_pid("h2").unwrap(), pid, "the process is the same");
 

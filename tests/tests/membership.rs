@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use overlay_netns_harness::timing::{PATIENCE, within};
 use overlay_netns_harness::{Binaries, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, lab_name};
 use overlay_wire::HostId;
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE;
 
 fn cluster(subject: &str, hosts: usize) -> Option<Certified> {
     if !can_make_namespaces(subject) {
@@ -91,8 +92,8 @@ fn revocation_cuts_traffic_and_outlives_restarts() {
         wait_for(&format!("{host} to cut h3 off"), LIMIT, || lab.peer(host, "h3").is_none().then_some(())).unwrap();
     }
     eprintln!("revoked everywhere after {:?}", start.elapsed());
-    for (from, to) in [("h2c1", "h3c1"), ("h3c1", "h2c1"), ("h1c1", "h3c1"), ("h3c1", "h1c1")] {
-        assert!(!lab.reaches(from, to), "{from} still reaches {to}");
+    for (from, to) in [("h2", "h3"), ("h3", "h2"), ("h1", "h3"), ("h3", "h1")] {
+        assert!(lab.is_cut_off(from, to).unwrap(), "{from} still reaches {to}");
     }
     assert!(lab.passes("h1c1", "h2c1"), "the control: the others talk as before");
     let flows = lab.lab.ctl_ok("h2", &["flow", "list"]).unwrap();
@@ -108,7 +109,7 @@ fn revocation_cuts_traffic_and_outlives_restarts() {
     // h3 knows nothing of it and keeps asking; h2 stays silent to it while it takes h1 back.
     lab.lab.start_daemon("h1").unwrap();
     wait_for("h2 and h1", LIMIT, || lab.reaches("h2c1", "h1c1").then_some(())).unwrap();
-    assert!(lab.peer("h2", "h3").is_none() && !lab.reaches("h3c1", "h2c1"));
+    assert!(lab.peer("h2", "h3").is_none() && lab.is_cut_off("h3", "h2").unwrap());
     wait_for("h3 to say that it may be cut off", LIMIT, || {
         let problems = lab.lab.ctl_ok("h3", &["status", "--problems"]).ok()?;
         ["ALONE", "REVOKED"].iter().any(|code| problems.contains(code)).then_some(())
@@ -144,8 +145,7 @@ fn all_hosts_started_at_once_find_each_other_without_the_issuer() {
         lab.lab.spawn_daemon(host).unwrap();
     }
     wait_for("traffic without the issuer", LIMIT, || lab.reaches("h2c1", "h3c1").then_some(())).unwrap();
-    let took = start.elapsed();
-    assert!(took <= Duration::from_secs(10), "{took:?}");
+    within("traffic without the issuer", Duration::from_secs(10), start.elapsed());
     lab.lab.spawn_daemon("h1").unwrap();
     wait_for("the issuer", LIMIT, || lab.reaches("h1c1", "h3c1").then_some(())).unwrap();
 }

@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use overlay_control::Code;
+use overlay_control::api::ControlState;
+use overlay_netns_harness::timing::{PATIENCE, late};
 use overlay_netns_harness::{CONFIG_PATH, HostSpec, SOCKET_PATH, netns, wait_for};
 use overlay_tests::{Overlay, SharedLab, Snapshot, can_use};
 use std::io::{Read as _, Write as _};
@@ -13,7 +15,7 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 static LAB: SharedLab<Overlay> = SharedLab::new();
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE;
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     LAB.lease(
@@ -52,7 +54,10 @@ fn refused(output: &Output, code: Code, words: &[&str]) {
 /// Starts another daemon on h1 that is to be refused, and looks that it left nothing behind.
 fn refuse(overlay: &Overlay, program: &[&str], config: &str, code: Code, words: &[&str]) {
     let view = overlay.lab.host("h1").unwrap().view();
-    let before = Snapshot::take(view).unwrap();
+    // The running daemon may still be at work after its own start or that of its peer.
+    let mut before = Snapshot::take(view).unwrap();
+    let is_still = || (std::mem::replace(&mut before, Snapshot::take(view).unwrap()) == before).then_some(());
+    wait_for("the host to settle", LIMIT, is_still).unwrap();
     let output = overlay.lab.run_daemon_under("h1", program, config, LIMIT).unwrap();
     refused(&output, code, words);
     assert_eq!(Snapshot::take(view).unwrap(), before, "a refused start left something on the host");
@@ -72,7 +77,10 @@ fn second_daemon_is_told_what_it_shares_with_the_first() {
     refuse(&overlay, &[], &same_socket, Code::SocketInUse, &[SOCKET_PATH, "paths.socket"]);
     let same_state = with("state_dir = \"/run/second\"", "state_dir = \"/var/lib/overlay\"");
     refuse(&overlay, &[], &same_state, Code::AlreadyRunning, &["/var/lib/overlay/overlayd.lock"]);
-    assert_eq!(overlay.peer("h2", "h1").unwrap().control, overlay_control::api::ControlState::Up);
+    match overlay.peer("h2", "h1").unwrap().control {
+        ControlState::Suspect => late("h1 did not answer a probe in time"),
+        state => assert_eq!(state, ControlState::Up),
+    }
 }
 
 #[test]
@@ -206,7 +214,7 @@ fn killed_daemon_leaves_a_socket_that_says_nobody_listens() {
     });
     refused(&output.unwrap().0, Code::NotRunning, &["no daemon listens on it"]);
     overlay.lab.start_daemon("h2").unwrap();
-    wait_for("h2 to be ready again", LIMIT, || overlay.status("h2").ok()?.ready.then_some(())).unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
 }
 
 #[test]

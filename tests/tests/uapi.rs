@@ -2,13 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, HostSpec, wait_for};
 use overlay_tests::{Overlay, can_use, lab_name};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 const KEY_FILE: &str = "/var/lib/overlay/wireguard.key";
 /// A public key of nobody: `wg genkey | wg pubkey`.
 const FOREIGN: &str = "Gq5MSkCplFGGp0mpgIWYWRVXvpQGjxnvhmkuA7OMRXo=";
@@ -33,7 +34,7 @@ fn overlay(subject: &str) -> Option<Overlay> {
     cluster.write_config(&overlay.lab, host).unwrap();
     overlay.lab.start_daemon("h1").unwrap();
     // The control socket takes connections sooner than the one of the tools.
-    overlay.lab.wait_ready(2 * LIMIT).unwrap();
+    overlay.lab.wait_ready(LIMIT).unwrap();
     Some(overlay)
 }
 
@@ -80,8 +81,10 @@ fn wg_shows_members_and_changes_foreign_peers_only() {
     let Some(overlay) = overlay("uapi") else { return };
     let _logs = overlay.lab.logs_on_failure();
     let member = member(&overlay);
-    let all = wg(&overlay, &["show", "overlay0"]).unwrap();
-    for part in ["listening port: 51821", "fwmark: 0x200", "endpoint: 192.0.2.2:51821", "transfer: "] {
+    // The hosts may meet over IPv6 first.
+    let shown = || wg(&overlay, &["show", "overlay0"]).ok().filter(|all| all.contains("endpoint: 192.0.2.2:51821"));
+    let (all, _) = wait_for("the member's preferred endpoint", LIMIT, shown).unwrap();
+    for part in ["listening port: 51821", "fwmark: 0x200", "transfer: "] {
         assert!(all.contains(part), "{part} is missing in\n{all}");
     }
     let socket = overlay.lab.host("h1").unwrap().path("/run/wireguard/overlay0.sock");

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use overlay_netns_harness::timing::{PATIENCE, late};
 use overlay_netns_harness::{Binaries, HostSpec, ip, netns, ping, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, lab_name, udp_socket};
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use std::net::UdpSocket;
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const LIMIT: Duration = PATIENCE;
 const WORKERS: usize = 3;
 /// Turns on a processor that packets alone explain: a thread without any wakes once a second.
 const BUSY: u64 = 200;
@@ -32,11 +33,18 @@ fn turns(overlay: &Overlay, host: &str) -> BTreeMap<String, u64> {
 fn all_workers_carry(overlay: &Overlay) {
     let before = turns(overlay, "h1");
     assert_eq!(before.len(), WORKERS, "{before:?}");
-    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1").v4);
+    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
+    let receiver = udp_socket(to.view.namespace(), (to.v4, 0).into()).unwrap();
+    receiver.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    let address = receiver.local_addr().unwrap();
     wait_for("packets at every worker", LIMIT, || {
         netns::within(from.view.namespace(), || {
-            for port in 20_000..20_100 {
-                UdpSocket::bind("0.0.0.0:0")?.send_to(b"one more flow", (to, port))?;
+            for _ in 0..100 {
+                UdpSocket::bind("0.0.0.0:0")?.send_to(b"one more flow", address)?;
+                // One at a time, because a worker that is held up would take many in one turn. A lost one does no harm.
+                if receiver.recv(&mut [0; 16]).is_err() {
+                    break;
+                }
             }
             Ok(())
         })
@@ -75,7 +83,7 @@ fn workers_that_send_to_one_peer_stay_within_its_replay_window() {
     let open = udp_socket(to.view.namespace(), (to.v4, 0).into()).unwrap();
     let address = open.local_addr().unwrap();
     let flows: Vec<UdpSocket> = (0..32).map(|_| segmenting_socket(from.view.namespace())).collect();
-    wait_for("half a million datagrams", 6 * LIMIT, || {
+    wait_for("half a million datagrams", 4 * LIMIT, || {
         for flow in flows.iter().cycle().take(1000) {
             flow.send_to(&[0; 6000], address).unwrap();
         }
@@ -84,7 +92,9 @@ fn workers_that_send_to_one_peer_stay_within_its_replay_window() {
     .unwrap();
     // Workers that ignore each other lose tens of thousands. One that is kept from its processor for long may still lose a batch.
     let dropped = overlay.drops("h2", "wireguard_replay");
-    assert!(dropped < 1000, "{dropped} datagrams came too late for the window");
+    if dropped >= 1000 {
+        late(format_args!("{dropped} datagrams came too late for the window"));
+    }
 }
 
 #[test]

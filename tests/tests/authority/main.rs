@@ -6,6 +6,7 @@ mod grants;
 mod restored;
 
 use overlay_control::api::DataState;
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, run_in, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, can_use, lab_name};
 use std::collections::BTreeSet;
@@ -13,7 +14,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = PATIENCE;
 const PASSPHRASE: &str = "/run/overlay/passphrase";
 const BACKUP: &str = "/run/overlay/backup";
 
@@ -175,7 +176,7 @@ fn forgotten_host_is_cut_off_and_its_name_is_free() {
     for host in ["h1", "h2"] {
         wait_for(&format!("{host} to cut h3 off"), LIMIT, || lab.peer(host, "h3").is_none().then_some(())).unwrap();
     }
-    assert!(!lab.reaches("h2c1", "h3c1") && !lab.reaches("h3c1", "h1c1"));
+    assert!(lab.is_cut_off("h2", "h3").unwrap() && lab.is_cut_off("h3", "h1").unwrap());
     assert!(lab.passes("h2c1", "h1c1"), "the control: the others talk as before");
     let h3 = lab.lab.container("h3c1").unwrap().view.namespace().to_owned();
     lab.lab.ctl_ok("h3", &["endpoint", "rm", &h3]).unwrap();

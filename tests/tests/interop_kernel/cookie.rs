@@ -50,12 +50,12 @@ fn we_complete_our_handshake_by_the_cookie_of_the_kernel() {
     // Not every initiation meets the load: begin without a session until one does.
     let asked = wait_for("a cookie for us", LIMIT, || {
         kernel.set_peer(&device.section(THEIR_ENDPOINT)).unwrap();
-        kernel.foreign.reaches(FOREIGN_V4);
+        kernel.answers(FOREIGN_V4);
         cookies.asked().then_some(())
     });
     let came = wait_for("an echo under load", 2 * LIMIT, || {
         let again = || kernel.set_peer(&device.section(THEIR_ENDPOINT)).unwrap();
-        cookies.echo_proves(kernel.foreign.reaches(FOREIGN_V4), again)
+        cookies.echo_proves(kernel.answers(FOREIGN_V4), again)
     });
     cookies.finish(flood, [asked, came]).unwrap();
     drop(device);

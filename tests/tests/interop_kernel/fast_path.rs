@@ -74,11 +74,11 @@ fn older_kernel_loads_the_programs_and_carries_a_flow() {
     kernel.run(&format!("ip addr add {CONTAINER}/32 dev lo"));
     let echo = SocketAddr::new(CONTAINER.parse().unwrap(), ECHO_PORT);
     let mut talk = Conversation::open(kernel.foreign.container.view.namespace(), echo, LIMIT).unwrap();
-    let carried = || daemon.fast_path().unwrap()["packets"].as_u64().unwrap();
+    let carried = || daemon.fast_path()?["packets"].as_u64();
     wait_slowly("the guest's kernel to carry both directions", LIMIT, || {
-        let before = carried();
+        let before = carried()?;
         (0..SAMPLE).for_each(|_| talk.exchange(LIMIT).unwrap());
-        (carried() - before >= 2 * SAMPLE).then_some(())
+        (carried()? - before >= 2 * SAMPLE).then_some(())
     })
     .unwrap_or_else(|error| panic!("{error}: {:?}", daemon.fast_path()));
     kernel.stream(CONTAINER).unwrap();

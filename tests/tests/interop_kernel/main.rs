@@ -12,7 +12,7 @@ mod wireguard;
 
 use anyhow::Result;
 use overlay_netns_harness::qemu::{Guest, Image};
-use overlay_netns_harness::{ip, load, netns, wait_for};
+use overlay_netns_harness::{Pings, ip, load, netns, ping, wait_for};
 use overlay_tests::{FOREIGN_V4, FOREIGN_V6, Foreign, SharedLab, can_have, can_use};
 use std::cell::RefCell;
 use std::io::{Read as _, Write as _};
@@ -84,9 +84,30 @@ impl Kernel {
         }
     }
 
+    /// Whether the container gets one echo back. This is for polling, and allows for the slowness of an emulated machine.
+    fn answers(&self, outside: &str) -> bool {
+        ping(&self.foreign.container.view, "-c 1 -W 1", outside).is_ok_and(|report| report.is_lossless())
+    }
+
     fn reaches(&self, what: &str, outside: &str) {
-        wait_for(what, LIMIT, || self.foreign.reaches(outside).then_some(()))
+        wait_for(what, LIMIT, || self.answers(outside).then_some(()))
             .unwrap_or_else(|error| panic!("{error}: the container asks {outside}"));
+    }
+
+    /// Sends an echo request over IPv4, and waits until its tunnel packet has arrived at the guest.
+    fn deliver_ping(&self) -> Pings {
+        let delivered = self.counter("Ip:", "InDelivers");
+        let ping = Pings::start(&self.foreign.container.view, "-c 1 -W 60", FOREIGN_V4).unwrap();
+        wait_for("the tunnel packet", LIMIT, || (self.counter("Ip:", "InDelivers") > delivered).then_some(())).unwrap();
+        ping
+    }
+
+    /// A counter of the guest's IP stack.
+    fn counter(&self, group: &str, name: &str) -> u64 {
+        let text = self.run("cat /proc/net/snmp");
+        let mut rows = text.lines().filter(|row| row.starts_with(group)).map(str::split_whitespace);
+        let mut columns = rows.next().unwrap().zip(rows.next().unwrap());
+        columns.find(|(title, _)| *title == name).unwrap().1.parse().unwrap()
     }
 
     fn is_reached(&self, what: &str, outside: &str, inside: IpAddr) {

@@ -1,8 +1,8 @@
 //! The kernel's `ipip`, `sit` and `gre` devices.
 
 use overlay_netns_harness::qemu::GUEST_V4;
-use overlay_tests::FOREIGN_V4;
 use overlay_tests::page::Block;
+use overlay_tests::{FOREIGN_V4, FOREIGN_V6};
 
 use crate::{ALLOWED, Kernel, kernel};
 
@@ -29,7 +29,9 @@ fn ipip_and_sit_reach_us_and_are_reached() {
     kernel.both_ways("ipip and sit");
     // The control: what the device does not carry does not pass.
     kernel.run("ip link set four down");
-    assert!(!kernel.foreign.reaches(FOREIGN_V4), "an echo without a device");
+    let ping = kernel.deliver_ping();
+    assert!(kernel.foreign.passes(FOREIGN_V6), "the marker, which the other device carries");
+    assert_eq!(ping.cancel().received, 0, "an echo without a device");
     kernel.run("ip link del four; ip link del six");
 }
 
@@ -52,7 +54,8 @@ fn gre_with_every_option_reaches_us_and_is_reached() {
         if key {
             // The control: with another key on our side nothing passes.
             kernel.set_peer(&section("gre", &more.replace("4711", "4712"))).unwrap();
-            assert!(!kernel.foreign.reaches(FOREIGN_V4), "a wrong key passed");
+            let (asked, ping) = (kernel.counter("Icmp:", "InEchos"), kernel.deliver_ping());
+            assert_eq!((kernel.counter("Icmp:", "InEchos"), ping.cancel().received), (asked, 0), "a wrong key passed");
         }
         kernel.run("ip link del gre9");
     }

@@ -39,7 +39,7 @@ fn first_packets_to_a_far_peer_all_arrive() {
     let sections = linux.section(THEIR_ENDPOINT) + &go.section("go", "endpoint = \"192.0.2.2:51820\"");
     foreign.reload(&sections).unwrap();
     let reports =
-        [FOREIGN_V4, &go.inner_v6()].map(|to| ping(&foreign.container.view, "-i 0.1 -c 15 -W 10", to).unwrap());
+        [FOREIGN_V4, &go.inner_v6()].map(|to| ping(&foreign.container.view, "-i 0.1 -c 15 -W 30", to).unwrap());
     assert!(reports.iter().all(|report| report.is_lossless()), "{reports:#?}");
     assert!(reports.iter().all(|report| report.median_ms() >= Some(2.0 * DELAY_MS)), "not far: {reports:#?}");
 }
@@ -52,8 +52,7 @@ fn quick_answer_is_acknowledged_before_the_kernel_starts_a_new_handshake() {
     device.forget("");
     kernel.set_peer(&device.section(THEIR_ENDPOINT)).unwrap();
     kernel.reaches("a session", FOREIGN_V4);
-    let report = ping(&kernel.foreign.container.view, "-c 1 -W 10", FOREIGN_V4).unwrap();
-    assert!(report.is_lossless(), "{}", report.text);
+    assert!(kernel.foreign.passes(FOREIGN_V4));
 
     let (seen, messages) = mpsc::channel();
     let _capture = Capture::start(kernel.foreign.lab.view("h1").unwrap().namespace(), move |frame| {

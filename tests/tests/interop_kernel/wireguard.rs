@@ -2,6 +2,7 @@
 
 use overlay_netns_harness::qemu::GUEST_V4;
 use overlay_netns_harness::wait_for;
+use overlay_tests::refusal::Denial;
 use overlay_tests::{Capture, FOREIGN_V4, Outer, wireguard_kind};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -86,9 +87,9 @@ fn preshared_key_must_be_the_same_on_both_sides() {
     write(device.kernel, &wrong);
     device.kernel.set_peer(&device.section(&with)).unwrap();
     device.forget("preshared-key /tmp/psk");
-    for _ in 0..5 {
-        assert!(!device.kernel.foreign.reaches(FOREIGN_V4), "a packet came back without the right key");
-    }
+    // Only the initiator can tell that the keys differ: it drops the response.
+    let denial = Denial::new(&kernel.foreign.lab, &["h1"], &["wireguard_handshake"]);
+    denial.of_ping(&kernel.foreign.container.view, FOREIGN_V4.parse().unwrap()).unwrap();
     assert!(!device.shaken());
     // The right key is the control.
     write(device.kernel, &right);
@@ -126,11 +127,11 @@ fn persistent_keepalive_goes_both_ways_without_traffic() {
         wait_for("three keepalives", LIMIT, || (count.load(Ordering::Relaxed) >= 3).then_some(()))
             .unwrap_or_else(|error| panic!("{error}: from {from}"));
         capture.finish();
-        let status = device.kernel.foreign.peer("kernel").unwrap();
         if from == theirs {
-            assert!(status.rx_packets >= 2, "the daemon counts them: {status:?}");
+            let counted = || kernel.foreign.peer("kernel").ok().filter(|status| status.rx_packets >= 2);
+            wait_for("the daemon to count them", LIMIT, counted).unwrap();
         }
-        assert!(device.shaken());
+        wait_for("the kernel to show the handshake", LIMIT, || device.shaken().then_some(())).unwrap();
     }
 }
 

@@ -1,6 +1,7 @@
 //! Handshakes from either side, streams, preshared keys and keepalives.
 
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_tests::refusal::Denial;
 use overlay_tests::{Capture, FOREIGN_V4, Foreign, Outer, Program, WireguardDevice, wireguard_kind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -65,11 +66,12 @@ fn preshared_key_must_be_the_same_on_both_sides() {
         let (wrong, _) = preshared_key(foreign, "h2", "wrong");
         device.set_peer(&foreign.public_key, &format!("{OUR_ENDPOINT} preshared-key {theirs}")).unwrap();
         let with = |file: &str| device.section("office", &format!("{THEIR_ENDPOINT}\npreshared_key_file = \"{file}\""));
+        // Only the initiator can tell that the keys differ: it drops the response.
+        let denial = Denial::new(&foreign.lab, &["h1"], &["wireguard_handshake"]);
+        let is_refused = || denial.of_ping(&foreign.container.view, FOREIGN_V4.parse().unwrap());
         for section in [with(&wrong), device.section("office", THEIR_ENDPOINT)] {
             foreign.restart(&section).unwrap();
-            for _ in 0..5 {
-                assert!(!foreign.reaches(FOREIGN_V4), "a packet came back without the right key");
-            }
+            is_refused().expect("nothing passes without the right key");
             assert_eq!(device.handshake_age(), None);
         }
         // The right key, given while the daemon runs, is the control.
@@ -77,9 +79,7 @@ fn preshared_key_must_be_the_same_on_both_sides() {
         comes_true("an echo with the right key", || foreign.reaches(FOREIGN_V4));
         // And the wrong one, also given while it runs, ends what worked.
         foreign.reload(&with(&wrong)).unwrap();
-        for _ in 0..3 {
-            assert!(!foreign.reaches(FOREIGN_V4), "the old session outlived its key");
-        }
+        is_refused().expect("the old session ends with its key");
     });
 }
 
@@ -114,8 +114,10 @@ fn persistent_keepalive_is_sent_without_traffic_and_counted() {
         device.set_peer(&foreign.public_key, &format!("{OUR_ENDPOINT} persistent-keepalive 1")).unwrap();
         comes_true("an echo over the new session", || foreign.reaches(FOREIGN_V4));
         let received = || foreign.peer("office").unwrap().rx_packets;
-        let before = received();
+        // Replies to the tries above arrive before this one, so only keepalives are counted below.
+        assert!(foreign.passes(FOREIGN_V4));
         let (capture, sent) = keepalives(foreign, "h2");
+        let before = received();
         comes_true("three keepalives from the other side", || received() >= before + 3);
         capture.finish();
         assert!(sent.load(Ordering::Relaxed) >= 2, "what was counted were keepalives");

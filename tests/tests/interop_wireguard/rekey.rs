@@ -15,7 +15,7 @@ use crate::rekey_kernel::Kernel;
 use crate::{LIMIT, comes_true, foreign, preshared_key};
 
 /// Ten echoes a second, beyond the two minutes.
-const PINGS: &str = "-i 0.1 -c 1300 -W 20";
+const PINGS: &str = "-i 0.1 -c 1300 -W 30";
 /// No second handshake comes sooner after the first; ends tell its age to a second.
 pub(crate) const REKEY: Duration = Duration::from_secs(118);
 
@@ -31,7 +31,8 @@ pub(crate) struct Rekey {
     sessions: Vec<Session>,
     /// It does not know us yet, and we try to reach it.
     silent: WireguardDevice,
-    pub(crate) kernel: Option<Kernel>,
+    /// The guest, or why this machine cannot have one.
+    pub(crate) kernel: Result<Kernel, String>,
     pub(crate) initiations: Initiations,
     pub(crate) started: Instant,
     pub(crate) foreign: Foreign,
@@ -63,7 +64,7 @@ fn start() -> Result<Rekey> {
     });
     let (mut kernel, devices) = (kernel?, devices?);
     let mut sections: String = devices.iter().map(|device| device.section.as_str()).collect();
-    if let Some(kernel) = &mut kernel {
+    if let Ok(kernel) = &mut kernel {
         sections += &kernel.configure(&foreign)?;
     }
     let silent = WireguardDevice::start(&foreign.lab, "h6", Program::WireguardGo, 5)?;
@@ -84,7 +85,7 @@ fn start() -> Result<Rekey> {
         let what = format!("the first handshake of {}", session.name);
         wait_for(&what, LIMIT, || session.device.handshake_age())?;
     }
-    if let Some(kernel) = &mut kernel {
+    if let Ok(kernel) = &mut kernel {
         kernel.begin(&foreign)?;
     }
     Ok(Rekey { sessions, silent, kernel, initiations, started, foreign })
@@ -165,7 +166,8 @@ fn silent_peer_with_keepalive_is_tried_for_ever() {
     let Rekey { silent, started, foreign, .. } = running.as_ref().unwrap();
     let _logs = foreign.lab.logs_on_failure();
     let given_up = Duration::from_secs(100);
-    wait_for("a handshake to be given up", 2 * given_up, || (started.elapsed() > given_up).then_some(())).unwrap();
+    // Nothing shows that a handshake was given up, so its time has to pass.
+    std::thread::sleep(given_up.saturating_sub(started.elapsed()));
     assert_eq!(silent.handshake_age(), None);
     // It learns of us without our address: only we can begin.
     silent.set_peer(&foreign.public_key, "").unwrap();

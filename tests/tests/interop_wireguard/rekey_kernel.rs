@@ -1,8 +1,8 @@
 //! Sessions with the Linux kernel, in a virtual machine, that live through their rekey.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay_netns_harness::qemu::{GUEST_V4, Guest, Image};
-use overlay_netns_harness::{Pings, wait_for};
+use overlay_netns_harness::{Pings, wait_for, wait_slowly};
 use overlay_tests::{Foreign, can_have};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -12,6 +12,8 @@ use crate::{LIMIT, comes_true};
 
 /// Five echoes a second, beyond the two minutes.
 const PINGS: &str = "-i 0.2 -c 650 -W 30";
+/// The same in the guest. `ping` hardly waits for its last echo, so it sends more than are counted.
+const GUEST_PINGS: &str = "-i 0.2 -c 800";
 /// What the ping inside the guest prints.
 const PING_LOG: &str = "/tmp/rekey.log";
 /// The devices: name (and namespace in the guest), underlay port, network.
@@ -25,10 +27,12 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    /// Boots the guest behind a host, where that can be had.
-    pub(crate) fn boot(foreign: &Foreign, host: &str) -> Result<Option<Kernel>> {
-        let Some(image) = can_have("rekey with the kernel", Image::prepare()) else { return Ok(None) };
-        Ok(Some(Kernel { guest: Guest::boot(&foreign.lab, host, &image)?, pings: None }))
+    /// Boots the guest behind a host, or gives the reason why this machine cannot have one.
+    pub(crate) fn boot(foreign: &Foreign, host: &str) -> Result<Result<Kernel, String>> {
+        Ok(match Image::prepare() {
+            Ok(image) => Ok(Kernel { guest: Guest::boot(&foreign.lab, host, &image)?, pings: None }),
+            Err(reason) => Err(format!("{reason:#}")),
+        })
     }
 
     /// Makes the devices; their sections of the configuration.
@@ -74,7 +78,7 @@ impl Kernel {
     pub(crate) fn begin(&mut self, foreign: &Foreign) -> Result<()> {
         self.pings = Some(Pings::start(&foreign.container.view, PINGS, &inner(WE_START))?);
         let (name, to) = (THEY_START.0, foreign.container.v4);
-        self.guest.run(&format!("ip netns exec {name} ping -n -q {PINGS} {to} > {PING_LOG} 2>&1 &"))?;
+        self.guest.run(&format!("ip netns exec {name} ping -n {GUEST_PINGS} {to} > {PING_LOG} 2>&1 &"))?;
         for (name, ..) in [WE_START, THEY_START] {
             wait_for(&format!("the first handshake of {name}"), LIMIT, || foreign.peer(name).ok()?.handshake_age_ms)
                 .context("sessions with the kernel")?;
@@ -91,16 +95,20 @@ fn inner((_, _, network): (&str, u16, u8)) -> String {
 fn kernel_sessions_outlive_their_rekey_without_a_lost_packet() {
     let Some(mut running) = running() else { return };
     let Rekey { kernel, initiations, started, foreign, .. } = running.as_mut().unwrap();
-    // The reason was said when the lab was made.
-    let Some(Kernel { guest, pings }) = kernel else { return };
+    let kernel = kernel.as_mut().map_err(|reason| anyhow!("{reason}"));
+    let Some(Kernel { guest, pings }) = can_have("rekey with the kernel", kernel) else { return };
     let _logs = foreign.lab.logs_on_failure();
     let report = pings.take().unwrap().finish().unwrap();
     assert_eq!(report.sent, 650, "{}", report.text);
     assert!(report.is_lossless(), "we start: {}", report.text);
-    let all = format!("grep -q ' packets transmitted' {PING_LOG}");
-    wait_for("the ping of the kernel", 3 * LIMIT, || (guest.try_run(&all).unwrap().0 == 0).then_some(())).unwrap();
-    let text = guest.run(&format!("cat {PING_LOG}")).unwrap();
-    assert!(text.contains("650 packets transmitted, 650 received"), "the kernel starts: {text}");
+    let numbers = format!("sed -n 's/.*bytes from.*icmp_seq=\\([0-9]*\\) .*/\\1/p' {PING_LOG}");
+    let mut missing: Vec<u32> = (1..=650).collect();
+    let all = wait_slowly("all echoes of the kernel", 3 * LIMIT, || {
+        let answered: Vec<u32> = guest.run(&numbers).unwrap().lines().filter_map(|it| it.trim().parse().ok()).collect();
+        missing.retain(|number| !answered.contains(number));
+        missing.is_empty().then_some(())
+    });
+    assert!(all.is_ok(), "the kernel starts: no reply to {missing:?}");
     let h1 = SocketAddr::new(IpAddr::V4(foreign.lab.host("h1").unwrap().underlay_v4()), 51821);
     for (device, we_start) in [(WE_START, true), (THEY_START, false)] {
         let (name, port, _) = device;

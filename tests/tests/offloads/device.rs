@@ -4,7 +4,6 @@ use overlay_netns_harness::{Container, run_in, wait_for};
 use overlay_tests::udp_socket;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd as _;
-use std::time::Duration;
 
 use crate::{LIMIT, addresses, await_fallback, fallback, joined_frames, restart_with_fault, start, stream};
 
@@ -13,7 +12,7 @@ fn send_run(from: &Container, to: &Container) {
     for (source, target) in addresses(from).into_iter().zip(addresses(to)) {
         let sender = udp_socket(from.view.namespace(), SocketAddr::new(source, 0)).unwrap();
         let receiver = udp_socket(to.view.namespace(), SocketAddr::new(target, 0)).unwrap();
-        receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        receiver.set_read_timeout(Some(LIMIT)).unwrap();
         let size: libc::c_int = 1000;
         // SAFETY: the option reads one integer, which lives across the call.
         let set = unsafe {

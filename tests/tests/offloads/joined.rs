@@ -3,6 +3,7 @@
 use overlay_netns_harness::{CONFIG_PATH, Family, run, run_in, wait_for};
 use overlay_tests::Overlay;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::{LIMIT, await_encapsulation, datagrams_arrive, joined_frames, restart_with_fault, start, stream};
 
@@ -40,8 +41,9 @@ fn everything_arrives(subject: &str, encapsulation: &str, underlay: Family) {
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     for feature in ["rx-udp-gro-forwarding", "rx-gro-list"] {
         set(&overlay, feature, "on");
-        let send =
-            || assert!(datagrams_arrive(from, to, &BURSTS), "{feature}: {:?}", overlay.status("h2").unwrap().drops);
+        let send = || {
+            assert!(datagrams_arrive(from, to, &BURSTS, LIMIT), "{feature}: {:?}", overlay.status("h2").unwrap().drops)
+        };
         wait_for("the kernel to join some", LIMIT, || (joined_frames(namespace(&overlay), send) > 0).then_some(()))
             .unwrap();
         // Since Linux 6.10 `rx-gro-list` joins TCP too, and leaves the first segment's checksum.
@@ -80,13 +82,17 @@ fn without_ebpf_joined_datagrams_are_counted_and_the_setting_is_named() {
     restart_with_fault(&overlay, "no-ebpf", "ipip");
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     set(&overlay, "rx-udp-gro-forwarding", "on");
-    wait_for("datagrams to be lost", LIMIT, || (!datagrams_arrive(from, to, &BURSTS[..1])).then_some(())).unwrap();
-    assert!(overlay.drops("h2", "udp_joined") > 0);
-    let problems = overlay.status("h2").unwrap().problems;
-    let problem = problems.iter().find(|problem| problem.code == "UDP_JOINED").expect("status names it");
+    let are_lost =
+        || !datagrams_arrive(from, to, &BURSTS[..1], Duration::from_secs(1)) && overlay.drops("h2", "udp_joined") > 0;
+    wait_for("datagrams to be lost and counted", LIMIT, || are_lost().then_some(())).unwrap();
+    let problem = || overlay.status("h2").unwrap().problems.into_iter().find(|problem| problem.code == "UDP_JOINED");
+    let (problem, _) = wait_for("status to name it", LIMIT, problem).unwrap();
     let doctor = overlay.lab.ctl("h2", &["doctor"]).unwrap();
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("rx-udp-gro-forwarding off"), "{doctor:?}");
     let command = problem.next.split('`').nth(1).unwrap().replace("INTERFACE", "eth0");
     run_in(&overlay.lab.view("h2").unwrap(), &["sh", "-c", &command]).unwrap();
-    assert!(datagrams_arrive(from, to, &BURSTS), "the command helps, and the sender was not told of a smaller MTU");
+    assert!(
+        datagrams_arrive(from, to, &BURSTS, LIMIT),
+        "the command helps, and the sender was not told of a smaller MTU"
+    );
 }

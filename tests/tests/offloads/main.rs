@@ -9,13 +9,17 @@ mod runs;
 
 use overlay_control::api::Problem;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, run, wait_for};
 use overlay_tests::{Capture, Overlay, can_use, hold_much, lab_name, udp_socket};
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(45);
+/// How often a path is checked: `CHECK_EVERY` in `daemon/src/director/path_probes.rs`.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// A change that falls into a check is found by the next one.
+const LIMIT: Duration = CHECK_EVERY.saturating_mul(2).saturating_add(PATIENCE);
 /// A frame longer than this is several packets in one.
 const FRAME: usize = 1514;
 
@@ -75,13 +79,13 @@ fn stream(from: &Container, to: &Container) {
     }
 }
 
-/// Sends bursts of datagrams of these sizes over both IP versions; whether each arrived, whole and by itself.
-fn datagrams_arrive(from: &Container, to: &Container, bursts: &[&[usize]]) -> bool {
+/// Sends bursts of datagrams of these sizes over both IP versions; whether each arrived in this time, whole and by itself.
+fn datagrams_arrive(from: &Container, to: &Container, bursts: &[&[usize]], patience: Duration) -> bool {
     addresses(from).into_iter().zip(addresses(to)).all(|(source, target)| {
         let sender = udp_socket(from.view.namespace(), SocketAddr::new(source, 0)).unwrap();
         let receiver = udp_socket(to.view.namespace(), SocketAddr::new(target, 0)).unwrap();
         hold_much(&receiver).unwrap();
-        receiver.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+        receiver.set_read_timeout(Some(patience)).unwrap();
         sender.connect(receiver.local_addr().unwrap()).unwrap();
         bursts.iter().all(|sizes| {
             // All alike in their bytes, so that nothing but the kernel's word tells where one ends.

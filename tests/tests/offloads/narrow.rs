@@ -25,14 +25,16 @@ fn found(subject: &str, encapsulation: &str, underlay: Family, inner: u16) -> Op
     let overlay = start(subject, encapsulation, |cluster| cluster.underlay = underlay)?;
     let logs = overlay.lab.logs_on_failure();
     narrow(&overlay.lab, "h2", 1403);
+    // A probe that is answered late can make a check end too low. The next check corrects that.
+    await_mtu(&overlay, inner);
     let shown = await_fallback(&overlay, "h1", "PATH_MTU");
     assert!(shown.what.contains("to h2 are kept within 1403 bytes"), "{shown:?}");
-    await_mtu(&overlay, inner);
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     stream(from, to);
     stream(to, from);
     for (address, header) in addresses(to).into_iter().zip([28, 48]) {
-        let echo = |size: u16| ping(&from.view, &format!("-c 1 -W 5 -M do -s {}", size - header), &address.to_string());
+        let echo =
+            |size: u16| ping(&from.view, &format!("-c 1 -W 30 -M do -s {}", size - header), &address.to_string());
         assert!(echo(inner).unwrap().is_lossless());
         let told = echo(inner + 1).unwrap().text;
         assert!(["mtu = ", "mtu=", "mtu: "].iter().any(|word| told.contains(&format!("{word}{inner}"))), "{told}");
@@ -64,7 +66,7 @@ fn silent_narrow_link_is_found_in_gre_over_ipv6() {
     let command = problem.next.split('`').nth(1).unwrap().replace("GATEWAY", "fe80::1 dev eth0");
     run_in(&overlay.lab.view("h1").unwrap(), &["sh", "-c", &command]).unwrap();
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1").v6.to_string());
-    assert!(ping(&from.view, "-c 1 -W 5 -M do -s 1232", &to).unwrap().is_lossless());
+    assert!(ping(&from.view, "-c 1 -W 30 -M do -s 1232", &to).unwrap().is_lossless());
 }
 
 /// A foreign peer answers no probes, and pads its packets as if the path were as wide as its own link.

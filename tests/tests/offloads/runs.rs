@@ -35,7 +35,9 @@ fn spoiled(subject: &str, underlay: Family) -> Option<Overlay> {
     let shown = await_fallback(&overlay, "h1", CODE);
     assert!(shown.what.contains("to h2"), "{shown:?}");
     stream(overlay.container("h1c1"), overlay.container("h2c1"));
-    assert_eq!(overlay.status("h1").unwrap().health, Health::Healthy);
+    // A stream on a busy machine can hold up probes, which shows in the health until the next one is answered.
+    let is_healthy = || overlay.status("h1").unwrap().health == Health::Healthy;
+    wait_for("h1 to be healthy", LIMIT, || is_healthy().then_some(())).unwrap();
     assert!(sends_runs(&overlay, "h2", "h1"), "the other direction works, and keeps its runs");
     assert_eq!(fallback(&overlay, "h2", CODE), None);
     drop(logs);
