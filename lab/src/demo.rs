@@ -1,15 +1,16 @@
 //! The demonstration: three hosts with two containers each, once per encapsulation, and two containers of a real engine
-//! where one is installed.
+//! where one is installed. When everything works, its output fits a terminal of 80 by 24 characters.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, ping, wait_for};
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::table::Table;
+use crate::bench::median;
 use crate::{packages, signals};
 
 mod engine;
@@ -22,155 +23,143 @@ const CLOSED_PORT: u16 = 5002;
 const RULE: &str = "reject tcp/5002 from any to any name demo-closed-port";
 /// A subnet behind h1 that is announced while the cluster runs.
 const ANNOUNCED: &str = "192.168.7.0/24";
+/// The containers that talk, by their place among the six. Each pair spans two hosts.
+const PAIRS: [(usize, usize); 3] = [(0, 2), (3, 4), (5, 1)];
+
+const INTRODUCTION: &str = "
+Three hosts with two containers each start once per encapsulation. One host
+announces a new route, containers talk across hosts over IPv4 and IPv6, and
+a rule closes one port.
+";
+const UNOPTIMISED: &str = "\
+These rates come from an unoptimised build. The installed programs are several
+times faster; `cargo lab demo --release` builds and measures those.";
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Only this encapsulation.
-    #[arg(long)]
+    #[arg(long, value_parser = ENCAPSULATIONS)]
     encapsulation: Option<String>,
     /// Length of each TCP measurement in seconds.
-    #[arg(long, default_value_t = 1.5)]
-    seconds: f64,
+    #[arg(long, default_value = "0.5", value_parser = parse_seconds)]
+    seconds: Duration,
+    /// Run the optimised programs, which take several minutes longer to build.
+    #[arg(long)]
+    release: bool,
+}
+
+fn parse_seconds(text: &str) -> Result<Duration> {
+    Ok(Duration::try_from_secs_f64(text.parse()?)?)
 }
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     packages::ensure(packages::DEMO)?;
     signals::clean_on_interrupt();
-    println!("building overlayd and overlayctl");
-    let binaries = Binaries::build(Profile::Dev)?;
+    println!("Building the programs. The first build takes a few minutes.");
+    let binaries = Binaries::build(if options.release { Profile::Release } else { Profile::Dev })?;
     let start = Instant::now();
-    let mut table = Table::new(&["from", "to", "over", "ping", "TCP", "result"]);
-    let mut passed = true;
-    for encapsulation in ENCAPSULATIONS {
-        if options.encapsulation.as_deref().is_some_and(|only| only != encapsulation) {
-            continue;
+    println!("{INTRODUCTION}");
+    print_row(["over", "ready in", "new route", "pings", "round trip", "TCP", "closed port"].map(str::to_owned));
+    let mut engines = None;
+    for over in ENCAPSULATIONS.into_iter().filter(|over| options.encapsulation.as_deref().is_none_or(|it| it == *over))
+    {
+        let lab = Lab::create(
+            &format!("demo{}", std::process::id()),
+            Topology::Routed,
+            &HostSpec::numbered(3),
+            binaries.clone(),
+        )?;
+        let shown = show(&lab, over, options.seconds).and_then(|()| {
+            engines = Some(engines.take().map_or_else(|| engine::show(&lab), Ok)?);
+            Ok(())
+        });
+        if shown.is_err() {
+            lab.print_logs();
         }
-        passed &= stage(encapsulation, &binaries, options, &mut table)
-            .with_context(|| format!("the cluster over {encapsulation}"))?;
+        shown.with_context(|| format!("the cluster over {over} did not work; the ends of its logs are above"))?;
     }
-    println!("\n{table}");
-    let seconds = start.elapsed().as_secs_f64();
-    if passed {
-        println!("all held, in {seconds:.0} s");
-        Ok(ExitCode::SUCCESS)
-    } else {
-        println!("something did not hold (see above), in {seconds:.0} s");
-        Ok(ExitCode::FAILURE)
+    println!();
+    engines.into_iter().flatten().for_each(|line| println!("{line}"));
+    if !options.release {
+        println!("{UNOPTIMISED}");
     }
+    println!("\nEverything worked, in {:.0} s, and the clusters are removed.", start.elapsed().as_secs_f64());
+    println!("Next, start one that stays:\n\n    cargo lab up --page");
+    Ok(ExitCode::SUCCESS)
 }
 
-fn stage(encapsulation: &str, binaries: &Binaries, options: &Options, table: &mut Table) -> Result<bool> {
-    println!("\n== {encapsulation}: three hosts, two containers on each");
+/// Rows appear one by one, so the columns have fixed widths.
+fn print_row([over, ready, route, pings, round_trip, rate, closed]: [String; 7]) {
+    println!("  {over:<11}{ready:<10}{route:<11}{pings:<7}{round_trip:<12}{rate:<14}{closed}");
+}
+
+/// Starts a cluster, tries it, and prints its row. The round trip and the rate are the medians of all pairs and both families.
+fn show(lab: &Lab, over: &str, stream_time: Duration) -> Result<()> {
     let start = Instant::now();
-    let name = format!("demo{}", std::process::id());
-    let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(3), binaries.clone())?;
-    let mut cluster = Cluster::new(3, encapsulation);
+    let mut cluster = Cluster::new(3, over);
     cluster.rules = vec![RULE.to_owned()];
     cluster.allow.push(ANNOUNCED.to_owned());
-    cluster.write(&lab)?;
+    cluster.write(lab)?;
     lab.start_daemons()?;
     let mut containers = Vec::new();
     for host in lab.hosts() {
-        for number in 1..=2 {
-            containers.push(lab.add_container(host.name(), &format!("c{number}"))?);
+        for name in ["c1", "c2"] {
+            containers.push(lab.add_container(host.name(), name)?);
         }
     }
-    lab.wait_ready(Duration::from_secs(20))?;
-    println!("   daemons and containers ready after {:.1} s", start.elapsed().as_secs_f64());
-    let mut passed = gossip(&lab)?;
-    for (from, to) in [(0, 2), (3, 4), (5, 1)] {
-        passed &= pair(encapsulation, &containers[from], &containers[to], options, table)?;
-    }
-    passed &= denial(encapsulation, &containers[0], &containers[2], table)?;
-    if encapsulation == ENCAPSULATIONS[0] {
-        passed &= self::engine::show(&lab, table)?;
-    }
-    if !passed {
-        for host in lab.hosts() {
-            println!("{}", lab.log(host.name())?);
+    lab.wait_ready(PATIENCE)?;
+    let ready = start.elapsed();
+    announce(lab)?;
+    let (mut sent, mut received, mut round_trips, mut rates) = (0, 0, Vec::new(), Vec::new());
+    for (from, to) in PAIRS.map(|(from, to)| (&containers[from], &containers[to])) {
+        for address in [IpAddr::V4(to.v4), IpAddr::V6(to.v6)] {
+            let report = ping(&from.view, "-c 5 -i 0.05 -w 10", &address.to_string())?;
+            ensure!(report.received >= 5, "{} had {} of 5 answers from {address}", from.name, report.received);
+            (sent, received) = (sent + report.sent, received + report.received);
+            round_trips.extend(report.median_ms());
+            let server = Server::start(to.view.namespace(), SocketAddr::new(address, OPEN_PORT))?;
+            let transfer =
+                load::send(from.view.namespace(), server.address(), Amount::Time(stream_time), Content::Counted);
+            rates.push(transfer.with_context(|| format!("TCP from {} to {address}", from.name))?.bits_per_second());
         }
     }
-    Ok(passed)
+    try_closed_port(&containers[0], &containers[2])?;
+    print_row([
+        over.to_owned(),
+        format!("{:.1} s", ready.as_secs_f64()),
+        "learned".to_owned(),
+        format!("{received}/{sent}"),
+        format!("{:.2} ms", median(&round_trips)),
+        format!("{:.0} Mbit/s", median(&rates) / 1e6),
+        "refused".to_owned(),
+    ]);
+    Ok(())
 }
 
-/// Shows what h2 learned, and that a subnet announced while running arrives.
-fn gossip(lab: &Lab) -> Result<bool> {
+/// Announces a subnet on h1, and waits until h2 knows it and those of the other hosts.
+fn announce(lab: &Lab) -> Result<()> {
     lab.ctl_ok("h1", &["route", "add", ANNOUNCED])?;
-    let wanted = ["10.42.1.0/24", "10.42.3.0/24", ANNOUNCED];
     let mut routes = String::new();
-    let learned = wait_for("the routes to arrive at h2", Duration::from_secs(10), || {
+    let learned = wait_for("the routes to arrive at h2", PATIENCE, || {
         routes = lab.ctl_ok("h2", &["route", "list"]).unwrap_or_default();
-        wanted.iter().all(|prefix| routes.contains(prefix)).then_some(())
+        ["10.42.1.0/24", "10.42.3.0/24", ANNOUNCED].iter().all(|prefix| routes.contains(prefix)).then_some(())
     });
-    println!("   subnets known to h2, learned by gossip:");
-    routes.lines().for_each(|line| println!("     {line}"));
-    if let Err(error) = &learned {
-        println!("   {error}");
-    }
-    Ok(learned.is_ok())
-}
-
-fn pair(over: &str, from: &Container, to: &Container, options: &Options, table: &mut Table) -> Result<bool> {
-    let server4 = Server::start(to.view.namespace(), SocketAddr::new(IpAddr::V4(to.v4), OPEN_PORT))?;
-    let server6 = Server::start(to.view.namespace(), SocketAddr::new(IpAddr::V6(to.v6), OPEN_PORT))?;
-    let mut passed = true;
-    for server in [&server4, &server6] {
-        let address = server.address();
-        let report = ping(&from.view, "-c 5 -i 0.05 -W 2", &address.ip().to_string())?;
-        let time = Duration::from_secs_f64(options.seconds);
-        let transfer = load::send(from.view.namespace(), address, Amount::Time(time), Content::Counted);
-        let good = report.is_lossless() && transfer.is_ok();
-        passed &= good;
-        let rate = match &transfer {
-            Ok(transfer) => format!("{:.0} Mbit/s", transfer.bits_per_second() / 1e6),
-            Err(error) => {
-                println!("   {error:#}");
-                "failed".to_owned()
-            }
-        };
-        let round_trip = report.median_ms().map(|ms| format!(" {ms:.2} ms")).unwrap_or_default();
-        let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
-        println!("   {} -> {} {family}: {}/{} pings, {rate}", from.name, to.name, report.received, report.sent);
-        table.row([
-            from.name.clone(),
-            address.ip().to_string(),
-            over.to_owned(),
-            format!("{}/{}{round_trip}", report.received, report.sent),
-            rate,
-            if good { "ok" } else { "FAILED" }.to_owned(),
-        ]);
-    }
-    Ok(passed)
+    learned.map(drop).with_context(|| format!("h2 knows only these routes:\n{routes}"))
 }
 
 /// A server listens on the closed port, so that only the policy can refuse; the open port is the control.
-fn denial(over: &str, from: &Container, to: &Container, table: &mut Table) -> Result<bool> {
-    let mut passed = true;
+fn try_closed_port(from: &Container, to: &Container) -> Result<()> {
     for address in [IpAddr::V4(to.v4), IpAddr::V6(to.v6)] {
-        let closed = Server::start(to.view.namespace(), SocketAddr::new(address, CLOSED_PORT))?;
-        let open = Server::start(to.view.namespace(), SocketAddr::new(address, OPEN_PORT))?;
-        let control = load::send(from.view.namespace(), open.address(), Amount::Bytes(1000), Content::Verified);
-        let refused = load::send(from.view.namespace(), closed.address(), Amount::Bytes(1000), Content::Verified);
-        let denied = refused.as_ref().is_err_and(|error| format!("{error:#}").contains("refused"));
-        let good = control.is_ok() && denied;
-        passed &= good;
-        let answer = match &refused {
-            Ok(_) => "went through".to_owned(),
-            Err(_) if denied => format!("port {CLOSED_PORT} refused"),
-            Err(error) => {
-                println!("   {error:#}");
-                "not refused".to_owned()
-            }
-        };
-        println!("   {} -> {}: {answer} ({RULE})", from.name, closed.address());
-        table.row([
-            from.name.clone(),
-            address.to_string(),
-            over.to_owned(),
-            "-".to_owned(),
-            answer,
-            if good { "denied as expected" } else { "FAILED" }.to_owned(),
-        ]);
+        let [open, closed] = [OPEN_PORT, CLOSED_PORT].map(|port| {
+            let server = Server::start(to.view.namespace(), SocketAddr::new(address, port))?;
+            load::send(from.view.namespace(), server.address(), Amount::Bytes(1000), Content::Verified)
+        });
+        open.with_context(|| format!("TCP from {} to the open port of {address}", from.name))?;
+        match closed {
+            Ok(_) => bail!("{} reached port {CLOSED_PORT} of {address} despite the rule `{RULE}`", from.name),
+            Err(error) if format!("{error:#}").contains("refused") => {}
+            Err(error) => return Err(error.context(format!("port {CLOSED_PORT} of {address} did not refuse"))),
+        }
     }
-    Ok(passed)
+    Ok(())
 }

@@ -220,7 +220,8 @@ impl Lab {
         format!("the last lines of the log of {}:\n{}", host.name(), tail(&host.log_path(), 30))
     }
 
-    pub(crate) fn print_logs(&self) {
+    /// Prints the end of each daemon's log to standard error.
+    pub fn print_logs(&self) {
         for host in self.hosts() {
             eprintln!("{}", self.log_tail(host));
         }

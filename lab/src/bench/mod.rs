@@ -33,6 +33,7 @@ use report::Report;
 use underlay::Underlay;
 
 pub(crate) use fast_path::gaps as fast_path_gaps;
+pub(crate) use measured::median;
 pub(crate) use report::FIGURES;
 pub(crate) use scaling::gaps as scaling_gaps;
 pub(crate) use workers::gaps as workers_gaps;

@@ -6,17 +6,15 @@
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::engine::{EngineHost, end};
 use overlay_netns_harness::packages::exists;
+use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Lab, wait_for};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Child;
-use std::time::{Duration, Instant};
 
-use crate::table::Table;
-
-/// How long an engine may take to start, and a name to reach the other host.
-const LIMIT: Duration = Duration::from_secs(30);
+/// The length to which an engine's error is cut, so that it fits one line.
+const REASON_COLUMNS: usize = 76;
 /// What programs need.
 const PLACES: [&str; 5] = ["bin", "sbin", "lib", "lib64", "usr"];
 
@@ -52,73 +50,58 @@ struct Engine {
     volumes: Vec<String>,
 }
 
-/// Starts a container on the first host and reaches it from one on the second, by name. An engine that cannot run
-/// containers on this machine is named and left out.
-pub(super) fn show(lab: &Lab, table: &mut Table) -> Result<bool> {
-    let present: Vec<Kind> = [Kind::Podman, Kind::Docker].into_iter().filter(|kind| kind.present()).collect();
-    if present.is_empty() {
-        println!("   neither podman nor Docker is installed: containers here are namespaces");
-    }
-    for kind in present {
-        if let Some(passed) = with(kind, lab, table)? {
-            return Ok(passed);
+/// Starts a container on the first host and reaches it from one on the second, by name. Returns the lines that say so. An engine
+/// that cannot run containers on this machine is named and left out.
+pub(super) fn show(lab: &Lab) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for kind in [Kind::Podman, Kind::Docker].into_iter().filter(|kind| kind.present()) {
+        match Engine::pair(lab, kind) {
+            Ok(pair) => {
+                lines.push(by_name(lab, &pair)?);
+                return Ok(lines);
+            }
+            Err(error) => lines.extend(left_out(kind, &error)),
         }
     }
-    Ok(true)
-}
-
-/// The same with one engine; nothing where it cannot run containers.
-fn with(kind: Kind, lab: &Lab, table: &mut Table) -> Result<Option<bool>> {
-    let start = Instant::now();
-    match Engine::start(lab, "h1", kind).and_then(|one| Ok((one, Engine::start(lab, "h2", kind)?))) {
-        Ok((one, two)) => by_name(lab, &one, &two, start, table).map(Some),
-        Err(error) => {
-            println!("   {} is installed, but runs no containers here: {error:#}", kind.program());
-            Ok(None)
-        }
+    if lines.is_empty() {
+        lines.push("With podman or Docker installed, this demo would start real containers too.".to_owned());
     }
+    Ok(lines)
 }
 
-fn by_name(lab: &Lab, one: &Engine, two: &Engine, start: Instant, table: &mut Table) -> Result<bool> {
+/// Two lines on an engine that does not work. Only the last line of its error is its own; the others show how it was called.
+fn left_out(kind: Kind, error: &anyhow::Error) -> [String; 2] {
+    let error = format!("{error:#}");
+    let reason = error.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default().trim_start_matches("Error: ");
+    let name = kind.program();
+    [
+        format!("{name} is left out, because it cannot start any container on this machine:"),
+        format!("  {reason:.REASON_COLUMNS$}"),
+    ]
+}
+
+fn by_name(lab: &Lab, [one, two]: &[Engine; 2]) -> Result<String> {
     let program = one.kind.program();
     let domain = lab.ctl_json("h2", &["dns", "status"])?["domain"].as_str().unwrap_or_default().to_owned();
     let name = format!("web.ctr.{domain}");
     one.join(lab)?;
     two.join(lab)?;
     one.run(&["-d", "--name", "web"], "sleep 600").with_context(|| format!("starting a container with {program}"))?;
-    println!("   {program} is here: two of its containers, on h1 and h2, after {:.1} s", start.elapsed().as_secs_f64());
-    let ping = format!("ping -c 3 -i 0.2 -W 2 {name}");
-    let mut printed = String::new();
-    let answered = wait_for("the name to come to the other host", LIMIT, || match two.run(&["--rm"], &ping) {
-        Ok(text) => {
-            printed = text;
-            Some(())
-        }
-        Err(error) => {
-            printed = format!("{error:#}");
-            None
-        }
-    });
-    let passed = answered.is_ok();
-    printed
-        .lines()
-        .filter(|line| line.contains("bytes from") || line.contains("received"))
-        .for_each(|line| println!("     {line}"));
-    if !passed {
-        println!("   {printed}\n{}{}", one.host.log("dockerd"), two.host.log("dockerd"));
-    }
-    table.row([
-        format!("{program} on h2"),
-        name,
-        "wireguard".to_owned(),
-        if passed { "3/3" } else { "-" }.to_owned(),
-        "-".to_owned(),
-        if passed { "ok, by name" } else { "FAILED" }.to_owned(),
-    ]);
-    Ok(passed)
+    let ping = format!("ping -c 3 -i 0.2 -w 5 {name}");
+    let mut last = String::new();
+    wait_for("the name to come to the other host", PATIENCE, || {
+        two.run(&["--rm"], &ping).map_err(|error| last = format!("{error:#}")).ok()
+    })
+    .with_context(|| format!("{last}\n{}{}", one.host.log("dockerd"), two.host.log("dockerd")))?;
+    Ok(format!("A {program} container on h2 reached one on h1 as {name}."))
 }
 
 impl Engine {
+    /// Starts the engine on h1 and h2.
+    fn pair(lab: &Lab, kind: Kind) -> Result<[Engine; 2]> {
+        Ok([Engine::start(lab, "h1", kind)?, Engine::start(lab, "h2", kind)?])
+    }
+
     /// Starts it and shows that it runs containers at all, without a network.
     fn start(lab: &Lab, host: &str, kind: Kind) -> Result<Engine> {
         let host = EngineHost::new(lab, host)?;
@@ -151,7 +134,7 @@ impl Engine {
         self.running.push(self.host.spawn("plugin", &[&plugin])?);
         self.running.push(self.host.spawn("dockerd", &words)?);
         let answers = || self.host.run(&["docker", "version"]).ok();
-        wait_for("dockerd to answer", LIMIT, answers).with_context(|| self.host.log("dockerd")).map(drop)
+        wait_for("dockerd to answer", PATIENCE, answers).with_context(|| self.host.log("dockerd")).map(drop)
     }
 
     /// An image of symbolic links, and the directories that must be mounted in a container for them to resolve.
@@ -201,8 +184,10 @@ impl Engine {
     }
 
     fn run_in(&self, network: &str, options: &[&str], program: &str) -> Result<String> {
+        let group = format!("/{}", self.host.group());
         let limits: &[&str] = match self.kind {
-            Kind::Podman => &["--cgroups=disabled", "--ulimit", "nofile=1024:1024", "--ulimit", "nproc=512:512"],
+            // Only crun can do without cgroups, so the containers get one that is removed with the lab.
+            Kind::Podman => &["--cgroup-parent", &group, "--ulimit", "nofile=1024:1024", "--ulimit", "nproc=512:512"],
             Kind::Docker => &[],
         };
         let volumes: Vec<&str> = self.volumes.iter().map(String::as_str).collect();
@@ -227,6 +212,16 @@ mod tests {
     use overlay_netns_harness::{Binaries, Cluster, HostSpec, Topology, packages};
 
     #[test]
+    fn engine_that_does_not_work_is_explained_without_its_command_line() {
+        let error = anyhow::anyhow!("nsenter --mount -- podman run ended with exit status: 125\nError: no runtime\n");
+        let lines = left_out(Kind::Podman, &error.context("on h1"));
+        assert_eq!(
+            lines,
+            ["podman is left out, because it cannot start any container on this machine:", "  no runtime"]
+        );
+    }
+
+    #[test]
     fn container_of_each_engine_is_reached_by_name() -> Result<()> {
         // SAFETY: geteuid has no preconditions.
         if unsafe { libc::geteuid() } != 0 {
@@ -234,7 +229,7 @@ mod tests {
             eprintln!("SKIPPED: network namespaces need root");
             return Ok(());
         }
-        let words = ["podman", "crun", "docker.io", "iptables"];
+        let words = ["podman", "crun", "runc", "docker.io", "iptables"];
         let missing: Vec<&str> = words.into_iter().filter(|word| !packages::installed(word)).collect();
         if !missing.is_empty() {
             packages::install(&missing)?;
@@ -243,12 +238,14 @@ mod tests {
         let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(2), Binaries::for_tests()?)?;
         Cluster::new(2, "wireguard").write(&lab)?;
         lab.start_daemons()?;
-        lab.wait_ready(LIMIT)?;
+        lab.wait_ready(PATIENCE)?;
+        // podman prefers crun, which many machines lack.
+        let with_runc = Engine::start(&lab, "h1", Kind::Podman)?;
+        with_runc.run_in("none", &["--rm", "--runtime", "runc"], "true")?;
+        drop(with_runc);
         for kind in [Kind::Podman, Kind::Docker] {
             assert!(kind.present());
-            let mut table = Table::new(&["from", "to", "over", "ping", "TCP", "result"]);
-            assert_eq!(with(kind, &lab, &mut table)?, Some(true), "{}", kind.program());
-            assert!(table.to_string().contains("ok, by name"), "{table}");
+            assert!(by_name(&lab, &Engine::pair(&lab, kind)?)?.contains(kind.program()));
         }
         Ok(())
     }

@@ -57,6 +57,9 @@ fn lab_works_as_written_and_traces_as_shown() -> Result<()> {
         let said = shell.run(&command)?;
         if command.ends_with(shown[0].trim_start_matches("$ ")) {
             traced = said;
+        } else if command.starts_with("cargo lab demo") {
+            let fits = said.lines().count() < 24 && said.lines().all(|line| line.chars().count() <= 80);
+            assert!(fits && said.contains("unoptimised") && said.ends_with("cargo lab up --page\n"), "{said}");
         }
     }
     assert_eq!(steady(traced.lines()), steady(shown[1..].iter()));
