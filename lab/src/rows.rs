@@ -210,18 +210,7 @@ pub(crate) fn gaps(set: &Set, result: &serde_json::Value) -> Vec<String> {
 
 /// Builds the scenarios and says where they are. `OVERLAY_BIN_DIR` names ready programs instead.
 fn build(program: &str) -> Result<PathBuf> {
-    if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
-        return Ok(PathBuf::from(directory).join(program));
-    }
-    let target = overlay_netns_harness::target_directory()?;
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    let words = ["build", "--quiet", "--release", "-p", "overlay-tests", "--bin", program];
-    command.current_dir(workspace()).args(words).arg("--target-dir").arg(&target);
-    let status = command.status().context("cargo could not be started")?;
-    if !status.success() {
-        bail!("building the scenarios failed ({status}); the compiler's messages are above");
-    }
-    Ok(target.join("release").join(program))
+    Ok(Binaries::build_only(Profile::Release, &[program])?.path(program).into())
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use overlay_netns_harness::workspace;
+use overlay_netns_harness::{Binaries, Profile};
 use serde::Deserialize;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -216,24 +216,5 @@ fn measure(case: &Case, seed: u64, percent: u64, program: &Path, file: &Path, al
 
 /// Builds the simulator and says where it is. `OVERLAY_BIN_DIR` names a ready one instead.
 fn build() -> Result<PathBuf> {
-    if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
-        return Ok(PathBuf::from(directory).join("overlay-sim"));
-    }
-    let target = overlay_netns_harness::target_directory()?;
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.current_dir(workspace()).args([
-        "build",
-        "--quiet",
-        "--release",
-        "-p",
-        "overlay-tests",
-        "--bin",
-        "overlay-sim",
-    ]);
-    command.arg("--target-dir").arg(&target);
-    let status = command.status().context("cargo could not be started")?;
-    if !status.success() {
-        bail!("building the simulator failed ({status}); the compiler's messages are above");
-    }
-    Ok(target.join("release/overlay-sim"))
+    Ok(Binaries::build_only(Profile::Release, &["overlay-sim"])?.path("overlay-sim").into())
 }
