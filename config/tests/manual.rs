@@ -1,4 +1,4 @@
-//! `docs/reference/configuration.md` agrees with the table of keys. `UPDATE_GOLDEN=1 cargo test -p overlay-config` rewrites the
+//! `docs/reference/configuration.md` agrees with the table of keys. `UPDATE_GOLDEN=1 cargo lab test config` rewrites the
 //! page's tables, each of which lies between `<!-- keys of SECTION: … -->` and `<!-- end of keys -->`.
 
 use std::collections::BTreeSet;
@@ -59,7 +59,7 @@ fn manual_has_the_current_tables() {
         let is_wanted = std::env::var_os("UPDATE_GOLDEN").is_some();
         assert!(
             is_wanted,
-            "docs/reference/configuration.md is stale; UPDATE_GOLDEN=1 cargo test -p overlay-config rewrites it"
+            "docs/reference/configuration.md is stale; UPDATE_GOLDEN=1 cargo lab test config rewrites it"
         );
         // Another test may be reading the page.
         let new = page_path().with_extension("md.new");

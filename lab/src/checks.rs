@@ -8,6 +8,8 @@ use overlay_netns_harness::workspace;
 use std::path::Path;
 use std::process::Command;
 
+pub(crate) use self::directions::{Crate, TESTING, Target, crates};
+
 /// No file may be longer.
 const MAX_LINES: usize = 800;
 /// Crates without input, output, clock and ambient randomness, and the only packages they may depend on.
@@ -63,6 +65,19 @@ pub(crate) fn file_sizes() -> Result<()> {
         }
     }
     report(&long)
+}
+
+/// Whether a doc comment has an example that `cargo test --doc` would run. Without one, that command only costs time.
+pub(crate) fn has_rust_examples() -> Result<bool> {
+    let texts = tracked("*.rs")?.into_iter().map(|file| std::fs::read_to_string(workspace().join(file)));
+    Ok(texts.collect::<Result<Vec<_>, _>>()?.iter().any(|text| has_rust_example(text)))
+}
+
+fn has_rust_example(source: &str) -> bool {
+    let lines = source.lines().map(str::trim_start);
+    let comments = lines.filter_map(|line| line.strip_prefix("///").or(line.strip_prefix("//!")));
+    let mut openings = comments.filter_map(|line| line.trim().strip_prefix("```")).step_by(2);
+    openings.any(|language| !["text", "toml", "json", "sh"].contains(&language))
 }
 
 /// Crates depend on each other only in the intended directions.
@@ -185,6 +200,13 @@ fn report(problems: &[String]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_block_of_rust_is_an_example() {
+        let text = "//! ```text\n//! a\n//! ```\n";
+        assert!(!has_rust_example(&text.repeat(2)));
+        assert!(has_rust_example(&format!("{text}    /// ```\n    /// f();\n    /// ```\n")));
+    }
 
     #[test]
     fn only_the_named_section_is_read() {

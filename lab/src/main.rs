@@ -11,8 +11,8 @@ mod kubernetes;
 mod machine;
 mod manage;
 mod measurement;
+mod newest;
 mod packages;
-mod programs;
 mod record;
 mod rows;
 mod saving;
@@ -60,7 +60,7 @@ enum Action {
     Clean(manage::CleanOptions),
     /// Make, use and remove a real Kubernetes cluster with this network.
     Kubernetes(kubernetes::Options),
-    /// Run every check and test.
+    /// Run every check and test, or some of them.
     Test(suite::Options),
     /// The checks of `test` that need no cluster.
     Check,

@@ -5,14 +5,13 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use overlay_netns_harness::workspace;
+use overlay_netns_harness::{cargo, workspace};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::packages;
-use crate::programs::cargo;
 use crate::table::Table;
 
 /// Where the counts on record lie, in the workspace.
@@ -71,11 +70,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return crate::record::write(&path, &now);
     }
     judge(&now, &before.with_context(|| format!("there is no {RECORD}\nnext: {WRITE}"))?)
-}
-
-/// No stage allocates, and none takes more than a tenth more instructions than on record.
-pub(crate) fn check() -> Result<()> {
-    judge(&count()?, &read(&workspace().join(RECORD))?)
 }
 
 fn read(path: &Path) -> Result<Counts> {

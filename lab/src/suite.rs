@@ -1,252 +1,225 @@
-//! `overlay-lab test`: every check and test, and one closing line.
+//! `overlay-lab test`: the checks and the tests, and one closing line.
+//!
+//! A run has three phases. The *build* compiles and downloads. In the *crowd*, all tests run side by side. In the *quiet phase*, the
+//! tests that asked for it or missed a time limit run one at a time. A failed assertion is never tried again.
 
-use anyhow::Result;
+mod crowd;
+mod downloads;
+mod job;
+mod lints;
+mod programs;
+mod report;
+mod selection;
+mod tally;
+#[cfg(test)]
+mod tests;
+mod times;
+mod usage;
+
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use overlay_netns_harness::{clean, target_directory, workspace};
-use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::collections::VecDeque;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use self::crowd::Crowd;
+use self::job::{Job, Priority, Tests};
+use self::programs::{Built, Kind, Program};
+pub(crate) use self::report::result_line;
+use self::tally::{Postponed, Skips, Tally};
+use self::times::{Cost, RECORD, Times};
 use crate::machine::in_ci;
-use crate::programs::{self, TestRun, cargo};
-use crate::{checks, instructions, packages, stages};
-
-/// The crates whose code may not reach outside itself.
-const PURE: [&str; 4] = ["overlay-wire", "overlay-routing", "overlay-dataplane", "overlay-services"];
-
-/// The checks that have to compile the source. Each adds its arguments to cargo.
-const LINTS: [(&str, Lint); 3] = [
-    ("clippy", |cargo| cargo.args(["clippy", "--quiet", "--workspace", "--all-targets", "--", "-D", "warnings"])),
-    ("bans in the pure crates", |cargo| {
-        cargo.args(["clippy", "--quiet", "--lib"]).args(PURE.iter().flat_map(|name| ["-p", name]));
-        cargo.args(["--", "-D", "clippy::disallowed_methods", "-D", "clippy::disallowed_types"])
-    }),
-    ("documentation", |cargo| {
-        cargo.args(["doc", "--quiet", "--workspace", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings")
-    }),
-];
-
-/// How much of a panic is repeated at the end.
-const PANIC_LINES: usize = 12;
-const PANIC_COLUMNS: usize = 300;
-
-type Lint = fn(&mut Command) -> &mut Command;
+use crate::{checks, packages};
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("some").args(["names", "changed"]).multiple(true))]
 pub(crate) struct Options {
+    /// Run only these: a system test (`policy`), a crate (`daemon`) or one program (`cli/golden`). Add `::WORD` for the tests whose
+    /// name contains it.
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Run the quick checks and the tests closest to the files changed since this commit. The default is what is not pushed yet.
+    #[arg(long, value_name = "COMMIT", num_args = 0..=1, require_equals = true)]
+    changed: Option<Option<String>>,
+    /// Run the chosen tests this many times.
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "some", value_parser = clap::value_parser!(u16).range(1..))]
+    repeat: u16,
+    /// Keep every processor busy while the chosen tests run.
+    #[arg(long, requires = "some")]
+    load: bool,
     /// Leave out the tests that make clusters.
     #[arg(long)]
     no_clusters: bool,
+    /// Print the test programs that would run, with their times on record.
+    #[arg(long)]
+    list: bool,
+    /// If the whole suite passes, make its times the record by which later runs are scheduled.
+    #[arg(long, conflicts_with_all = ["some", "no_clusters", "list"])]
+    write: bool,
 }
 
-/// What happened so far.
-#[derive(Debug, Default)]
-struct Tally {
-    passed: u32,
-    failed: u32,
-    skipped: u32,
-    failures: Vec<String>,
-    /// The first panic of each test program that failed. Later ones often only follow from it.
-    panics: Vec<String>,
-}
-
-impl Tally {
-    fn step(&mut self, name: &str, work: impl FnOnce() -> Result<()>) {
-        println!("-- {name}");
-        let start = Instant::now();
-        match work() {
-            Ok(()) => {
-                self.passed += 1;
-                println!("   ok, {:.1} s", start.elapsed().as_secs_f64());
-            }
-            Err(error) => {
-                println!("   FAILED: {error:#}");
-                self.fail(name.to_owned());
-            }
-        }
+impl Options {
+    fn is_whole(&self) -> bool {
+        self.names.is_empty() && self.changed.is_none()
     }
 
-    fn fail(&mut self, name: String) {
-        self.failed += 1;
-        self.failures.push(name);
-    }
-
-    /// Adds what one test program did, and prints what it printed.
-    fn add(&mut self, result: &TestRun) {
-        println!("-- {}", result.name);
-        let before = self.failed;
-        for line in result.output.lines() {
-            println!("{line}");
-            if let Some([passed, failed, skipped]) = result_line(line) {
-                self.passed += passed;
-                self.failed += failed;
-                self.skipped += skipped;
-            } else if let Some(test) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED")) {
-                self.failures.push(format!("{}: {test}", result.name));
-            }
+    fn choose(&self) -> Result<Vec<Tests>> {
+        let crates = checks::crates()?;
+        let programs = Program::all(&crates);
+        let mut names = self.names.clone();
+        if let Some(since) = &self.changed {
+            names.extend(selection::affected(&crates, &selection::changed_files(since.as_deref())?));
         }
-        if !result.succeeded {
-            self.panics.extend(first_panic(&result.output));
-        }
-        // A test program that crashes prints no result line.
-        if !result.succeeded && self.failed == before {
-            self.fail(format!("{} did not run to its end", result.name));
-        }
-        println!("   {}: {:.1} s", result.name, result.took.as_secs_f64());
-    }
-
-    /// Runs a group of test programs and says how long all of it took.
-    fn group(&mut self, name: &str, run: impl FnOnce(&mut dyn FnMut(TestRun)) -> Result<()>) {
-        let start = Instant::now();
-        if let Err(error) = run(&mut |result| self.add(&result)) {
-            println!("   FAILED: {error:#}");
-            self.fail(name.to_owned());
-        }
-        println!("   {name}: {:.1} s", start.elapsed().as_secs_f64());
-    }
-
-    fn finish(mut self) -> ExitCode {
-        if self.skipped > 0 {
-            println!("{} skipped", self.skipped);
-            if in_ci() {
-                self.failed += self.skipped;
-                self.failures.push("a skipped test counts as a failure here".to_owned());
-            }
-        }
-        // Repeated here, because a log may be cut to its end.
-        self.panics.iter().for_each(|panic| println!("{panic}"));
-        for failure in &self.failures {
-            println!("failed: {failure}");
-        }
-        println!("{} passed, {} failed", self.passed, self.failed);
-        if self.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        let mut chosen =
+            if self.is_whole() { selection::everything(&programs) } else { selection::named(&programs, &names)? };
+        chosen.retain(|tests| !(self.no_clusters && tests.program.kind() == Kind::Cluster));
+        Ok(chosen)
     }
 }
 
-/// The whole suite.
+/// Runs the suite, or a part of it.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
-    let mut tally = Tally::default();
-    if !options.no_clusters {
-        tally.step("Debian packages", || packages::ensure(packages::TEST));
+    let (chosen, record) = (options.choose()?, Times::on_record()?);
+    if options.list {
+        print!("{}", record.table_of(chosen.iter().map(Tests::name)));
+        return Ok(ExitCode::SUCCESS);
     }
-    quick_checks(&mut tally);
-    let mut built = None;
-    tally.step("build", || {
-        built = Some(programs::build()?);
-        Ok(())
-    });
-    if let Some(built) = &built {
-        tally.group("unit tests", |report| built.unit(report));
-        tally
-            .step("examples in the documentation", || quiet(cargo().args(["test", "--quiet", "--workspace", "--doc"])));
-    }
-    match built {
-        Some(built) if !options.no_clusters => {
-            // The system tests leave the processors idle most of the time. A build directory of their own keeps the lints from
-            // holding cargo's lock against a test.
-            let directory = std::path::absolute(target_directory()?)?.join("lints");
-            let mut computed = Vec::new();
-            let (linted, outcome) = std::thread::scope(|scope| {
-                let idle = scope.spawn(|| {
-                    let linted = LINTS.map(|(name, lint)| (name, quiet(lint(&mut idle_cargo(&directory)))));
-                    (linted, built.computing(|result| computed.push(result)))
-                });
-                tally.group("system tests", |report| built.system(report));
-                idle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            });
-            linted.into_iter().for_each(|(name, result)| tally.step(name, || result));
-            computed.iter().for_each(|result| tally.add(result));
-            tally.step("tests that only compute", || outcome);
-            tally.group("system tests that measure", |report| built.measuring(report));
+    let (mut suite, labs_before) = (Suite::new(record)?, clean::labs());
+    let mut jobs = if options.is_whole() { lints::compiling()? } else { Vec::new() };
+    if let Some(built) = suite.phase("build", |suite| suite.build(options, &chosen)) {
+        for tests in chosen.iter().cycle().take(chosen.len() * usize::from(options.repeat)) {
+            let is_background = options.is_whole() && tests.program.kind() == Kind::Computing;
+            let priority = if is_background { Priority::Idle } else { Priority::Normal };
+            jobs.push(Job::tests(tests.clone(), &built, priority)?);
         }
-        Some(built) => {
-            tally.group("tests that only compute", |report| built.computing(report));
-            lints(&mut tally);
-        }
-        None => lints(&mut tally),
+        let spinners = if options.load { processors() } else { 0 };
+        let postponed = suite.phase("crowd", |suite| beside_spinners(spinners, || suite.crowd(jobs)))?;
+        suite.phase("quiet", |suite| suite.quiet(postponed, &built))?;
     }
-    if !options.no_clusters {
-        tally.step("nothing left behind", || {
-            let left: Vec<String> =
-                clean::labs().into_iter().filter(|(_, owned)| !owned).map(|(name, _)| name).collect();
-            // A lab made by `up` also has no owner; it is older than this run and not a leak, but it is named.
-            anyhow::ensure!(left.iter().all(|name| !name.starts_with("t")), "labs left behind: {}", left.join(" "));
-            Ok(())
-        });
+    ensure!(!suite.tally.is_empty(), "no test has such a name\nnext: `cargo lab help test` explains the names");
+    // Tests name their labs `t…`. A lab with a living owner belongs to another run.
+    let is_left =
+        |lab: &(String, bool)| lab.0.starts_with('t') && !lab.1 && !labs_before.iter().any(|it| it.0 == lab.0);
+    let left: Vec<String> = clean::labs().into_iter().filter(is_left).map(|(name, _)| name).collect();
+    if !left.is_empty() {
+        let error = anyhow::anyhow!("these labs were left: {}\nnext: cargo lab clean", left.join(" "));
+        suite.tally.check("nothing left behind", Err(error));
     }
-    Ok(tally.finish())
+    if options.is_whole() {
+        println!("\n{}", suite.times.tables());
+        suite.times.write(&suite.crowd.logs().join("times.json"))?;
+    }
+    if options.write && suite.tally.has_passed(Skips::Fail) {
+        suite.times.write(&workspace().join(RECORD))?;
+    }
+    Ok(suite.finish())
 }
 
-/// The checks that compile and read the source, without tests.
+/// Runs the checks that read and compile the source, without tests.
 pub(crate) fn check() -> Result<ExitCode> {
-    let mut tally = Tally::default();
-    quick_checks(&mut tally);
-    lints(&mut tally);
-    Ok(tally.finish())
+    let mut suite = Suite::new(Times::on_record()?)?;
+    suite.quick_checks();
+    suite.crowd(lints::compiling()?)?;
+    Ok(suite.finish())
 }
 
-fn quick_checks(tally: &mut Tally) {
-    tally.step("file sizes", checks::file_sizes);
-    tally.step("directions between crates", checks::crate_directions);
-    tally.step("import cycles", checks::import_cycles);
-    tally.step("dependencies of the pure crates", checks::pure_dependencies);
-    tally.step("figures on record", checks::figures_on_record);
-    tally.step("format", || quiet(cargo().args(["fmt", "--all", "--check"])));
-    tally.step("instructions of the fast path", instructions::check);
-    tally.step("allocations and instructions of the packet stages", stages::check);
+/// One run.
+struct Suite {
+    crowd: Crowd,
+    tally: Tally,
+    times: Times,
 }
 
-fn lints(tally: &mut Tally) {
-    for (name, lint) in LINTS {
-        tally.step(name, || quiet(lint(&mut cargo())));
+impl Suite {
+    fn new(record: Times) -> Result<Suite> {
+        let logs = target_directory()?.join("test-logs");
+        if logs.exists() {
+            std::fs::remove_dir_all(&logs).with_context(|| format!("removing {}", logs.display()))?;
+        }
+        std::fs::create_dir_all(&logs).with_context(|| format!("making {}", logs.display()))?;
+        Ok(Suite { crowd: Crowd::new(record, processors(), logs), tally: Tally::default(), times: Times::default() })
+    }
+
+    fn phase<T>(&mut self, name: &str, work: impl FnOnce(&mut Suite) -> T) -> T {
+        let (start, before) = (Instant::now(), usage::of_machine());
+        let outcome = work(self);
+        self.times.phases.push((name.to_owned(), Cost::new(start.elapsed(), usage::of_machine() - before)));
+        outcome
+    }
+
+    /// Compiles the tests, and meanwhile fetches what they need and makes the quick checks.
+    fn build(&mut self, options: &Options, chosen: &[Tests]) -> Option<Built> {
+        println!("-- building {} test programs", chosen.iter().filter(|tests| !tests.is_in_kernel).count());
+        let programs: Vec<&Program> = chosen.iter().map(|tests| &tests.program).collect();
+        let built = std::thread::scope(|scope| {
+            let build = scope.spawn(|| if options.is_whole() { Built::everything() } else { Built::only(&programs) });
+            // Without root the cluster tests skip themselves.
+            let can_install = packages::is_root() && programs.iter().any(|one| one.kind() == Kind::Cluster);
+            if can_install {
+                // A single test installs the further packages that it needs.
+                let needs = if options.is_whole() { packages::TEST } else { packages::DEMO };
+                downloads::show_failure("Debian packages", packages::provide(needs));
+            }
+            if options.names.is_empty() {
+                self.quick_checks();
+            }
+            if can_install {
+                downloads::fetch(chosen);
+            }
+            build.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        built.map_err(|error| self.tally.check("build", Err(error))).ok()
+    }
+
+    fn quick_checks(&mut self) {
+        lints::QUICK.into_iter().for_each(|(name, check)| self.tally.check(name, check()));
+    }
+
+    /// Runs jobs side by side, and returns the tests that they leave for the quiet phase.
+    fn crowd(&mut self, jobs: Vec<Job>) -> Result<Vec<Postponed>> {
+        println!("-- running; the output is in {}", self.crowd.logs().display());
+        let mut postponed = Vec::new();
+        self.crowd.run(jobs, |finished| {
+            self.times.jobs.insert(finished.job.name.clone(), finished.cost);
+            postponed.extend(self.tally.add(&finished, &[]));
+        })?;
+        Ok(postponed)
+    }
+
+    /// Runs tests one at a time. A time limit is measured twice at most, counting the crowd.
+    fn quiet(&mut self, postponed: Vec<Postponed>, built: &Built) -> Result<()> {
+        if !postponed.is_empty() {
+            println!("-- quiet phase");
+        }
+        let mut waiting = VecDeque::from(postponed);
+        while let Some(Postponed { tests, missed }) = waiting.pop_front() {
+            let job = Job::tests(tests, built, Priority::Quiet)?;
+            self.crowd.run(vec![job], |finished| waiting.extend(self.tally.add(&finished, &missed)))?;
+        }
+        Ok(())
+    }
+
+    fn finish(&self) -> ExitCode {
+        let skips = if in_ci() { Skips::Fail } else { Skips::Allowed };
+        print!("{}", self.tally.summary(skips));
+        if self.tally.has_passed(skips) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 }
 
-/// Cargo with another build directory, running only while a processor has nothing else to do.
-fn idle_cargo(directory: &Path) -> Command {
-    let mut command = programs::when_idle(cargo().get_program());
-    command.current_dir(workspace()).env("CARGO_TARGET_DIR", directory).env("CARGO_BUILD_JOBS", "1");
-    command
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-fn quiet(command: &mut Command) -> Result<()> {
-    overlay_netns_harness::run(command).map(drop)
-}
-
-/// The beginning of the first panic in what a test program printed. Failures are printed in the order in which they happened.
-fn first_panic(output: &str) -> Option<String> {
-    let is_start = |line: &&str| line.contains(" panicked at ") || line.starts_with("Error: ");
-    let lines = output.lines().skip_while(|line| !is_start(line)).take(PANIC_LINES);
-    let cut = lines.map(|line| line.chars().take(PANIC_COLUMNS).collect::<String>());
-    Some(cut.collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
-}
-
-/// Passed, failed and ignored of a line as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
-pub(crate) fn result_line(line: &str) -> Option<[u32; 3]> {
-    let rest = line.strip_prefix("test result: ")?;
-    let number = |word: &str| {
-        let part = rest.split(['.', ';']).find(|part| part.trim_end().ends_with(word))?;
-        part.split_whitespace().next()?.parse().ok()
-    };
-    Some([number(" passed")?, number(" failed")?, number(" ignored")?])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_first_panic_is_repeated() {
-        let output =
-            format!("log\nthread 'a' panicked at a.rs:1:\nwhy\n{}thread 'b' panicked at b.rs:1:", "\n".repeat(20));
-        assert_eq!(first_panic(&output).unwrap().trim_end(), "thread 'a' panicked at a.rs:1:\nwhy");
-        assert_eq!(first_panic("test result: ok."), None);
+/// Does the work while this many threads compute without a pause.
+fn beside_spinners<T>(count: usize, work: impl FnOnce() -> T) -> T {
+    static IS_SPINNING: AtomicBool = AtomicBool::new(false);
+    IS_SPINNING.store(true, Ordering::Relaxed);
+    for _ in 0..count {
+        std::thread::spawn(|| while std::hint::black_box(IS_SPINNING.load(Ordering::Relaxed)) {});
     }
-
-    #[test]
-    fn result_line_gives_its_counts() {
-        let line = "test result: FAILED. 12 passed; 3 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s";
-        assert_eq!(result_line(line), Some([12, 3, 1]));
-        assert_eq!(result_line("running 3 tests"), None);
-    }
+    let outcome = work();
+    IS_SPINNING.store(false, Ordering::Relaxed);
+    outcome
 }

@@ -45,7 +45,7 @@ mod wait;
 pub mod way_in;
 pub mod wire;
 
-pub use binaries::{Binaries, Profile, target_directory, workspace};
+pub use binaries::{Binaries, Profile, cargo, target_directory, workspace};
 pub use cluster::{Cluster, Family, Identity};
 pub use command::{ip, ip_batch, nft, run, run_in};
 pub use daemon::{CONFIG_PATH, SOCKET_PATH};

@@ -4,7 +4,7 @@
 //! text in the manual. Reading, defaults, `overlayctl config show`, the difference of a reload and the tables of
 //! `docs/reference/configuration.md` all follow from it.
 //!
-//! To add a key, add a row and run `UPDATE_GOLDEN=1 cargo test -p overlay-config`, which rewrites the manual. A check
+//! To add a key, add a row and run `UPDATE_GOLDEN=1 cargo lab test config`, which rewrites the manual. A check
 //! that compares it with other keys belongs in `check/cross.rs`. A whole new section also needs a field in `Config`,
 //! and a line each in `keys::by_section`, `raw::read_file` and `Config::values`.
 //!

@@ -1,10 +1,9 @@
 //! The directions between the crates of the workspace: which may depend on which.
 
 use anyhow::{Context as _, Result};
+use overlay_netns_harness::cargo;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
-
-use crate::programs::cargo;
 
 /// The crates without input and output of their own, and the formats that all programs share.
 const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "config", "control"];
@@ -13,7 +12,7 @@ const STANDALONE: &[&str] = &["resolver", "commit"];
 /// The crates that make up overlayd. Other programs talk to it over the control socket only.
 const OVERLAYD: &[&str] = &["forwarder", "plumbing", "daemon"];
 /// The crates that test the product. They may depend on any other.
-const TESTING: &[&str] = &["netns-harness", "lab", "tests", "fuzz"];
+pub(crate) const TESTING: &[&str] = &["netns-harness", "lab", "tests", "fuzz"];
 
 /// Each crate of the product, by its directory, and the crates that it may depend on.
 const ALLOWED: &[(&str, &[&[&str]])] = &[
@@ -35,9 +34,21 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
 
 /// A crate of the workspace, as `cargo metadata` describes it.
 #[derive(Debug, Deserialize)]
-pub(super) struct Crate {
+pub(crate) struct Crate {
     manifest_path: PathBuf,
     dependencies: Vec<Dependency>,
+    #[serde(default)]
+    pub(crate) targets: Vec<Target>,
+}
+
+/// A library, program, test or bench of a crate.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(crate) struct Target {
+    pub(crate) name: String,
+    pub(crate) kind: Vec<String>,
+    /// Whether `cargo test` runs it.
+    pub(crate) test: bool,
+    pub(crate) src_path: PathBuf,
 }
 
 #[derive(Debug, Deserialize)]
@@ -50,13 +61,22 @@ struct Dependency {
 
 impl Crate {
     /// The name of its directory.
-    pub(super) fn name(&self) -> &str {
-        self.manifest_path.parent().map_or("", last_part)
+    pub(crate) fn name(&self) -> &str {
+        last_part(self.directory())
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        self.manifest_path.parent().unwrap_or(&self.manifest_path)
+    }
+
+    /// The crates of the workspace that it or its tests depend on.
+    pub(crate) fn uses(&self) -> impl Iterator<Item = &str> {
+        self.dependencies.iter().filter_map(|dependency| dependency.path.as_deref().map(last_part))
     }
 }
 
 /// All crates of the workspace.
-pub(super) fn crates() -> Result<Vec<Crate>> {
+pub(crate) fn crates() -> Result<Vec<Crate>> {
     #[derive(Deserialize)]
     struct Metadata {
         packages: Vec<Crate>,
@@ -127,6 +147,6 @@ mod tests {
     fn crates_of_this_workspace_are_read_with_their_dependencies() {
         let all = crates().expect("cargo describes the workspace");
         let daemon = all.iter().find(|one| one.name() == "daemon").expect("the daemon");
-        assert!(daemon.dependencies.iter().any(|one| one.path.as_deref().map(last_part) == Some("forwarder")));
+        assert!(daemon.uses().any(|name| name == "forwarder"));
     }
 }

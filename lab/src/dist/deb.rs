@@ -38,7 +38,10 @@ pub(super) fn build(stage: &Stage, out: &Path) -> Result<PathBuf> {
     }
     let package = out.join(format!("overlayd_{version}_{architecture}.deb"));
     let mut command = Command::new("dpkg-deb");
-    command.args(["--root-owner-group", "-Zgzip", "--build"]).arg(&tree).arg(&package);
+    command
+        .args(["--root-owner-group", "-Zgzip", &format!("-z{}", stage.compression), "--build"])
+        .arg(&tree)
+        .arg(&package);
     output(command.env("SOURCE_DATE_EPOCH", PACKED_AT))?;
     Ok(package)
 }

@@ -38,6 +38,7 @@ pub(super) fn build(stage: &Stage, out: &Path) -> Result<PathBuf> {
     for definition in [
         format!("release_version {version}"),
         format!("work {}", work.display()),
+        format!("_binary_payload w{}.gzdio", stage.compression),
         "_topdir %{work}/build".to_owned(),
         "_dbpath %{work}/database".to_owned(),
         "_rpmdir %{work}".to_owned(),

@@ -3,6 +3,7 @@
 use overlay_netns_harness::packages;
 
 use super::*;
+use crate::dist::guests;
 use crate::dist::machine::boot;
 
 /// Whether this machine can boot another; a loud line where it cannot.
@@ -49,14 +50,8 @@ fn guides_install_upgrade_and_remove_every_package_as_written() -> Result<()> {
     }
     boot(include_str!("../probes/probe-guide.sh"), |package| {
         pack(&[Format::Tar, Format::Deb, Format::Rpm], package)?;
-        packages::fetch(&["dnf"], &package.join("debs"))
+        packages::fetch(&guests::DNF, &package.join("debs"))
     })
-}
-
-/// The version of a package, where it is installed.
-fn version(package: &str) -> Option<String> {
-    let asked = Command::new("dpkg-query").args(["-W", "-f", "${Version}", package]).output().ok()?;
-    Some(String::from_utf8(asked.stdout).ok()?).filter(|version| !version.is_empty())
 }
 
 #[test]
@@ -66,9 +61,6 @@ fn service_lives_with_systemd_resolved_podman_and_firewalld() -> Result<()> {
     }
     boot(include_str!("../probes/probe-host.sh"), |package| {
         fill(package)?;
-        // Of the same source as the systemd that is booted; another version would bring all of systemd with it.
-        let resolved = format!("systemd-resolved={}", version("systemd").context("systemd is installed")?);
-        let words = [&resolved, "podman", "crun", "containernetworking-plugins", "busybox-static", "firewalld"];
-        packages::fetch(&words, &package.join("debs"))
+        packages::fetch(&guests::neighbours()?.split(' ').collect::<Vec<_>>(), &package.join("debs"))
     })
 }

@@ -1,0 +1,31 @@
+//! `overlay-lab soak newest`: the tests with other host software, against Debian's testing suite.
+//!
+//! That suite changes from day to day, so its verdict can change without any change here. The test suite uses a stable release.
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::newest::{SUITE_VARIABLE, directory};
+use std::process::Command;
+
+use crate::measurement::{Measurement, measured};
+
+const SUITE: &str = "testing";
+
+/// Fetches today's programs, runs the tests, and returns how many passed.
+pub(crate) fn run() -> Result<Measurement> {
+    let directory = directory(SUITE)?;
+    if directory.exists() {
+        std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
+    }
+    let mut tests = Command::new(std::env::current_exe()?);
+    // With `CI`, a failed download cannot pass as a skipped test.
+    tests.args(["test", "coexistence"]).env(SUITE_VARIABLE, SUITE).env("CI", "true");
+    let printed = overlay_netns_harness::run(&mut tests);
+    let nft = overlay_netns_harness::run(Command::new("chroot").arg(directory.join("root")).args(["nft", "--version"]));
+    let nft = nft.unwrap_or_else(|_| "no nft".to_owned());
+    Ok(measured(format!("passed with Debian {SUITE} and {}", nft.trim()), "tests", || {
+        let printed = printed?;
+        let count = printed.lines().last().and_then(|line| line.split_once(" passed")?.0.parse().ok());
+        ensure!(count > Some(0.0), "no test ran:\n{printed}");
+        Ok(count.unwrap_or_default())
+    }))
+}

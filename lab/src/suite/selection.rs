@@ -1,0 +1,237 @@
+//! The tests that a run consists of: all, those named, or those that a change can affect.
+
+use anyhow::{Context as _, Result, bail};
+use overlay_netns_harness::{run, workspace};
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use super::job::Tests;
+use super::programs::{Kind, Program, SYSTEM};
+use crate::checks::{Crate, TESTING};
+
+/// System tests that run a second time with every flow in the kernel from its first answer on, each with a filter on its tests.
+const IN_KERNEL: [(&str, Option<&str>); 4] =
+    [("hostile", None), ("policy", None), ("connectivity", None), ("mtu", Some("ipip_over_1400"))];
+
+/// The tests closest to each part of the tree, besides unit tests. The longest path that a file starts with counts.
+const CLOSEST: &[(&str, &str)] = &[
+    (".ci/", ""),
+    ("CONTRIBUTING.md", "tests/guides"),
+    ("README.md", "tests/guides"),
+    ("cli/", "tests/startup tests/trace"),
+    ("commit/", "tests/startup"),
+    ("config/", "tests/startup"),
+    ("control/", "tests/startup tests/upgrade"),
+    ("daemon/", "tests/startup tests/connectivity"),
+    ("daemon/src/cluster_policy", "tests/cluster_policy"),
+    ("daemon/src/director/edge", "tests/edge"),
+    ("daemon/src/director/endpoints", "tests/endpoints"),
+    ("daemon/src/director/kubernetes", "tests/kubernetes"),
+    ("daemon/src/director/labels", "tests/labels"),
+    ("daemon/src/director/membership", "tests/membership"),
+    ("daemon/src/director/names", "tests/names"),
+    ("daemon/src/director/networks", "tests/networks"),
+    ("daemon/src/director/path_", "tests/mtu"),
+    ("daemon/src/director/policy", "tests/policy"),
+    ("daemon/src/director/services", "tests/services"),
+    ("daemon/src/director/traces", "tests/trace"),
+    ("daemon/src/discovery/", "tests/names tests/services tests/discovery"),
+    ("daemon/src/edge/", "tests/edge"),
+    ("daemon/src/fast_path", "tests/fast_path"),
+    ("daemon/src/health/", "tests/doctor tests/metrics"),
+    ("daemon/src/http/", "tests/page tests/discovery"),
+    ("daemon/src/kubernetes/", "tests/kubernetes"),
+    ("daemon/src/membership/", "tests/join tests/membership tests/authority"),
+    ("daemon/src/storage/", "tests/crash tests/upgrade"),
+    ("daemon/src/uapi/", "tests/uapi"),
+    ("dataplane/", "tests/policy tests/hostile tests/connectivity tests/policy_model"),
+    ("dataplane/src/service/", "tests/services"),
+    ("dist/", "lab::dist"),
+    ("dist/kubernetes/", "tests/kubernetes"),
+    ("docs/", "tests/guides config/manual control/lib::manual daemon/lib::manual forwarder/lib::manual"),
+    ("docs/results/", ""),
+    ("examples/", "config/examples tests/guides"),
+    ("forwarder/", "tests/connectivity tests/encapsulator tests/workers"),
+    ("forwarder/src/device/", "tests/offloads"),
+    ("forwarder/src/ebpf/", "tests/fast_path"),
+    ("forwarder/src/fast_path/", "tests/fast_path"),
+    ("forwarder/src/wireguard", "tests/interop_wireguard"),
+    ("fuzz/", ""),
+    ("kubernetes/", "tests/kubernetes"),
+    ("lab/", "lab"),
+    ("lab/src/bench/", "lab::bench"),
+    ("lab/src/checks", "lab::checks"),
+    ("lab/src/demo", "lab::demo tests/guides::lab"),
+    ("lab/src/dist", "lab::dist"),
+    ("lab/src/suite", "lab::suite"),
+    ("netns-harness/", "tests/harness"),
+    ("netns-harness/src/kubernetes/", "tests/kubernetes"),
+    ("plugins/", "tests/cni"),
+    ("plugins/src/docker", "tests/docker"),
+    ("plugins/src/podman/", "tests/podman"),
+    ("plumbing/", "tests/endpoints tests/networks"),
+    ("plumbing/src/edge", "tests/edge"),
+    ("plumbing/src/firewall", "tests/coexistence"),
+    ("plumbing/src/host_policy", "tests/host_policy"),
+    ("plumbing/src/ports", "tests/ports"),
+    ("resolver/", "tests/gossip"),
+    ("routing/", "tests/gossip tests/join tests/sim"),
+    ("services/", "tests/names tests/services"),
+    ("services/src/consul/", "tests/discovery"),
+    ("services/src/edge", "tests/edge"),
+    ("services/src/eureka", "tests/discovery"),
+    ("tests/", "tests/harness tests/connectivity"),
+    ("tests/fixtures/", "tests/upgrade"),
+    ("tests/src/containers/", "tests/containers_figures"),
+    ("tests/src/kubernetes/", "tests/kubernetes"),
+    ("tests/src/membership/", "tests/membership_figures"),
+    ("tests/src/services/", "tests/services_figures"),
+    ("tests/src/sim/", "tests/sim"),
+    ("wire/", "tests/connectivity tests/bit_exact tests/upgrade"),
+];
+
+/// Every test.
+pub(super) fn everything(programs: &[Program]) -> Vec<Tests> {
+    with_second_runs(programs.iter().map(|program| whole(program.clone())).collect())
+}
+
+/// The tests that these names stand for. A name is a system test, a crate or `CRATE/PROGRAM`, optionally followed by `::FILTER`.
+/// A filter alone applies to all programs.
+pub(super) fn named(programs: &[Program], names: &[String]) -> Result<Vec<Tests>> {
+    let mut chosen: Vec<Tests> = Vec::new();
+    for name in names {
+        let (place, filter) = name.split_once("::").map_or((name.as_str(), None), |(place, rest)| (place, Some(rest)));
+        let is_meant = |one: &&Program| match place.strip_suffix('/') {
+            Some(krate) => one.krate() == krate,
+            None => ["", one.krate(), &one.name()].contains(&place) || one.name() == format!("{SYSTEM}/{place}"),
+        };
+        if !programs.iter().any(|one| is_meant(&one)) {
+            bail!("no test program or crate is called `{place}`\nnext: `cargo lab test --list` shows their names");
+        }
+        for program in programs.iter().filter(is_meant) {
+            let filters = filter.map(str::to_owned).into_iter().collect();
+            match chosen.iter_mut().find(|tests| tests.program == *program) {
+                Some(tests) if filter.is_none() || tests.filters.is_empty() => tests.filters.clear(),
+                Some(tests) => tests.filters.extend(filters),
+                None => chosen.push(Tests { filters, ..whole(program.clone()) }),
+            }
+        }
+    }
+    Ok(with_second_runs(chosen))
+}
+
+/// The files that differ from a commit, with those that git does not know yet. The default is the last commit that the upstream
+/// branch has too, or `HEAD` without one.
+pub(super) fn changed_files(since: Option<&str>) -> Result<Vec<String>> {
+    let git = |words: &[&str]| run(Command::new("git").current_dir(workspace()).args(words));
+    let shared = || git(&["merge-base", "HEAD", "@{upstream}"]).unwrap_or_else(|_| "HEAD".to_owned());
+    let since = since.map_or_else(shared, str::to_owned);
+    let changed = git(&["diff", "-z", "--name-only", "--no-renames", "--end-of-options", since.trim(), "--"])
+        .with_context(|| format!("the changes since `{}` cannot be listed", since.trim()))?;
+    let new = git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
+    Ok((changed + &new).split_terminator('\0').map(str::to_owned).collect())
+}
+
+/// The names of the tests for a change to these files: the tests of their crates and of the product's crates above those, and the
+/// closest system tests.
+pub(super) fn affected(crates: &[Crate], files: &[String]) -> Vec<String> {
+    let (programs, mut names, mut changed) = (Program::all(crates), BTreeSet::new(), BTreeSet::new());
+    for file in files {
+        if let Some(program) = programs.iter().find(|program| is_part_of(program, file)) {
+            names.insert(program.name());
+            continue;
+        }
+        let closest = CLOSEST.iter().filter(|(path, _)| file.starts_with(path)).max_by_key(|(path, _)| path.len());
+        names.extend(closest.into_iter().flat_map(|(_, tests)| tests.split_whitespace().map(str::to_owned)));
+        let is_for_all = ["Cargo.toml", "Cargo.lock"].contains(&file.as_str());
+        let is_inside = |one: &&Crate| is_for_all || file.split('/').next() == Some(one.name());
+        changed.extend(crates.iter().filter(is_inside).map(Crate::name));
+    }
+    let is_next = |one: &&Crate, changed: &BTreeSet<&str>| {
+        !TESTING.contains(&one.name()) && !changed.contains(one.name()) && one.uses().any(|used| changed.contains(used))
+    };
+    while let Some(above) = crates.iter().find(|one| is_next(one, &changed)) {
+        changed.insert(above.name());
+    }
+    let is_unit_test = |one: &&Program| one.kind() != Kind::Cluster && (one.krate() != SYSTEM || one.is_library());
+    names.extend(programs.iter().filter(is_unit_test).filter(|one| changed.contains(one.krate())).map(Program::name));
+    names.into_iter().collect()
+}
+
+/// Whether a file belongs to a program under `tests` alone: `tests/NAME.*` or `tests/NAME/…` in its crate.
+fn is_part_of(program: &Program, file: &str) -> bool {
+    let rest = file.strip_prefix(&format!("{}/tests/{}", program.krate(), program.target.name));
+    rest.is_some_and(|rest| rest.starts_with(['.', '/']))
+}
+
+fn whole(program: Program) -> Tests {
+    Tests { program, filters: Vec::new(), is_in_kernel: false }
+}
+
+/// Adds the runs in the kernel for programs that run whole.
+fn with_second_runs(mut chosen: Vec<Tests>) -> Vec<Tests> {
+    for (name, filter) in IN_KERNEL {
+        let is_meant = |tests: &&Tests| tests.program.name() == format!("{SYSTEM}/{name}") && tests.filters.is_empty();
+        let filters = filter.map(str::to_owned).into_iter().collect();
+        let program = chosen.iter().find(is_meant).map(|tests| tests.program.clone());
+        chosen.extend(program.map(|program| Tests { program, filters, is_in_kernel: true }));
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::crates;
+
+    fn words(line: &str) -> Vec<String> {
+        line.split_whitespace().map(str::to_owned).collect()
+    }
+
+    fn chosen(names: &str) -> Result<Vec<String>> {
+        let chosen = named(&Program::all(&crates()?), &words(names))?;
+        Ok(chosen.iter().map(|tests| [vec![tests.name()], tests.filters.clone()].concat().join(" ")).collect())
+    }
+
+    #[test]
+    fn name_stands_for_a_system_test_a_crate_or_some_tests_of_them() {
+        assert_eq!(chosen("policy").unwrap(), ["tests/policy", "tests/policy in the kernel"]);
+        assert_eq!(chosen("daemon/").unwrap(), ["daemon/lib", "daemon/overlayd"]);
+        assert_eq!(chosen("cli/golden docker::a::b docker::c").unwrap(), ["cli/golden", "tests/docker a::b c"]);
+        assert_eq!(chosen("join::a join join::b").unwrap(), ["tests/join"]);
+        assert_eq!(chosen("services/ services").unwrap(), ["services/lib", "tests/services"]);
+        assert!(chosen("::manual").unwrap().contains(&"control/lib manual".to_owned()));
+        assert!(chosen("polcy").unwrap_err().to_string().contains("`polcy`"));
+    }
+
+    #[test]
+    fn change_selects_its_crate_those_above_and_the_closest_system_tests() {
+        let affected = |files: &str| affected(&crates().unwrap(), &words(files)).join(" ");
+        assert_eq!(affected("plumbing/src/ports.rs"), "daemon/lib daemon/overlayd plumbing/lib tests/ports");
+        assert_eq!(
+            affected("tests/tests/docker/chaos.rs tests/tests/policy_model.rs"),
+            "tests/docker tests/policy_model"
+        );
+        assert!(affected("wire/src/lib.rs").contains("kubernetes/overlay-kubernetes"));
+        assert!(affected("Cargo.lock").contains("resolver/lib"));
+        assert_eq!(affected("LICENSE-MIT"), "");
+    }
+
+    #[test]
+    fn tables_name_only_what_exists_and_every_crate() {
+        let mut listing = Command::new("git");
+        let files = run(listing.current_dir(workspace()).arg("ls-files")).unwrap();
+        for (path, tests) in CLOSEST {
+            assert!(files.lines().any(|file| file.starts_with(path)), "no file starts with {path}");
+            chosen(tests).unwrap();
+        }
+        for one in crates().unwrap() {
+            assert!(CLOSEST.iter().any(|(path, _)| *path == format!("{}/", one.name())), "{} has no row", one.name());
+        }
+        let all = everything(&Program::all(&crates().unwrap()));
+        assert_eq!(all.iter().filter(|tests| tests.is_in_kernel).count(), IN_KERNEL.len());
+        for download in overlay_netns_harness::tools::DOWNLOADS {
+            chosen(&download.users.join(" ")).unwrap();
+        }
+    }
+}

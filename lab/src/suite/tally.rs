@@ -1,0 +1,152 @@
+//! The verdicts of a run, and its closing lines.
+
+use anyhow::Result;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use super::job::{Finished, Priority, Tests};
+use super::report::{Mark, Marked, Report};
+
+/// The closing line shows this many reasons for skipping, each cut to this length.
+const CLOSING_REASONS: usize = 3;
+const CLOSING_COLUMNS: usize = 120;
+
+/// Whether a run may leave tests out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Skips {
+    Allowed,
+    Fail,
+}
+
+/// Tests of one program that wait for the quiet phase.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Postponed {
+    pub(super) tests: Tests,
+    /// Those among them that have missed a time limit already. Their next miss is a failure.
+    pub(super) missed: Vec<String>,
+}
+
+/// The verdicts so far.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    passed: usize,
+    failures: Vec<String>,
+    /// The skipped tests, by reason.
+    skipped: BTreeMap<String, Vec<String>>,
+    /// Time limits that were missed once, and measured again.
+    misses: Vec<String>,
+    /// The first panic of each program that failed.
+    panics: Vec<String>,
+}
+
+impl Tally {
+    /// Counts a check.
+    pub(super) fn check(&mut self, name: &str, outcome: Result<()>) {
+        match outcome {
+            Ok(()) => {
+                println!("ok      {name}");
+                self.passed += 1;
+            }
+            Err(error) => {
+                println!("FAILED  {name}\n{error:#}");
+                self.failures.push(name.to_owned());
+            }
+        }
+    }
+
+    fn skip(&mut self, name: String, reason: &str) {
+        self.skipped.entry(reason.to_owned()).or_default().push(name);
+    }
+
+    /// Counts a job, and returns its tests that have no verdict yet. `missed` names those that have missed a limit before.
+    pub(super) fn add(&mut self, finished: &Finished, missed: &[String]) -> Option<Postponed> {
+        let Finished { job, output, has_succeeded, cost } = finished;
+        let took = format!("{:.1} s, {:.1} s of processor time", cost.wall_s, cost.processor_s);
+        let Some(tests) = &job.tests else {
+            let outcome = if *has_succeeded { Ok(()) } else { Err(anyhow::Error::msg(output.clone())) };
+            self.check(&format!("{} ({took})", job.name), outcome);
+            return None;
+        };
+        let (report, failures) = (Report::parse(output), self.failures.len());
+        self.passed += report.passed;
+        self.failures.extend(report.failed.iter().map(|test| format!("{}: {test}", job.name)));
+        if !has_succeeded && report.failed.is_empty() {
+            self.failures.push(format!("{} did not run to its end", job.name));
+        }
+        if job.priority == Priority::Quiet
+            && *has_succeeded
+            && report.passed + report.marked.len() < tests.filters.len()
+        {
+            self.failures.push(format!("{} did not run all of {}", job.name, tests.filters.join(", ")));
+        }
+        let mut postponed = Postponed { tests: Tests { filters: Vec::new(), ..tests.clone() }, missed: Vec::new() };
+        let mut counts = format!("{} passed", report.passed);
+        for Marked { test, mark, reason } in &report.marked {
+            let name = format!("{}: {test}", job.name);
+            match mark {
+                Mark::Skipped => self.skip(name, reason),
+                Mark::Late if missed.contains(test) => self.failures.push(format!("{name}: {reason}")),
+                Mark::Late => {
+                    self.misses.push(format!("{name}: {reason}"));
+                    postponed.missed.push(test.clone());
+                    postponed.tests.filters.push(test.clone());
+                }
+                Mark::Deferred if job.priority == Priority::Quiet => self.failures.push(format!("{name} did not run")),
+                Mark::Deferred => postponed.tests.filters.push(test.clone()),
+            }
+        }
+        let skipped = report.marked.iter().filter(|one| one.mark == Mark::Skipped).count();
+        for (count, what) in [(skipped, "skipped"), (postponed.tests.filters.len(), "left for the quiet phase")] {
+            counts += &if count > 0 { format!(", {count} {what}") } else { String::new() };
+        }
+        if self.failures.len() == failures {
+            println!("ok      {} ({counts}; {took})", job.name);
+        } else {
+            println!("FAILED  {} ({counts}; {took})\n{}", job.name, report.shown);
+            self.panics.extend(report.first_panic());
+        }
+        Some(postponed).filter(|postponed| !postponed.tests.filters.is_empty())
+    }
+
+    /// Whether no test or check has had a verdict.
+    pub(super) fn is_empty(&self) -> bool {
+        self.passed == 0 && self.failures.is_empty() && self.skipped.is_empty()
+    }
+
+    pub(super) fn has_passed(&self, skips: Skips) -> bool {
+        self.failures.is_empty() && (skips == Skips::Allowed || self.skipped.is_empty())
+    }
+
+    /// The end of the output. It repeats what went wrong, because a log may be cut to its end.
+    pub(super) fn summary(&self, skips: Skips) -> String {
+        let mut text = String::new();
+        let mut line = |line: String| writeln!(text, "{line}").expect("a string takes any text");
+        self.misses.iter().for_each(|miss| line(format!("measured again: {miss}")));
+        self.panics.iter().for_each(|panic| line(panic.clone()));
+        self.failures.iter().for_each(|failure| line(format!("failed: {failure}")));
+        for (reason, names) in &self.skipped {
+            let more = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
+            line(format!("skipped: {}{more}: {reason}", names[0]));
+        }
+        let skipped: usize = self.skipped.values().map(Vec::len).sum();
+        let (passed, failed) = (self.passed, self.failures.len());
+        match skips {
+            Skips::Fail if skipped > 0 => {
+                line("with CI=true, a skipped test counts as a failure".to_owned());
+                line(format!("{passed} passed, {} failed, 0 skipped", failed + skipped));
+            }
+            _ => line(format!("{passed} passed, {failed} failed, {skipped} skipped{}", self.reasons())),
+        }
+        text
+    }
+
+    /// The commonest reasons for skipping, in brackets.
+    fn reasons(&self) -> String {
+        let mut reasons: Vec<(usize, &String)> = self.skipped.iter().map(|(why, names)| (names.len(), why)).collect();
+        reasons.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+        let short = |(count, why): &(usize, &String)| format!("{count}: {why:.CLOSING_COLUMNS$}");
+        let mut shown: Vec<String> = reasons.iter().take(CLOSING_REASONS).map(short).collect();
+        shown.extend((reasons.len() > CLOSING_REASONS).then(|| "more above".to_owned()));
+        if shown.is_empty() { String::new() } else { format!(" ({})", shown.join("; ")) }
+    }
+}

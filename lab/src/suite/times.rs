@@ -1,0 +1,88 @@
+//! The wall and processor time of each phase and each job. The suite is scheduled from the times on record.
+
+use anyhow::{Context as _, Result};
+use overlay_netns_harness::workspace;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::machine::Machine;
+use crate::table::Table;
+
+/// The record, in the workspace.
+pub(super) const RECORD: &str = "docs/results/suite.json";
+/// The assumed cost of a job that is not on record.
+const UNKNOWN: Cost = Cost { wall_s: 60.0, processor_s: 20.0 };
+/// Number of jobs in the table of the slowest.
+const SLOWEST: usize = 15;
+
+/// The time that something took, in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct Cost {
+    pub(super) wall_s: f64,
+    pub(super) processor_s: f64,
+}
+
+impl Cost {
+    pub(super) fn new(wall: Duration, processor: Duration) -> Cost {
+        let tenths = |time: Duration| (time.as_secs_f64() * 10.0).round() / 10.0;
+        Cost { wall_s: tenths(wall), processor_s: tenths(processor) }
+    }
+
+    /// The number of processors that it keeps busy on average. A run of under a second counts as lasting one.
+    pub(super) fn load(self) -> f64 {
+        self.processor_s / self.wall_s.max(1.0)
+    }
+}
+
+/// The times of one run.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Times {
+    /// The phases in their order. Their processor time is that of the whole machine.
+    pub(super) phases: Vec<(String, Cost)>,
+    pub(super) jobs: BTreeMap<String, Cost>,
+}
+
+impl Times {
+    pub(super) fn on_record() -> Result<Times> {
+        let next = || format!("{RECORD} cannot be read\nnext: git checkout {RECORD}");
+        serde_json::from_slice(&std::fs::read(workspace().join(RECORD)).with_context(next)?).with_context(next)
+    }
+
+    pub(super) fn of(&self, job: &str) -> Cost {
+        self.jobs.get(job).copied().unwrap_or(UNKNOWN)
+    }
+
+    pub(super) fn write(&self, path: &Path) -> Result<()> {
+        #[derive(Serialize)]
+        struct Record<'a> {
+            machine: Machine,
+            #[serde(flatten)]
+            times: &'a Times,
+        }
+        crate::record::write(path, &Record { machine: Machine::here(), times: self })
+    }
+
+    /// The times of these jobs.
+    pub(super) fn table_of(&self, jobs: impl Iterator<Item = String>) -> Table {
+        let rows: BTreeMap<String, Cost> = jobs.map(|name| (name.clone(), self.of(&name))).collect();
+        table("program", rows.iter())
+    }
+
+    /// The slowest jobs, and then the phases.
+    pub(super) fn tables(&self) -> String {
+        let mut jobs: Vec<(&String, &Cost)> = self.jobs.iter().collect();
+        jobs.sort_by(|one, other| other.1.wall_s.total_cmp(&one.1.wall_s));
+        let phases = self.phases.iter().map(|(name, cost)| (name, cost));
+        format!("{}\n{}", table("slowest", jobs.into_iter().take(SLOWEST)), table("phase", phases))
+    }
+}
+
+fn table<'a>(title: &str, rows: impl Iterator<Item = (&'a String, &'a Cost)>) -> Table {
+    let mut table = Table::new(&[title, "wall s", "processor s"]);
+    for (name, cost) in rows {
+        table.row([name.clone(), format!("{:6.0}", cost.wall_s), format!("{:11.0}", cost.processor_s)]);
+    }
+    table
+}
