@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{EndpointRequest, PortProtocol, PublishRequest};
 use overlay_dataplane::HostPolicy;
+use overlay_netns_harness::timing::within;
 
 use super::super::lease::Lease;
 use super::super::netlink::Kernel;
@@ -327,21 +328,25 @@ fn every_kind_of_damage_is_repaired_and_foreign_state_is_left_alone() {
 }
 
 #[test]
-fn flushed_nft_table_is_back_before_the_periodic_check() {
+fn flushed_nft_table_is_back_within_seconds() {
     on_host(|config| async move {
         let deadline = Instant::now() + REPAIR;
         let (handle, first, thread) = start(config, HostPolicy::default()).await.unwrap();
         assert_eq!(first.problems, []);
         sh("nft flush ruleset");
+        let damaged = Instant::now();
         while !run("nft list table inet overlay && nft list table arp overlay && nft list table inet overlay-host && nft list table inet overlay-nat").0 {
             assert!(Instant::now() < deadline, "the table did not come back");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        within("the repair of the tables", Duration::from_secs(5), damaged.elapsed());
         sh("ip link set overlay0 down");
+        let damaged = Instant::now();
         while !run("ip route show table 1003 | grep -q overlay0").0 {
             assert!(Instant::now() < deadline, "the routes did not come back");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        within("the repair of the routes", Duration::from_secs(5), damaged.elapsed());
         handle.stop().await.unwrap();
         thread.join().unwrap();
         assert_eq!(run("nft list ruleset").1, "");
