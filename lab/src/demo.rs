@@ -113,8 +113,8 @@ fn show(lab: &Lab, over: &str, stream_time: Duration) -> Result<()> {
     let (mut sent, mut received, mut round_trips, mut rates) = (0, 0, Vec::new(), Vec::new());
     for (from, to) in PAIRS.map(|(from, to)| (&containers[from], &containers[to])) {
         for address in [IpAddr::V4(to.v4), IpAddr::V6(to.v6)] {
-            let report = ping(&from.view, "-c 5 -i 0.05 -w 10", &address.to_string())?;
-            ensure!(report.received >= 5, "{} had {} of 5 answers from {address}", from.name, report.received);
+            let report = ping(&from.view, "-c 5 -i 0.05", &address.to_string())?;
+            ensure!(report.is_lossless(), "{} had {} of 5 answers from {address}", from.name, report.received);
             (sent, received) = (sent + report.sent, received + report.received);
             round_trips.extend(report.median_ms());
             let server = Server::start(to.view.namespace(), SocketAddr::new(address, OPEN_PORT))?;

@@ -4,6 +4,8 @@
 //! drop counter that rises ([`counted`], [`Denial`]) or a marker that was sent later on the same path ([`received_before`]).
 
 use crate::Conversation;
+pub use crate::traffic::has_arrived;
+use crate::traffic::peek;
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_control::api::{Request, Response};
 use overlay_netns_harness::netns::{self, View};
@@ -11,10 +13,8 @@ use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Lab, Pings, run_in, wait_for};
 use socket2::{Domain, SockRef, Socket, Type};
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
-use std::mem::MaybeUninit;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 /// The reasons under which the policy drops a packet that no `reject` rule matches.
@@ -210,15 +210,6 @@ impl Attempt {
         let failure = self.socket.take_error()?.map(|error| Answer::Failed(error.kind()));
         Ok(failure.or_else(|| self.socket.peer_addr().is_ok().then_some(Answer::Open)))
     }
-}
-
-/// Whether data is waiting on a socket. It neither blocks nor takes the data.
-pub fn has_arrived(socket: &impl AsFd) -> bool {
-    peek(socket).is_ok_and(|length| length > 0)
-}
-
-fn peek(socket: &impl AsFd) -> io::Result<usize> {
-    SockRef::from(socket).recv_with_flags(&mut [MaybeUninit::uninit()], libc::MSG_PEEK | libc::MSG_DONTWAIT)
 }
 
 /// Waits for a datagram equal to `marker`, and returns those that arrived before it. Sets the socket's read timeout.

@@ -2,11 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::{load, netns};
-use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 use std::io::{Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -92,7 +92,7 @@ impl Conversation {
 
     /// Whether an echo is waiting to be read.
     pub fn has_echo(&self) -> bool {
-        crate::refusal::has_arrived(&self.stream)
+        has_arrived(&self.stream)
     }
 
     /// Waits for the echo of what was said last.
@@ -103,6 +103,15 @@ impl Conversation {
         ensure!(heard == self.said.to_be_bytes(), "the echo is wrong");
         Ok(())
     }
+}
+
+/// Whether data is waiting on a socket. It neither blocks nor takes the data.
+pub fn has_arrived(socket: &impl AsFd) -> bool {
+    peek(socket).is_ok_and(|length| length > 0)
+}
+
+pub(crate) fn peek(socket: &impl AsFd) -> std::io::Result<usize> {
+    SockRef::from(socket).recv_with_flags(&mut [MaybeUninit::uninit()], libc::MSG_PEEK | libc::MSG_DONTWAIT)
 }
 
 /// A bound UDP socket in a namespace.

@@ -1,4 +1,4 @@
-//! The real firewalld and ufw, and the newest nft: what they drop is named in `status`, and the commands shown there help.
+//! The real firewalld and ufw, and a newer nft: what they drop is named in `status`, and the commands shown there help.
 
 use super::*;
 use overlay_netns_harness::newest::Newest;
@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 /// The programs are written in Python, and start slowly on a busy machine.
 const SLOW: Duration = Duration::from_secs(120);
 
-/// Two hosts, of which h1 has every kind of traffic and runs the newest nft.
+/// Two hosts, of which h1 has every kind of traffic and runs the newer nft.
 struct Scene {
     newest: Newest,
     /// Who connects where.
@@ -135,7 +135,10 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     let own =
         Echo::start(scene.overlay.lab.view("h1").unwrap().namespace(), "10.42.1.1:7000".parse().unwrap()).unwrap();
     assert!(connects(&scene.overlay.container("h1c1").view, own.address(), LIMIT));
-    assert!(policy_table(&scene).contains("# count"), "this nft does not count elements");
+    // Since 1.1.4, nft's listing changes with the number of elements. `cargo lab soak newest` has such a release.
+    let version = scene.newest.sh("nft --version").unwrap();
+    let numbers = version.split(['v', '.', ' ']).filter_map(|part| part.parse::<u32>().ok());
+    assert_eq!(policy_table(&scene).contains("# count"), numbers.ge([1, 1, 4]), "{version}");
     // A saved ruleset must load with this nft too.
     let saved = scene.newest.sh("nft list ruleset | sed '/^table netdev/,/^}/d'").unwrap();
     Newest::on(scene.overlay.lab.host("h2").unwrap())
