@@ -6,7 +6,7 @@ overlay_tests::figure_tests! {
     // How soon dockerd starts without our daemon is among the faults of `--test docker`, which have one running.
     // The rows of limits have only rates; `--test limits` checks their behaviour.
     ROWS, besides ["dockerd", "limits", "packets"];
-    container_is_attached_in_time => "add" quiet "its limits are tenths of a second of processor time",
+    containers_attached_at_once_get_their_own_addresses => "add",
     plugins_answer_in_time_without_the_daemon => "absent",
     kills_of_plugin_and_daemon_leave_nothing => "kills",
     faults_get_an_answer_in_time_and_leave_nothing => "faults",

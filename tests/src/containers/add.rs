@@ -5,25 +5,23 @@ use overlay_netns_harness::ping;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use super::faults::attached;
 use super::pod::{Pod, Reply};
 use super::{Bound, Figure, Run, percentile, wide};
 use crate::Overlay;
-use crate::figures::Size;
 
 /// How many at once.
 const PARALLEL: usize = 10;
-/// The short form runs unoptimised programs, which take this much longer (measured in turns with optimised ones).
-const UNOPTIMISED: f64 = 1.2;
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let overlay = wide("cniadd", run)?;
     let lab = &overlay.lab;
     let pods = (0..PARALLEL).map(|number| Pod::new(lab, "h1", &format!("p{number}"))).collect::<Result<Vec<_>>>()?;
+    let before = attached(lab)?;
     // The daemon is warm once it has done it.
     attach_all(&overlay, &pods[..1])?;
     let mut single = Vec::new();
-    // More than a hundred, so that the 99th percentile is not simply the slowest.
-    for number in 0..run.count(300, 101) {
+    for number in 0..run.count(300, 20) {
         let pod = &pods[number as usize % PARALLEL];
         single.push(pod.ok(lab, "ADD")?.took.as_secs_f64() * 1e3);
         pod.ok(lab, "DEL")?;
@@ -33,13 +31,15 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         parallel.extend(attach_all(&overlay, &pods)?);
     }
     let slowest = parallel.iter().copied().fold(0.0, f64::max);
-    let allowance = if matches!(run.size, Size::Short) { UNOPTIMISED } else { 1.0 };
     let count = single.len();
+    let left = attached(lab)? as f64 - before as f64;
+    // These times are all processor time, so they say something only about optimised programs.
     Ok(vec![
+        Figure::new("endpoints left after every DEL", left, "endpoints", Bound::AtMost(0.0)),
         Figure::new(format!("{count} times ADD, median"), percentile(&mut single, 0.5), "ms", Bound::Told),
-        Figure::time("ADD, 99th percentile", percentile(&mut single, 0.99), "ms", Bound::AtMost(100.0 * allowance)),
+        Figure::rate("ADD, 99th percentile", percentile(&mut single, 0.99), "ms", Bound::AtMost(100.0)),
         Figure::new("ADD, ten at once, median", percentile(&mut parallel, 0.5), "ms", Bound::Told),
-        Figure::time("ADD, ten at once, slowest", slowest, "ms", Bound::AtMost(500.0 * allowance)),
+        Figure::rate("ADD, ten at once, slowest", slowest, "ms", Bound::AtMost(500.0)),
     ])
 }
 

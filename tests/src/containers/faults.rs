@@ -152,7 +152,7 @@ fn flush(lab: &Lab) -> Result<f64> {
     Ok(took.as_secs_f64())
 }
 
-fn attached(lab: &Lab) -> Result<usize> {
+pub(super) fn attached(lab: &Lab) -> Result<usize> {
     match lab.control("h1")?.call(Request::EndpointList)? {
         Response::Endpoints(endpoints) => Ok(endpoints.len()),
         other => bail!("an answer of the wrong kind: {}", other.name()),
