@@ -96,7 +96,8 @@ mod tests {
     fn every_release_in_the_change_log_has_a_commit() {
         let log = fs::read_to_string(workspace().join("CHANGELOG.md")).unwrap();
         let headings = log.lines().rev().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
-        let older: Vec<&str> = headings.filter(|number| !["[Unreleased]", env!("CARGO_PKG_VERSION")].contains(number)).collect();
+        let older: Vec<&str> =
+            headings.filter(|number| !["[Unreleased]", env!("CARGO_PKG_VERSION")].contains(number)).collect();
         assert_eq!(older, RELEASES.map(|(number, _)| number));
         assert_eq!((for_git("0.2.0"), for_git("main~1")), ("3690faeb", "main~1"));
     }
