@@ -210,7 +210,8 @@ pub(crate) fn gaps(set: &Set, result: &serde_json::Value) -> Vec<String> {
 
 /// Builds the scenarios and says where they are. `OVERLAY_BIN_DIR` names ready programs instead.
 fn build(program: &str) -> Result<PathBuf> {
-    Ok(Binaries::build_only(Profile::Release, &[program])?.path(program).into())
+    // Without overlayd, which is built already, cargo would compile the shared dependencies again in another form.
+    Ok(Binaries::build_only(Profile::Release, &["overlayd", program])?.path(program).into())
 }
 
 #[cfg(test)]
