@@ -28,7 +28,7 @@ pub fn can_use(test: &str, needed: &[(&str, &str)]) -> bool {
         })
 }
 
-/// What a test needs. If it cannot be had, the test is skipped.
+/// Returns something that a test needs, or skips the test if it cannot be had.
 pub fn can_have<T>(test: &str, needed: Result<T>) -> Option<T> {
     needed.map_err(|error| skip(test, &format!("{error:#}"))).ok()
 }
