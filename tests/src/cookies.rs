@@ -1,12 +1,12 @@
 //! Load that makes a WireGuard responder ask for cookies, and the handshakes that answer with one.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::{Lab, WaitError};
+use overlay_netns_harness::timing::PATIENCE;
+use overlay_netns_harness::{Lab, wait_for};
 use std::net::SocketAddr;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use crate::outer::{Outer, wireguard_kind};
 use crate::traffic::Capture;
@@ -17,27 +17,53 @@ const SECONDS: &str = "300";
 
 /// Forged initiations from a host to a WireGuard port, until this is dropped.
 #[derive(Debug)]
-pub struct Flood(Child);
+pub struct Flood {
+    sender: Child,
+    /// The process that is stopped during each burst.
+    held: Option<u32>,
+}
+
+/// The rhythm of a flood.
+#[derive(Debug, Clone, Copy)]
+pub struct Bursts {
+    /// Initiations in one burst.
+    pub size: u32,
+    /// Seconds between two bursts.
+    pub pause: f32,
+    /// A process that is stopped during each burst, so that it finds the whole burst waiting. Its queue then fills however
+    /// slow the sender is.
+    pub held: Option<u32>,
+}
+
+impl Bursts {
+    /// 1,000 initiations a second, for a responder that judges its load by their rate.
+    pub const STEADY: Bursts = Bursts { size: 20, pause: 0.02, held: None };
+}
 
 impl Flood {
-    /// Sends to the holder of a public key, so many in one burst and so many seconds between bursts.
-    pub fn start(lab: &Lab, from: &str, key: &str, to: SocketAddr, burst: u32, pause: f32) -> Result<Flood> {
-        let (ip, port) = (to.ip().to_string(), to.port().to_string());
-        let (burst, pause) = (burst.to_string(), pause.to_string());
-        let argv = ["/usr/bin/python3", "-c", FLOOD, key, &ip, &port, SECONDS, &burst, &pause];
-        let mut command = lab.command(from, &argv)?;
-        Ok(Flood(command.stdin(Stdio::null()).spawn().context("the flood could not be started")?))
+    /// Sends to the holder of a public key.
+    pub fn start(lab: &Lab, from: &str, key: &str, to: SocketAddr, bursts: Bursts) -> Result<Flood> {
+        let Bursts { size, pause, held } = bursts;
+        let mut command = lab.command(from, &["/usr/bin/python3", "-c", FLOOD, key])?;
+        command.args([to.ip().to_string(), to.port().to_string(), SECONDS.to_owned()]);
+        command.args([size.to_string(), pause.to_string()]).args(held.map(|process| process.to_string()));
+        let sender = command.stdin(Stdio::null()).spawn().context("the flood could not be started")?;
+        Ok(Flood { sender, held })
     }
 
     fn runs(&mut self) -> bool {
-        matches!(self.0.try_wait(), Ok(None))
+        matches!(self.sender.try_wait(), Ok(None))
     }
 }
 
 impl Drop for Flood {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.sender.kill();
+        let _ = self.sender.wait();
+        if let Some(process) = self.held {
+            // SAFETY: the call takes no pointer.
+            unsafe { libc::kill(process.cast_signed(), libc::SIGCONT) };
+        }
     }
 }
 
@@ -70,35 +96,24 @@ impl Cookies {
         Ok(Cookies { replied, proved, capture })
     }
 
-    /// Whether the responder has asked for a cookie.
-    pub fn asked(&self) -> bool {
-        self.replied.load(Ordering::Relaxed)
-    }
-
-    /// Whether the initiator has proved its address by a cookie.
-    pub fn proved(&self) -> bool {
-        self.proved.load(Ordering::Relaxed)
-    }
-
-    /// Whether an echo came through a handshake by cookie. One that came without forgets its session by `again`, because
-    /// the first messages of each second pass without a cookie.
-    pub fn echo_proves(&self, echo: bool, again: impl FnOnce()) -> Option<()> {
-        if echo && !self.proved() {
-            again();
-        }
-        (echo && self.proved()).then_some(())
-    }
-
-    /// Ends flood and capture, and says which step of the handshake did not come: a cookie asked for, an echo after it.
-    pub fn finish(self, mut flood: Flood, steps: [Result<((), Duration), WaitError>; 2]) -> Result<()> {
+    /// Waits for an echo through a handshake by cookie, then ends flood and capture.
+    ///
+    /// `begin` makes both ends forget their session. Not every initiation meets the load, so it is called again after an echo that
+    /// came without a cookie. It is never called after silence, which would cut off a slow handshake.
+    pub fn expect_handshake(self, mut flood: Flood, begin: impl Fn(), echoes: impl Fn() -> bool) -> Result<()> {
+        begin();
+        let came = wait_for("an echo through a handshake by cookie", 4 * PATIENCE, || {
+            let is_proved = echoes().then(|| self.proved.load(Ordering::Relaxed))?;
+            if !is_proved {
+                begin();
+            }
+            is_proved.then_some(())
+        });
         let running = flood.runs();
         drop(flood);
-        let proved = self.proved.load(Ordering::Relaxed);
-        let found = self.capture.finish();
-        for step in steps {
-            step.with_context(|| format!("{found:?}"))?;
-        }
-        ensure!(proved, "the handshake went without a cookie: {found:?}");
+        let (found, replied) = (self.capture.finish(), self.replied.load(Ordering::Relaxed));
+        came.with_context(|| format!("a cookie was sent: {replied}; {found:?}"))?;
+        ensure!(replied, "the proof came without a cookie: {found:?}");
         ensure!(running, "the flood ended before the handshake");
         Ok(())
     }

@@ -26,7 +26,7 @@ mod traffic;
 mod wireguard;
 
 pub use certified::{Certified, POOL, TestJoiner, fresh_identity, is_published};
-pub use cookies::{Cookies, Flood};
+pub use cookies::{Bursts, Cookies, Flood};
 pub use foreign::{FOREIGN_V4, FOREIGN_V6, Foreign, make_key};
 pub use forge::{ipv4, udp};
 pub use handshakes::Initiations;

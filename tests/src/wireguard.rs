@@ -109,6 +109,11 @@ impl WireguardDevice {
         Ok(device)
     }
 
+    /// The id of its process.
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Its address inside the tunnel.
     pub fn inner_v4(&self) -> String {
         format!("10.99.{}.1", self.network)

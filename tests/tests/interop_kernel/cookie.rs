@@ -1,12 +1,11 @@
 //! Cookies, asked for by either side.
 
 use overlay_netns_harness::qemu::GUEST_V4;
-use overlay_netns_harness::wait_for;
-use overlay_tests::{Cookies, FOREIGN_V4, Flood};
+use overlay_tests::{Bursts, Cookies, FOREIGN_V4, Flood};
 use std::net::{IpAddr, SocketAddr};
 
+use crate::kernel;
 use crate::wireguard::{Device, OUR_ENDPOINT, THEIR_ENDPOINT};
-use crate::{LIMIT, kernel};
 
 /// Our end and that of the kernel.
 fn ends() -> [SocketAddr; 2] {
@@ -22,18 +21,9 @@ fn kernel_completes_its_handshake_by_our_cookie() {
     let [ours, theirs] = ends();
     let lab = &kernel.foreign.lab;
     let cookies = Cookies::watch(lab.view("h1").unwrap().namespace(), theirs, ours).unwrap();
-    let flood = Flood::start(lab, "h2", &kernel.foreign.public_key, ours, 20, 0.02).unwrap();
+    let flood = Flood::start(lab, "h2", &kernel.foreign.public_key, ours, Bursts::STEADY).unwrap();
     let asks = format!("ping -n -c 1 -W 1 -I {FOREIGN_V4} {}", kernel.foreign.container.v4);
-    // The first messages of each second pass without a cookie: forget and try again until one is asked for.
-    let asked = wait_for("a cookie", LIMIT, || {
-        device.forget(OUR_ENDPOINT);
-        kernel.try_run(&asks);
-        cookies.asked().then_some(())
-    });
-    let came = wait_for("an echo under load", 2 * LIMIT, || {
-        cookies.echo_proves(kernel.try_run(&asks).0 == 0, || device.forget(OUR_ENDPOINT))
-    });
-    cookies.finish(flood, [asked, came]).unwrap();
+    cookies.expect_handshake(flood, || device.forget(OUR_ENDPOINT), || kernel.try_run(&asks).0 == 0).unwrap();
 }
 
 #[test]
@@ -46,18 +36,10 @@ fn we_complete_our_handshake_by_the_cookie_of_the_kernel() {
     let lab = &kernel.foreign.lab;
     let cookies = Cookies::watch(lab.view("h1").unwrap().namespace(), ours, theirs).unwrap();
     // The kernel is under load for a second after 512 initiations waited in its queue.
-    let flood = Flood::start(lab, "h1", &device.public_key, theirs, 800, 0.5).unwrap();
-    // Not every initiation meets the load: begin without a session until one does.
-    let asked = wait_for("a cookie for us", LIMIT, || {
-        kernel.set_peer(&device.section(THEIR_ENDPOINT)).unwrap();
-        kernel.answers(FOREIGN_V4);
-        cookies.asked().then_some(())
-    });
-    let came = wait_for("an echo under load", 2 * LIMIT, || {
-        let again = || kernel.set_peer(&device.section(THEIR_ENDPOINT)).unwrap();
-        cookies.echo_proves(kernel.answers(FOREIGN_V4), again)
-    });
-    cookies.finish(flood, [asked, came]).unwrap();
+    let bursts = Bursts { size: 800, pause: 0.5, held: None };
+    let flood = Flood::start(lab, "h1", &device.public_key, theirs, bursts).unwrap();
+    let begin = || kernel.set_peer(&device.section(THEIR_ENDPOINT)).unwrap();
+    cookies.expect_handshake(flood, begin, || kernel.answers(FOREIGN_V4)).unwrap();
     drop(device);
     // The machine answers as before.
     let to = IpAddr::V4(kernel.foreign.container.v4);

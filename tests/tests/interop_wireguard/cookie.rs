@@ -1,10 +1,9 @@
 //! Cookies: a side under load answers an initiation with one, and the other proves its address with it.
 
-use overlay_netns_harness::wait_for;
-use overlay_tests::{Cookies, FOREIGN_V4, Flood, Program, WireguardDevice};
+use overlay_tests::{Bursts, Cookies, FOREIGN_V4, Flood, Program, WireguardDevice};
 use std::net::{IpAddr, SocketAddr};
 
-use crate::{LIMIT, OUR_ENDPOINT, THEIR_ENDPOINT, against_each, comes_true};
+use crate::{OUR_ENDPOINT, THEIR_ENDPOINT, against_each, comes_true};
 
 /// Our end and that of the device.
 fn ends(device: &WireguardDevice) -> [SocketAddr; 2] {
@@ -18,22 +17,13 @@ fn peer_completes_its_handshake_by_our_cookie() {
         foreign.restart(&device.section("office", "")).unwrap();
         let [ours, theirs] = ends(&device);
         let cookies = Cookies::watch(foreign.lab.view("h2").unwrap().namespace(), theirs, ours).unwrap();
-        let flood = Flood::start(&foreign.lab, "h2", &foreign.public_key, ours, 20, 0.02).unwrap();
+        let flood = Flood::start(&foreign.lab, "h2", &foreign.public_key, ours, Bursts::STEADY).unwrap();
         comes_true("the flood to be noticed", || {
             foreign.status().unwrap().drops.get("wireguard_handshake").is_some_and(|count| *count > 200)
         });
         let to = IpAddr::V4(foreign.container.v4);
-        // The first messages of each second pass without a cookie: forget and try again until one is asked for.
-        let asked = wait_for("a cookie", LIMIT, || {
-            device.set_peer(&foreign.public_key, OUR_ENDPOINT).unwrap();
-            foreign.is_reached(FOREIGN_V4, to);
-            cookies.asked().then_some(())
-        });
-        let came = wait_for("an echo under load", 2 * LIMIT, || {
-            let again = || device.set_peer(&foreign.public_key, OUR_ENDPOINT).unwrap();
-            cookies.echo_proves(foreign.is_reached(FOREIGN_V4, to), again)
-        });
-        cookies.finish(flood, [asked, came]).unwrap();
+        let begin = || device.set_peer(&foreign.public_key, OUR_ENDPOINT).unwrap();
+        cookies.expect_handshake(flood, begin, || foreign.is_reached(FOREIGN_V4, to)).unwrap();
     });
 }
 
@@ -44,22 +34,16 @@ fn we_complete_our_handshake_by_the_cookie_of_a_peer() {
         let section = device.section("office", THEIR_ENDPOINT);
         let [ours, theirs] = ends(&device);
         let cookies = Cookies::watch(foreign.lab.view("h1").unwrap().namespace(), ours, theirs).unwrap();
-        // wireguard-go is under load while 128 initiations wait in its queue, boringtun-cli above 100 a second.
-        let (burst, pause) = match program {
-            Program::WireguardGo => (1000, 0.05),
-            Program::BoringtunCli => (20, 0.02),
+        // wireguard-go is under load for a second after 128 initiations waited in its queue, boringtun-cli above 100 a second.
+        let bursts = match program {
+            Program::WireguardGo => Bursts { size: 400, pause: 0.3, held: Some(device.pid()) },
+            Program::BoringtunCli => Bursts::STEADY,
         };
-        let flood = Flood::start(&foreign.lab, "h1", &device.public_key, theirs, burst, pause).unwrap();
-        // Not every initiation meets the load: both ends begin anew until one does.
-        let asked = wait_for("a cookie for us", 2 * LIMIT, || {
+        let flood = Flood::start(&foreign.lab, "h1", &device.public_key, theirs, bursts).unwrap();
+        let begin = || {
             device.set_peer(&foreign.public_key, "").unwrap();
             foreign.restart(&section).unwrap();
-            foreign.reaches(FOREIGN_V4);
-            cookies.asked().then_some(())
-        });
-        let came = wait_for("an echo under load", 2 * LIMIT, || {
-            cookies.echo_proves(foreign.reaches(FOREIGN_V4), || foreign.restart(&section).unwrap())
-        });
-        cookies.finish(flood, [asked, came]).unwrap();
+        };
+        cookies.expect_handshake(flood, begin, || foreign.reaches(FOREIGN_V4)).unwrap();
     });
 }
