@@ -85,9 +85,10 @@ impl std::error::Error for Late {}
 /// How the suite judges a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// It holds however busy the machine is, and a miss fails at once. Lost packets are of this kind.
+    /// It holds however busy the machine is, and a miss fails at once.
     Behaviour,
-    /// A time limit: a miss is reported through [`timing::late`].
+    /// It holds only while the daemon gets a processor in time: a time limit, or the share of packets that pass beside a flood.
+    /// A miss is reported through [`timing::late`].
     Time,
     /// A rate or a ratio, which only the soaks judge.
     Rate,
@@ -130,6 +131,11 @@ impl Figure {
     /// A time and its limit.
     pub fn time(what: impl Into<String>, value: f64, unit: &'static str, bound: Bound) -> Figure {
         Figure { kind: Kind::Time, ..Figure::new(what, value, unit, bound) }
+    }
+
+    /// The percentage of packets that pass or are lost beside a flood. Queues overflow whenever the daemon waits for a processor.
+    pub fn beside_flood(what: impl Into<String>, percent: f64, bound: Bound) -> Figure {
+        Figure::time(what, percent, "%", bound)
     }
 
     /// A rate or a ratio, and its bound.

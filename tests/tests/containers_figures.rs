@@ -13,6 +13,6 @@ overlay_tests::figure_tests! {
     neighbours_talk_through_the_filter => "neighbours",
     nothing_forged_leaves_a_container => "hostile",
     stream_passes_beside_packets_to_a_slow_host_and_to_one_that_is_cut_off => "slow",
-    flood_of_a_container_costs_its_neighbour_few_packets => "shares" quiet "it counts losses beside a flood",
+    most_questions_of_a_container_are_answered_beside_the_flood_of_its_neighbour => "shares" quiet "it counts losses beside a flood",
     names_are_answered_beside_floods => "dns" quiet "it counts losses beside a flood",
 }

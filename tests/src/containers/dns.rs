@@ -268,7 +268,7 @@ fn flood(overlay: &Overlay, server: SocketAddr, run: &Run) -> Result<Vec<Figure>
     let share = 100.0 * asked.times.len() as f64 / asked.total as f64;
     Ok(vec![
         Figure::new("garbage sent", rate, "datagrams a second", Bound::Told),
-        Figure::new("answered meanwhile of 1,000 questions a second", share, "%", Bound::AtLeast(99.0)),
+        Figure::beside_flood("answered meanwhile of 1,000 questions a second", share, Bound::AtLeast(99.0)),
         Figure::time("their 99th percentile", asked.percentile_ms(0.99), "ms", Bound::AtMost(100.0)),
         Figure::new("memory grown by garbage", grown, "KiB", Bound::AtMost(GROWTH_KIB)),
     ])

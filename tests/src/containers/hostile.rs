@@ -190,7 +190,11 @@ impl Place<'_> {
         Ok([
             Figure::new(format!("{name}, {count} times: left"), passed as f64, "packets", Bound::AtMost(0.0)),
             Figure::new(format!("{name}: accepted"), accepted as f64, "packets", Bound::AtMost(0.0)),
-            Figure::new(format!("{name}: honest packets that arrived beside them"), share, "%", Bound::AtLeast(99.0)),
+            Figure::beside_flood(
+                format!("{name}: honest packets that arrived beside them"),
+                share,
+                Bound::AtLeast(99.0),
+            ),
         ])
     }
 

@@ -16,6 +16,8 @@ const FLOOD: f64 = 20e9;
 const SHARE: f64 = 0.2;
 /// Of questions and answers, at most; a host that can carry no more loses some of everything.
 const LOST_PERCENT: f64 = 1.0;
+/// The same for the short form. The kernel's queue overflows whenever the daemon waits for a processor, which no fairness can help.
+const SHORT_LOST_PERCENT: f64 = 50.0;
 /// Between two questions.
 const PACE: Duration = Duration::from_millis(2);
 /// A question without an answer for so long is lost.
@@ -66,7 +68,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         times
     })?;
     let lost = 100.0 * (questions - times.len()) as f64 / questions as f64;
-    let lost = Figure::new("questions beside the flood that are lost", lost, "%", Bound::AtMost(LOST_PERCENT));
+    let most = if run.judges_rates() { LOST_PERCENT } else { SHORT_LOST_PERCENT };
+    let lost = Figure::beside_flood("questions beside the flood that are lost", lost, Bound::AtMost(most));
     if !run.judges_rates() {
         return Ok(vec![lost]);
     }

@@ -68,7 +68,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
             "per second",
             Bound::AtLeast(0.95 * RATE as f64),
         ),
-        Figure::new("of an established flow meanwhile", 100.0 * share, "%", Bound::AtLeast(90.0)),
+        Figure::beside_flood("of an established flow meanwhile", 100.0 * share, Bound::AtLeast(90.0)),
         Figure::time("an honest host joins and carries data after", slowest, "s", Bound::AtMost(2.0)),
     ])
 }

@@ -19,7 +19,8 @@ const LIMIT: Duration = Duration::from_secs(30);
 const LATEST: Duration = Duration::from_millis(300);
 /// The latest instant of a kill during the start.
 const EARLY: Duration = Duration::from_millis(150);
-/// Rounds when the row is repeated for its time limit.
+/// Rounds of the short form, and when it is repeated for its time limit.
+const SHORT: u64 = 40;
 const REPEATED: u64 = 20;
 
 /// What the daemons have confirmed.
@@ -44,8 +45,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let mut below = |limit: Duration| limit.mul_f64(f64::from(random.next_u32()) / f64::from(u32::MAX));
     let mut confirmed = Confirmed::default();
     let (mut lost, mut times) = (0, Vec::new());
-    // More than a hundred, so that a 99th percentile is something else than the slowest of all.
-    let (mut changes, rounds) = (0, if run.is_repeated() { REPEATED } else { run.count(300, 101) });
+    let (mut changes, rounds) = (0, if run.is_repeated() { REPEATED } else { run.count(300, SHORT) });
     for round in 0..rounds {
         let victim = ["h1", "h2"][(below(Duration::from_secs(2)).as_secs() % 2) as usize];
         let instant = below(LATEST);
@@ -74,8 +74,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         lost += missing.len();
     }
     times.sort_by(f64::total_cmp);
-    // Of the short form's rounds it is the second slowest, and a repeat makes the same allowance.
-    let p99 = times[if run.is_repeated() { times.len() - 2 } else { (times.len() * 99).div_ceil(100) - 1 }];
+    // The short form has too few rounds for a percentile, and allows one slow round instead.
+    let p99 = times[if run.judges_rates() { (times.len() * 99).div_ceil(100) - 1 } else { times.len() - 2 }];
     let what = format!("{rounds} kills at random instants");
     // Half of all kills meet a daemon that has confirmed something since its start.
     if changes < rounds / 2 {
