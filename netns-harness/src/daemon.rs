@@ -2,24 +2,24 @@
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::Client;
+use overlay_control::api::{Request, Response, Status};
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, ExitStatus, Output, Stdio};
 use std::sync::PoisonError;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::lab::{Host, Lab, tail};
 use crate::switches::with_switches;
+use crate::timing::PATIENCE;
 use crate::{netns, wait_for};
 
 /// Where a host keeps the configuration of its daemon.
 pub const CONFIG_PATH: &str = "/run/overlay/overlayd.toml";
 /// The control socket of a host's daemon.
 pub const SOCKET_PATH: &str = "/run/overlay/overlayd.sock";
-/// How long a daemon may take to open its control socket.
-const START_LIMIT: Duration = Duration::from_secs(15);
-/// How long a daemon may take to stop cleanly.
-const STOP_LIMIT: Duration = Duration::from_secs(15);
+/// A status that took less than this has the counters of all workers. It is `ANSWER_WITHIN` in the forwarder.
+const WORKERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Lab {
     /// Starts the daemon of a host; its output is appended to the host's log.
@@ -60,7 +60,7 @@ impl Lab {
         self.spawn_daemon_under(host, program)?;
         let host = self.host(host)?;
         let socket = host.path(SOCKET_PATH);
-        let (ended, took) = wait_for(&format!("the control socket of {}", host.name()), START_LIMIT, || {
+        let (ended, took) = wait_for(&format!("the control socket of {}", host.name()), PATIENCE, || {
             let ended = self.daemon_ended(host);
             (ended.is_some() || UnixStream::connect(&socket).is_ok()).then_some(ended)
         })
@@ -92,7 +92,7 @@ impl Lab {
         // SAFETY: the child has not been waited for, so the number is still its own.
         unsafe { libc::kill(pid, signal) };
         let (status, _) =
-            wait_for(&format!("overlayd of {} to end", host.name()), STOP_LIMIT, || self.daemon_ended(host))
+            wait_for(&format!("overlayd of {} to end", host.name()), PATIENCE, || self.daemon_ended(host))
                 .with_context(|| self.log_tail(host))?;
         host.daemon.lock().unwrap_or_else(PoisonError::into_inner).take();
         Ok(status)
@@ -148,6 +148,19 @@ impl Lab {
     pub fn control(&self, host: &str) -> Result<Client> {
         let path = self.host(host)?.path(SOCKET_PATH);
         Client::connect(&path).with_context(|| format!("connecting to the daemon of {host}"))
+    }
+
+    /// The status of a host. A daemon whose workers are late reports all counters as zero, so a slow answer is asked for again.
+    pub fn status(&self, host: &str) -> Result<Status> {
+        let (answer, _) = wait_for(&format!("the workers of {host} to answer"), PATIENCE, || {
+            let start = Instant::now();
+            let answer = self.control(host).and_then(|mut daemon| Ok(daemon.call(Request::Status)?));
+            (answer.is_err() || start.elapsed() < WORKERS_TIMEOUT).then_some(answer)
+        })?;
+        match answer? {
+            Response::Status(status) => Ok(*status),
+            other => bail!("an answer of the wrong kind: {}", other.name()),
+        }
     }
 
     /// Runs the daemon of a host through wrappers until it exits, and returns its output. This is for starts that

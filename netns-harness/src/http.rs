@@ -3,17 +3,17 @@
 use anyhow::{Context as _, Result, bail};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use crate::netns;
+use crate::timing::PATIENCE;
 
 /// The response to a `GET` at an address inside a namespace. Any status but 200 is an error that contains the response.
 pub fn http_get(namespace: &str, address: &str, path: &str) -> Result<String> {
     let address: SocketAddr = address.parse()?;
     let mut stream = netns::within(namespace, || {
-        TcpStream::connect_timeout(&address, Duration::from_secs(5)).with_context(|| format!("connecting to {address}"))
+        TcpStream::connect_timeout(&address, PATIENCE).with_context(|| format!("connecting to {address}"))
     })?;
-    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
     // HTTP/1.0, so that nothing comes in chunks.
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut answer = String::new();

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use crate::binaries::Binaries;
 use crate::errors::{self, ErrorWatch};
@@ -15,6 +14,7 @@ use crate::nat::{self, Nat};
 use crate::netns::{self, View};
 use crate::spec::{HostSpec, Impairment, Topology};
 use crate::state::{Directory, LabState, PREFIX};
+use crate::timing::PATIENCE;
 use crate::wire::WireSpec;
 use crate::{clean, command, impair, underlay, wait_for};
 
@@ -216,7 +216,7 @@ impl Lab {
         self.record(&child, "wire")?;
         self.children.lock().unwrap_or_else(PoisonError::into_inner).push(child);
         let device = |namespace: &str, name: &str| command::ip(&format!("-n {namespace} link show {name}")).is_ok();
-        wait_for("the taps of the userspace wire", Duration::from_secs(10), || {
+        wait_for("the taps of the userspace wire", PATIENCE, || {
             (device(host.view.namespace(), "eth0") && device(switch, &host.name)).then_some(())
         })?;
         Ok(())

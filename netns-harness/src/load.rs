@@ -9,11 +9,12 @@ use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use crate::netns;
+use crate::timing::PATIENCE;
 
 /// Bytes per write and read.
 const CHUNK: usize = 256 * 1024;
 /// A stream that makes no progress for this long has failed.
-const STALL: Duration = Duration::from_secs(10);
+const STALL: Duration = PATIENCE;
 
 /// How much to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +108,7 @@ pub fn serve(listener: &TcpListener) -> Result<()> {
 
 /// Sends a stream to a server from a namespace and waits for its confirmation.
 pub fn send(namespace: &str, to: SocketAddr, amount: Amount, content: Content) -> Result<Transfer> {
-    let stream = netns::within(namespace, || connect(to, Duration::from_secs(5)))?;
+    let stream = netns::within(namespace, || connect(to, PATIENCE))?;
     transmit(stream, amount, content).with_context(|| format!("sending a stream from {namespace} to {to}"))
 }
 

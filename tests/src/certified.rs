@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{PeerStatus, Request, Response, Status};
+use overlay_control::api::{PeerStatus, Status};
 use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, ip, ip_batch, netns, ping, wait_for};
 use overlay_routing::identity::IdentityKey;
@@ -84,10 +84,7 @@ impl Certified {
 
     /// The status of a host.
     pub fn status(&self, host: &str) -> Result<Status> {
-        match self.lab.control(host)?.call(Request::Status)? {
-            Response::Status(status) => Ok(*status),
-            other => bail!("an answer of the wrong kind: {}", other.name()),
-        }
+        self.lab.status(host)
     }
 
     /// What a host knows about a peer, if anything.

@@ -1,7 +1,7 @@
 //! One host with a daemon and a container, and beside it hosts that run something else.
 
-use anyhow::{Result, anyhow, bail};
-use overlay_control::api::{PeerStatus, Request, Response, Status};
+use anyhow::{Result, anyhow};
+use overlay_control::api::{PeerStatus, Status};
 use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{
     Binaries, CONFIG_PATH, Container, HostSpec, Identity, Lab, Topology, ping, run_in, with_switches,
@@ -88,10 +88,7 @@ impl Foreign {
 
     /// The status of `h1`.
     pub fn status(&self) -> Result<Status> {
-        match self.lab.control("h1")?.call(Request::Status)? {
-            Response::Status(status) => Ok(*status),
-            other => bail!("an answer of the wrong kind: {}", other.name()),
-        }
+        self.lab.status("h1")
     }
 
     /// What `h1` knows about a peer.

@@ -46,7 +46,7 @@ impl Answer {
 /// A connection inside a host to its server.
 pub fn connect(lab: &Lab, host: &str) -> Result<TcpStream> {
     let stream = netns::within(lab.host(host)?.view().namespace(), || {
-        TcpStream::connect_timeout(&SERVER, Duration::from_secs(5)).context("connecting to the HTTP server")
+        TcpStream::connect_timeout(&SERVER, ANSWER_TIMEOUT).context("connecting to the HTTP server")
     })?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     Ok(stream)

@@ -66,10 +66,7 @@ impl Overlay {
 
     /// The status of a host.
     pub fn status(&self, host: &str) -> Result<Status> {
-        match self.ask(host, Request::Status)? {
-            Response::Status(status) => Ok(*status),
-            other => bail!("an answer of the wrong kind: {}", other.name()),
-        }
+        self.lab.status(host)
     }
 
     /// What a host knows about a peer.

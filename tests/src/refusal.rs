@@ -7,7 +7,6 @@ use crate::Conversation;
 pub use crate::traffic::has_arrived;
 use crate::traffic::peek;
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_control::api::{Request, Response};
 use overlay_netns_harness::netns::{self, View};
 use overlay_netns_harness::timing::PATIENCE;
 use overlay_netns_harness::{Lab, Pings, run_in, wait_for};
@@ -165,10 +164,7 @@ impl std::fmt::Display for Denial<'_> {
 }
 
 fn all_drops(lab: &Lab, host: &str) -> Result<BTreeMap<String, u64>> {
-    match lab.control(host)?.call(Request::Status)? {
-        Response::Status(status) => Ok(status.drops),
-        other => bail!("an answer of the wrong kind: {}", other.name()),
-    }
+    Ok(lab.status(host)?.drops)
 }
 
 fn drops(lab: &Lab, host: &str, reasons: &[&str]) -> Result<u64> {

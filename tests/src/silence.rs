@@ -4,19 +4,15 @@
 //! what it was sent. Where the counter is known, [`crate::refusal`] is the stronger check.
 
 use anyhow::Result;
-use overlay_control::api::Request;
-use overlay_netns_harness::timing::PATIENCE;
-use overlay_netns_harness::{Lab, netns, wait_for};
+use overlay_netns_harness::{Lab, WaitError, netns, wait_for};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::refusal::{Answer, Attempt};
 
 /// How long an answer is waited for once the daemons have caught up.
 const SILENCE: Duration = Duration::from_millis(300);
-/// A status that took less than this has the counters of all workers. It is `ANSWER_WITHIN` in the forwarder.
-const WORKERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A packet and its answer pass the client's daemon, the server's, and the client's again.
 const HOPS: usize = 3;
 
@@ -67,12 +63,10 @@ pub(crate) fn wait_out(lab: &Lab, mut is_decided: impl FnMut() -> bool) -> Resul
 /// Returns when the daemons have handled the packets that are under way. A worker reports its counters between two turns.
 pub(crate) fn catch_up(lab: &Lab) -> Result<()> {
     for host in lab.hosts().iter().cycle().take(HOPS * lab.hosts().len()) {
-        wait_for(&format!("the workers of {} to answer", host.name()), PATIENCE, || {
-            let start = Instant::now();
-            // A daemon that does not run, or is no member, fails at once and has no packets to handle.
-            let _ = lab.control(host.name()).map(|mut daemon| daemon.call(Request::Status));
-            (start.elapsed() < WORKERS_TIMEOUT).then_some(())
-        })?;
+        // A daemon that does not run, or is no member, fails at once and has no packets to handle.
+        if let Some(Ok(waited)) = lab.status(host.name()).err().map(anyhow::Error::downcast::<WaitError>) {
+            return Err(waited.into());
+        }
     }
     Ok(())
 }

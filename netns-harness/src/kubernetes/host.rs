@@ -246,6 +246,8 @@ impl<'a> Host<'a> {
         let mut command = Command::new("sh");
         command.args(["-c", JOIN]).arg(self.on_disk("/cgroups")).env_clear();
         command.env("PATH", self.search_path).env("HOME", "/var/lib").env("LANG", "C.UTF-8");
+        // Go programs then collect garbage a quarter as often.
+        command.env("GOGC", "400");
         command.env("KUBECONFIG", "/etc/kubernetes/admin.conf");
         // SAFETY: the function makes system calls only and allocates nothing.
         unsafe { command.pre_exec(netns::unblock_signals) };

@@ -1,7 +1,7 @@
 //! A Kubernetes cluster with our network, and what tests ask of it again and again.
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use overlay_control::api::{Request, Response, Status};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use overlay_control::api::Status;
 use overlay_netns_harness::kubernetes::{Families, KubeProxy, Kubernetes, NAMESPACE, OUTSIDE_HOST, Pod, Spec};
 use overlay_netns_harness::{Binaries, Container, wait_slowly};
 use serde_json::json;
@@ -86,10 +86,7 @@ pub fn overlayd_pod(cluster: &Kubernetes, node: &str) -> Result<Pod> {
 
 /// The status of the daemon on a host.
 pub fn status(cluster: &Kubernetes, host: &str) -> Result<Status> {
-    match cluster.lab().control(host)?.call(Request::Status)? {
-        Response::Status(status) => Ok(*status),
-        other => bail!("an answer of the wrong kind: {}", other.name()),
-    }
+    cluster.lab().status(host)
 }
 
 /// Waits until the status of a node shows a problem that mentions these words and says what to do.
