@@ -4,14 +4,12 @@
 //! (`linux/netfilter/nf_tables.h`), which also finds those of the new iptables.
 
 use std::io::{self, BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use overlay_control::api::KubeProxyMode;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{Socket, SocketAddr};
 
-use crate::nft::PATH;
-use crate::ports::tracked::{ask, message, put};
+use crate::nft;
+use crate::ports::tracked::{ask, connect, message, put};
 
 /// `NFT_MSG_GETCHAIN` of the subsystem nftables (10).
 const GET_CHAIN: u16 = 10 << 8 | 4;
@@ -32,9 +30,7 @@ const SIGNS: [(KubeProxyMode, &str, &str); 3] = [
 /// # Errors
 /// When the kernel cannot be asked, or refuses.
 pub fn rules() -> io::Result<Option<KubeProxyMode>> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let socket = connect()?;
     for (mode, table, chain) in SIGNS {
         let mut names = Vec::new();
         put(&mut names, CHAIN_TABLE, format!("{table}\0").as_bytes());
@@ -60,8 +56,8 @@ pub fn legacy_rules() -> Option<KubeProxyMode> {
         names.is_ok_and(|names| names.lines().any(|name| name == NAT))
     };
     ["ip", "ip6"].into_iter().filter(has_nat).find_map(|family| {
-        let mut command = Command::new(format!("{family}tables-legacy-save"));
-        command.args(["-t", NAT]).env("PATH", PATH).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut command = nft::command(&format!("{family}tables-legacy-save"));
+        command.args(["-t", NAT]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().ok()?;
         let mode = child.stdout.take().and_then(|output| mode_of_saved(BufReader::new(output)));
         // It may have ended already.

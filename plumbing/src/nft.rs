@@ -4,19 +4,45 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Output, Stdio};
 
 use overlay_wire::Prefix;
 use parking_lot::Mutex;
 
 use super::desired::Attachment;
+use super::ports::tracked::{ask, connect, find, message};
 use super::{PlumbingError, nft_elements};
 
 /// What arrived from a container of another engine on this host, as from those on Docker's own networks.
 pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
 
 /// Where the programs of firewalls are, whatever the environment says.
-pub(super) const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
+const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
+
+/// `NFT_MSG_GETGEN` of the subsystem nftables (10), and `NFTA_GEN_ID` (`linux/netfilter/nf_tables.h`).
+const GET_GENERATION: u16 = 10 << 8 | 16;
+const GENERATION_ID: u16 = 1;
+
+/// A command for a firewall's program.
+///
+/// It has the program's whole path, because the standard library would otherwise `fork`. That copies the daemon's page tables, and
+/// makes the workers fault on every page that they write next.
+pub(super) fn command(program: &str) -> Command {
+    let found = std::env::split_paths(PATH).map(|directory| directory.join(program)).find(|path| path.exists());
+    let mut command = Command::new(found.unwrap_or_else(|| program.into()));
+    command.arg0(program).env("PATH", PATH);
+    command
+}
+
+/// The kernel's count of changes to the rules of this network namespace. Packets do not change it.
+fn generation() -> Option<u32> {
+    let request = message(GET_GENERATION, (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16, 0, &[]);
+    let mut id = None;
+    ask(&connect().ok()?, &request, |answer| id = find(answer, GENERATION_ID).and_then(<[u8]>::first_chunk).copied())
+        .ok()?;
+    id.map(u32::from_be_bytes)
+}
 
 pub(super) fn line(text: &mut String, depth: usize, content: std::fmt::Arguments<'_>) {
     writeln!(text, "{:width$}{content}", "", width = depth * 2).expect("writing to a String cannot fail");
@@ -81,6 +107,8 @@ struct Installed {
     script: String,
     /// The tables as the kernel listed them then; `None` until [`Installation::cache_listing`].
     listing: Option<String>,
+    /// The latest [`generation`] at which the kernel's tables were known to equal `listing`.
+    generation: Option<u32>,
 }
 
 /// What a script and the listing of its tables have in common, however rules are written: chains, and comments of rules.
@@ -129,8 +157,8 @@ impl Installation {
         let known = self.installed.as_ref().filter(|known| known.script == script);
         let is_unsure = match (known, verification) {
             (Some(_), Verification::Skip) => return Ok(false),
-            (Some(Installed { listing: Some(listing), .. }), Verification::Compare) => {
-                if self.list()?.as_ref() == Some(listing) {
+            (Some(Installed { listing: Some(_), .. }), Verification::Compare) => {
+                if self.is_as_listed()? {
                     return Ok(false);
                 }
                 false
@@ -145,8 +173,20 @@ impl Installation {
                 return Err(refused(self.what, &output));
             }
         }
-        self.installed = Some(Installed { script: script.to_owned(), listing: None });
+        self.installed = Some(Installed { script: script.to_owned(), listing: None, generation: None });
         Ok(!is_unsure)
+    }
+
+    /// Whether the kernel's tables equal the cached listing. `nft` runs only if any rule has changed since they last did.
+    fn is_as_listed(&mut self) -> Result<bool, PlumbingError> {
+        // Read first, so that a change during the listing is noticed next time.
+        let now = generation();
+        if now.is_some() && self.installed.as_ref().is_some_and(|installed| installed.generation == now) {
+            return Ok(true);
+        }
+        let listing = self.list()?;
+        let unchanged = self.installed.as_mut().filter(|installed| listing.is_some() && installed.listing == listing);
+        Ok(unchanged.map(|installed| installed.generation = now).is_some())
     }
 
     /// Puts another script in force by changing elements of sets, where the tables are taken to be as installed and nothing
@@ -165,7 +205,8 @@ impl Installation {
     /// # Errors
     /// When `nft` cannot be run.
     pub fn cache_listing(&mut self) -> Result<(), PlumbingError> {
-        let Some(Installed { script, listing: None }) = &self.installed else { return Ok(()) };
+        let Some(Installed { script, listing: None, .. }) = &self.installed else { return Ok(()) };
+        let generation = generation();
         // Another program may have emptied or deleted them since. In that case, or if listing fails, the next reconcile installs
         // them again.
         let listed = self.list().map(|listing| listing.filter(|listing| marks(listing) == marks(script)));
@@ -173,8 +214,11 @@ impl Installation {
             Ok(listing) => (listing, Ok(())),
             Err(error) => (None, Err(error)),
         };
-        self.installed =
-            self.installed.take().filter(|_| listing.is_some()).map(|installed| Installed { listing, ..installed });
+        self.installed = self.installed.take().filter(|_| listing.is_some()).map(|installed| Installed {
+            listing,
+            generation,
+            ..installed
+        });
         outcome
     }
 
@@ -262,9 +306,8 @@ pub(super) fn is_own(process: u32) -> bool {
 }
 
 pub(super) fn run(arguments: &[&str], input: &str) -> Result<Output, PlumbingError> {
-    let mut child = Command::new("nft")
+    let mut child = command("nft")
         .args(arguments)
-        .env("PATH", PATH)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -293,11 +336,32 @@ mod tests {
     fn tables_are_behind_from_a_refused_script_to_the_next_that_is_in_force() {
         let mut tables = Installation::new("test", Vec::new());
         assert!(!tables.is_up_to_date());
-        tables.installed = Some(Installed { script: "old".to_owned(), listing: None });
+        tables.installed = Some(Installed { script: "old".to_owned(), listing: None, generation: None });
         assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
         assert!(tables.ensure("no words of nft", Verification::Skip).is_err());
         assert!(tables.is_installed() && !tables.is_up_to_date());
         assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
+    }
+
+    #[test]
+    fn tables_are_listed_again_only_after_a_rule_has_changed() {
+        crate::tests::host::on_host(|_| async {
+            let script = "table inet mine\ndelete table inet mine\ntable inet mine {\n  chain one {\n  }\n}\n";
+            let mut tables = Installation::new("test", vec![("inet", "mine".to_owned())]);
+            assert!(tables.ensure(script, Verification::Compare).unwrap());
+            tables.cache_listing().unwrap();
+            // With a wrong name, any listing would show the tables as missing.
+            let names = std::mem::replace(&mut tables.tables, vec![("inet", "absent".to_owned())]);
+            assert!(!tables.ensure(script, Verification::Compare).unwrap());
+            tables.tables = names;
+            let change = |words: &str| assert!(run(&["-f", "-"], words).unwrap().status.success());
+            change("add table inet other");
+            assert!(!tables.ensure(script, Verification::Compare).unwrap());
+            assert_eq!(tables.installed.as_ref().unwrap().generation, generation());
+            change("add rule inet mine one drop");
+            assert!(tables.ensure(script, Verification::Compare).unwrap());
+            assert!(!tables.list().unwrap().unwrap().contains("drop"));
+        });
     }
 
     #[test]

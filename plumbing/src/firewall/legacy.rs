@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
-use super::nft::PATH;
+use super::nft;
 
 /// The name that the rewritten tables get. A hyphen is in no configured name.
 pub(super) const TABLE: &str = "legacy-filter";
@@ -46,8 +46,8 @@ fn seems_used(family: &str) -> bool {
 pub(super) fn listing() -> String {
     let listed = |family: &str| {
         // Unlike `iptables -S` it needs no lock file, which the confined daemon could not open.
-        let mut command = Command::new(format!("{family}tables-legacy-save"));
-        let output = command.args(["-t", "filter"]).env("PATH", PATH).stdin(Stdio::null()).output().ok()?;
+        let mut command = nft::command(&format!("{family}tables-legacy-save"));
+        let output = command.args(["-t", "filter"]).stdin(Stdio::null()).output().ok()?;
         Some(rewrite(family, &String::from_utf8_lossy(&output.stdout)))
     };
     let is_used = |family: &&str| has_filter(family).unwrap_or_else(|| seems_used(family));

@@ -80,7 +80,7 @@ fn family(ipv4: bool) -> u8 {
     (if ipv4 { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
-fn connect() -> io::Result<Socket> {
+pub(crate) fn connect() -> io::Result<Socket> {
     let mut socket = Socket::new(NETLINK_NETFILTER)?;
     socket.bind_auto()?;
     socket.connect(&sys::SocketAddr::new(0, 0))?;
@@ -184,7 +184,7 @@ impl Flow {
     }
 }
 
-fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+pub(crate) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     while let Some(header) = attributes.first_chunk::<4>() {
         let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
         let kind = u16::from_ne_bytes([header[2], header[3]]) & 0x3fff;
