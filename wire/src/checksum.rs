@@ -206,6 +206,7 @@ pub fn fill_ipv4_header(packet: &mut [u8], header_len: usize) {
 }
 
 /// Replaces a 16-bit word in an IPv4 header and updates the header checksum; does nothing out of bounds.
+#[inline]
 pub(crate) fn replace_ipv4_word(packet: &mut [u8], at: usize, new: u16) {
     if let (Some(old), Some(before)) = (read_word(packet, at), read_word(packet, 10)) {
         write_word(packet, at, new);

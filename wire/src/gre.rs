@@ -144,6 +144,7 @@ impl GreHeader {
 
     /// Writes the header in front of a payload that is already in `packet` at offset [`Self::buffer_len`], with a
     /// checksum over both if requested. Returns the header length, or `None` if `packet` is shorter than that.
+    #[inline]
     pub fn emit(&self, packet: &mut [u8]) -> Option<usize> {
         let len = self.buffer_len();
         let header = packet.get_mut(..len)?;

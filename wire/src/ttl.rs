@@ -7,6 +7,7 @@ use crate::packet::Headers;
 ///
 /// Returns false and changes nothing if it is already 0 or 1, which means the packet has expired (RFC 1812, section
 /// 5.3.1). `headers` must come from this packet and is updated too.
+#[inline]
 #[must_use]
 pub fn decrement(packet: &mut [u8], headers: &mut Headers) -> bool {
     if headers.ttl <= 1 {

@@ -1,7 +1,7 @@
 //! The key of a flow: addresses, protocol and ports, hashed with a secret so that an attacker cannot target one bucket.
 
 use std::hash::Hasher;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use overlay_wire::packet::protocol;
 use siphasher::sip::SipHasher13;
@@ -31,12 +31,12 @@ fn pack(address: IpAddr) -> [u64; 2] {
     }
 }
 
+#[inline]
 fn unpack([high, low]: [u64; 2]) -> IpAddr {
-    unpack_bits(u128::from(high) << 64 | u128::from(low))
-}
-
-fn unpack_bits(bits: u128) -> IpAddr {
-    IpAddr::V6(Ipv6Addr::from(bits)).to_canonical()
+    match (high, low >> 32) {
+        (0, 0xffff) => Ipv4Addr::from(low as u32).into(),
+        _ => Ipv6Addr::from(u128::from(high) << 64 | u128::from(low)).into(),
+    }
 }
 
 /// Bytes of a key: two addresses, two ports, the protocol.
@@ -77,7 +77,7 @@ impl FlowKey {
     pub(crate) fn parse(bytes: &[u8; KEY_BYTES]) -> Option<Self> {
         let address = |at: usize| {
             let bytes: [u8; 16] = *bytes[at..].first_chunk()?;
-            Some(unpack_bits(u128::from_be_bytes(bytes)))
+            Some(IpAddr::from(bytes).to_canonical())
         };
         let port = |at: usize| bytes[at..].first_chunk().map(|port| u16::from_be_bytes(*port));
         let (src, dst, protocol) = (address(0)?, address(16)?, bytes[36]);

@@ -110,7 +110,11 @@ pub(crate) enum Admission {
 
 /// Where the last flows were found, so that the packets of one flow cost one comparison each.
 #[derive(Clone, Debug)]
-pub(crate) struct FlowCache([Cached; CACHE_SLOTS]);
+pub(crate) struct FlowCache {
+    flows: [Cached; CACHE_SLOTS],
+    /// The time of the last packet, and its tick. All packets of a worker's turn have the same time.
+    clock: Option<(Instant, Tick)>,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Cached {
@@ -125,7 +129,7 @@ impl FlowCache {
         // No packet has an all-zero key: the unspecified address is refused before.
         let none =
             Cached { key: FlowKey::default(), shard: 0, handle: Handle::default(), direction: Direction::Original };
-        Self([none; CACHE_SLOTS])
+        Self { flows: [none; CACHE_SLOTS], clock: None }
     }
 }
 
@@ -231,9 +235,12 @@ impl Conntrack {
             Transport::Other | Transport::None => (Message::Other, (0, 0)),
         };
         let key = FlowKey::new(headers.src, headers.dst, headers.protocol, ports.0, ports.1);
-        let now = self.tick(packet.now);
+        let now = match cache.clock {
+            Some((time, tick)) if time == packet.now => tick,
+            _ => cache.clock.insert((packet.now, self.tick(packet.now))).1,
+        };
         let slot = key.cache_slot(CACHE_SLOTS);
-        let cached = cache.0[slot];
+        let cached = cache.flows[slot];
         if cached.key == key {
             let mut shard = self.shards[cached.shard as usize].lock();
             if shard.get(cached.handle).is_some() {
@@ -257,7 +264,7 @@ impl Conntrack {
         let at = self.shard_of(hash);
         let mut shard = self.shards[at].lock();
         if let Some((handle, direction)) = shard.find(&key, hash) {
-            cache.0[slot] = Cached { key, shard: at as u32, handle, direction };
+            cache.flows[slot] = Cached { key, shard: at as u32, handle, direction };
             if let Some(admission) =
                 self.continue_flow(&mut shard, (log, recorder), (handle, direction), &message, packet, now)
             {

@@ -33,6 +33,7 @@ impl Shares {
         Self { rows: Arc::clone(&self.rows), secret: self.secret, limit: self.limit, shadow: Some(Mutex::default()) }
     }
 
+    #[inline]
     fn cells(&self, source: [u64; 2]) -> [&AtomicU32; 2] {
         let mut hasher = SipHasher13::new_with_key(&self.secret);
         hasher.write_u64(source[0]);
