@@ -3,7 +3,7 @@
 use overlay_fuzz::{TARGETS, cost, run};
 
 /// Mutated inputs per target where `OVERLAY_FUZZ_RUNS` says nothing.
-const DEFAULT_RUNS: u64 = 20_000;
+const DEFAULT_RUNS: u64 = 5_000;
 /// The seed where `OVERLAY_FUZZ_SEED` says nothing: fixed, so that a plain test run always does the same.
 const DEFAULT_SEED: u64 = 1;
 

@@ -103,7 +103,7 @@ fn build(
     let mut stage = Stage::fill(binaries, architecture, &work.path().join(&name))?;
     if profile == Profile::Dev {
         // These programs are large, and their packages never travel.
-        stage.compression = 1;
+        stage.compression = 0;
     }
     let mut written = Vec::new();
     for format in formats {
@@ -122,7 +122,12 @@ fn build(
 fn tarball(directory: &Path, name: &str, compression: u8, out: &Path) -> Result<PathBuf> {
     let target = out.join(format!("{name}.tar.gz"));
     let mut command = Command::new("tar");
-    command.arg("-C").arg(directory).arg(format!("--use-compress-program=gzip -{compression}")).arg("-cf").arg(&target);
+    command
+        .arg("-C")
+        .arg(directory)
+        .arg(format!("--use-compress-program=gzip -{}", compression.max(1)))
+        .arg("-cf")
+        .arg(&target);
     command.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
     output(command.arg(format!("--mtime=@{}", files::PACKED_AT)).arg(name))?;
     Ok(target)

@@ -18,6 +18,8 @@ chmod 0666 "$root/dev/net/tun"
 ln -s /proc/self/fd "$root/dev/fd"
 mount --bind "$2" "$root/package"
 rm -rf "$root"/etc/systemd/system/*.wants "$root/etc/overlay" "$root/var/lib/overlay"
+# Otherwise each installation would index all manual pages of this machine.
+rm -f "$root/var/lib/man-db/auto-update"
 cat >"$root/etc/systemd/system/probe.service" <<UNIT
 [Unit]
 Requires=basic.target
