@@ -9,6 +9,7 @@
 //! tracking with the filter for new flows, MTU, limits on rates. Nothing before connection tracking leaves state behind.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod capture;
 pub mod conntrack;

@@ -5,9 +5,10 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use overlay_netns_harness::{cargo, workspace};
+use overlay_netns_harness::{cargo, run as run_program, workspace};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -16,6 +17,8 @@ use crate::table::Table;
 
 /// Where the counts on record lie, in the workspace.
 const RECORD: &str = "docs/results/stages.json";
+/// The files and directories that the counts depend on, besides the compiler.
+const SOURCES: &str = "Cargo.toml Cargo.lock .cargo wire routing dataplane";
 /// How far a stage may exceed its recorded count, in percent.
 const TOLERANCE_PERCENT: f64 = 10.0;
 /// What writes a new record.
@@ -37,6 +40,9 @@ pub(crate) struct Options {
 struct Counts {
     architecture: String,
     compiler: String,
+    /// A hash of [`SOURCES`].
+    #[serde(default)]
+    sources: String,
     instructions_per_packet: BTreeMap<String, f64>,
 }
 
@@ -157,10 +163,29 @@ fn count() -> Result<Counts> {
         let tenths = (total as f64 * 10.0 / stage.packets as f64).round();
         instructions_per_packet.insert(stage.name.to_owned(), tenths / 10.0);
     }
-    let compiler =
-        Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("--version").output()?;
-    let compiler = String::from_utf8_lossy(&compiler.stdout).trim().to_owned();
-    Ok(Counts { architecture: std::env::consts::ARCH.to_owned(), compiler, instructions_per_packet })
+    let architecture = std::env::consts::ARCH.to_owned();
+    Ok(Counts { architecture, compiler: compiler()?, sources: hash_of_sources(workspace())?, instructions_per_packet })
+}
+
+/// Whether the record was counted on these very sources with this compiler, so that counting again would give the same.
+pub(crate) fn is_on_record() -> Result<bool> {
+    let Ok(record) = read(&workspace().join(RECORD)) else { return Ok(false) };
+    Ok(record.architecture == std::env::consts::ARCH
+        && record.compiler == compiler()?
+        && record.sources == hash_of_sources(workspace())?)
+}
+
+fn compiler() -> Result<String> {
+    run_program(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("--version"))
+}
+
+fn hash_of_sources(root: &Path) -> Result<String> {
+    let list = format!("find {SOURCES} -name '*.rs' -o -name '*.toml' -o -name '*.lock' | LC_ALL=C sort");
+    let mut hasher = DefaultHasher::new();
+    for name in run_program(Command::new("sh").args(["-c", &list]).current_dir(root))?.lines() {
+        (name, std::fs::read(root.join(name)).with_context(|| format!("reading {name}"))?).hash(&mut hasher);
+    }
+    Ok(format!("{:016x}", hasher.finish()))
 }
 
 /// What the bench says of a stage.
@@ -195,7 +220,12 @@ mod tests {
 
     fn counts(compiler: &str, stages: &[(&str, f64)]) -> Counts {
         let instructions_per_packet = stages.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect();
-        Counts { architecture: "x86_64".to_owned(), compiler: compiler.to_owned(), instructions_per_packet }
+        Counts {
+            architecture: "x86_64".to_owned(),
+            compiler: compiler.to_owned(),
+            sources: String::new(),
+            instructions_per_packet,
+        }
     }
 
     #[test]
@@ -206,6 +236,21 @@ mod tests {
         let text = error.expect_err("a fifth more").to_string();
         assert!(text.contains("`decide` takes 1200 instructions per packet, 20.0 % more than the 1000"), "{text}");
         assert!(text.contains(WRITE) && !text.contains("parse") && !text.contains("rustc"), "{text}");
+    }
+
+    #[test]
+    fn any_change_to_the_sources_changes_their_hash() {
+        let root = tempfile::tempdir().unwrap();
+        SOURCES.split(' ').skip(2).for_each(|name| std::fs::create_dir(root.path().join(name)).unwrap());
+        let after = |name: &str, text: &str| {
+            std::fs::write(root.path().join(name), text).unwrap();
+            hash_of_sources(root.path()).unwrap()
+        };
+        after("Cargo.toml", "");
+        let first = after("Cargo.lock", "");
+        assert_eq!(after("wire/README.md", "text"), first);
+        let hashes = [after("wire/a.rs", ""), after("wire/a.rs", "1"), after("Cargo.lock", "1"), first];
+        assert_eq!(hashes.iter().collect::<std::collections::BTreeSet<_>>().len(), hashes.len());
     }
 
     #[test]

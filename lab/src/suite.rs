@@ -87,7 +87,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let (mut suite, labs_before) = (Suite::new(record)?, clean::labs());
-    let mut jobs = if options.is_whole() { lints::compiling()? } else { Vec::new() };
+    let mut jobs = if options.is_whole() { lints::compiling(lints::are_in_the_build())? } else { Vec::new() };
     if let Some(built) = suite.phase("build", |suite| suite.build(options, &chosen)) {
         for tests in chosen.iter().cycle().take(chosen.len() * usize::from(options.repeat)) {
             let is_background = options.is_whole() && tests.program.kind() == Kind::Computing;
@@ -121,7 +121,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 pub(crate) fn check() -> Result<ExitCode> {
     let mut suite = Suite::new(Times::on_record()?)?;
     suite.quick_checks();
-    suite.crowd(lints::compiling()?)?;
+    suite.crowd(lints::compiling(false)?)?;
     Ok(suite.finish())
 }
 

@@ -3,6 +3,7 @@
 //! This crate is pure: it has no sockets, files, threads, clock or ambient randomness. Time and seeds are arguments.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod cluster;
 mod crypto;

@@ -6,6 +6,7 @@
 //! panic, and no answer is larger than the client accepts.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod addresses;
 mod answer;

@@ -4,6 +4,7 @@
 //! value or an error, never panics, and allocates nothing before lengths are validated.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod bucket;
 pub mod checksum;

@@ -111,10 +111,10 @@ struct Profile {
 }
 
 impl Built {
-    /// Builds every program and every test.
+    /// Builds every program, test, example and benchmark.
     pub(super) fn everything() -> Result<Built> {
         let mut built = Built::default();
-        built.add(&["build", "--bins", "--tests"])?;
+        built.add(&["build", "--all-targets"])?;
         Ok(built)
     }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::body::{
     BodyError, FEATURE_NAT, MAX_CERTIFIED_HOST_BODY_BYTES, MAX_ENDPOINTS, MAX_ROUTES_PER_RECORD,
 };
-use overlay_wire::gossip::record::MAX_BODY_BYTES;
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind, RouteAnnouncement, RoutesBody};
 use overlay_wire::membership::SignedCertificate;
 
@@ -139,7 +138,8 @@ impl Publisher {
 
     /// Signs and stores a record unless this run has already published the same body. Returns its version.
     pub(super) fn publish(&mut self, store: &mut Store, key: RecordKey, body: Vec<u8>) -> Option<u64> {
-        debug_assert!(body.len() <= MAX_BODY_BYTES);
+        #[cfg(test)]
+        assert!(body.len() <= overlay_wire::gossip::record::MAX_BODY_BYTES);
         if self.published_here.contains(&key) && store.get(&key).is_some_and(|held| held.body == body) {
             return None;
         }

@@ -25,7 +25,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     lab.ctl_ok("h2", &["instance", "add", "names", &to.v4.to_string()])?;
     lab.ctl_ok("h2", &["instance", "add", "web", &server.address().to_string()])?;
     let vip = address(lab, "h1", "web", 1)?;
-    debug_assert_eq!(vip.port(), FRONT);
+    assert_eq!(vip.port(), FRONT);
     let ways = [server.address(), vip];
     // Many short rounds: their median bears a few in which the machine did something else.
     let time = Duration::from_millis(run.count(2000, 233).max(200));

@@ -32,7 +32,9 @@ impl Page {
     /// Adds a value; `labels` are the values of the metric's labels, in order.
     pub fn put(&mut self, metric: Metric, labels: &[&str], value: f64) {
         let names = metric.definition().labels;
-        debug_assert_eq!(names.len(), labels.len(), "the labels of {metric:?}");
+        if names.len() != labels.len() {
+            tracing::error!("the metric {metric:?} has the labels {names:?}, but got the values {labels:?}");
+        }
         let labels = names.iter().zip(labels).map(|(name, value)| (*name, (*value).to_owned())).collect();
         self.0[metric as usize].push(Sample { labels, value, buckets: Vec::new() });
     }
