@@ -8,8 +8,8 @@ use std::process::Stdio;
 
 use overlay_control::api::KubeProxyMode;
 
+use crate::netfilter::{ACK, REQUEST, ask, connect, message, put};
 use crate::nft;
-use crate::ports::tracked::{ask, connect, message, put};
 
 /// `NFT_MSG_GETCHAIN` of the subsystem nftables (10).
 const GET_CHAIN: u16 = 10 << 8 | 4;
@@ -36,7 +36,7 @@ pub fn rules() -> io::Result<Option<KubeProxyMode>> {
         put(&mut names, CHAIN_TABLE, format!("{table}\0").as_bytes());
         put(&mut names, CHAIN_NAME, format!("{chain}\0").as_bytes());
         for family in [libc::NFPROTO_IPV4, libc::NFPROTO_IPV6] {
-            let request = message(GET_CHAIN, (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16, family as u8, &names);
+            let request = message(GET_CHAIN, REQUEST | ACK, family as u8, &names);
             match ask(&socket, &request, |_| {}) {
                 Ok(()) => return Ok(Some(mode)),
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}

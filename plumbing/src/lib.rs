@@ -26,6 +26,7 @@ pub mod kube_proxy;
 pub mod lease;
 pub mod ledger;
 pub mod names;
+mod netfilter;
 mod netlink;
 pub mod nft;
 mod nft_elements;

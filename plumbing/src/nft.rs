@@ -11,7 +11,7 @@ use overlay_wire::Prefix;
 use parking_lot::Mutex;
 
 use super::desired::Attachment;
-use super::ports::tracked::{ask, connect, find, message};
+use super::netfilter::{ACK, REQUEST, ask, connect, find, message};
 use super::{PlumbingError, nft_elements};
 
 /// What arrived from a container of another engine on this host, as from those on Docker's own networks.
@@ -37,7 +37,7 @@ pub(super) fn command(program: &str) -> Command {
 
 /// The kernel's count of changes to the rules of this network namespace. Packets do not change it.
 fn generation() -> Option<u32> {
-    let request = message(GET_GENERATION, (libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16, 0, &[]);
+    let request = message(GET_GENERATION, REQUEST | ACK, 0, &[]);
     let mut id = None;
     ask(&connect().ok()?, &request, |answer| id = find(answer, GENERATION_ID).and_then(<[u8]>::first_chunk).copied())
         .ok()?;

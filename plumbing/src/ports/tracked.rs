@@ -7,19 +7,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::PortProtocol;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{self, Socket};
+
+use crate::netfilter::{ACK, DUMP, REQUEST, ask, connect, find, message, put};
 
 /// Message types of the subsystem conntrack (1): get and delete.
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
-/// Flags of a request, a request for an answer, and a request for everything.
-const REQUEST: u16 = 1;
-const ACK: u16 = 4;
-const DUMP: u16 = 0x300;
-/// Message types of netlink itself.
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
 /// Attributes of an entry.
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
@@ -34,11 +27,6 @@ const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 /// This attribute holds others.
 const NESTED: u16 = 0x8000;
-/// Length of the netlink header and of the nfgenmsg behind it, in bytes.
-const NETLINK_HEADER: usize = 16;
-const HEADERS: usize = NETLINK_HEADER + 4;
-/// The largest datagram that the kernel makes of a dump, in bytes.
-const BUFFER: usize = 64 * 1024;
 
 /// Makes the kernel forget the flows of a family and protocol that are meant; how many there were.
 ///
@@ -78,56 +66,6 @@ pub fn visit_flows(ipv4: bool, mut visit: impl FnMut(Flow)) -> io::Result<()> {
 
 fn family(ipv4: bool) -> u8 {
     (if ipv4 { libc::AF_INET } else { libc::AF_INET6 }) as u8
-}
-
-pub(crate) fn connect() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&sys::SocketAddr::new(0, 0))?;
-    Ok(socket)
-}
-
-/// Sends a request and hands out the attributes of each message that answers it.
-pub(crate) fn ask(socket: &Socket, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
-    socket.send(request, 0)?;
-    let mut buffer = Vec::with_capacity(BUFFER);
-    loop {
-        buffer.clear();
-        socket.recv(&mut buffer, 0)?;
-        let mut rest = buffer.as_slice();
-        while let Some((kind, body, next)) = split(rest) {
-            match kind {
-                DONE => return Ok(()),
-                ERROR => {
-                    let code = body.first_chunk::<4>().map_or(0, |bytes| i32::from_ne_bytes(*bytes));
-                    return if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) };
-                }
-                _ => each(body.get(HEADERS - NETLINK_HEADER..).unwrap_or_default()),
-            }
-            rest = next;
-        }
-    }
-}
-
-/// The first message of a datagram: its type, what is behind its header, and the rest of the datagram.
-fn split(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
-    let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
-    let body = bytes.get(NETLINK_HEADER..length)?;
-    Some((kind, body, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
-}
-
-pub(crate) fn message(kind: u16, flags: u16, family: u8, attributes: &[u8]) -> Vec<u8> {
-    let length = HEADERS + attributes.len();
-    let mut bytes = Vec::with_capacity(length);
-    bytes.extend(u32::try_from(length).unwrap_or_default().to_ne_bytes());
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(flags.to_ne_bytes());
-    // Sequence and sender: one question at a time, and the kernel fills in the other.
-    bytes.extend([0; 8]);
-    bytes.extend([family, 0, 0, 0]);
-    bytes.extend(attributes);
-    bytes
 }
 
 /// One tracked flow.
@@ -184,26 +122,6 @@ impl Flow {
     }
 }
 
-pub(crate) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    while let Some(header) = attributes.first_chunk::<4>() {
-        let length = usize::from(u16::from_ne_bytes([header[0], header[1]]));
-        let kind = u16::from_ne_bytes([header[2], header[3]]) & 0x3fff;
-        let value = attributes.get(4..length)?;
-        if kind == wanted {
-            return Some(value);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-    None
-}
-
-pub(crate) fn put(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    attributes.extend(u16::try_from(value.len() + 4).unwrap_or_default().to_ne_bytes());
-    attributes.extend(kind.to_ne_bytes());
-    attributes.extend(value);
-    attributes.resize(attributes.len().next_multiple_of(4), 0);
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -249,12 +167,5 @@ mod tests {
         for length in 0..whole.len() {
             assert_eq!(Flow::parse(&whole[..length]), None, "{length}");
         }
-        let datagram = message(GET, REQUEST, 2, &whole);
-        assert_eq!(split(&datagram).unwrap().0, GET);
-        for length in 0..datagram.len() {
-            assert!(split(&datagram[..length]).is_none(), "{length}");
-        }
-        // A length that goes nowhere.
-        assert!(split(&[0; 32]).is_none() && find(&[0; 32], 5).is_none());
     }
 }
