@@ -46,18 +46,21 @@ pub(super) fn per_packet(before: CpuTime, after: CpuTime, packets: u64) -> CpuTi
 
 #[cfg(test)]
 mod tests {
+    use overlay_netns_harness::timing::PATIENCE;
+    use overlay_netns_harness::wait_for;
+
     use super::*;
 
     #[test]
-    fn work_of_this_process_is_seen_and_divided() {
-        let pid = std::process::id().cast_signed();
-        let before = CpuTime::of(pid).expect("own threads");
-        let start = std::time::Instant::now();
-        while start.elapsed().as_millis() < 20 {
-            std::hint::black_box(start.elapsed());
-        }
-        let after = CpuTime::of(pid).expect("own threads");
-        assert!(after.all > before.all);
+    fn work_of_a_process_is_seen_and_divided() {
+        // This process will not do: its sum falls whenever the thread of another test ends.
+        let mut busy = std::process::Command::new("sh").args(["-c", "while :; do :; done"]).spawn().expect("a shell");
+        let used = || CpuTime::of(busy.id().cast_signed()).expect("its threads");
+        let before = used();
+        let grown = wait_for("its processor time to grow", PATIENCE, || (used().all > before.all).then_some(()));
+        busy.kill().expect("our own child");
+        busy.wait().expect("its end");
+        grown.unwrap();
         let double = CpuTime { all: 10.0, workers: 4.0 };
         assert_eq!(per_packet(CpuTime::default(), double, 2), CpuTime { all: 5.0, workers: 2.0 });
     }
