@@ -17,9 +17,6 @@ use overlay_wire::policy::PolicySet;
 /// The kernel holds at most one in this many of the flows that can be tracked.
 const TRACKED_PER_SLOT: u32 = 16;
 
-/// Why the kernel carries only what arrives from peers. The IP stack parts a packet from its socket, which the programs must see.
-pub(crate) const NO_SHORTCUT: &str = "the daemon carries what containers send, because plumbing.shortcut is off or another firewall must see their packets";
-
 /// The fast path, or why this host has none.
 #[derive(Debug)]
 pub(crate) struct Offloader(Result<Arc<FastPath>, String>);

@@ -47,9 +47,7 @@ struct Set<'a> {
 impl<'a> Set<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let line = line.trim_start();
-        // The shortcut's maps, which borrow their types with `typeof`, change together with its chains.
-        let map = || line.strip_prefix("map ").filter(|rest| rest.contains(" { type "));
-        let (name, rest) = line.strip_prefix("set ").or_else(map)?.split_once(" { ")?;
+        let (name, rest) = line.strip_prefix("set ").or_else(|| line.strip_prefix("map "))?.split_once(" { ")?;
         let rest = rest.strip_suffix(" }")?;
         let (kind, elements) = match rest.split_once(" elements = { ") {
             Some((kind, elements)) => (kind, elements.strip_suffix(" }")?.split(", ").collect()),

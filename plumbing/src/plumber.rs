@@ -352,10 +352,10 @@ impl Plumber {
         self.routing.depends_on_host_routes()
     }
 
-    /// Says whether containers' packets have to pass the host's IP stack.
+    /// Why containers' packets have to pass the host's IP stack, if they do.
     #[must_use]
-    pub fn lacks_shortcut(&self) -> bool {
-        self.shortcut.is_ruled_out()
+    pub fn shortcut_obstacle(&self) -> Option<String> {
+        self.shortcut.obstacle()
     }
 
     /// Says whether there is a problem that a change to another firewall's rules could end.

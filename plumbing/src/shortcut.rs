@@ -9,7 +9,8 @@
 //! The rules are ordered for the lowest cost.
 //!
 //! A saved ruleset must load while our devices are absent. `nft` lists an interface index as a name and refuses a name
-//! that it cannot find, so the maps hold indexes as plain numbers, borrowing the type of `meta length`.
+//! that it cannot find, so the table has indexes only as plain numbers. `nft` 1.1.3 takes no such number from a map, so
+//! each link has a chain of its own.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -45,6 +46,11 @@ pub fn table(config: &PlumbingConfig) -> String {
     format!("{}-shortcut", config.nft_table)
 }
 
+/// The words for the device with this index. A hash modulo 1 is 0, and `nft` lists its offset as a number.
+fn device(index: u32) -> String {
+    format!("device jhash meta length mod 1 seed 0x0 offset {index}")
+}
+
 /// The script that installs the table; `None` without any container's link.
 #[must_use]
 pub fn script(
@@ -73,23 +79,22 @@ pub fn script(
         let wanted = |ip: &IpAddr| ip.is_ipv4() == v4;
         let own: Vec<String> = here.iter().filter(|ip| wanted(ip)).map(ToString::to_string).collect();
         line(&mut text, 1, format_args!("set here{suffix} {{ type {kind};{} }}", list_of(&own)));
-        let bound: Vec<String> =
-            bindings(&attachments, wanted).iter().map(|source| format!("{source} : {tun_index}")).collect();
-        let bound = list_of(&bound);
-        line(
-            &mut text,
-            1,
-            format_args!("map bound{suffix} {{ typeof iifname . {family} saddr : meta length;{bound} }}"),
-        );
+        let bound = list_of(&bindings(&attachments, wanted));
+        line(&mut text, 1, format_args!("set bound{suffix} {{ typeof iifname . {family} saddr;{bound} }}"));
         let ways =
             attachments.iter().flat_map(|link| link.addresses.iter().filter_map(move |ip| Some((ip, link.index?))));
-        let ways: Vec<String> = ways.filter(|(ip, _)| wanted(ip)).map(|(ip, link)| format!("{ip} : {link}")).collect();
-        line(
-            &mut text,
-            1,
-            format_args!("map way{suffix} {{ typeof {family} daddr : meta length;{} }}", list_of(&ways)),
-        );
+        let ways: Vec<String> =
+            ways.filter(|(ip, _)| wanted(ip)).map(|(ip, link)| format!("{ip} : goto to_link{link}")).collect();
+        line(&mut text, 1, format_args!("map way{suffix} {{ type {kind} : verdict;{} }}", list_of(&ways)));
     }
+    for index in attachments.iter().filter_map(|link| link.index).collect::<BTreeSet<u32>>() {
+        line(&mut text, 1, format_args!("chain to_link{index} {{"));
+        for family in ["ip", "ip6"] {
+            line(&mut text, 2, format_args!("fwd {family} to {family} daddr {}", device(index)));
+        }
+        line(&mut text, 1, format_args!("}}"));
+    }
+    let into_tun = device(tun_index);
     let [(_, plain4), (_, plain6)] = PLAIN;
     let links: Vec<String> = links.into_iter().map(|link| format!("\"{link}\"")).collect();
     for (number, links) in links.chunks(DEVICES).enumerate() {
@@ -104,11 +109,11 @@ pub fn script(
             // No frame with a VLAN tag: the TUN would write the tag over the packet's source address. The kernel's own word for the
             // protocol, `meta protocol`, is that behind the tag.
             format!(
-                "  ether type ip {plain4} ip protocol {{ 1, 6, 17 }} {} fwd ip to 0.0.0.0 device iifname . ip saddr map @bound4",
+                "  ether type ip {plain4} ip protocol {{ 1, 6, 17 }} {} iifname . ip saddr @bound4 fwd ip to 0.0.0.0 {into_tun}",
                 known("4", "ip")
             ),
             format!(
-                "  ether type ip6 {plain6} ip6 nexthdr {{ 6, 17 }} {} fwd ip6 to :: device iifname . ip6 saddr map @bound6",
+                "  ether type ip6 {plain6} ip6 nexthdr {{ 6, 17 }} {} iifname . ip6 saddr @bound6 fwd ip6 to :: {into_tun}",
                 known("6", "ip6")
             ),
             "}".to_owned(),
@@ -123,12 +128,10 @@ pub fn script(
     let lines = [
         "chain to_containers {".to_owned(),
         format!("  type filter hook ingress device \"{tun}\" priority 0; policy accept;"),
-        format!("  {plain4} ip length <= {mtu} fwd ip to ip daddr device ip daddr map @way4"),
-        format!("  {plain4} ip protocol 6 ip length > {} fwd ip to ip daddr device ip daddr map @way4", config.mtu),
-        format!(
-            "  {plain6} ip6 nexthdr {{ 6, 17 }} ip6 length <= {payload} fwd ip6 to ip6 daddr device ip6 daddr map @way6"
-        ),
-        format!("  {plain6} ip6 nexthdr 6 ip6 length > {longest} fwd ip6 to ip6 daddr device ip6 daddr map @way6"),
+        format!("  {plain4} ip length <= {mtu} ip daddr vmap @way4"),
+        format!("  {plain4} ip protocol 6 ip length > {} ip daddr vmap @way4", config.mtu),
+        format!("  {plain6} ip6 nexthdr {{ 6, 17 }} ip6 length <= {payload} ip6 daddr vmap @way6"),
+        format!("  {plain6} ip6 nexthdr 6 ip6 length > {longest} ip6 daddr vmap @way6"),
         "}".to_owned(),
     ];
     for content in lines {
@@ -167,7 +170,7 @@ mod tests {
     #[test]
     fn frames_of_containers_with_a_vlan_tag_go_the_long_way() {
         let whole = text(&[attachment(1)]).unwrap();
-        let into_tun = |line: &&str| line.contains(" fwd ") && line.contains("map @bound");
+        let into_tun = |line: &&str| line.contains(" fwd ") && line.contains(" @bound");
         let forwards: Vec<&str> = whole.lines().map(str::trim).filter(into_tun).collect();
         assert_eq!(forwards.len(), 2, "{whole}");
         assert!(forwards[0].starts_with("ether type ip ") && forwards[1].starts_with("ether type ip6 "), "{whole}");

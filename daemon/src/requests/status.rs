@@ -235,8 +235,9 @@ impl StatusReport {
         };
         let endpoints = self.plumbing.read(|plumber| plumber.endpoints()).await.map_or(0, |leases| leases.len() as u32);
         let mut fast_path = crate::fast_path::status(&in_kernel, &self.packet_path.shared);
-        if fast_path.reason.is_none() && self.plumbing.read(|plumber| plumber.lacks_shortcut()).await.unwrap_or(false) {
-            fast_path.reason = Some(crate::fast_path::NO_SHORTCUT.to_owned());
+        if fast_path.reason.is_none() {
+            let obstacle = self.plumbing.read(|plumber| plumber.shortcut_obstacle()).await.ok().flatten();
+            fast_path.reason = obstacle.map(|why| format!("the daemon carries what containers send: {why}"));
         }
         Status {
             health,

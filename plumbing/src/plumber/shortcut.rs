@@ -18,6 +18,11 @@ use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall, shortcut};
 /// them until the peers know the new daemon.
 const KEPT_FOR: Duration = Duration::from_secs(3);
 
+/// The reasons for which other firewalls rule the table out.
+const MUST_SEE: &str = "another firewall must see their packets";
+const LEGACY: &str = "iptables-legacy may filter their packets";
+const SAVED: &str = "on this kernel, nftables.service could not load a ruleset saved with the shortcut";
+
 /// The shortcut table and its desired state.
 #[derive(Debug)]
 pub(super) struct Shortcut {
@@ -33,8 +38,8 @@ pub(super) struct Shortcut {
     wanted: Option<String>,
     /// How the table is applied next; `None` once that has been tried.
     due: Option<Verification>,
-    /// Whether another firewall filters forwarded packets. It must see all of them, so there is no shortcut then.
-    is_blocked: bool,
+    /// Why another firewall of this host rules the table out, if one does.
+    blocked: Option<&'static str>,
     /// Why the last attempt failed.
     failure: Option<String>,
 }
@@ -52,7 +57,7 @@ impl Shortcut {
             kept: None,
             wanted: None,
             due: Some(Verification::Skip),
-            is_blocked: false,
+            blocked: None,
             failure: None,
         }
     }
@@ -62,15 +67,21 @@ impl Shortcut {
         self.due.is_some()
     }
 
-    /// Says whether containers' packets have to pass the host's IP stack.
-    pub(super) fn is_ruled_out(&self) -> bool {
-        !self.config.shortcut || self.is_blocked || self.failure.is_some()
+    /// Why containers' packets have to pass the host's IP stack, if they do.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        let off = (!self.config.shortcut).then_some("plumbing.shortcut is off");
+        // The further lines of an error of `nft` repeat the rule.
+        let failure = self.failure.as_deref().and_then(|cause| cause.lines().next());
+        off.or(self.blocked).or(failure).map(str::to_owned)
     }
 
     /// Notes whether another firewall must see the overlay's packets. If so, the table is removed at once.
     pub(super) fn set_blocked(&mut self, is_blocked: bool) {
-        self.is_blocked = is_blocked || firewall::legacy::may_have_filter() || firewall::saved::forbids_netdev();
-        if self.is_blocked {
+        self.blocked = is_blocked
+            .then_some(MUST_SEE)
+            .or_else(|| firewall::legacy::may_have_filter().then_some(LEGACY))
+            .or_else(|| firewall::saved::forbids_netdev().then_some(SAVED));
+        if self.blocked.is_some() {
             self.install(Verification::Skip);
         }
     }
@@ -131,17 +142,18 @@ impl Shortcut {
     pub(super) fn apply(&mut self) {
         let Some(verification) = self.due.take() else { return };
         (self.is_adopted, self.kept) = (false, None);
-        if self.wanted.is_some() && !self.is_blocked {
+        if self.wanted.is_some() && self.blocked.is_none() {
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
             let (ours, tun) = (&self.config.nft_table, &self.config.interface);
             let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
-            self.is_blocked = found.map_or(true, |text| firewall::forward::must_see(&tables(&text), ours, tun));
+            let must_see = found.map_or(true, |text| firewall::forward::must_see(&tables(&text), ours, tun));
+            self.blocked = must_see.then_some(MUST_SEE);
         }
         self.install(verification);
     }
 
     fn install(&mut self, verification: Verification) {
-        let mut result = match self.wanted.as_ref().filter(|_| !self.is_blocked) {
+        let mut result = match self.wanted.as_ref().filter(|_| self.blocked.is_none()) {
             Some(script) => {
                 self.may_exist = true;
                 self.table.ensure(script, verification).and_then(|_| self.table.cache_listing())
@@ -154,7 +166,7 @@ impl Shortcut {
         }
         let failure = result.err().map(|error| error.to_string());
         if let Some(cause) = failure.as_ref().filter(|cause| self.failure.as_ref() != Some(*cause)) {
-            tracing::info!(cause, "containers' packets take the longer way through the host's IP stack");
+            tracing::warn!(cause, "containers' packets take the longer way through the host's IP stack");
         }
         self.failure = failure;
     }

@@ -127,6 +127,38 @@ fn connects(from: &View, to: SocketAddr, limit: Duration) -> bool {
 }
 
 #[test]
+fn shortcut_carries_packets_with_the_newer_nft_and_status_says_what_rules_it_out() {
+    let Some(overlay) = start("cxshort", |_| {}) else { return };
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let Some(newest) = can_have("cxshort", Newest::on(lab.host("h1").unwrap())) else { return };
+    lab.stop_daemon("h1").unwrap();
+    newest.sh("nft flush ruleset").unwrap();
+    lab.start_daemon_under("h1", &Newest::WITH_NFT).unwrap();
+    until("the shortcut", || newest.sh("nft list table netdev overlay-shortcut").is_ok());
+    // `nft` would list an index as the name of its device, and then refuse a saved ruleset while that is absent.
+    let listing = newest.sh("nft list table netdev overlay-shortcut").unwrap();
+    assert!(!listing.contains("iface_index") && listing.contains("mod 1 "), "{listing}");
+
+    let (h1, near, far) = (lab.view("h1").unwrap(), overlay.container("h1c1"), overlay.container("h2c1"));
+    let forwarded = || {
+        sh(&h1, "awk '/^Ip: [0-9]/ { print $7 } /^Ip6OutForwDatagrams/ { print $2 }' /proc/net/snmp /proc/net/snmp6")
+    };
+    let exchange = |to: IpAddr| {
+        let server = Echo::start(far.view.namespace(), (to, 0).into()).unwrap();
+        assert!(connects(&near.view, server.address(), LIMIT), "{to}");
+    };
+    wait_reaches(&near.view, &far.v4.to_string());
+    let before = forwarded();
+    [far.v4.into(), far.v6.into()].into_iter().for_each(exchange);
+    assert_eq!(forwarded(), before, "packets passed the host's IP stack");
+
+    let reason = || overlay.status("h1").unwrap().fast_path.unwrap().reason.unwrap_or_default();
+    assert_eq!(reason(), "");
+    newest.sh("nft 'table inet other { chain c { type filter hook forward priority 0; policy drop; }; }'").unwrap();
+    until("the true reason", || reason().ends_with("containers send: another firewall must see their packets"));
+}
+
+#[test]
 fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_ours_is_replaced() {
     let Some(mut scene) = Scene::new("cxfwd") else { return };
     // A table that is replaced gets another handle.
