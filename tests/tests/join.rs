@@ -312,3 +312,17 @@ fn reinstalled_host_is_told_how_to_get_its_name_back() {
     lab.lab.ctl_ok("h1", &["node", "forget", "h2"]).unwrap();
     lab.lab.ctl_ok("h3", &join).unwrap();
 }
+
+#[test]
+fn founder_uses_jumbo_frames_like_a_host_that_joins() {
+    if !can_make_namespaces("jumbo") {
+        return;
+    }
+    let hosts: Vec<HostSpec> = HostSpec::numbered(2).into_iter().map(|host| host.with_mtu(9000)).collect();
+    let lab = Certified::standby_on(&lab_name("jumbo"), Binaries::for_tests().unwrap(), &hosts).unwrap();
+    let _logs = lab.lab.logs_on_failure();
+    // h1 has the very addresses by which a daemon asks for its default route.
+    lab.init("h2").unwrap();
+    lab.join("h1", "h2").unwrap();
+    assert_eq!(["h1", "h2"].map(|host| lab.status(host).unwrap().host.mtu), [8920, 8920]);
+}

@@ -133,10 +133,10 @@ fn tun_mtu(config: &Config, seen: impl Iterator<Item = SocketAddr>) -> Mtu {
     let mark = config.plumbing.mark_socket;
     let members: Vec<SocketAddr> = config.members.iter().filter_map(|member| member.endpoint).chain(seen).collect();
     let mtu = |to: &SocketAddr| route_to(*to, mark).ok().map(|route| route.mtu);
-    let smallest = members.iter().filter_map(mtu).min().or_else(|| ANYWHERE.iter().filter_map(mtu).min());
-    // Without a member to ask for, a route may be the loopback's: then a network card's usual MTU is the guess.
-    let guess = if members.is_empty() { Mtu::ETHERNET.get() } else { MAX_UNDERLAY_MTU };
-    sizes::tun_mtu(smallest.unwrap_or(Mtu::ETHERNET.get()).min(guess), &config.node.prefixes)
+    // The default route stands in for unknown members. A route to one of this host's own addresses has the loopback's MTU.
+    let by_default = || ANYWHERE.iter().filter_map(mtu).filter(|mtu| *mtu < u16::MAX).min();
+    let smallest = members.iter().filter_map(mtu).min().or_else(by_default).unwrap_or(Mtu::ETHERNET.get());
+    sizes::tun_mtu(smallest.min(MAX_UNDERLAY_MTU), &config.node.prefixes)
 }
 
 /// Runs this host as a member until it is told to stop, leaves, or a part of the daemon ends on its own.
