@@ -664,6 +664,7 @@ impl Plumber {
     pub async fn set_servers(&mut self, servers: Vec<OwnServer>) {
         self.publisher.set_servers(servers);
         self.reconcile(Scope::Routing).await;
+        self.publisher.forget_earlier_servers();
     }
 
     fn restrictions(&self) -> Restrictions {

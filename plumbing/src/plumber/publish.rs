@@ -21,7 +21,7 @@ use crate::netlink::{Kernel, KernelAddress, Link};
 use crate::nft::{Installation, Verification};
 use crate::ports::listeners::{Listener, conflicting, find, listeners};
 use crate::ports::table::OwnServer;
-use crate::ports::{Ended, Flow, Ports, Publication, forget, host_address, own, table};
+use crate::ports::{Ended, Flow, Ports, Publication, forget, forget_of_any_protocol, host_address, own, table};
 use crate::sysctl::Sysctl;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError};
 
@@ -78,6 +78,21 @@ impl Publisher {
     /// Sets the daemon's own servers for the next reconcile.
     pub(super) fn set_servers(&mut self, servers: Vec<OwnServer>) {
         self.own_servers = servers;
+    }
+
+    /// Makes the kernel forget flows that it leads to the ports of an earlier run. A client that keeps its source port and goes on
+    /// asking would never reach the new ones.
+    pub(super) fn forget_earlier_servers(&self) {
+        let servers = &self.own_servers;
+        let is_stale = |flow: &Flow| {
+            servers.iter().any(|server| flow.to == (server.address.ip(), server.asked).into())
+                && servers.iter().all(|server| flow.answers != server.address)
+        };
+        for ipv4 in servers.iter().map(|server| server.address.is_ipv4()).collect::<BTreeSet<bool>>() {
+            if let Err(error) = forget_of_any_protocol(ipv4, is_stale) {
+                tracing::warn!(cause = %error, "clients that asked an earlier run get no answer until they change their port");
+            }
+        }
     }
 
     /// Lists every published port.
