@@ -272,3 +272,30 @@ fn token_is_read_however_it_was_saved() {
         assert_eq!(code(&output), 0, "{saved:?}: {}", stderr(&output));
     }
 }
+
+#[test]
+fn unwise_choices_succeed_with_a_warning() {
+    let daemon = Daemon::current(|request| -> Answer {
+        let mut answers = answers::answer(request)?;
+        if let [Response::Membership(MembershipResponse::Joined(joined))] = answers.as_mut_slice() {
+            joined.name = "localhost".to_owned();
+        }
+        Ok(answers)
+    });
+    for (line, warning) in [
+        ("init prod --pool 10.42.0.0/16", "called localhost"),
+        ("join OVL1-GOOD", "called localhost"),
+        ("join OVL1-GOOD --name localhost", ""),
+        ("init prod --name h1 --pool 10.42.1.0/24,fd42::/48", "the pool 10.42.1.0/24 has room for this host alone"),
+        ("init prod --name h1 --pool 10.42.1.0/24,10.43.0.0/24", ""),
+        ("network create Shop", "Shop and shop are two networks"),
+        ("network create shop", ""),
+    ] {
+        let output = daemon.ctl(&line.split(' ').collect::<Vec<_>>());
+        let said = stderr(&output);
+        assert!(
+            code(&output) == 0 && said.contains(warning) && said.is_empty() == warning.is_empty(),
+            "{line}: {said}"
+        );
+    }
+}

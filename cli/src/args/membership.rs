@@ -28,8 +28,7 @@ pub(crate) struct Init {
     /// What happens to packets that no rule matches: open, members or deny.
     #[arg(long, default_value = "members")]
     pub(crate) policy: DefaultPolicy,
-    /// Take the pool also where it overlaps a network of this host, which nobody reaches any more from the addresses that both have,
-    /// or where it has room for this host alone.
+    /// Take the pool also where it overlaps a network of this host, which nobody reaches any more from the addresses that both have.
     #[arg(long)]
     pub(crate) force: bool,
 }

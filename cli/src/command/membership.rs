@@ -45,8 +45,16 @@ impl Context<'_> {
 
 pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
     let Init { cluster, pool, name, trusted_underlay, encapsulation, policy, force } = words;
-    let request = InitRequest { cluster, name, pool, trusted_underlay, encapsulation, policy, force };
-    let joined = joined(context, MembershipRequest::Init(request))?;
+    let is_named = name.is_some();
+    let request = InitRequest { cluster, name, pool: pool.clone(), trusted_underlay, encapsulation, policy, force };
+    let joined = joined(context, MembershipRequest::Init(request), is_named)?;
+    for own in &joined.prefixes {
+        if pool.contains(own) && pool.iter().all(|range| range.is_ipv4() != own.is_ipv4() || range == own) {
+            context.output.remark(&format!(
+                "the pool {own} has room for this host alone and cannot be changed later; for more hosts, begin again with a larger --pool"
+            ));
+        }
+    }
     await_member(context, INIT_LIMIT, Wait::Ready)?;
     let next =
         "`overlayctl invite` makes a token for the next host, `overlayctl ca export FILE` a backup of the authority";
@@ -56,7 +64,8 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
 pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {
     let Join { token, name, trusted_underlay, timeout, force } = words;
     let token = read_token(&token)?;
-    let joined = joined(context, MembershipRequest::Join { token, name, trusted_underlay, force })?;
+    let is_named = name.is_some();
+    let joined = joined(context, MembershipRequest::Join { token, name, trusted_underlay, force }, is_named)?;
     await_member(context, timeout, Wait::Packets)?;
     report(context, &joined, "`overlayctl endpoint add` attaches a container")
 }
@@ -200,11 +209,18 @@ fn tidy(bytes: &[u8]) -> String {
     text.lines().filter(|line| !line.starts_with("note: ")).flat_map(str::split_whitespace).collect()
 }
 
-fn joined(context: &mut Context<'_>, request: MembershipRequest) -> Result<Joined, Failure> {
-    match context.membership(request)? {
-        Response::Membership(MembershipResponse::Joined(joined)) => Ok(joined),
-        other => Err(unexpected(&other)),
+/// Makes this host a member. `is_named` says whether the user chose its name.
+fn joined(context: &mut Context<'_>, request: MembershipRequest, is_named: bool) -> Result<Joined, Failure> {
+    let joined = match context.membership(request)? {
+        Response::Membership(MembershipResponse::Joined(joined)) => joined,
+        other => return Err(unexpected(&other)),
+    };
+    if !is_named && joined.name == "localhost" {
+        context.output.remark(
+            "this machine has no name of its own, so the member is called localhost for good; --name gives another",
+        );
     }
+    Ok(joined)
 }
 
 fn report(context: &mut Context<'_>, joined: &Joined, next: &str) -> Outcome {

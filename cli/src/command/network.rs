@@ -1,7 +1,7 @@
 //! `overlayctl network`: networks of the cluster.
 
-use overlay_control::api::{ApiError, NetworkCreate, NetworkInfo, NetworkRequest, Request, Response};
-use overlay_control::codes::{Code, exit};
+use overlay_control::api::{NetworkCreate, NetworkInfo, NetworkRequest, Request, Response};
+use overlay_control::codes::exit;
 
 use super::Context;
 use crate::args::Network;
@@ -12,11 +12,15 @@ use crate::units;
 pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
     match verb {
         Network::Create(words) => {
-            refuse_lookalike(&ask(context, NetworkRequest::List)?, &words.name)?;
+            let warning = lookalike(&ask(context, NetworkRequest::List)?, &words.name);
             let done = format!("network {} made", words.name);
             let mode = words.mode.map(Into::into);
             let create = NetworkCreate { name: words.name, pool: words.pool, internal: words.internal, mode };
-            context.change(Request::Network(NetworkRequest::Create(create)), &done)
+            let code = context.change(Request::Network(NetworkRequest::Create(create)), &done)?;
+            if let Some(text) = warning {
+                context.output.remark(&text);
+            }
+            Ok(code)
         }
         Network::Rm { name } => {
             let done = format!("network {name} removed");
@@ -52,17 +56,12 @@ fn ask(context: &mut Context<'_>, request: NetworkRequest) -> Result<Vec<Network
     }
 }
 
-/// Refuses a new network whose name differs from another's only in case.
-fn refuse_lookalike(known: &[NetworkInfo], name: &str) -> Result<(), ApiError> {
-    match known.iter().find(|network| network.name.eq_ignore_ascii_case(name)) {
-        Some(other) if known.iter().all(|network| network.name != name) => Err(ApiError::new(
-            Code::Conflict,
-            format!("network {name} would differ from {} only in case", other.name),
-            "they would be two networks, and DNS could not tell them apart",
-            format!("write `{}` to take part in that network, or choose another name", other.name),
-        )),
-        _ => Ok(()),
-    }
+/// The warning for a new network whose name differs from another's only in case.
+fn lookalike(known: &[NetworkInfo], name: &str) -> Option<String> {
+    let other = &known.iter().find(|network| network.name.eq_ignore_ascii_case(name))?.name;
+    known.iter().all(|network| network.name != name).then(|| {
+        format!("{name} and {other} are two networks, which DNS cannot tell apart; `overlayctl network rm {name}` removes the new one")
+    })
 }
 
 fn kind(network: &NetworkInfo) -> String {

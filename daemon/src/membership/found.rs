@@ -42,9 +42,7 @@ pub(crate) fn found(
             request.cluster
         )));
     }
-    if !request.force {
-        check_room(&request.pool)?;
-    }
+    check_room(&request.pool)?;
     let mut pool = request.pool.clone();
     pool.sort_unstable();
     pool.dedup();
@@ -81,21 +79,19 @@ pub(crate) fn found(
     Ok((saved, issuer))
 }
 
-/// Refuses a pool that has no subnet for a second host in one of its families.
+/// Refuses a pool that has no subnet for a host in one of its families.
 fn check_room(pool: &[Prefix]) -> Result<(), ApiError> {
     let free = Slice::new(pool);
     for range in pool {
         let (family, len) = if range.is_ipv4() { (Family::V4, SUBNET_V4) } else { (Family::V6, SUBNET_V6) };
-        let (room, or) = match free.count(family, len) {
-            0 => ("no host", ""),
-            1 => ("this host alone", ", or add --force for a cluster of one host"),
-            _ => continue,
-        };
+        if free.count(family, len) > 0 {
+            continue;
+        }
         return Err(ApiError::new(
             Code::Invalid,
-            format!("the pool {range} has room for {room}"),
+            format!("the pool {range} has room for no host"),
             format!("each host takes a /{len}, and the pool cannot be changed later"),
-            format!("give a larger --pool (a /{} holds 256 hosts){or}; nothing was changed", len - 8),
+            format!("give a larger --pool (a /{} holds 256 hosts); nothing was changed", len - 8),
         ));
     }
     Ok(())

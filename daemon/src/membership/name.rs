@@ -17,7 +17,7 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     let machine = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = match asked {
         Some(name) => name.to_owned(),
-        None => default_name(&machine())?,
+        None => tidy(&machine()),
     };
     let good = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     if name.is_empty()
@@ -34,20 +34,6 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
         ));
     }
     Ok(name)
-}
-
-/// The name that a machine's host name gives. `localhost` is what machines without a name are called.
-fn default_name(machine: &str) -> Result<String, ApiError> {
-    let name = tidy(machine);
-    if name != "localhost" {
-        return Ok(name);
-    }
-    Err(ApiError::new(
-        Code::Invalid,
-        "this machine has no name of its own",
-        "its host name is `localhost`, and a member keeps its name for as long as it is one",
-        "give one with --name, or set one with `hostnamectl set-hostname NAME`; nothing was changed",
-    ))
 }
 
 fn tidy(machine: &str) -> String {
@@ -114,13 +100,6 @@ mod tests {
         std::fs::write(&path, "").expect("writable");
         let made = identity_or_new(&path).expect("made").host_id();
         assert_eq!(identity_or_new(&path).expect("read").host_id(), made);
-    }
-
-    #[test]
-    fn localhost_is_a_name_only_when_asked_for() {
-        assert!(default_name("localhost.localdomain\n").expect_err("no name").next.contains("--name"));
-        assert_eq!(default_name("web1\n").expect("a name"), "web1");
-        assert_eq!(host_name(Some("localhost")).expect("asked for"), "localhost");
     }
 
     #[test]

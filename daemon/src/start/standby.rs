@@ -546,17 +546,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pool_without_room_for_a_second_host_is_taken_by_force_alone() {
+    async fn pool_needs_room_for_one_host() {
         let place = tempfile::tempdir().expect("a directory");
         let (standby, paths) = standby(place.path());
         std::fs::write(&standby.config_path, paths).expect("writable");
         let mut both = request(FREE);
-        both.pool.push("fd42::/64".parse().expect("a prefix"));
-        for small in [request("198.18.0.0/24"), both] {
+        both.pool.push("fd42::/65".parse().expect("a prefix"));
+        for small in [request("198.18.0.0/25"), both] {
             let refused = standby.init(small).await.expect_err("too small");
-            assert!(refused.what.ends_with("has room for this host alone"), "{refused}");
+            assert!(refused.what.ends_with("has room for no host"), "{refused}");
         }
-        standby.init(InitRequest { force: true, ..request("198.18.0.0/24") }).await.expect("asked for");
+        standby.init(request("198.18.0.0/24")).await.expect("room for this host");
     }
 
     #[tokio::test]
