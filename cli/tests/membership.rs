@@ -266,7 +266,8 @@ fn token_is_read_however_it_was_saved() {
     let (daemon, file) = (gatekeeper("OVL1-GOOD"), directory.path().join("token"));
     let utf16 = "\u{feff}OVL1-GOOD\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     let texts = ["\u{feff}OVL1-GOOD", "OVL1-\r\n  GOOD\n", "OVL1-GOOD\r\nnote: the token is valid for 60 min\r\n"];
-    for saved in texts.map(Vec::from).into_iter().chain([utf16]) {
+    let quoted = ["\"OVL1-GOOD\"\n", "'OVL1-GOOD'", "`OVL1-GOOD`", "“OVL1-GOOD”", "„OVL1-GOOD“", "« OVL1-GOOD »"];
+    for saved in texts.into_iter().chain(quoted).map(Vec::from).chain([utf16]) {
         std::fs::write(&file, &saved).expect("written");
         let output = daemon.ctl(&["join", &format!("@{}", file.display())]);
         assert_eq!(code(&output), 0, "{saved:?}: {}", stderr(&output));

@@ -200,13 +200,15 @@ fn read_token(text: &str) -> Result<SecretText, Failure> {
     Ok(SecretText::new(tidy(&token)))
 }
 
-/// Strips what editors, mail and terminals add to a token: a byte order mark, UTF-16 zero bytes, line breaks, and the
-/// notes that `invite` prints. The token's checksum catches any other damage.
+/// Strips what editors, mail and terminals add to a token: a byte order mark, UTF-16 zero bytes, line breaks, quotes, and
+/// the notes that `invite` prints. The token's checksum catches any other damage.
 fn tidy(bytes: &[u8]) -> String {
     let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
     let bytes = marks.iter().find_map(|mark| bytes.strip_prefix(*mark)).unwrap_or(bytes);
     let text = String::from_utf8_lossy(bytes).replace('\0', "");
-    text.lines().filter(|line| !line.starts_with("note: ")).flat_map(str::split_whitespace).collect()
+    let token: String =
+        text.lines().filter(|line| !line.starts_with("note: ")).flat_map(str::split_whitespace).collect();
+    token.trim_matches(|c| "\"'`‘’‚“”„«»‹›".contains(c)).to_owned()
 }
 
 /// Makes this host a member. `is_named` says whether the user chose its name.
