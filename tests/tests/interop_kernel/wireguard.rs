@@ -80,7 +80,8 @@ fn preshared_key_must_be_the_same_on_both_sides() {
     let ours = "/run/overlay/kernel.psk";
     let with = format!("{THEIR_ENDPOINT}\npreshared_key_file = \"{ours}\"");
     let write = |kernel: &Kernel, key: &str| {
-        let script = format!("umask 077; echo {} > {ours}", key.trim());
+        // The daemon may read the file at any moment, and must not find it empty.
+        let script = format!("umask 077; echo {} > {ours}.new && mv {ours}.new {ours}", key.trim());
         assert!(kernel.foreign.lab.exec("h1", &["sh", "-c", &script]).unwrap().status.success());
     };
     let wrong = device.kernel.run("wg genpsk");

@@ -53,7 +53,9 @@ fn comes_true(what: &str, mut condition: impl FnMut() -> bool) {
 fn preshared_key(foreign: &Foreign, host: &str, name: &str) -> (String, String) {
     let (ours, theirs) = (format!("/run/overlay/{name}.psk"), format!("/run/{name}.psk"));
     let h1 = foreign.lab.host("h1").unwrap();
-    run_in(h1.view(), &["sh", "-c", &format!("umask 077; wg genpsk > {ours}")]).unwrap();
+    // The daemon may read an earlier key of this name at any moment, and must not find the file empty.
+    let script = format!("umask 077; wg genpsk > {ours}.new; mv {ours}.new {ours}");
+    run_in(h1.view(), &["sh", "-ec", &script]).unwrap();
     std::fs::copy(h1.path(&ours), foreign.lab.host(host).unwrap().path(&theirs)).unwrap();
     (ours, theirs)
 }
