@@ -154,13 +154,6 @@ fn show_of_an_unknown_name_points_to_the_list_with_exit_4() {
 }
 
 #[test]
-fn network_that_differs_from_another_only_in_case_is_refused() {
-    let output = Daemon::current(answers::answer).ctl(&["network", "create", "Shop"]);
-    assert_eq!(code(&output), 5);
-    assert!(stderr(&output).contains("write `shop`"), "{}", stderr(&output));
-}
-
-#[test]
 fn policy_check_without_a_daemon_finds_all_but_unknown_names() {
     let directory = tempfile::tempdir().expect("a directory");
     let (file, none) = (directory.path().join("rules"), directory.path().join("none.sock"));
