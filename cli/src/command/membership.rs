@@ -219,7 +219,7 @@ fn joined(context: &mut Context<'_>, request: MembershipRequest, is_named: bool)
     };
     if !is_named && joined.name == "localhost" {
         context.output.remark(
-            "this machine has no name of its own, so the member is called localhost for good; --name gives another",
+            "this host is called localhost in the cluster too; to rename it, leave and repeat the command with --name",
         );
     }
     Ok(joined)

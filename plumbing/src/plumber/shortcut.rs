@@ -47,7 +47,7 @@ pub(super) struct Shortcut {
 impl Shortcut {
     pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
         let tables = vec![("netdev", shortcut::table(&config))];
-        let table = Installation::new("install the short way of containers' packets", tables);
+        let table = Installation::new("install the shortcut", tables);
         Self {
             config,
             kernel,
