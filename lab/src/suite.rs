@@ -16,10 +16,11 @@ mod tests;
 mod times;
 mod usage;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use overlay_netns_harness::{clean, target_directory, workspace};
 use std::collections::VecDeque;
+use std::fs::{File, TryLockError};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -86,6 +87,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         print!("{}", record.table_of(chosen.iter().map(Tests::name)));
         return Ok(ExitCode::SUCCESS);
     }
+    let _alone = lock_logs()?;
     let (mut suite, labs_before) = (Suite::new(record)?, clean::labs());
     let mut jobs = if options.is_whole() { lints::compiling(lints::are_in_the_build())? } else { Vec::new() };
     if let Some(built) = suite.phase("build", |suite| suite.build(options, &chosen)) {
@@ -119,10 +121,24 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 
 /// Runs the checks that read and compile the source, without tests.
 pub(crate) fn check() -> Result<ExitCode> {
+    let _alone = lock_logs()?;
     let mut suite = Suite::new(Times::on_record()?)?;
     suite.quick_checks();
     suite.crowd(lints::compiling(false)?)?;
     Ok(suite.finish())
+}
+
+/// Refuses a second run in this build directory while the file is open. Each run begins by removing the logs of the last.
+fn lock_logs() -> Result<File> {
+    let path = target_directory()?.join("test-logs.lock");
+    let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            bail!("another `cargo lab test` or `check` is running in this build directory\nnext: wait until it ends")
+        }
+        Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("locking {}", path.display())),
+    }
 }
 
 /// One run.
