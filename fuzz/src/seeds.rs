@@ -7,6 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
+use overlay_wire::gossip::document::PieceMessage;
 use overlay_wire::gossip::identities::{Identities, place};
 use overlay_wire::gossip::message::{Message, PlainStatus, RouteVerdict, VersionEntry};
 use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
@@ -265,6 +266,7 @@ const POD: &[u8] = b"\x02\x04shop\x03web\0\x02\x01\x03web\0\0\x04tier\0\0\x01\x0
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let key = record().key;
     let entries = vec![VersionEntry { key, version: 5, hash: 6 }];
+    let document = RecordKey { kind: RecordKind::DOCUMENT, shard: RecordKind::NAMES.0, ..key };
     let pieces = [Piece::cut(V4.0, 5, POD), Piece::cut(V6.0, 6, &[9; 64])].concat();
     let all = vec![
         ("probe", Message::Probe { nonce: 1, plain: PlainStatus::Gre }),
@@ -288,6 +290,8 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ("trace", Message::Trace { nonce: 1, answer: trace_answer() }),
         ("pod-request", Message::Pods(PodMessage::Request([V4.0, V6.0].into()))),
         ("pod-update", Message::Pods(PodMessage::Records { occasion: Occasion::Update, version: 7, pieces })),
+        ("piece-request", Message::Pieces(PieceMessage::Request(document, vec![[7; 32]; 2]))),
+        ("piece", Message::Pieces(PieceMessage::Piece(document, vec![7; 40]))),
         ("pod-ack", Message::Pods(PodMessage::Ack { version: 7, addresses: [V4.0].into() })),
     ];
     let encode = |message: Message| {
@@ -348,7 +352,7 @@ fn identities() -> Vec<u8> {
         (address("10.42.1.6"), Labels::new()),
         (address("fd42:0:0:1::4"), labels("web")),
     ]);
-    place(&[], &identities).0[0].encode().expect("a seed body fits")
+    place(&[], &identities).pieces[0].encode().expect("a seed body fits")
 }
 
 fn networks() -> NetworksBody {

@@ -20,7 +20,7 @@ pub struct HostLabels {
 }
 
 impl HostLabels {
-    fn get(&self, address: IpAddr) -> Option<&Arc<Labels>> {
+    pub(crate) fn get(&self, address: IpAddr) -> Option<&Arc<Labels>> {
         let at = self.addresses.binary_search_by_key(&address, |(address, _)| *address).ok()?;
         self.addresses.get(at).map(|(_, labels)| labels)
     }

@@ -21,6 +21,10 @@ use serde::{Deserialize, Serialize};
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 /// How many revisions are available for rollback.
 pub const HISTORY: usize = 16;
+/// The most bytes of rules in those revisions together; the oldest make room.
+pub const HISTORY_BYTES: usize = 4 << 20;
+/// The beginning of a text that only names a policy by its hash, because the policy is too long for records.
+pub(crate) const NOTICE: &str = "overlay policy 2\ndocument ";
 /// How long to wait before retrying rules that the kernel refused.
 const RETRY: Duration = Duration::from_secs(30);
 
@@ -52,6 +56,13 @@ pub struct ClusterPolicy {
     pub author: HostId,
     /// The text.
     pub text: String,
+}
+
+impl ClusterPolicy {
+    /// Whether the text only names the policy. An older release may have saved such a one.
+    pub(crate) fn is_notice(&self) -> bool {
+        self.text.starts_with(NOTICE)
+    }
 }
 
 /// Rules and their revision. If there are no rules, each host's own policy applies.
@@ -241,8 +252,10 @@ impl PolicyTracker {
     /// Restores saved state. The time left in a running trial is taken from the wall clock.
     #[must_use]
     pub fn restore(saved: SavedPolicy, unix_now: u64, now: Instant) -> Self {
-        let newest =
-            saved.newest.map(|policy| Revision::restore(policy, saved.deadline, saved.has_lapsed, unix_now, now));
+        let newest = saved
+            .newest
+            .filter(|policy| !policy.is_notice())
+            .map(|policy| Revision::restore(policy, saved.deadline, saved.has_lapsed, unix_now, now));
         let replaced = saved.replaced.into_iter();
         let replaced =
             replaced.map(|trial| Revision::restore(trial.policy, trial.deadline, false, unix_now, now)).collect();
@@ -300,7 +313,12 @@ impl PolicyTracker {
                 rules: document.rules.clone(),
             });
             self.history.sort_by_key(|past| past.revision);
-            let surplus = self.history.len().saturating_sub(HISTORY);
+            let mut bytes = 0;
+            let fitting = self.history.iter().rev().take(HISTORY).take_while(|past| {
+                bytes += past.rules.as_ref().map_or(0, String::len);
+                bytes <= HISTORY_BYTES
+            });
+            let surplus = self.history.len() - fitting.count();
             self.history.drain(..surplus);
         }
         let trial = document.as_ref().ok().and_then(|document| document.trial.as_ref());

@@ -84,6 +84,11 @@ pub enum Refusal {
         /// The rule that decided.
         rule: Rule,
     },
+    /// Another gateway of the same network is in use. This one takes over when that does not answer.
+    Standby {
+        /// The name of the gateway in use.
+        for_name: String,
+    },
     /// Loopback, link-local, multicast or another range that is never routed.
     Reserved,
     /// The claimant has exceeded its prefix limit.
@@ -201,6 +206,7 @@ impl Rib {
 impl Refused {
     fn new(claim: &Claim) -> Option<Self> {
         match (&claim.refusal, claim.owner) {
+            (Some(Refusal::Standby { .. }), _) => None,
             (Some(_), Owner::Member(owner)) => {
                 Some(Self { owner, claim: claim.clone(), missing_line: explain::missing_line(claim) })
             }
@@ -214,7 +220,7 @@ impl Claim {
     #[must_use]
     pub fn verdict(&self) -> RouteVerdict {
         match &self.refusal {
-            None => RouteVerdict::Accepted,
+            None | Some(Refusal::Standby { .. }) => RouteVerdict::Accepted,
             Some(Refusal::OutsideAllow) => RouteVerdict::OutsideAllow,
             Some(Refusal::TooLong { .. }) => RouteVerdict::TooLong,
             Some(Refusal::Lost {

@@ -343,4 +343,17 @@ mod tests {
             Some("definition")
         );
     }
+
+    #[test]
+    fn ninth_host_and_seventeenth_range_are_refused() {
+        let hosts = |count: u8| (0..count).map(|n| format!("h{n}")).collect();
+        let ranges = |count: u8| (0..count).map(|n| Prefix::host([198, 51, 100, n].into())).collect();
+        let addresses = vec![[192, 0, 2, 9].into(), "2001:db8::9".parse().unwrap()];
+        let full = Exit { addresses, gateways: hosts(8), to: ranges(16), except: ranges(16) };
+        let field = |exit: Exit| exit.check().err().map(|error| error.field);
+        assert_eq!(field(full.clone()), None);
+        assert_eq!(field(Exit { gateways: hosts(9), ..full.clone() }), Some("hosts"));
+        assert_eq!(field(Exit { to: ranges(17), ..full.clone() }), Some("to"));
+        assert!(field(Exit { except: ranges(17), ..full }).is_some());
+    }
 }

@@ -149,6 +149,12 @@ impl Prefix {
         Some(from_bits(to_bits(self.addr) | host, self.is_ipv4()))
     }
 
+    /// The address of the host that owns this prefix, which is also its containers' gateway: the first behind the network address.
+    #[must_use]
+    pub fn host_address(&self) -> IpAddr {
+        self.nth(1).unwrap_or(self.addr)
+    }
+
     /// The network address left-aligned in 128 bits (an IPv4 address fills the upper 32).
     #[must_use]
     pub fn bits(&self) -> u128 {

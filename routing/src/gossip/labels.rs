@@ -9,17 +9,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_wire::gossip::document::Shards;
 use overlay_wire::gossip::identities::Identities as Published;
-use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
 use overlay_wire::gossip::{IdentitiesBody, Labels, Message, Record, RecordKey, RecordKind};
 use overlay_wire::membership::Serial;
 use overlay_wire::{HostId, Prefix};
 
 use super::config::OwnHost;
+use super::documents::document_key;
 use super::membership::Authority;
 use super::networks::host_addresses;
 use super::outbox::Outbox;
 use super::peer::Peer;
+use super::remainders::{MoreLabels, Remainders, are_shortened, shorten_labels, whole_labels};
 use super::sources::Sources;
 use super::spread::record_messages;
 use super::store::Store;
@@ -32,6 +34,8 @@ use crate::rib::{Claim, ClaimSource, Rib};
 
 /// How many members a new record is sent to immediately.
 const DIRECT_MEMBERS: usize = 16;
+/// The shards that are records.
+const SHARDS: std::ops::Range<u16> = 0..Shards::known(RecordKind::IDENTITIES).in_records as u16;
 /// The minimum interval between two requests to one member.
 const ASK_GAP: Duration = Duration::from_secs(1);
 
@@ -49,7 +53,11 @@ pub(super) struct LabelTable {
     members: BTreeMap<HostId, (Stamp, Arc<HostLabels>)>,
     own: Arc<HostLabels>,
     /// The labels of this host's containers, as the driver gave them.
+    given: Published,
+    /// The same, shortened to fit records and messages.
     published: Published,
+    /// The keys that shortened labels keep first.
+    preferred: BTreeSet<String>,
     /// The labels that members have sent by subscription.
     received: BTreeMap<(HostId, IpAddr), Arc<Labels>>,
     /// Local addresses whose labels are not known yet.
@@ -82,17 +90,37 @@ impl LabelTable {
         &self.all
     }
 
-    /// The labels of this host's containers.
+    /// The labels of this host's containers, shortened to fit records and messages.
     pub(super) fn own(&self) -> &Published {
         &self.published
     }
 
-    /// Replaces the labels of this host's containers, with effect from the next rebuild. Returns the addresses that have changed.
-    pub(super) fn set_own(&mut self, labels: &Published) -> Vec<IpAddr> {
-        let before = std::mem::replace(&mut self.published, labels.clone());
-        let gone = before.keys().filter(|address| !labels.contains_key(address));
-        let different = labels.iter().filter(|(address, labels)| before.get(address) != Some(labels));
-        gone.chain(different.map(|(address, _)| address)).copied().collect()
+    /// Replaces the labels of this host's containers, with effect from the next rebuild. Returns the addresses that have changed, and
+    /// the labels that [`Self::own`] lacks.
+    pub(super) fn set_own(&mut self, given: &Published) -> (Vec<IpAddr>, Remainders) {
+        let mut changed: Vec<IpAddr> = self.given.keys().filter(|it| !given.contains_key(it)).copied().collect();
+        for address in &changed {
+            self.given.remove(address);
+            self.published.remove(address);
+        }
+        let mut remainders = Remainders::new();
+        for (address, labels) in given {
+            if self.given.get(address) != Some(labels) {
+                self.given.insert(*address, labels.clone());
+            }
+            let short = shorten_labels(labels, &self.preferred, &mut remainders);
+            if self.published.get(address) != Some(&short) {
+                self.published.insert(*address, short.into_owned());
+                changed.push(*address);
+            }
+        }
+        (changed, remainders)
+    }
+
+    /// Sets the keys that shortened labels keep first. Returns this host's labels if they have to be published again.
+    pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<Published> {
+        let is_new = std::mem::replace(&mut self.preferred, keys) != self.preferred;
+        (is_new && self.published.values().any(are_shortened)).then(|| self.given.clone())
     }
 
     /// Puts the labels of this host's containers in force without a rebuild, which takes a pass over all members.
@@ -199,11 +227,15 @@ impl LabelTable {
     }
 
     fn own_labels(&self, own_host: &OwnHost, trust: &Trust) -> HostLabels {
+        let shared = |address: IpAddr, labels: &Labels| {
+            let unchanged = self.own.get(address).filter(|before| ***before == *labels);
+            unchanged.cloned().unwrap_or_else(|| Arc::new(labels.clone()))
+        };
         let mut found: BTreeMap<IpAddr, Arc<Labels>> = self
-            .published
+            .given
             .iter()
             .filter(|(address, _)| own_host.prefixes.iter().any(|prefix| prefix.contains(**address)))
-            .map(|(address, labels)| (*address, Arc::new(labels.clone())))
+            .map(|(address, labels)| (*address, shared(*address, labels)))
             .collect();
         let certificate = trust.certificate();
         let of_host = Arc::new(certificate.map(|own| own.certificate.labels.clone()).unwrap_or_default());
@@ -223,15 +255,15 @@ pub(super) fn send_at_once(transport: &mut Transport, records: &[Record]) {
 
 fn send_records(transport: &mut Transport, member: HostId, records: Vec<Record>) {
     if let Some(peer) = transport.peers.get_mut(&member) {
-        peer.labels.sent.extend(records.iter().map(|record| (record.key.shard, record.version)));
+        let of_labels = records.iter().filter(|record| record.key.kind == RecordKind::IDENTITIES);
+        peer.labels.sent.extend(of_labels.map(|record| (record.key.shard, record.version)));
     }
     record_messages(records).iter().for_each(|message| transport.send(member, message));
 }
 
 /// Sends a member the record with the labels of an address, unless it was sent before.
 pub(super) fn send_for_address(transport: &mut Transport, store: &Store, member: HostId, address: IpAddr) {
-    let shards = 0..MAX_IDENTITY_SHARDS as u16;
-    let records = shards
+    let records = SHARDS
         .map_while(|shard| store.get(&RecordKey { shard, owner: transport.host(), kind: RecordKind::IDENTITIES }));
     let mut holding =
         records.filter(|record| IdentitiesBody::decode(&record.body).is_ok_and(|body| body.contains(address)));
@@ -250,7 +282,8 @@ pub(super) fn request(transport: &mut Transport, member: HostId, now: Instant) {
     }
     peer.labels.asked = Some(now);
     let key = |shard| RecordKey { owner: member, kind: RecordKind::IDENTITIES, shard };
-    transport.send(member, &Message::Want((0..MAX_IDENTITY_SHARDS as u16).map(key).collect()));
+    let documents = [RecordKind::IDENTITIES, RecordKind::MORE_LABELS].map(|kind| document_key(member, kind));
+    transport.send(member, &Message::Want(documents.into_iter().chain(SHARDS.map(key)).collect()));
 }
 
 fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
@@ -263,7 +296,8 @@ fn stamp_of(store: &Store, peer: &Peer) -> Stamp {
         Authority::Static => None,
         Authority::Certificate(certificate) => Some(certificate.certificate.serial),
     };
-    (store.of_kind(peer.host, RecordKind::IDENTITIES).map(stamp).collect(), serial)
+    let records = [RecordKind::IDENTITIES, RecordKind::MORE_LABELS].map(|kind| store.of_kind(peer.host, kind));
+    (records.into_iter().flatten().map(stamp).collect(), serial)
 }
 
 /// The labels of a member's addresses, and the addresses that it does not own or may not label.
@@ -295,11 +329,19 @@ fn labels_of<'a>(
     }
     let received = received.filter(|(address, _)| rib.owner(*address) == owner);
     found.extend(received.map(|(address, labels)| (address, (0, Arc::clone(labels)))));
+    // An address stays unknown until all its labels are here, or it could escape a rule that denies.
+    let remainders = store.table::<MoreLabels>(peer.host);
+    let whole = |(address, (_, labels)): (IpAddr, (u64, Arc<Labels>))| {
+        if hosts.contains(&address) || !are_shortened(&labels) {
+            return Some((address, labels));
+        }
+        Some((address, Arc::new(whole_labels(Labels::clone(&labels), &remainders)?)))
+    };
     let of_host = match &peer.authority {
         Authority::Static => Arc::default(),
         Authority::Certificate(certificate) => Arc::new(certificate.certificate.labels.clone()),
     };
-    found.extend(hosts.into_iter().map(|address| (address, (0, Arc::clone(&of_host)))));
-    let addresses = found.into_iter().map(|(address, (_, labels))| (address, labels)).collect();
+    found.extend(hosts.iter().map(|address| (*address, (0, Arc::clone(&of_host)))));
+    let addresses = found.into_iter().filter_map(whole).collect();
     (HostLabels { addresses }, refused)
 }

@@ -7,10 +7,13 @@
 //! [`Gossip`] only coordinates. Each of its fields is a part that owns its state and deadlines and borrows whatever
 //! else it needs. No part calls back into [`Gossip`]: when another part has to act, it says so in its return value.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_wire::Prefix;
 use overlay_wire::gossip::RecordKind;
+use overlay_wire::gossip::pieces::Placed;
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
@@ -19,6 +22,7 @@ mod config;
 mod contact;
 mod coordinator;
 mod detect;
+mod documents;
 mod issuers;
 mod labels;
 mod limiter;
@@ -36,6 +40,7 @@ mod policy;
 mod publish;
 mod reflexive;
 mod reissued;
+mod remainders;
 mod renewal;
 mod reunion;
 mod services;
@@ -58,6 +63,8 @@ pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
 pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
+pub use coordinator::Shortfalls;
+pub use documents::MissingDocument;
 pub use limiter::Shares;
 pub use membership::{Authority, Introduction, Membership, Standing};
 pub use paths::DataPath;
@@ -69,6 +76,7 @@ pub use view::{DownReason, GossipCounters, GossipEvent, MemberState, MemberView}
 use check::Questions;
 use contact::Contacts;
 use detect::Detector;
+use documents::Documents;
 use issuers::IssuerRole;
 use local::LocalHost;
 use pods::PodExchange;
@@ -104,7 +112,12 @@ pub struct Gossip {
     detector: Detector,
     questions: Questions,
     reflexive: Reflexive,
+    /// The networks of this host's own links.
+    links: Vec<Prefix>,
     publisher: Publisher,
+    /// The bodies that this host has published of each sharded kind.
+    shards: BTreeMap<RecordKind, Placed<Vec<u8>>>,
+    documents: Documents,
     spreader: Spreader,
     verdicts: VerdictPoller,
     trust: Trust,
@@ -138,7 +151,10 @@ impl Gossip {
             detector: Detector::new(local.host),
             questions: Questions::default(),
             reflexive: Reflexive::default(),
+            links: Vec::new(),
             publisher: Publisher::new(Arc::clone(&local), config.own),
+            shards: BTreeMap::new(),
+            documents: Documents::new(now),
             spreader: Spreader::new(now),
             verdicts: VerdictPoller::new(now),
             trust: Trust::new(Arc::clone(&local)),

@@ -23,7 +23,7 @@ pub(super) fn collect(
 ) -> BTreeMap<HostId, ContainerNames> {
     let mut found: BTreeMap<HostId, ContainerNames> = BTreeMap::new();
     for peer in peers.values() {
-        let records = store.of_owner(peer.host).filter(|record| record.key.kind == RecordKind::NAMES);
+        let records = store.of_kind(peer.host, RecordKind::NAMES);
         for body in records.filter_map(|record| NamesBody::decode(&record.body).ok()) {
             for (name, addresses) in body.names {
                 let owned = addresses.into_iter().filter(|ip| rib.owner(*ip) == Some(Owner::Member(peer.host)));

@@ -80,5 +80,5 @@ impl NetworkTable {
 
 /// The addresses that are set aside for the host itself: the first after the network address of each of its prefixes.
 pub(super) fn host_addresses(prefixes: &[Prefix]) -> impl Iterator<Item = IpAddr> + '_ {
-    prefixes.iter().map(|prefix| prefix.nth(1).unwrap_or_else(|| prefix.addr()))
+    prefixes.iter().map(Prefix::host_address)
 }

@@ -9,17 +9,17 @@
 //! paths.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, Message, Record};
+use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
 use super::membership::Authority;
 use super::peer::{MAX_CANDIDATES, Peer};
 use super::peers::Peers;
-use super::reflexive::Reflexive;
+use super::reflexive::{Reflexive, is_private};
 use super::transport::Transport;
 use super::view::{GossipEvent, MemberState};
 
@@ -80,12 +80,16 @@ pub(super) struct Paths {
     moved: Option<Instant>,
     /// When first contact was made, at whichever address answered first.
     met: Option<Instant>,
+    /// Its address on a private link that this host shares, for as long as that answers.
+    near: Option<SocketAddr>,
+    /// When such an address is next probed.
+    next_near: Option<Instant>,
 }
 
 impl Paths {
     /// Notes that first contact was made.
     pub(super) fn meet(&mut self, now: Instant) {
-        (self.met, self.next_return) = (Some(now), None);
+        (self.met, self.next_return, self.next_near) = (Some(now), None, None);
     }
 
     /// Avoids an address that loses packets, for twice as long as before if the last return to it failed.
@@ -128,12 +132,23 @@ enum Purpose {
     Settle,
     /// This is one of several answers needed before switching to the address.
     Return,
+    /// Prefer this address from now on, because it is on a shared link.
+    Near,
 }
 
 impl Peer {
-    /// The address to use for as long as it answers: the first one configured or published.
+    /// The address to use for as long as it answers: the configured one, then one on a shared link, then the first published.
     fn preferred(&self) -> Option<SocketAddr> {
-        self.member.endpoints.first().or(self.published.first()).copied()
+        let near = self.paths.near.as_ref().filter(|near| self.published.contains(near));
+        self.member.endpoints.first().or(near).or(self.published.first()).copied()
+    }
+
+    /// Its private address in one of these networks, unless it prefers another private address or another family.
+    fn address_on(&self, links: &[Prefix]) -> Option<SocketAddr> {
+        let first =
+            self.published.first().filter(|first| self.member.endpoints.is_empty() && !is_private(first.ip()))?;
+        let is_near = |ip: IpAddr| is_private(ip) && links.iter().any(|link| link.contains(ip));
+        self.published.iter().find(|at| at.is_ipv4() == first.is_ipv4() && is_near(at.ip())).copied()
     }
 
     /// Whether this is the address at which the member sees this host over the path in use.
@@ -222,6 +237,10 @@ pub(super) fn handle_path_ack(
     }
     let proven = match trial.purpose {
         Purpose::Detour | Purpose::Settle => true,
+        Purpose::Near => {
+            (peer.paths.near, peer.paths.next_return, peer.paths.answers) = (Some(from), None, 0);
+            false
+        }
         Purpose::Return => {
             peer.paths.answers += 1;
             peer.paths.answers >= RETURN_AFTER && peer.preferred() == Some(from)
@@ -288,6 +307,25 @@ pub(super) fn return_tick(transport: &mut Transport, now: Instant) {
     due.into_iter().for_each(|(_, host, home)| probe_preferred(transport, host, home, now));
 }
 
+/// Probes members' addresses in the networks of this host's own links. Many sites use the same private range, so such an address is
+/// preferred only once it has answered.
+pub(super) fn near_tick(transport: &mut Transport, links: &[Prefix], now: Instant) {
+    let due = |peer: &Peer| {
+        let is_due = peer.state == MemberState::Up && peer.paths.next_near.is_none_or(|at| at <= now);
+        let near = peer.address_on(links).filter(|near| is_due && peer.paths.near != Some(*near))?;
+        Some((peer.host, near))
+    };
+    let most = 1 + transport.peers.len() / MEMBERS_PER_RETURN_PROBE;
+    let due: Vec<(HostId, SocketAddr)> = transport.peers.values().filter_map(due).take(most).collect();
+    for (host, near) in due {
+        if let Some(paths) = transport.peers.get_mut(&host).map(|peer| &mut peer.paths) {
+            let known_for = paths.met.map_or(NEW_FOR, |met| now.saturating_duration_since(met));
+            paths.next_near = Some(now + known_for.min(RETURN_PAUSE.1));
+        }
+        try_path(transport, host, near, Purpose::Near, now);
+    }
+}
+
 fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, now: Instant) {
     let mut purpose = Purpose::Return;
     if let Some(peer) = transport.peers.get_mut(&host) {
@@ -300,6 +338,7 @@ fn probe_preferred(transport: &mut Transport, host: HostId, home: SocketAddr, no
         } else {
             if paths.trials.iter().any(|trial| trial.purpose == Purpose::Return) || paths.return_pause.is_zero() {
                 // The last one was not answered, or this is the first.
+                paths.near.take_if(|_| !paths.return_pause.is_zero());
                 paths.answers = 0;
                 paths.return_pause = (paths.return_pause * 2).clamp(RETURN_PAUSE.0, RETURN_PAUSE.1);
             } else {

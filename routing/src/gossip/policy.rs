@@ -3,14 +3,20 @@
 //! The greatest (revision, hash) whose pieces have all arrived wins. A revision too high to have been reached honestly
 //! ranks below all others ([`crate::policy::rank`]). While a newer policy is still arriving, the previous one stays in
 //! force.
+//!
+//! A text that is too long for the records travels in a document. The records then hold a notice with its hash, under the same revision.
+//! Releases without documents refuse the notice as a policy of a newer format, keep their rules, and say so.
 
 use std::time::Instant;
 
 use blake2::{Blake2s256, Digest};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::BodyError;
+use overlay_wire::gossip::record::MAX_BODY_BYTES;
 use overlay_wire::gossip::{RecordKey, RecordKind};
-use overlay_wire::membership::{MAX_POLICY_BYTES, PolicyShard};
+use overlay_wire::membership::document::MAX_DOCUMENT_BYTES;
+use overlay_wire::membership::policy::MAX_POLICY_SHARDS;
+use overlay_wire::membership::{MAX_POLICY_BYTES, PolicyShard, PolicyStatus};
 
 use super::config::GossipError;
 use super::outbox::Outbox;
@@ -18,7 +24,7 @@ use super::sources::Sources;
 use super::store::Store;
 use super::trust::Trust;
 use super::view::GossipEvent;
-use crate::policy::{ClusterPolicy, highest_revision, rank};
+use crate::policy::{ClusterPolicy, NOTICE, highest_revision, rank};
 
 /// The hash that tells policy texts of one revision apart.
 pub(super) fn policy_hash(text: &str) -> [u8; 32] {
@@ -39,7 +45,7 @@ impl CurrentPolicy {
     /// Restores the policy saved by an earlier run, unless one is already known.
     pub(super) fn restore(&mut self, saved: Option<ClusterPolicy>) {
         if self.current.is_none() {
-            self.current = saved;
+            self.current = saved.filter(|policy| !policy.is_notice());
         }
     }
 
@@ -59,11 +65,35 @@ impl CurrentPolicy {
                 return Err(GossipError::OldRevision { revision, known: known.revision });
             }
         }
-        if text.len() > MAX_POLICY_BYTES {
-            return Err(BodyError::TooLarge { bytes: text.len(), max: MAX_POLICY_BYTES }.into());
+        if text.len() > MAX_DOCUMENT_BYTES {
+            return Err(BodyError::TooLarge { bytes: text.len(), max: MAX_DOCUMENT_BYTES }.into());
         }
-        let shards = PolicyShard::cut(revision, hash, text.as_bytes())?;
-        Ok((hash, shards.iter().map(PolicyShard::encode).collect()))
+        let (notice, pieces) = (notice(&hash), cut(text));
+        let in_records = if pieces.is_empty() { text } else { &notice };
+        let shards = PolicyShard::cut(revision, policy_hash(in_records), in_records.as_bytes())?;
+        let mut bodies: Vec<Vec<u8>> = shards.iter().map(PolicyShard::encode).collect();
+        if !pieces.is_empty() {
+            bodies.resize(MAX_POLICY_SHARDS, Vec::new());
+            bodies.extend(pieces);
+        }
+        Ok((hash, bodies))
+    }
+
+    /// The pieces of the current policy, if it needs a document. A new revision has most of them too.
+    pub(super) fn pieces(&self) -> Vec<Vec<u8>> {
+        self.current.as_ref().map(|policy| cut(&policy.text)).unwrap_or_default()
+    }
+
+    /// Turns an older release's status of a notice into one of the policy that the notice stands for.
+    pub(super) fn translate(&self, status: PolicyStatus) -> PolicyStatus {
+        match self.current.as_ref().filter(|it| it.hash != status.hash && policy_hash(&notice(&it.hash)) == status.hash)
+        {
+            Some(policy) => {
+                let reason = format!("its release takes no policy above {MAX_POLICY_BYTES} bytes: upgrade it");
+                PolicyStatus { hash: policy.hash, reason, ..status }
+            }
+            None => status,
+        }
     }
 
     /// The revision for a change made now: above all published ones, ignoring those that are impossibly high.
@@ -120,5 +150,38 @@ fn complete_policy(store: &Store, owner: HostId) -> Option<ClusterPolicy> {
     }
     let text = String::from_utf8(bytes).ok()?;
     let is_whole = policy_hash(&text) == first.hash;
-    is_whole.then_some(ClusterPolicy { revision: first.revision, hash: first.hash, author: owner, text })
+    let policy =
+        is_whole.then_some(ClusterPolicy { revision: first.revision, hash: first.hash, author: owner, text })?;
+    if !policy.is_notice() {
+        return Some(policy);
+    }
+    let pieces = store.of_kind(owner, RecordKind::POLICY).filter(|it| usize::from(it.key.shard) >= MAX_POLICY_SHARDS);
+    let text = String::from_utf8(pieces.flat_map(|record| &record.body).copied().collect()).ok()?;
+    let hash = policy_hash(&text);
+    (text.len() <= MAX_DOCUMENT_BYTES && notice(&hash) == policy.text).then_some(ClusterPolicy { hash, text, ..policy })
+}
+
+/// The text that stands in the records for a policy in a document.
+fn notice(hash: &[u8; 32]) -> String {
+    let hex: Vec<String> = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{NOTICE}{}\n\n", hex.concat())
+}
+
+/// Cuts a text that is too long for the records into pieces of 512 to 1,024 bytes; a shorter text gives none. The content of a line
+/// decides whether a piece ends after it, so that texts with the same lines have the same pieces wherever those lines stand.
+fn cut(text: &str) -> Vec<Vec<u8>> {
+    if text.len() <= MAX_POLICY_BYTES {
+        return Vec::new();
+    }
+    let mut rest = text.as_bytes();
+    let mut pieces = Vec::new();
+    while !rest.is_empty() {
+        let most = rest.len().min(MAX_BODY_BYTES);
+        let line_ends = (MAX_BODY_BYTES / 2..=most).filter(|end| rest[end - 1] == b'\n');
+        let end = line_ends.min_by_key(|end| Blake2s256::digest(&rest[end - 256..*end])).unwrap_or(most);
+        let (piece, after) = rest.split_at(end);
+        pieces.push(piece.to_vec());
+        rest = after;
+    }
+    pieces
 }

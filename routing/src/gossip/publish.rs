@@ -13,6 +13,7 @@ use overlay_wire::membership::SignedCertificate;
 
 use super::PROTOCOL_VERSIONS;
 use super::config::{GossipError, OwnHost};
+use super::documents::document_key;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::reflexive::Reflexive;
@@ -151,6 +152,11 @@ impl Publisher {
         Some(version)
     }
 
+    /// The records of this run that the store has dropped, because this host has too many.
+    pub(super) fn displaced<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = RecordKey> + 'a {
+        self.published_here.iter().copied().filter(|key| store.get(key).is_none())
+    }
+
     /// Handles a record of ours that came from the network. One that we do not hold is from an earlier run, so our
     /// versions continue above it.
     pub(super) fn handle_returned(
@@ -170,7 +176,8 @@ impl Publisher {
             outbox.counters.records_refused += 1;
             return Returned::Done;
         }
-        let outlives_a_run = matches!(key.kind, RecordKind::POLICY | RecordKind::ISSUER | RecordKind::REISSUED);
+        let outlives_a_run = matches!(key.kind, RecordKind::POLICY | RecordKind::ISSUER | RecordKind::REISSUED)
+            || key == document_key(key.owner, RecordKind::POLICY);
         if outlives_a_run && is_valid_body(&record) {
             // Cluster-wide records that this host published in an earlier run stay published.
             self.next_version = self.next_version.max(record.version.saturating_add(1));

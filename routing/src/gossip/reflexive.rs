@@ -16,7 +16,7 @@ use overlay_wire::HostId;
 
 use super::outbox::Outbox;
 use super::peers::Peers;
-use super::view::GossipEvent;
+use super::view::{GossipEvent, MemberState};
 use crate::rib::Rib;
 
 /// How many reports are kept, one per member. The oldest report of a local address is evicted first, then the oldest
@@ -81,6 +81,11 @@ impl Reflexive {
     }
 
     fn report(&mut self, host: HostId, address: SocketAddr, own: &[SocketAddr], now: Instant) {
+        // A member that sees a new address is the first to know that the NAT has changed. Others repeat the old one if it still holds.
+        let former = self.reports.iter().find(|it| it.host == host && it.address.is_ipv4() == address.is_ipv4());
+        if let Some(former) = former.map(|it| it.address).filter(|it| *it != address && !self.is_own(address, own)) {
+            self.reports.retain(|report| report.address != former);
+        }
         self.reports.retain(|report| report.host != host && now.saturating_duration_since(report.at) < REPORT_LIFE);
         if self.reports.len() >= MAX_REPORTS {
             // In a large cluster, reports from our own network would otherwise crowd out the few from outside.
@@ -146,7 +151,9 @@ impl Reflexive {
         if self.wanted == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
             return false;
         }
-        let is_there = |host: HostId| peers.get(&host).is_some_and(|peer| peer.state.is_reachable());
+        // A member that only others reach cannot correct its report.
+        let answers = |state| matches!(state, MemberState::Up | MemberState::Suspect);
+        let is_there = |host: HostId| peers.get(&host).is_some_and(|peer| answers(peer.state));
         let outside = self.judge(own, is_there);
         if outside == self.outside {
             return false;
@@ -234,6 +241,13 @@ mod tests {
         assert_eq!(endpoints(&[(3, lie), (1, outside)]), [] as [&str; 0]);
         // A member gets one vote, however often it reports.
         assert_eq!(endpoints(&[(1, outside), (3, lie), (3, lie), (3, lie)]), [] as [&str; 0]);
+    }
+
+    #[test]
+    fn member_that_sees_a_new_address_outranks_those_that_saw_the_old_one() {
+        let (old, new) = ("203.0.113.5:51821", "203.0.113.77:51821");
+        assert_eq!(endpoints(&[(1, old), (2, old), (3, old), (1, new)]), [new]);
+        assert_eq!(endpoints(&[(1, old), (2, old), (3, old), (1, new), (2, old), (3, old)]), [old]);
     }
 
     #[test]

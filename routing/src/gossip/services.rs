@@ -14,6 +14,7 @@ use overlay_wire::membership::Rights;
 use overlay_wire::service::Instance;
 
 use super::peers::Peers;
+use super::remainders::{MoreTags, Remainders, whole_instance};
 use super::sources::Sources;
 use super::trust::Trust;
 use crate::ownership::Owner;
@@ -53,7 +54,7 @@ struct CachedServices {
 impl ReceivedServices {
     /// Reads a member's records on top of what it published earlier. If two describe the same thing, the newer one
     /// wins.
-    fn read<'r>(records: impl Iterator<Item = &'r Record>, earlier: Option<&Self>) -> Self {
+    fn read<'r>(records: impl Iterator<Item = &'r Record>, remainders: &Remainders, earlier: Option<&Self>) -> Self {
         let mut read = earlier.cloned().unwrap_or_default();
         let before = std::mem::take(&mut read.instances).into_iter();
         let mut instances: BTreeMap<String, Instance> =
@@ -62,7 +63,8 @@ impl ReceivedServices {
         records.sort_by_key(|record| record.version);
         for record in records {
             if record.key.kind == RecordKind::SERVICES {
-                instances.extend(ServicesBody::decode(&record.body).unwrap_or_default().instances);
+                let listed = ServicesBody::decode(&record.body).unwrap_or_default().instances.into_iter();
+                instances.extend(listed.map(|(id, instance)| (id, whole_instance(instance, remainders))));
             } else {
                 let body = DefinitionsBody::decode(&record.body).unwrap_or_default();
                 read.copies.retain(|name| !body.services.contains_key(name));
@@ -109,7 +111,8 @@ impl ServiceCache {
         for peer in peers.values() {
             let of_kind = |kind| store.of_kind(peer.host, kind);
             let records = || of_kind(RecordKind::SERVICES).chain(of_kind(RecordKind::DEFINITIONS));
-            let versions: Vec<(RecordKey, u64)> = records().map(|record| (record.key, record.version)).collect();
+            let all = records().chain(of_kind(RecordKind::MORE_TAGS));
+            let versions: Vec<(RecordKey, u64)> = all.map(|record| (record.key, record.version)).collect();
             if versions.is_empty() {
                 continue;
             }
@@ -121,7 +124,11 @@ impl ServiceCache {
                     let began = store.host_body(peer.host).map_or(0, |host| host.boot_epoch);
                     let are_mixed = records().any(|record| !record.is_withdrawal() && record.version < began);
                     let earlier = cached.filter(|_| are_mixed).map(|cached| cached.earlier.unwrap_or(cached.services));
-                    let services = Arc::new(ReceivedServices::read(records(), earlier.as_deref()));
+                    let services = Arc::new(ReceivedServices::read(
+                        records(),
+                        &store.table::<MoreTags>(peer.host),
+                        earlier.as_deref(),
+                    ));
                     CachedServices { versions, services, earlier }
                 }
             };

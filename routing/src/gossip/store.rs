@@ -8,14 +8,13 @@ use std::ops::Bound;
 
 use blake2::{Blake2s256, Digest};
 use overlay_wire::HostId;
+use overlay_wire::gossip::edge::Table;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, VersionEntry};
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::membership::certificate::decode_certificate_body;
 
-/// The maximum number of records per owner, which is 290 KiB at most. There is room for 32 pieces of policy, 32 of
-/// identities, 16 of names, 8 of networks, 96 of instances and 64 of services all at once (wire/src/gossip). Records
-/// about edge addresses take what is left.
+/// The maximum number of records per owner, which is 290 KiB at most. An owner moves the shards that lose their place into a document.
 pub(super) const MAX_RECORDS_PER_OWNER: usize = 256;
 
 /// The most records kept of one authority: more than 10,000 revoked hosts of a few issuers.
@@ -53,6 +52,8 @@ pub(super) struct Store {
     buckets: Box<[u64; DIGEST_BUCKETS]>,
     /// The keys in each bucket, with version and short hash. Members can ask for a single bucket with a small request.
     entries: Vec<BTreeMap<RecordKey, (u64, u64)>>,
+    /// The shards in complete documents. They have the version and signature of their DOCUMENT record, and are never sent as records.
+    documents: BTreeMap<(HostId, RecordKind), Vec<Record>>,
 }
 
 impl Default for Store {
@@ -61,6 +62,7 @@ impl Default for Store {
             records: BTreeMap::new(),
             buckets: Box::new([0; DIGEST_BUCKETS]),
             entries: vec![BTreeMap::new(); DIGEST_BUCKETS],
+            documents: BTreeMap::new(),
         }
     }
 }
@@ -132,15 +134,36 @@ impl Store {
         self.records.range(first..=last).map(|(_, stored)| &stored.record)
     }
 
-    /// The records of one kind of an owner, by shard.
+    /// The records of one kind of an owner, and then the shards in its document of that kind.
     pub(super) fn of_kind(&self, owner: HostId, kind: RecordKind) -> impl Iterator<Item = &Record> {
-        let first = RecordKey { owner, kind, shard: 0 };
-        let last = RecordKey { owner, kind, shard: u16::MAX };
-        self.records.range(first..=last).map(|(_, stored)| &stored.record)
+        let key = |shard| RecordKey { owner, kind, shard };
+        let document = self.documents.get(&(owner, kind)).map_or(&[][..], Vec::as_slice);
+        let end = document.first().map_or(Bound::Included(key(u16::MAX)), |first| Bound::Excluded(first.key));
+        self.records.range((Bound::Included(key(0)), end)).map(|(_, stored)| &stored.record).chain(document)
+    }
+
+    /// Replaces the shards of the document that the stored record `key` names. Returns whether there are or were any.
+    pub(super) fn set_document(&mut self, key: RecordKey, first: u16, bodies: Vec<Vec<u8>>) -> bool {
+        let kind = RecordKind(key.shard);
+        let had_any = self.documents.remove(&(key.owner, kind)).is_some();
+        let Some(&Record { version, signature, .. }) = self.get(&key).filter(|_| !bodies.is_empty()) else {
+            return had_any;
+        };
+        let shard = |(body, shard)| Record { key: RecordKey { kind, shard, ..key }, version, body, signature };
+        self.documents.insert((key.owner, kind), bodies.into_iter().zip(first..).map(shard).collect());
+        true
+    }
+
+    /// A table as a member has published it. Nothing in it has been checked against the member's rights.
+    pub(super) fn table<T: Table>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
+        let mut records: Vec<_> = self.of_kind(member, T::KIND).collect();
+        records.sort_by_key(|record| record.version);
+        records.into_iter().flat_map(|record| T::decode(&record.body).unwrap_or_default()).collect()
     }
 
     /// Forgets an owner that is no longer a member.
     pub(super) fn remove_owner(&mut self, owner: HostId) {
+        self.documents.retain(|(other, _), _| *other != owner);
         let keys: Vec<RecordKey> = self.of_owner(owner).map(|record| record.key).collect();
         keys.iter().for_each(|key| self.remove(key));
     }

@@ -2,17 +2,21 @@
 //!
 //! They are rebuilt together when they are stale. In a burst of changes one rebuild serves many of them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_wire::HostId;
 use overlay_wire::gossip::{HostBody, RecordKind, RouteAnnouncement, RoutesBody};
 
 use super::labels::LabelTable;
 use super::limiter::{Bucket, Rate};
 use super::networks::NetworkTable;
 use super::outbox::Outbox;
+use super::peers::Peers;
 use super::sources::Sources;
-use super::view::GossipEvent;
+use super::view::{DownReason, GossipEvent, MemberState};
+use crate::ownership::Owner;
 use crate::rib::{ClaimSource, ForeignPrefixes, LocalClaims, MemberClaims, Rib, RibInput};
 
 /// In clusters smaller than this, every change takes effect at once, up to a rate limit.
@@ -21,11 +25,15 @@ const SMALL_CLUSTER: u32 = 64;
 const REBUILD_RATE: Rate = Rate { per_second: 16, burst: 128 };
 /// Pause between two rebuilds of the routes, per member: a quarter of a second in the largest cluster.
 const REBUILD_GAP_PER_MEMBER: Duration = Duration::from_micros(250);
+/// How long a gateway stays in use while it, or this host, restarts. A change of gateway ends the connections through it.
+const RESTART_TIME: Duration = Duration::from_secs(5);
 
 /// The derived tables, and when they are rebuilt next.
 pub(super) struct Tables {
     foreign: Vec<ForeignPrefixes>,
     rib: Arc<Rib>,
+    /// The members that announce networks and do not answer.
+    silent: BTreeSet<HostId>,
     pub(super) networks: NetworkTable,
     pub(super) labels: LabelTable,
     is_stale: bool,
@@ -40,6 +48,7 @@ impl Tables {
         Self {
             foreign,
             rib: Arc::default(),
+            silent: BTreeSet::new(),
             networks: NetworkTable::default(),
             labels: LabelTable::default(),
             is_stale: true,
@@ -74,6 +83,22 @@ impl Tables {
     /// Marks the tables as stale if they depend on records of this kind.
     pub(super) fn record_changed(&mut self, kind: RecordKind) {
         self.is_stale |= concerns_routes(kind);
+    }
+
+    /// Marks the tables as stale if a gateway of a network has fallen silent or come back.
+    pub(super) fn follow_gateways(&mut self, peers: &Peers, now: Instant) {
+        let networks =
+            self.rib.claims().iter().filter(|claim| matches!(claim.source, ClaimSource::RoutesRecord { .. }));
+        let gateways =
+            networks.filter_map(|claim| if let Owner::Member(host) = claim.owner { peers.get(&host) } else { None });
+        let silent = gateways.filter(|peer| match peer.state {
+            MemberState::Up | MemberState::Suspect => false,
+            MemberState::Degraded => true,
+            MemberState::Down if peer.down_reason != Some(DownReason::Left) => true,
+            MemberState::Down | MemberState::New => now.saturating_duration_since(peer.since) >= RESTART_TIME,
+        });
+        let silent = silent.map(|peer| peer.host).collect();
+        self.is_stale |= std::mem::replace(&mut self.silent, silent) != self.silent;
     }
 
     /// Ends the pause before the next rebuild.
@@ -114,7 +139,7 @@ impl Tables {
 
     /// The inputs that determine ownership: local configuration, grants, and the newest valid record of every key.
     fn rib_input(&self, sources: Sources<'_>) -> RibInput {
-        let Sources { own_host, announced, peers, store, .. } = sources;
+        let Sources { own_host, announced, peers, store, trust, .. } = sources;
         let members = peers.values().map(|peer| {
             let mut claims = Vec::new();
             for record in store.of_owner(peer.host).filter(|record| !record.is_withdrawal()) {
@@ -152,6 +177,8 @@ impl Tables {
             },
             foreign: self.foreign.clone(),
             members: members.collect(),
+            own_grants: trust.certificate().map(|own| own.certificate.grants.clone()),
+            silent: self.silent.clone(),
         }
     }
 }
@@ -160,6 +187,11 @@ impl Tables {
 fn concerns_routes(kind: RecordKind) -> bool {
     matches!(
         kind,
-        RecordKind::HOST | RecordKind::ROUTES | RecordKind::CERTIFICATE | RecordKind::NETWORKS | RecordKind::IDENTITIES
+        RecordKind::HOST
+            | RecordKind::ROUTES
+            | RecordKind::CERTIFICATE
+            | RecordKind::NETWORKS
+            | RecordKind::IDENTITIES
+            | RecordKind::MORE_LABELS
     )
 }

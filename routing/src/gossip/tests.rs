@@ -4,6 +4,7 @@ mod attack;
 mod certified;
 mod check;
 mod cluster;
+mod documents;
 mod forgery;
 mod identities;
 mod issuers;

@@ -1,10 +1,8 @@
 //! Which record bodies are well formed.
 
+use overlay_wire::gossip::document::Shards;
 use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table};
-use overlay_wire::gossip::identities::MAX_IDENTITY_SHARDS;
-use overlay_wire::gossip::names::MAX_NAME_SHARDS;
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
-use overlay_wire::gossip::services::{MAX_DEFINITION_SHARDS, MAX_SERVICE_SHARDS};
 use overlay_wire::gossip::{
     DefinitionsBody, HostBody, IdentitiesBody, NamesBody, NetworksBody, Record, RecordKind, RoutesBody, ServicesBody,
 };
@@ -13,7 +11,8 @@ use overlay_wire::membership::{PolicyShard, PolicyStatus};
 
 use super::reissued::MAX_REISSUED_SHARDS;
 
-/// Whether the body of a known kind decodes; bodies of unknown kinds stay opaque.
+/// Whether the body of a known kind decodes; bodies of unknown kinds stay opaque. So do the heads of documents, which
+/// older releases relay unread: all members must store the same records.
 pub(super) fn is_valid_body(record: &Record) -> bool {
     match record.key.kind {
         RecordKind::HOST => record.key.shard == 0 && (record.is_withdrawal() || HostBody::decode(&record.body).is_ok()),
@@ -30,33 +29,22 @@ pub(super) fn is_valid_body(record: &Record) -> bool {
         RecordKind::POLICY_STATUS => {
             record.key.shard == 0 && (record.is_withdrawal() || PolicyStatus::decode(&record.body).is_ok())
         }
-        RecordKind::NAMES => {
-            usize::from(record.key.shard) < MAX_NAME_SHARDS
-                && (record.is_withdrawal() || NamesBody::decode(&record.body).is_ok())
-        }
-        RecordKind::IDENTITIES => {
-            usize::from(record.key.shard) < MAX_IDENTITY_SHARDS
-                && (record.is_withdrawal() || IdentitiesBody::decode(&record.body).is_ok())
-        }
-        RecordKind::SERVICES => {
-            usize::from(record.key.shard) < MAX_SERVICE_SHARDS
-                && (record.is_withdrawal() || ServicesBody::decode(&record.body).is_ok())
-        }
-        RecordKind::DEFINITIONS => {
-            usize::from(record.key.shard) < MAX_DEFINITION_SHARDS
-                && (record.is_withdrawal() || DefinitionsBody::decode(&record.body).is_ok())
-        }
+        RecordKind::NAMES => is_piece(record, NamesBody::decode),
+        RecordKind::IDENTITIES => is_piece(record, IdentitiesBody::decode),
+        RecordKind::SERVICES => is_piece(record, ServicesBody::decode),
+        RecordKind::DEFINITIONS => is_piece(record, DefinitionsBody::decode),
         RecordKind::NETWORKS => {
             usize::from(record.key.shard) < MAX_NETWORK_SHARDS
                 && (record.is_withdrawal() || NetworksBody::decode(&record.body).is_ok())
         }
-        RecordKind::EDGE_STANCES => is_piece::<Stances>(record),
-        RecordKind::EGRESS_SOURCES => is_piece::<EgressSources>(record),
-        RecordKind::EDGE_DEFINITIONS => is_piece::<EdgeDefinitions>(record),
+        RecordKind::EDGE_STANCES => is_piece(record, Stances::decode),
+        RecordKind::EGRESS_SOURCES => is_piece(record, EgressSources::decode),
+        RecordKind::EDGE_DEFINITIONS => is_piece(record, EdgeDefinitions::decode),
         _ => true,
     }
 }
 
-fn is_piece<T: Table>(record: &Record) -> bool {
-    usize::from(record.key.shard) < T::SHARDS && (record.is_withdrawal() || T::decode(&record.body).is_ok())
+fn is_piece<B, E>(record: &Record, decode: fn(&[u8]) -> Result<B, E>) -> bool {
+    Shards::of(record.key.kind).is_some_and(|most| usize::from(record.key.shard) < most.in_records)
+        && (record.is_withdrawal() || decode(&record.body).is_ok())
 }

@@ -320,6 +320,14 @@ pub struct MemberView {
     pub standing: Standing,
 }
 
+impl MemberView {
+    /// Whether it is known to run a release without this feature.
+    #[must_use]
+    pub fn lacks(&self, feature: u64) -> bool {
+        self.host_record.as_ref().is_some_and(|record| record.features & feature == 0)
+    }
+}
+
 /// Datagram counts by outcome. Datagrams in all but the first two counters got no reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounters {

@@ -17,7 +17,7 @@ pub enum GrantRefusal {
     /// The prefix overlaps the pool or the addresses of services.
     #[error("it overlaps {0}, which the overlay uses itself")]
     Overlay(Prefix),
-    /// Another member holds an overlapping grant.
+    /// Another member holds an overlapping grant of another size.
     #[error("it overlaps {prefix}, which is granted to {member}")]
     Held {
         /// That grant.
@@ -72,7 +72,8 @@ pub fn grants_after(
         return Ok(grants);
     }
     for other in taken.certificates.iter().filter(|other| other.identity != held.identity) {
-        if let Some(prefix) = overlap(&other.grants) {
+        // The very same network may have several gateways.
+        if let Some(prefix) = overlap(&other.grants).filter(|granted| *granted != prefix) {
             return Err(GrantRefusal::Held { prefix, member: other.name.clone() });
         }
     }

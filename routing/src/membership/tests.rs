@@ -17,6 +17,7 @@ use super::*;
 use crate::identity::{IdentityKey, IdentityPublic};
 
 mod heard;
+mod limits;
 mod nodes;
 
 const NOW: u64 = 1_800_000_000;

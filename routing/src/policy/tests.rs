@@ -297,6 +297,22 @@ fn history_is_bounded_and_of_two_texts_of_one_revision_the_one_that_counts() {
 }
 
 #[test]
+fn history_above_4_mib_loses_its_oldest_revision() {
+    const DEFAULT: &str = "default deny\n";
+    let longest = DEFAULT.to_owned() + &format!("#{:62}\n", "").repeat(8192);
+    let kept = |extra: usize| {
+        let (mut tracker, now) = (PolicyTracker::default(), Instant::now());
+        let sizes = [512 * 1024; 7].into_iter().chain([512 * 1024 - DEFAULT.len() + extra, DEFAULT.len()]);
+        for (revision, bytes) in (1..).zip(sizes) {
+            let draft = tracker.draft(PolicyMade::Applied, Some(longest[..bytes].to_owned()), None, NOW);
+            tracker.handle_policy(policy(revision, &draft), NOW, now);
+        }
+        (tracker.history()[0].revision, tracker.history().len())
+    };
+    assert_eq!([0, 1].map(kept), [(1, 9), (2, 8)]);
+}
+
+#[test]
 fn writers_take_over_what_is_settled_alike_and_no_trial() {
     let now = Instant::now();
     let mut tracker = with_first(now);

@@ -5,6 +5,9 @@
 //! certified ones, then claims are ordered by first serial and by host id. A claim is used unless it overlaps another
 //! owner's claim that is already in use. Neither the arrival order of records nor prefix length matters. Foreign peers
 //! are an exception that the operator configures explicitly: see `overlaps_badly`.
+//!
+//! Members that announce the very same network under explicit grants are its gateways. The first in that order that answers is used.
+//! A gateway uses its own link, so it serves every host that has chosen it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +36,10 @@ pub struct RibInput {
     pub foreign: Vec<ForeignPrefixes>,
     /// Members with their grants and what their newest valid records claim; the order does not matter.
     pub members: Vec<MemberClaims>,
+    /// The grants in this host's certificate; `None` without one.
+    pub own_grants: Option<Vec<Grant>>,
+    /// The members that do not answer, as far as they announce networks.
+    pub silent: BTreeSet<HostId>,
 }
 
 /// What this host claims for itself.
@@ -116,10 +123,40 @@ impl Rib {
                 }
             }
         }
+        choose_gateways(&mut claims, input);
         let routes = claims.iter().filter(|claim| claim.refusal.is_none()).map(|claim| (claim.prefix, claim.owner));
         let owners = OwnerTable::new(routes.collect());
         claims.sort_by_key(|claim| (claim.prefix, claim.refusal.is_some(), rank(claim)));
         Self { claims, owners }
+    }
+}
+
+/// Decides between the gateways of each network. `claims` are in rank order, and the first gateway has won so far.
+fn choose_gateways(claims: &mut [Claim], input: &RibInput) {
+    let is_explicit = |grant: &Grant| grant.kind() == GrantKind::Explicit;
+    let is_gateway = |claim: &Claim| match claim.source {
+        ClaimSource::RoutesRecord { .. } => claim.grant.as_ref().is_some_and(is_explicit),
+        ClaimSource::OwnAnnouncement => input
+            .own_grants
+            .as_ref()
+            .is_none_or(|own| own.iter().any(|it| is_explicit(it) && it.permits(&claim.prefix))),
+        _ => false,
+    };
+    let mut networks: BTreeMap<Prefix, Vec<&mut Claim>> = BTreeMap::new();
+    for claim in claims.iter_mut().filter(|claim| is_gateway(claim)) {
+        let first = networks.get(&claim.prefix).and_then(|gateways| gateways.first()).map(|first| first.owner);
+        if claim.refusal.is_none() || matches!(claim.refusal, Some(Refusal::Lost { to, .. }) if Some(to) == first) {
+            networks.entry(claim.prefix).or_default().push(claim);
+        }
+    }
+    for mut gateways in networks.into_values() {
+        gateways.sort_by_key(|claim| match claim.owner {
+            Owner::Member(host) => 1 + u8::from(input.silent.contains(&host)),
+            Owner::Local | Owner::Foreign(_) => 0,
+        });
+        let Some((chosen, others)) = gateways.split_first_mut() else { continue };
+        chosen.refusal = None;
+        others.iter_mut().for_each(|other| other.refusal = Some(Refusal::Standby { for_name: chosen.name.clone() }));
     }
 }
 

@@ -82,6 +82,7 @@ impl Claim {
             Refusal::Lost { to_prefix, to_name, rule, .. } => {
                 format!("overlaps {to_prefix} of {to_name}, which wins: {rule}")
             }
+            Refusal::Standby { for_name } => format!("standby: it takes over when {for_name} does not answer"),
             Refusal::Reserved => format!("{} is never routed (loopback, link-local or multicast)", self.prefix),
             Refusal::TooMany => {
                 format!("{} announces more than {} prefixes", self.name, super::MAX_PREFIXES_PER_OWNER)

@@ -155,6 +155,7 @@ fn own_prefixes_always_win_here() {
         local: local(&["10.42.1.0/24"]),
         foreign: vec![foreign("laptop", &["10.42.1.77/32", "10.9.0.0/16"])],
         members: vec![member(1, &["10.42.1.0/24", "0.0.0.0/0"], &["10.42.1.0/25", "10.42.1.0/24", "0.0.0.0/0"])],
+        ..RibInput::default()
     });
     assert_eq!(rib.owner(ip("10.42.1.77")), Some(Owner::Local));
     assert_eq!(rib.owner(ip("10.9.1.1")), Some(Owner::Foreign(0)));
@@ -188,6 +189,7 @@ fn foreign_default_route_surrounds_members_and_own_prefixes() {
         local: local(&["10.42.1.0/24"]),
         foreign: vec![foreign("exit", &["0.0.0.0/0"]), foreign("site", &["10.42.2.128/25"])],
         members: vec![member(1, &["10.42.2.0/24"], &["10.42.2.0/24"])],
+        ..RibInput::default()
     });
     assert_eq!(rib.owner(ip("198.51.100.1")), Some(Owner::Foreign(0)));
     assert_eq!(rib.owner(ip("10.42.1.1")), Some(Owner::Local));

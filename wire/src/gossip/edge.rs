@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::pieces::{self, Room};
+use super::document::Shards;
+use super::pieces::{self, Placed, Room};
 use super::record::{MAX_BODY_BYTES, RecordKind};
 use super::services::{decode, encode, len_of};
 use crate::codec::DecodeError;
@@ -22,8 +23,8 @@ const VERSION: u8 = 1;
 pub trait Table {
     /// The kind of its records.
     const KIND: RecordKind;
-    /// The most records of one host.
-    const SHARDS: usize;
+    /// The most shards of one host.
+    const SHARDS: Shards = Shards::known(Self::KIND);
     /// What an entry is about.
     type Key: Ord + Clone + Serialize + DeserializeOwned;
     /// What it says.
@@ -42,15 +43,14 @@ pub trait Table {
         if is_valid { Ok(entries) } else { Err(DecodeError::Value { field: "edge address" }) }
     }
 
-    /// The bodies for these entries, given the `previous` pieces, and how many entries did not fit. An empty piece has an empty body.
+    /// The bodies for these entries, given the `previous` pieces. An empty piece has an empty body.
     fn bodies(
         previous: Vec<BTreeMap<Self::Key, Self::Value>>,
         wanted: &BTreeMap<Self::Key, Self::Value>,
-    ) -> (Vec<Vec<u8>>, usize) {
+    ) -> Placed<Vec<u8>> {
         let room = Room { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
-        let (pieces, left_out) = pieces::place(previous.into_iter(), wanted, room, |key, value| len_of(&(key, value)));
-        let body = |piece: &BTreeMap<_, _>| encode(VERSION, piece).ok().filter(|_| !piece.is_empty());
-        (pieces.iter().map(|piece| body(piece).unwrap_or_default()).collect(), left_out)
+        let placed = pieces::place(previous.into_iter(), wanted, room, |key, value| len_of(&(key, value)));
+        placed.map(|piece| encode(VERSION, &piece).ok().filter(|_| !piece.is_empty()).unwrap_or_default())
     }
 }
 
@@ -60,7 +60,6 @@ pub struct Stances;
 
 impl Table for Stances {
     const KIND: RecordKind = RecordKind::EDGE_STANCES;
-    const SHARDS: usize = 8;
     type Key = IpAddr;
     type Value = Stance;
 
@@ -75,7 +74,6 @@ pub struct EgressSources;
 
 impl Table for EgressSources {
     const KIND: RecordKind = RecordKind::EGRESS_SOURCES;
-    const SHARDS: usize = 32;
     type Key = IpAddr;
     type Value = BTreeSet<IpAddr>;
 
@@ -99,7 +97,6 @@ pub struct EdgeDefinitions;
 
 impl Table for EdgeDefinitions {
     const KIND: RecordKind = RecordKind::EDGE_DEFINITIONS;
-    const SHARDS: usize = 64;
     type Key = (Purpose, String);
     type Value = TimedEdgeDefinition;
 
@@ -120,7 +117,7 @@ mod tests {
     fn all_addresses_of_a_cluster_fit_and_come_back() {
         let address = |n: usize| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n as u16]);
         let wanted = (0..MAX_ADDRESSES).map(|n| (address(n), Stance::Blocked { by: [2; 6] })).collect();
-        let (bodies, left_out) = Stances::bodies(Vec::new(), &wanted);
+        let Placed { pieces: bodies, left_out } = Stances::bodies(Vec::new(), &wanted);
         let read: BTreeMap<_, _> = bodies.iter().flat_map(|body| Stances::decode(body).unwrap()).collect();
         assert_eq!((read, left_out), (wanted, 0));
     }
@@ -130,7 +127,8 @@ mod tests {
         let public = Public { addresses: vec![[192, 0, 2, 80].into()], ..Public::default() };
         let is_read = |purpose| {
             let timed = TimedEdgeDefinition { at_ms: 1, definition: Some(EdgeDefinition::Public(public.clone())) };
-            let (bodies, _) = EdgeDefinitions::bodies(Vec::new(), &[((purpose, "web".to_owned()), timed)].into());
+            let Placed { pieces: bodies, .. } =
+                EdgeDefinitions::bodies(Vec::new(), &[((purpose, "web".to_owned()), timed)].into());
             EdgeDefinitions::decode(&bodies[0]).is_ok()
         };
         assert!(is_read(Purpose::Public) && !is_read(Purpose::Egress));

@@ -9,17 +9,20 @@ use std::net::IpAddr;
 
 use crate::codec::{DecodeError, Reader, put_ip, put_name};
 use crate::gossip::body::BodyError;
-use crate::gossip::record::MAX_BODY_BYTES;
+use crate::gossip::document::Shards;
+use crate::gossip::pieces::Placed;
+use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::policy::{MAX_NAME_BYTES, is_label};
 
 /// The current body format version.
 const VERSION: u8 = 1;
 /// The most labels of one container.
-pub const MAX_LABELS: usize = 16;
+pub const MAX_LABELS: usize = 128;
 /// The maximum size of one container's labels: keys and values, plus two bytes per label.
-pub const MAX_LABELS_BYTES: usize = 512;
-/// The most IDENTITIES records of one host: about 700 containers with labels of their own and an address of each family.
-pub const MAX_IDENTITY_SHARDS: usize = 32;
+pub const MAX_LABELS_BYTES: usize = 8192;
+/// The most labels of one container in a record, and their size. Further labels travel in a document.
+const IN_RECORD: (usize, usize) = (16, 512);
+const SHARDS: Shards = Shards::known(RecordKind::IDENTITIES);
 /// The most groups in one record: what fits with the shortest entries.
 const MAX_GROUPS: usize = 128;
 /// The most addresses of one group.
@@ -66,6 +69,12 @@ pub fn check_labels(labels: &Labels) -> Result<(), LabelError> {
         len if len > MAX_LABELS_BYTES => Err(LabelError::TooLong(len)),
         _ => Ok(()),
     }
+}
+
+/// Whether a record or a message can carry all these labels of one container.
+#[must_use]
+pub fn fits_record(labels: &Labels) -> bool {
+    labels.len() <= IN_RECORD.0 && labels_len(labels) <= IN_RECORD.1
 }
 
 pub(super) fn labels_len(labels: &Labels) -> usize {
@@ -188,7 +197,7 @@ pub(super) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
 
 pub(super) fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
     let mut labels = Labels::new();
-    for _ in 0..reader.count("labels of a group", MAX_LABELS)? {
+    for _ in 0..reader.count("labels of a group", IN_RECORD.0)? {
         let key = reader.name("label key", MAX_NAME_BYTES)?;
         let value = reader.name("label value", MAX_NAME_BYTES)?;
         if labels.last_key_value().is_some_and(|(last, _)| *last >= key) {
@@ -196,7 +205,9 @@ pub(super) fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
         }
         labels.insert(key, value);
     }
-    check_labels(&labels).map_err(|_| DecodeError::Value { field: "labels of a group" })?;
+    if check_labels(&labels).is_err() || !fits_record(&labels) {
+        return Err(DecodeError::Value { field: "labels of a group" });
+    }
     Ok(labels)
 }
 
@@ -205,19 +216,20 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
 }
 
 /// Splits a host's container labels into pieces. Unchanged entries stay in their piece, so a change affects few
-/// records. Also returns how many addresses were left out because they did not fit in [`MAX_IDENTITY_SHARDS`] pieces.
-#[must_use]
-pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> (Vec<IdentitiesBody>, usize) {
+/// records, unless they are in the document and a record has room again. All labels must [fit a record](fits_record).
+pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> Placed<IdentitiesBody> {
     let mut left: BTreeMap<IpAddr, &Labels> = wanted.iter().map(|(address, labels)| (*address, labels)).collect();
     let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut pieces: Vec<IdentitiesBody> = Vec::with_capacity(previous.len());
-    for (at, piece) in previous.iter().take(MAX_IDENTITY_SHARDS).enumerate() {
+    for (at, piece) in previous.iter().take(SHARDS.in_all).enumerate() {
         let mut kept = IdentitiesBody::default();
         for (address, labels) in piece.iter() {
             homes.entry(address).or_insert(at);
             if left.get(&address) == Some(&labels) {
                 left.remove(&address);
-                kept.insert(address, labels);
+                let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
+                let record = records.iter_mut().find(|record| record.has_room_for(&address, labels));
+                record.unwrap_or(&mut kept).insert(address, labels);
             }
         }
         pieces.push(kept);
@@ -231,7 +243,7 @@ pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> (Vec<Identitie
         let at = at.into_iter().find(|at| pieces[*at].has_room_for(&address, labels));
         match at {
             Some(at) => pieces[at].insert(address, labels),
-            None if pieces.len() < MAX_IDENTITY_SHARDS => {
+            None if pieces.len() < SHARDS.in_all => {
                 let mut piece = IdentitiesBody::default();
                 piece.insert(address, labels);
                 pieces.push(piece);
@@ -239,7 +251,7 @@ pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> (Vec<Identitie
             None => left_out += 1,
         }
     }
-    (pieces, left_out)
+    Placed { pieces, left_out }
 }
 
 #[cfg(test)]
@@ -270,16 +282,33 @@ mod tests {
         for (key, value) in [("", "a"), ("a", ""), ("a b", "c"), ("-a", "b"), ("a", "b=c"), (&"k".repeat(64), "v")] {
             assert!(matches!(check_labels(&labels(&[(key, value)])), Err(LabelError::Word(_))), "{key}={value}");
         }
-        let many: Labels = (0..17).map(|n| (format!("k{n}"), "v".to_owned())).collect();
-        assert_eq!(check_labels(&many), Err(LabelError::TooMany(17)));
-        let long: Labels = (0..9).map(|n| (format!("{n}"), "v".repeat(60))).collect();
-        assert_eq!(check_labels(&long), Err(LabelError::TooLong(9 * 63)));
+        let many = |count, value: &str| (100..100 + count).map(|n| (format!("{n:030}"), value.to_owned())).collect();
+        let longest = "v".repeat(32);
+        assert_eq!(check_labels(&many(128, &longest)), Ok(()));
+        assert_eq!(check_labels(&many(129, "v")), Err(LabelError::TooMany(129)));
+        assert_eq!(check_labels(&many(128, &(longest.clone() + "v"))), Err(LabelError::TooLong(128 * 65)));
+        assert!(fits_record(&many(8, &longest)) && !fits_record(&many(9, &longest)));
+    }
+
+    #[test]
+    fn one_label_or_byte_beyond_a_limit_does_not_fit() {
+        // Each label counts 64 bytes, and the first one `extra` more.
+        let sized = |count: usize, extra: usize| -> Labels {
+            (0..count).map(|n| (format!("{n:030}"), "v".repeat(if n == 0 { 32 + extra } else { 32 }))).collect()
+        };
+        assert_eq!([0, 1].map(|extra| check_labels(&sized(128, extra))), [Ok(()), Err(LabelError::TooLong(8193))]);
+        assert_eq!([0, 1].map(|extra| fits_record(&sized(8, extra))), [true, false]);
+        let short = |count: u8| (0..count).map(|n| (format!("k{n}"), "v".to_owned())).collect();
+        assert_eq!([16, 17].map(|count| fits_record(&short(count))), [true, false]);
+        let is_valid =
+            |(key, value): (usize, usize)| check_labels(&[("k".repeat(key), "v".repeat(value))].into()).is_ok();
+        assert_eq!([(63, 63), (64, 63), (63, 64)].map(is_valid), [true, false, false]);
     }
 
     #[test]
     fn containers_without_labels_are_listed_and_take_little() {
         let wanted: Identities = (0..200).map(|n| (ip(n), Labels::new())).collect();
-        let (pieces, left_out) = place(&[], &wanted);
+        let Placed { pieces, left_out } = place(&[], &wanted);
         assert_eq!((pieces.len(), left_out), (1, 0));
         assert_eq!(pieces[0].encode().unwrap().len(), pieces[0].len());
         assert_eq!(all(&pieces), wanted);
@@ -288,25 +317,24 @@ mod tests {
 
     #[test]
     fn one_change_touches_one_piece_and_pieces_fit_their_records() {
-        let (before, _) = place(&[], &own(150));
+        let Placed { pieces: before, .. } = place(&[], &own(150));
         assert!(before.len() > 1 && all(&before) == own(150));
         assert!(before.iter().all(|piece| piece.encode().is_ok()));
         let mut wanted = own(150);
         wanted.insert(ip(77), labels(&[("role", "db")]));
-        let (after, _) = place(&before, &wanted);
+        let Placed { pieces: after, .. } = place(&before, &wanted);
         assert_eq!(all(&after), wanted);
         let changed = before.iter().zip(&after).filter(|(old, new)| old != new).count();
         assert_eq!((changed, before.len()), (1, after.len()));
-        assert!(all(&place(&after, &Identities::new()).0).is_empty());
+        assert!(all(&place(&after, &Identities::new()).pieces).is_empty());
     }
 
     #[test]
     fn too_many_fill_the_pieces_and_the_rest_is_counted() {
-        let (pieces, left_out) = place(&[], &own(5000));
-        assert_eq!(pieces.len(), MAX_IDENTITY_SHARDS);
-        assert!(pieces.iter().all(|piece| piece.encode().unwrap().len() <= MAX_BODY_BYTES));
-        assert_eq!(all(&pieces).len() + left_out, 5000);
-        assert!(left_out > 0);
+        let large = |n: u16| (0..8).map(|at| (format!("{n:030}-{at}"), "v".repeat(30))).collect();
+        let Placed { pieces, left_out } = place(&[], &(0..1025).map(|n| (ip(n), large(n))).collect());
+        assert_eq!((pieces.len(), left_out), (SHARDS.in_all, 1));
+        assert!(pieces.iter().all(|piece| piece.encode().is_ok()));
     }
 
     #[test]
@@ -348,7 +376,7 @@ mod tests {
             if six {
                 wanted.insert("fd42::9".parse().unwrap(), Labels::new());
             }
-            let (pieces, _) = place(&[], &wanted);
+            let Placed { pieces, .. } = place(&[], &wanted);
             for piece in &pieces {
                 let bytes = piece.encode().unwrap();
                 prop_assert_eq!(bytes.len(), piece.len());

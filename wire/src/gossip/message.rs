@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
+use crate::gossip::document::PieceMessage;
 use crate::gossip::label_message::LabelMessage;
 use crate::gossip::pod_message::PodMessage;
 use crate::gossip::record::{Record, RecordKey};
@@ -192,6 +193,8 @@ pub enum Message {
     Labels(LabelMessage),
     /// About the pods at single addresses. Sent only to Kubernetes nodes with the feature.
     Pods(PodMessage),
+    /// About the pieces of a document. Sent only to hosts that have published one or have the feature.
+    Pieces(PieceMessage),
 }
 
 impl Message {
@@ -236,6 +239,7 @@ impl Message {
             Self::Leave => {}
             Self::Regrant(request) => request.encode(out),
             Self::Pods(message) => message.encode(out),
+            Self::Pieces(message) => message.encode(out),
             Self::Labels(message) => message.encode(out),
             Self::VerdictRequest { version } => out.extend_from_slice(&version.to_be_bytes()),
             Self::Verdicts { version, entries } => {
@@ -341,6 +345,7 @@ impl Message {
             21 => Self::Regrant(Regrant::decode(&mut reader)?),
             22 => Self::Labels(LabelMessage::decode(&mut reader)?),
             23 => Self::Pods(PodMessage::decode(&mut reader)?),
+            24 => Self::Pieces(PieceMessage::decode(&mut reader)?),
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;
@@ -374,6 +379,7 @@ impl Message {
             Self::Regrant(_) => "regrant",
             Self::Labels(_) => "labels",
             Self::Pods(_) => "pods",
+            Self::Pieces(_) => "pieces",
         }
     }
 
@@ -402,6 +408,7 @@ impl Message {
             Self::Regrant(_) => 21,
             Self::Labels(_) => 22,
             Self::Pods(_) => 23,
+            Self::Pieces(_) => 24,
         }
     }
 

@@ -9,15 +9,15 @@ use std::net::IpAddr;
 use crate::codec::{DecodeError, Reader, put_ip, put_name};
 pub use crate::dns_label::{MAX_LABEL_BYTES, is_label};
 use crate::gossip::body::BodyError;
-use crate::gossip::pieces::{self, Room};
-use crate::gossip::record::MAX_BODY_BYTES;
+use crate::gossip::document::Shards;
+use crate::gossip::pieces::{self, Placed, Room};
+use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 
 /// The current body format version.
 const VERSION: u8 = 1;
 /// The maximum number of addresses per name in one record. A name with more is spread over several records.
 pub const MAX_NAME_ADDRESSES: usize = 8;
-/// The most NAMES records of one host: about 450 names with an address of each family.
-pub const MAX_NAME_SHARDS: usize = 16;
+const SHARDS: Shards = Shards::known(RecordKind::NAMES);
 /// The most names in one record: what fits with the shortest entries.
 const MAX_NAMES: usize = 200;
 
@@ -84,10 +84,9 @@ fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
     2 + name.len() + addresses.iter().map(address).sum::<usize>()
 }
 
-/// Splits a host's container names into pieces. Names that do not fit in [`MAX_NAME_SHARDS`] pieces are left out.
-#[must_use]
-pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> {
-    let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: MAX_NAME_SHARDS };
+/// Splits a host's container names into pieces.
+pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Placed<NamesBody> {
+    let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
     let part = |name: &String, part: &[IpAddr]| (name.clone(), part.to_vec());
     let parts =
         |(name, all): (&String, &Vec<IpAddr>)| all.chunks(MAX_NAME_ADDRESSES).map(|it| part(name, it)).collect();
@@ -101,7 +100,8 @@ pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> 
         let names = piece.names.iter().filter(|(name, addresses)| !is_further(name, addresses));
         names.map(|(name, addresses)| (name.clone(), addresses.clone())).collect()
     });
-    let (mut pieces, _) = pieces::place(before, &first, room, |name, addresses| entry_len(name, addresses));
+    let Placed { mut pieces, mut left_out } =
+        pieces::place(before, &first, room, |name, addresses| entry_len(name, addresses));
     for (name, addresses) in &further {
         let fits = |piece: &ContainerNames| {
             let used: usize = piece.iter().map(|(name, addresses)| entry_len(name, addresses)).sum();
@@ -111,19 +111,24 @@ pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> 
         let stood = previous.iter().position(|piece| piece.names.get(name) == Some(addresses));
         let stood = stood.filter(|at| pieces.get(*at).is_some_and(fits));
         let at = stood.or_else(|| pieces.iter().position(fits)).unwrap_or(pieces.len());
-        if at == pieces.len() && at < room.pieces {
+        if at == pieces.len() && at < SHARDS.in_all {
             pieces.push(ContainerNames::new());
         }
-        if let Some(piece) = pieces.get_mut(at) {
-            piece.insert(name.clone(), addresses.clone());
+        match pieces.get_mut(at) {
+            Some(piece) => drop(piece.insert(name.clone(), addresses.clone())),
+            None => left_out += 1,
         }
     }
-    pieces.into_iter().map(|names| NamesBody { names }).collect()
+    Placed { pieces, left_out }.map(|names| NamesBody { names })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> {
+        super::place(previous, wanted).pieces
+    }
     use proptest::prelude::*;
 
     fn names(count: u16) -> ContainerNames {
@@ -177,13 +182,6 @@ mod tests {
         assert_eq!(place(&before, &wanted), before, "nothing moves without a cause");
         wanted.insert("db".into(), many(3));
         assert_eq!(gathered(&place(&before, &wanted)), many(3));
-    }
-
-    #[test]
-    fn too_many_names_fill_the_pieces_and_no_more() {
-        let pieces = place(&[], &names(5000));
-        assert_eq!(pieces.len(), MAX_NAME_SHARDS);
-        assert!(pieces.iter().all(|piece| piece.encode().unwrap().len() <= MAX_BODY_BYTES));
     }
 
     proptest! {

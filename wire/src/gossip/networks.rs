@@ -104,7 +104,9 @@ impl NetworksBody {
     /// # Errors
     /// When there are too many networks, or one would fail to decode.
     pub fn pack(networks: &BTreeMap<String, NetworkEntry>) -> Result<Vec<Vec<u8>>, BodyError> {
-        let too_many = |bytes: usize| BodyError::TooLarge { bytes, max: MAX_BODY_BYTES * MAX_NETWORK_SHARDS };
+        if networks.len() > MAX_NETWORKS {
+            return Err(DecodeError::TooLong { field: "networks", max: MAX_NETWORKS }.into());
+        }
         let mut bodies: Vec<(Vec<u8>, usize)> = Vec::new();
         for (name, network) in networks {
             let entry = entry(name, network);
@@ -120,8 +122,10 @@ impl NetworksBody {
                 }
             }
         }
-        if bodies.len() > MAX_NETWORK_SHARDS || networks.len() > MAX_NETWORKS {
-            return Err(too_many(bodies.iter().map(|(body, _)| body.len()).sum()));
+        if bodies.len() > MAX_NETWORK_SHARDS {
+            // Entries are not split, so every record but the last counts as full.
+            let bytes = (bodies.len() - 1) * MAX_BODY_BYTES + bodies.last().map_or(0, |(body, _)| body.len());
+            return Err(BodyError::TooLarge { bytes, max: MAX_BODY_BYTES * MAX_NETWORK_SHARDS });
         }
         let finish = |(mut body, count): (Vec<u8>, usize)| {
             if let Some(place) = body.get_mut(1) {
@@ -228,6 +232,17 @@ mod tests {
             again.extend(decoded.networks);
         }
         assert_eq!(again, networks);
+    }
+
+    #[test]
+    fn most_networks_with_longest_names_and_both_families_fit() {
+        let all = |entry: NetworkEntry| -> BTreeMap<String, NetworkEntry> {
+            (0..MAX_NETWORKS).map(|n| (format!("{n:063}"), entry.clone())).collect()
+        };
+        let blocks = ["10.42.1.8/32", "10.42.1.16/32", "10.42.1.32/32", "10.42.1.64/32", "fd42:0:0:1:ffff::/80"];
+        assert!(NetworksBody::pack(&all(network(&[], &blocks))).is_ok());
+        let refused = NetworksBody::pack(&all(network(&["fd42::/48"], &blocks)));
+        assert!(matches!(refused, Err(BodyError::TooLarge { bytes, max }) if bytes > max), "{refused:?}");
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::document::Shards;
+
 /// The capacity limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
@@ -10,29 +12,56 @@ pub struct Room {
     /// Entries in one piece.
     pub entries: usize,
     /// Pieces.
-    pub pieces: usize,
+    pub pieces: Shards,
+}
+
+/// Entries that were distributed over pieces. Gossip publishes nothing else, so the count of those without room cannot be lost.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[must_use]
+pub struct Placed<P> {
+    /// The pieces, by shard.
+    pub pieces: Vec<P>,
+    /// The number of entries that are in none of them.
+    pub left_out: usize,
+}
+
+impl<P> Placed<P> {
+    /// Converts every piece.
+    pub fn map<Q>(self, convert: impl FnMut(P) -> Q) -> Placed<Q> {
+        Placed { pieces: self.pieces.into_iter().map(convert).collect(), left_out: self.left_out }
+    }
 }
 
 /// Distributes entries over pieces. An entry stays in its piece as long as there is room, even if it changed: pieces
-/// spread independently, so an entry that moves is briefly in neither. Returns how many entries did not fit; these are
-/// the last by key among those that are new or have grown.
-#[must_use]
+/// spread independently, so an entry that moves is briefly in neither. Only an entry in a document moves by itself, into a record that
+/// has room again, where older releases see it. The entries left out are the last by key among those that are new or have grown.
 pub fn place<K: Ord + Clone, V: Eq + Clone>(
     previous: impl Iterator<Item = BTreeMap<K, V>>,
     wanted: &BTreeMap<K, V>,
     room: Room,
     len: impl Fn(&K, &V) -> usize,
-) -> (Vec<BTreeMap<K, V>>, usize) {
+) -> Placed<BTreeMap<K, V>> {
     let mut left: BTreeMap<&K, &V> = wanted.iter().collect();
     let mut pieces: Vec<(BTreeMap<K, V>, usize)> = Vec::new();
     let fits = |piece: &BTreeMap<K, V>, used: usize, len: usize| used + len <= room.bytes && piece.len() < room.entries;
-    for mut piece in previous.take(room.pieces) {
+    for mut piece in previous.take(room.pieces.in_all) {
         let has_changed = |key: &K, value: &V| wanted.get(key).is_some_and(|now| now != value);
         let changed = piece.iter().filter(|(key, value)| has_changed(key, value));
         let changed: Vec<K> = changed.map(|(key, _)| key.clone()).collect();
         // An entry that appears in two pieces stays in the first.
         piece.retain(|key, value| wanted.get(key) == Some(value) && left.remove(key).is_some());
-        let mut used: usize = piece.iter().map(|(key, value)| len(key, value)).sum();
+        let (mut used, is_in_document) = (0, pieces.len() >= room.pieces.in_records);
+        piece.retain(|key, value| {
+            let len = len(key, value);
+            let records = if is_in_document { &mut pieces[..room.pieces.in_records] } else { &mut [] };
+            let Some((record, taken)) = records.iter_mut().find(|(record, taken)| fits(record, *taken, len)) else {
+                used += len;
+                return true;
+            };
+            record.insert(key.clone(), value.clone());
+            *taken += len;
+            false
+        });
         for key in changed {
             let Some(value) = left.get(&key).copied() else { continue };
             let len = len(&key, value);
@@ -49,7 +78,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         let len = len(key, value);
         let at = match pieces.iter().position(|(piece, used)| fits(piece, *used, len)) {
             Some(at) => at,
-            None if pieces.len() < room.pieces && len <= room.bytes => {
+            None if pieces.len() < room.pieces.in_all && len <= room.bytes => {
                 pieces.push((BTreeMap::new(), 0));
                 pieces.len() - 1
             }
@@ -61,14 +90,14 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         pieces[at].0.insert(key.clone(), value.clone());
         pieces[at].1 += len;
     }
-    (pieces.into_iter().map(|(piece, _)| piece).collect(), left_out)
+    Placed { pieces, left_out }.map(|(piece, _)| piece)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const ROOM: Room = Room { bytes: 100, entries: 8, pieces: 4 };
+    const ROOM: Room = Room { bytes: 100, entries: 8, pieces: Shards { in_records: 3, in_all: 4 } };
 
     fn entries(count: u32) -> BTreeMap<u32, u32> {
         (0..count).map(|n| (n, 0)).collect()
@@ -76,25 +105,25 @@ mod tests {
 
     #[test]
     fn one_change_touches_one_piece() {
-        let (before, left_out) = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
+        let Placed { pieces: before, left_out } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
         assert_eq!((before.len(), left_out), (3, 0));
         let mut wanted = entries(20);
         wanted.insert(9, 1);
-        let (after, _) = place(before.iter().cloned(), &wanted, ROOM, |_, _| 10);
+        let Placed { pieces: after, .. } = place(before.iter().cloned(), &wanted, ROOM, |_, _| 10);
         assert_eq!(before.iter().zip(&after).filter(|(old, new)| old != new).count(), 1);
         assert_eq!(after.into_iter().flatten().collect::<BTreeMap<_, _>>(), wanted);
     }
 
     #[test]
     fn changed_entry_moves_only_when_it_has_outgrown_its_piece() {
-        let (before, _) = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
+        let Placed { pieces: before, .. } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
         // There is room in the first piece now.
         let mut wanted = entries(20);
         wanted.remove(&1);
         wanted.insert(9, 1);
         let place_of_9 = |growth: usize| {
             let len = |_: &u32, value: &u32| 10 + *value as usize * growth;
-            let (after, _) = place(before.iter().cloned(), &wanted, ROOM, len);
+            let Placed { pieces: after, .. } = place(before.iter().cloned(), &wanted, ROOM, len);
             after.iter().position(|piece| piece.contains_key(&9))
         };
         assert_eq!((place_of_9(0), place_of_9(25)), (Some(1), Some(2)));
@@ -102,15 +131,15 @@ mod tests {
 
     #[test]
     fn what_has_no_room_is_counted() {
-        let (pieces, left_out) = place(std::iter::empty(), &entries(40), ROOM, |_, _| 10);
+        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(40), ROOM, |_, _| 10);
         assert_eq!((pieces.len(), left_out), (4, 8));
-        let (pieces, left_out) = place(std::iter::empty(), &entries(1), ROOM, |_, _| 101);
+        let Placed { pieces, left_out } = place(std::iter::empty(), &entries(1), ROOM, |_, _| 101);
         assert_eq!((pieces.len(), left_out), (0, 1));
     }
 
     #[test]
     fn entry_in_two_pieces_stays_in_one() {
-        let (pieces, _) = place([entries(2), entries(3)].into_iter(), &entries(3), ROOM, |_, _| 10);
+        let Placed { pieces, .. } = place([entries(2), entries(3)].into_iter(), &entries(3), ROOM, |_, _| 10);
         assert_eq!(pieces.iter().map(BTreeMap::len).collect::<Vec<_>>(), [2, 1]);
     }
 }

@@ -19,6 +19,8 @@ pub const RECORD_OVERHEAD_BYTES: usize = 1 + 16 + 2 + 2 + 8 + 2 + 64;
 pub struct RecordKind(pub u16);
 
 impl RecordKind {
+    /// The head of a [document](super::document). It has the lowest number, because an owner with too many records loses its highest.
+    pub const DOCUMENT: Self = Self(0);
     /// The host itself: keys, endpoints, prefixes.
     pub const HOST: Self = Self(1);
     /// Prefixes behind the host.
@@ -54,6 +56,10 @@ impl RecordKind {
     pub const EGRESS_SOURCES: Self = Self(16);
     /// Public addresses of services, and egress rules.
     pub const EDGE_DEFINITIONS: Self = Self(17);
+    /// The labels of containers that have too many for an IDENTITIES record. They are only ever in a document.
+    pub const MORE_LABELS: Self = Self(18);
+    /// The tags and metadata of instances that have too many for a SERVICES record. They are only ever in a document.
+    pub const MORE_TAGS: Self = Self(19);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

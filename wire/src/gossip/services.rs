@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::DecodeError;
 use crate::gossip::body::BodyError;
-use crate::gossip::pieces::{self, Room};
-use crate::gossip::record::MAX_BODY_BYTES;
+use crate::gossip::document::Shards;
+use crate::gossip::pieces::{self, Placed, Room};
+use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::service::{Definition, Instance, OnFail, Span, is_service_name};
 
 /// The basic body format version.
@@ -26,10 +27,8 @@ const VERSION: u8 = 1;
 const WITH_COPIES: u8 = 2;
 /// The format version for definitions that say what happens to the connections of failed instances.
 const WITH_ON_FAIL: u8 = 3;
-/// The most SERVICES records of one host: about 2,000 instances.
-pub const MAX_SERVICE_SHARDS: usize = 96;
-/// The most DEFINITIONS records of one host: about 1,500 services.
-pub const MAX_DEFINITION_SHARDS: usize = 64;
+const SERVICE_SHARDS: Shards = Shards::known(RecordKind::SERVICES);
+const DEFINITION_SHARDS: Shards = Shards::known(RecordKind::DEFINITIONS);
 /// The bytes available for entries, after the version and the count.
 const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 
@@ -122,19 +121,17 @@ impl ServicesBody {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let list: Vec<Instance> = decode(VERSION, bytes)?;
         let in_order = list.windows(2).all(|pair| pair[0].id < pair[1].id);
-        if !in_order || list.iter().any(|instance| instance.check().is_err()) {
+        if !in_order || list.iter().any(|instance| instance.check().is_err() || !instance.fits_record()) {
             return Err(DecodeError::Value { field: "instance" });
         }
         Ok(Self { instances: list.into_iter().map(|instance| (instance.id.clone(), instance)).collect() })
     }
 
-    /// Splits a host's instances into pieces, given the `previous` pieces published. Also returns how many did not fit.
-    #[must_use]
-    pub fn place(previous: Vec<Self>, wanted: &BTreeMap<String, Instance>) -> (Vec<Self>, usize) {
-        let room = Room { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: MAX_SERVICE_SHARDS };
+    /// Splits a host's instances into pieces, given the `previous` pieces published. Each must fit a record.
+    pub fn place(previous: Vec<Self>, wanted: &BTreeMap<String, Instance>) -> Placed<Self> {
+        let room = Room { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: SERVICE_SHARDS };
         let previous = previous.into_iter().map(|piece| piece.instances);
-        let (pieces, left_out) = pieces::place(previous, wanted, room, |_, instance| len_of(instance));
-        (pieces.into_iter().map(|instances| Self { instances }).collect(), left_out)
+        pieces::place(previous, wanted, room, |_, instance| len_of(instance)).map(|instances| Self { instances })
     }
 }
 
@@ -194,23 +191,22 @@ impl DefinitionsBody {
         Ok(body)
     }
 
-    /// Splits a host's definitions into pieces, given the `previous` pieces published. Also returns how many services
-    /// did not fit. `copies` lists the definitions that originated on another host.
-    #[must_use]
+    /// Splits a host's definitions into pieces, given the `previous` pieces published. `copies` lists the
+    /// definitions that originated on another host.
     pub fn place(
         previous: Vec<Self>,
         place: &Place,
         wanted: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
-    ) -> (Vec<Self>, usize) {
-        let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: MAX_DEFINITION_SHARDS };
+    ) -> Placed<Self> {
+        let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: DEFINITION_SHARDS };
         let previous = previous.into_iter().map(|piece| piece.services);
         // The name is stored again for a copy, and again for a service that keeps connections.
         let times = |name: &str, said: &TimedDefinition| {
             1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections())
         };
         let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
-        let (pieces, left_out) = pieces::place(previous, wanted, room, len);
+        let Placed { pieces, left_out } = pieces::place(previous, wanted, room, len);
         let whole = |services: BTreeMap<String, TimedDefinition>| Self {
             place: Place::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),
@@ -223,7 +219,7 @@ impl DefinitionsBody {
         if let Some(first) = bodies.first_mut() {
             first.place = place.clone();
         }
-        (bodies, left_out)
+        Placed { pieces: bodies, left_out }
     }
 
     /// Whether the body is empty.
@@ -266,7 +262,7 @@ mod tests {
 
     #[test]
     fn a_thousand_instances_come_back_from_their_records() {
-        let (pieces, left_out) = ServicesBody::place(Vec::new(), &instances(1000));
+        let Placed { pieces, left_out } = ServicesBody::place(Vec::new(), &instances(1000));
         assert!(left_out == 0 && pieces.len() < 64, "{} pieces", pieces.len());
         let mut again = BTreeMap::new();
         for piece in &pieces {
@@ -283,7 +279,7 @@ mod tests {
         let services: BTreeMap<String, TimedDefinition> = (0..100).map(|n| (format!("s{n}"), said(n))).collect();
         let place = Place { zone: "a".into(), region: "west".into() };
         let copies = (0..50).map(|n| format!("s{n}")).collect();
-        let (pieces, left_out) = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
+        let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
         assert!(left_out == 0 && pieces.len() > 1);
         for piece in &pieces {
             let bytes = piece.encode().unwrap();
@@ -292,7 +288,7 @@ mod tests {
         }
         assert_eq!(pieces.iter().flat_map(|piece| piece.copies.clone()).collect::<BTreeSet<_>>(), copies);
         assert_eq!((&pieces[0].place, &pieces[1].place), (&place, &Place::default()));
-        let none = |place: &Place| DefinitionsBody::place(Vec::new(), place, &BTreeMap::new(), &copies).0.len();
+        let none = |place: &Place| DefinitionsBody::place(Vec::new(), place, &BTreeMap::new(), &copies).pieces.len();
         assert_eq!((none(&Place::default()), none(&place)), (0, 1));
     }
 
@@ -325,7 +321,7 @@ mod tests {
         let many = (0..100).map(|n| (format!("{n:0>63}"), kept.clone())).collect::<BTreeMap<_, _>>();
         let copies = many.keys().cloned().collect();
         let place = Place { zone: "z".repeat(63), region: "r".repeat(63) };
-        let (pieces, left_out) = DefinitionsBody::place(Vec::new(), &place, &many, &copies);
+        let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &many, &copies);
         assert!(left_out == 0 && pieces.iter().all(|piece| piece.encode().is_ok()));
     }
 

@@ -19,10 +19,12 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use super::policy::MAX_POLICY_BYTES;
-
 const HEAD: &str = "overlay policy ";
 const VERSION: &str = "1";
+/// The longest text of rules, with comments.
+pub const MAX_RULES_BYTES: usize = 512 * 1024;
+/// The longest document: a header, the rules, and the rules before them.
+pub const MAX_DOCUMENT_BYTES: usize = 2 * MAX_RULES_BYTES + 256;
 /// The longest time that a policy may be on trial, in seconds: a day.
 pub const MAX_TRIAL_SECS: u32 = 86_400;
 
@@ -78,8 +80,8 @@ pub enum DocumentError {
     /// A header line is malformed or out of place.
     #[error("its head is damaged: {0}")]
     Head(&'static str),
-    /// It is too long for the records.
-    #[error("rules, and those before them, have {bytes} bytes together; there is room for {max}")]
+    /// The rules are too long.
+    #[error("the rules have {bytes} bytes; there is room for {max}")]
     TooLong {
         /// Its size in bytes.
         bytes: usize,
@@ -92,7 +94,7 @@ impl PolicyDocument {
     /// The text.
     ///
     /// # Errors
-    /// When the text is too long for the records, or the trial period is too long.
+    /// When the rules or the trial period are too long.
     pub fn emit(&self) -> Result<String, DocumentError> {
         let mut out = format!("{HEAD}{VERSION}\n");
         let made = match self.made {
@@ -122,8 +124,9 @@ impl PolicyDocument {
         out.push_str(self.rules.as_deref().unwrap_or_default());
         let previous = self.trial.as_ref().and_then(|trial| trial.previous.as_ref());
         out.push_str(previous.map_or("", |previous| &previous.rules));
-        if out.len() > MAX_POLICY_BYTES {
-            return Err(DocumentError::TooLong { bytes: out.len(), max: MAX_POLICY_BYTES });
+        let longest = self.rules.iter().chain(previous.map(|previous| &previous.rules)).map(String::len).max();
+        if let Some(bytes) = longest.filter(|bytes| *bytes > MAX_RULES_BYTES) {
+            return Err(DocumentError::TooLong { bytes, max: MAX_RULES_BYTES });
         }
         Ok(out)
     }
@@ -246,12 +249,14 @@ mod tests {
     }
 
     #[test]
-    fn document_that_fits_no_records_is_refused() {
-        let rules = "x".repeat(MAX_POLICY_BYTES / 2);
+    fn longest_rules_fit_also_on_trial_and_one_byte_more_is_refused() {
+        let rules = "x".repeat(512 * 1024);
         let alone = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules.clone()), trial: None };
         assert!(alone.emit().is_ok());
         let previous = Some(PreviousPolicy { revision: 1, rules });
         let on_trial = PolicyDocument { trial: Some(PolicyTrial { seconds: 60, written: 1, previous }), ..alone };
-        assert!(matches!(on_trial.emit(), Err(DocumentError::TooLong { .. })));
+        assert!(on_trial.emit().unwrap().len() <= MAX_DOCUMENT_BYTES);
+        let longer = PolicyDocument { rules: Some("x".repeat(512 * 1024 + 1)), ..on_trial };
+        assert!(matches!(longer.emit(), Err(DocumentError::TooLong { .. })));
     }
 }

@@ -8,7 +8,7 @@ pub const POLICY_PIECE_BYTES: usize = 960;
 pub const MAX_POLICY_SHARDS: usize = 32;
 /// The longest reason of a refusal, in bytes.
 pub const MAX_REASON_BYTES: usize = 200;
-/// The longest policy text.
+/// The longest policy text that records hold. A longer one travels in a document.
 pub const MAX_POLICY_BYTES: usize = POLICY_PIECE_BYTES * MAX_POLICY_SHARDS;
 
 /// One piece of a policy text. The record's shard gives its position.

@@ -251,3 +251,19 @@ fn serial_keeps_slot_and_counter_apart() {
     assert!(Serial::new(3, Serial::MAX_COUNTER).expect("in range") < Serial::new(4, 0).expect("in range"));
     assert_eq!(Serial::new(0, Serial::MAX_COUNTER + 1), None);
 }
+
+#[test]
+fn ninth_label_and_label_of_32_bytes_are_refused() {
+    let fits = |labels: Labels| Certificate { labels, grants: Vec::new(), ..widest(3).certificate }.check().is_ok();
+    let many = |count: u8| (0..count).map(|n| (format!("k{n}"), "v".to_owned())).collect();
+    assert_eq!([8, 9].map(|count| fits(many(count))), [true, false]);
+    let long = |(key, value): (usize, usize)| Labels::from([("k".repeat(key), "v".repeat(value))]);
+    assert_eq!([(31, 31), (32, 31), (31, 32)].map(|lengths| fits(long(lengths))), [true, false, false]);
+}
+
+#[test]
+fn policy_above_30_kib_does_not_fit_into_records() {
+    let pieces = |bytes: usize| PolicyShard::cut(1, [4; 32], &vec![b'a'; bytes]).map(|pieces| pieces.len());
+    assert_eq!(pieces(30 * 1024), Ok(32));
+    assert!(matches!(pieces(30 * 1024 + 1), Err(BodyError::TooLarge { .. })));
+}

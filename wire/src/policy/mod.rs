@@ -9,6 +9,7 @@
 //! to an equal value. Parsing is total and bounded: a rule holds at most [`MAX_RULE_BYTES`] bytes and [`MAX_PORT_RANGES`]
 //! ranges.
 
+mod doubt;
 mod file;
 mod parse;
 mod print;
@@ -16,6 +17,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 
+pub use doubt::Doubt;
 pub use file::{PolicyFile, PolicyFileError};
 pub use parse::RuleError;
 pub use set::{DefaultPolicy, DefaultPolicyError, PolicySet, PolicySetError};

@@ -311,4 +311,44 @@ mod tests {
         let twins = Registration { checks: vec![twin.clone(), twin], ..web(http()) };
         assert_eq!(twins.complete().unwrap_err().field, "check");
     }
+
+    /// A registration with this many tags, pairs of metadata and checks.
+    fn with_counts((tags, pairs, checks): (usize, usize, usize)) -> Registration {
+        let check = CheckSpec::new(Probe::Ttl(Span::from_secs(60)));
+        Registration {
+            tags: (0..tags).map(|n| format!("t{n}")).collect(),
+            meta: (0..pairs).map(|n| (format!("k{n}"), "v".to_owned())).collect(),
+            checks: vec![check.clone(); checks],
+            ..web(check)
+        }
+    }
+
+    /// An instance with one tag and one check, which take this many bytes.
+    fn with_bytes((tag, check): (usize, usize)) -> Instance {
+        let mut instance = with_counts((0, 0, 1)).complete().unwrap().instance(|_| Health::Passing);
+        instance.tags = vec!["t".repeat(tag)];
+        instance.checks[0].name = "n".repeat(check - instance.checks[0].id.len());
+        instance
+    }
+
+    #[test]
+    fn one_tag_pair_or_check_too_many_is_refused() {
+        let counts = [(128, 64, 8), (129, 64, 8), (128, 65, 8), (128, 64, 9)];
+        assert_eq!(counts.map(|counts| with_counts(counts).complete().is_ok()), [true, false, false, false]);
+    }
+
+    #[test]
+    fn one_byte_of_text_too_many_is_refused() {
+        let outcome = |bytes| with_bytes(bytes).check().map_err(|error| error.field);
+        assert_eq!(outcome((8192 - 640, 640)), Ok(()));
+        assert_eq!(outcome((8193 - 640, 640)), Err("meta"));
+        assert_eq!(outcome((8192 - 641, 641)), Err("checks"));
+    }
+
+    #[test]
+    fn instance_beyond_32_tags_or_700_bytes_does_not_fit_a_record() {
+        let tagged = |tags| with_counts((tags, 0, 0)).instance(|_| Health::Passing);
+        assert_eq!([32, 33].map(|tags| tagged(tags).fits_record()), [true, false]);
+        assert_eq!([600, 601].map(|tag| with_bytes((tag, 100)).fits_record()), [true, false]);
+    }
 }

@@ -462,4 +462,13 @@ mod tests {
             assert_eq!(wrong.check().unwrap_err().field, field);
         }
     }
+
+    #[test]
+    fn ninth_port_is_refused() {
+        let with_ports = |count: u16| {
+            let ports = (1..=count).map(|n| format!("p{n}={n}").parse().unwrap()).collect();
+            Definition { ports, ..Definition::default() }.check().map_err(|error| error.field)
+        };
+        assert_eq!([8, 9].map(with_ports), [Ok(()), Err("ports")]);
+    }
 }

@@ -11,11 +11,17 @@ use super::{SpecError, is_service_name};
 /// The longest id of an instance or a check.
 pub const MAX_ID_BYTES: usize = 128;
 /// The most tags.
-pub const MAX_TAGS: usize = 32;
+pub const MAX_TAGS: usize = 128;
 /// The most pairs of metadata.
 pub const MAX_META: usize = 64;
-/// The most bytes of tags, metadata and names of checks together, so that an instance fits a record.
-pub const MAX_TEXT_BYTES: usize = 700;
+/// The metadata of an instance whose port is UDP. It decides the protocol of a service that defines no ports.
+pub const UDP_META: (&str, &str) = ("overlay-protocol", "udp");
+/// The most bytes of tags, metadata and names of checks together.
+pub const MAX_TEXT_BYTES: usize = 8192;
+/// The most tags in a record, and the most bytes of text. Further tags and metadata travel in a document.
+const IN_RECORD: (usize, usize) = (32, 700);
+/// The most bytes of checks where there is more text than a record holds.
+const MAX_CHECK_BYTES: usize = 640;
 /// The most checks of one instance.
 pub const MAX_CHECKS: usize = 8;
 
@@ -113,8 +119,14 @@ impl Instance {
         if let Some(bad) = texts.clone().find(|text| text.chars().any(char::is_control)) {
             return refuse("tags", format!("`{}` has control characters", shown(bad)));
         }
-        let checks = self.checks.iter().map(|check| check.id.len() + check.name.len());
-        let bytes = texts.map(String::len).sum::<usize>() + checks.sum::<usize>();
+        if !self.fits_record() && self.check_bytes() > MAX_CHECK_BYTES {
+            let why = format!(
+                "the ids and names of the checks take {} bytes; there is room for {MAX_CHECK_BYTES}",
+                self.check_bytes()
+            );
+            return refuse("checks", why);
+        }
+        let bytes = self.text_bytes();
         if bytes > MAX_TEXT_BYTES {
             return refuse(
                 "meta",
@@ -122,6 +134,21 @@ impl Instance {
             );
         }
         Ok(())
+    }
+
+    /// Whether a record can carry all its tags and metadata.
+    #[must_use]
+    pub fn fits_record(&self) -> bool {
+        self.tags.len() <= IN_RECORD.0 && self.meta.len() <= MAX_META && self.text_bytes() <= IN_RECORD.1
+    }
+
+    fn text_bytes(&self) -> usize {
+        let texts = self.tags.iter().chain(self.meta.keys()).chain(self.meta.values());
+        texts.map(String::len).sum::<usize>() + self.check_bytes()
+    }
+
+    fn check_bytes(&self) -> usize {
+        self.checks.iter().map(|check| check.id.len() + check.name.len()).sum()
     }
 }
 
@@ -167,7 +194,7 @@ pub(crate) mod tests {
             ("weight", Instance { weight: 257, ..base() }),
             ("address", Instance { address: "0.0.0.0".parse().unwrap(), ..base() }),
             ("address", Instance { address: "::1".parse().unwrap(), ..base() }),
-            ("tags", Instance { tags: vec!["a".into(); 33], ..base() }),
+            ("tags", Instance { tags: vec!["a".into(); MAX_TAGS + 1], ..base() }),
             ("tags", Instance { tags: vec!["a\u{7}".into()], ..base() }),
             ("meta", Instance { meta: [("k".to_owned(), long)].into(), ..base() }),
         ] {

@@ -9,6 +9,7 @@ use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 
 use crate::gossip::config::GossipError;
+use crate::gossip::documents::document_key;
 use crate::gossip::membership::{Introduction, Membership, Standing};
 use crate::gossip::renewal::Renewal;
 use crate::gossip::trust::Reissued;
@@ -167,7 +168,8 @@ impl Gossip {
             RecordKind::ISSUER,
             RecordKind::REISSUED,
         ];
-        self.store.iter().filter(|record| kept.contains(&record.key.kind)).cloned().collect()
+        let is_kept = |key: RecordKey| kept.contains(&key.kind) || key == document_key(key.owner, RecordKind::POLICY);
+        self.store.iter().filter(|record| is_kept(record.key)).cloned().collect()
     }
 
     /// The configured members that also hold a certificate, which this host ignores because their configuration entry

@@ -18,8 +18,9 @@ impl Gossip {
         waiting: &[HostId],
         now: Instant,
     ) -> usize {
-        let (bodies, left_out) = T::bodies(self.own_shards(T::KIND, T::SHARDS, T::decode), entries);
-        let messages = record_messages(self.publish_pieces(T::KIND, bodies, now));
+        let bodies = T::bodies(self.own_shards(T::KIND, T::decode), entries);
+        let left_out = bodies.left_out;
+        let messages = record_messages(self.push_shards(T::KIND, bodies, now));
         for member in waiting {
             messages.iter().for_each(|message| self.transport.send(*member, message));
         }
@@ -29,8 +30,6 @@ impl Gossip {
     /// A table as a member has published it. Nothing in it has been checked against the member's rights.
     #[must_use]
     pub fn table_of<T: Table>(&self, member: HostId) -> BTreeMap<T::Key, T::Value> {
-        let mut records: Vec<_> = self.store.of_kind(member, T::KIND).collect();
-        records.sort_by_key(|record| record.version);
-        records.into_iter().flat_map(|record| T::decode(&record.body).unwrap_or_default()).collect()
+        self.store.table::<T>(member)
     }
 }

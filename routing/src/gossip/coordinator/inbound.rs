@@ -108,6 +108,7 @@ impl Gossip {
             }
             Message::Labels(message) => self.handle_label_message(host, message, now),
             Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
+            Message::Pieces(message) => self.handle_piece_message(host, message, now),
             Message::PathProbe { nonce } => paths::handle_path_probe(transport, host, from, nonce),
             Message::PathAck { nonce, observed } => {
                 if paths::handle_path_ack(transport, host, from, nonce, observed, now) {

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::identities::{Identities as Published, MAX_IDENTITY_SHARDS};
+use overlay_wire::gossip::identities::Identities as Published;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
-use overlay_wire::gossip::names::{ContainerNames, MAX_NAME_SHARDS};
+use overlay_wire::gossip::names::ContainerNames;
 use overlay_wire::gossip::{IdentitiesBody, LabelMessage, Labels, Message, NamesBody, RecordKind};
 
+use crate::gossip::remainders::MoreLabels;
 use crate::gossip::sharing::{self, Sharing};
 use crate::gossip::sources::{self, Sources};
 use crate::gossip::view::GossipEvent;
@@ -31,19 +32,27 @@ impl Gossip {
     /// not fit.
     pub fn publish_labels(&mut self, identities: &Published, now: Instant) -> usize {
         self.settle_sharing(now);
-        let changed = self.tables.labels.set_own(identities);
-        self.subscriptions.notify(&mut self.transport, identities, &changed, now);
+        let (changed, remainders) = self.tables.labels.set_own(identities);
+        self.publish_table::<MoreLabels>(&remainders, &[], now);
+        self.subscriptions.notify(&mut self.transport, self.tables.labels.own(), &changed, now);
         let left_out = if self.sharer.current == Sharing::OnRequest {
             self.tables.labels.refresh_own(self.publisher.own(), &self.trust, &mut self.transport.outbox);
             0
         } else {
-            self.publish_label_records(identities, now)
+            self.publish_label_records(now)
         };
         self.settle_routes();
         left_out
     }
 
-    /// Publishes the names of this host's containers. Names that do not fit are left out.
+    /// Sets the keys of the labels that rules name. Of a container with more labels than a record holds, older releases get these first.
+    pub fn prefer_labels(&mut self, keys: BTreeSet<String>, now: Instant) {
+        if let Some(identities) = self.tables.labels.prefer(keys) {
+            self.publish_labels(&identities, now);
+        }
+    }
+
+    /// Publishes the names of this host's containers.
     pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
         self.settle_sharing(now);
         self.sharer.names.clone_from(names);
@@ -150,10 +159,10 @@ impl Gossip {
         let Some(before) = self.sharer.decide(sources) else { return };
         self.transport.outbox.emit(GossipEvent::SharingChanged(self.sharer.current));
         if self.sharer.current == Sharing::OnRequest {
-            self.publish_label_records(&Published::new(), now);
+            self.publish_label_records(now);
             self.publish_name_records(&ContainerNames::new(), now);
         } else if before == Sharing::OnRequest {
-            self.publish_label_records(&self.tables.labels.own().clone(), now);
+            self.publish_label_records(now);
             self.publish_name_records(&self.sharer.names.clone(), now);
         }
     }
@@ -166,27 +175,27 @@ impl Gossip {
         }
     }
 
-    /// Returns how many addresses did not fit.
-    fn publish_label_records(&mut self, identities: &Published, now: Instant) -> usize {
-        let published = self.own_shards(RecordKind::IDENTITIES, MAX_IDENTITY_SHARDS, IdentitiesBody::decode);
-        let (pieces, left_out) = overlay_wire::gossip::identities::place(&published, identities);
+    /// Publishes this host's labels as records, or withdraws those while labels are told on request. Returns how many addresses
+    /// did not fit.
+    fn publish_label_records(&mut self, now: Instant) -> usize {
+        let none = Published::new();
+        let identities = if self.sharer.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };
+        let published = self.own_shards(RecordKind::IDENTITIES, IdentitiesBody::decode);
+        let placed = overlay_wire::gossip::identities::place(&published, identities);
+        let left_out = placed.left_out;
         // Encoding cannot fail: the labels are valid and the piece is within its size limit.
-        let bodies =
-            pieces.iter().map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
-        let changed = self.update_shards(RecordKind::IDENTITIES, bodies.collect(), now);
-        labels::send_at_once(&mut self.transport, &changed);
+        let bodies = placed.map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        self.push_shards(RecordKind::IDENTITIES, bodies, now);
         self.tables.invalidate();
         left_out
     }
 
     fn publish_name_records(&mut self, names: &ContainerNames, now: Instant) {
-        let published = self.own_shards(RecordKind::NAMES, MAX_NAME_SHARDS, NamesBody::decode);
-        let pieces = overlay_wire::gossip::names::place(&published, names);
+        let published = self.own_shards(RecordKind::NAMES, NamesBody::decode);
         // Encoding cannot fail: the names are valid and the piece is within its size limit.
-        let bodies = pieces
-            .iter()
+        let bodies = overlay_wire::gossip::names::place(&published, names)
             .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
-        self.update_shards(RecordKind::NAMES, bodies.collect(), now);
+        self.publish_shards(RecordKind::NAMES, bodies, now);
     }
 
     fn tells_on_request(&self, host: HostId) -> bool {

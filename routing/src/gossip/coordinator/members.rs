@@ -74,6 +74,7 @@ impl Gossip {
     pub(super) fn remove_member(&mut self, host: HostId) {
         self.transport.remove_member(host);
         self.store.remove_owner(host);
+        self.documents.forget(host);
         self.detector.forget(host);
         self.questions.forget(host);
         self.reflexive.forget(host);
@@ -157,7 +158,7 @@ impl Gossip {
         }
     }
 
-    /// Applies a newly stored record that affects membership or the policy.
+    /// Applies a newly stored record that affects membership, the policy or a document.
     pub(super) fn note_membership_record(&mut self, key: RecordKey, now: Instant) {
         match key.kind {
             RecordKind::CERTIFICATE => {
@@ -170,6 +171,7 @@ impl Gossip {
                 }
             }
             RecordKind::POLICY => self.settle_policy(),
+            RecordKind::DOCUMENT => self.note_document(key, now),
             RecordKind::REISSUED => self.note_reissued(key, now),
             _ => {}
         }

@@ -4,6 +4,7 @@
 
 mod certificates;
 mod containers;
+mod documents;
 mod edge;
 mod in_memory;
 mod inbound;
@@ -15,3 +16,5 @@ mod reachability;
 mod records;
 mod report;
 mod timers;
+
+pub use documents::Shortfalls;

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
+use overlay_wire::gossip::pieces::Placed;
 use overlay_wire::membership::PolicyStatus;
-use overlay_wire::membership::policy::MAX_POLICY_SHARDS;
 
 use crate::gossip::config::GossipError;
 use crate::gossip::{Gossip, sources};
@@ -21,8 +21,8 @@ impl Gossip {
         if !self.has_policy_right(self.local.host) {
             return Err(GossipError::NoPolicyRight);
         }
-        let (hash, bodies) = self.policy.shards(&self.trust, revision, text, now)?;
-        self.replace_shards(RecordKind::POLICY, bodies, MAX_POLICY_SHARDS, now);
+        let (hash, pieces) = self.policy.shards(&self.trust, revision, text, now)?;
+        self.publish_shards(RecordKind::POLICY, Placed { pieces, left_out: 0 }, now);
         self.settle_policy();
         self.settle_routes();
         Ok(hash)
@@ -56,7 +56,8 @@ impl Gossip {
     #[must_use]
     pub fn policy_statuses(&self) -> BTreeMap<HostId, PolicyStatus> {
         let of_kind = self.store.iter().filter(|record| record.key.kind == RecordKind::POLICY_STATUS);
-        of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?))).collect()
+        let statuses = of_kind.filter_map(|record| Some((record.key.owner, PolicyStatus::decode(&record.body).ok()?)));
+        statuses.map(|(host, status)| (host, self.policy.translate(status))).collect()
     }
 
     /// Assembles the complete policies and adopts any that outranks the current one.

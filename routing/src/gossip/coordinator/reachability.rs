@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use overlay_wire::HostId;
 use overlay_wire::gossip::{Message, PlainStatus, TraceAnswer, TracedPacket};
+use overlay_wire::{HostId, Prefix};
 
 use crate::gossip::paths::DataPath;
 use crate::gossip::reflexive::ReflexiveUse;
@@ -86,6 +86,11 @@ impl Gossip {
         if self.reflexive.set_local(local, wanted) {
             self.publish_host(now);
         }
+    }
+
+    /// Sets the networks of this host's own links. A member that answers at a private address in one of them is reached there.
+    pub fn set_links(&mut self, links: Vec<Prefix>) {
+        self.links = links;
     }
 
     /// Whether members see this host at an address that is not its own.

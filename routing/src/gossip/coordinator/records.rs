@@ -85,20 +85,6 @@ impl Gossip {
         }
     }
 
-    /// Publishes the shards of one kind, except empty ones that never existed. Returns the records that changed.
-    pub(super) fn update_shards(&mut self, kind: RecordKind, bodies: Vec<Vec<u8>>, now: Instant) -> Vec<Record> {
-        let mut changed = Vec::new();
-        for (shard, body) in (0..).zip(bodies) {
-            let key = RecordKey { shard, ..self.local.key(kind) };
-            let held = self.store.get(&key).map(|held| held.version);
-            if !body.is_empty() || held.is_some() {
-                self.publish(key, body, now);
-            }
-            changed.extend(self.store.get(&key).filter(|record| Some(record.version) != held).cloned());
-        }
-        changed
-    }
-
     /// Queues a stored record for pushing and reports it.
     pub(super) fn spread(&mut self, key: RecordKey, now: Instant) {
         self.spreader.queue(key, self.transport.peers.len(), now);

@@ -43,6 +43,9 @@ impl Gossip {
         if due(self.pods.poll_timeout()) {
             self.pods.retry(&mut self.transport, now);
         }
+        if due(self.documents.poll_timeout()) {
+            self.retry_documents(now);
+        }
         if self.next_tick <= now {
             self.tick(now);
         }
@@ -62,6 +65,7 @@ impl Gossip {
             self.verdicts.poll_timeout(),
             self.subscriptions.poll_timeout(),
             self.pods.poll_timeout(),
+            self.documents.poll_timeout(),
             self.tables.poll_timeout(),
             Some(self.next_tick),
         ];
@@ -77,10 +81,13 @@ impl Gossip {
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
         self.settle_standing(now);
         self.settle_sharing(now);
+        self.shelter_displaced(now);
         self.pods.tick(&mut self.transport, now);
         self.renewal_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);
         self.settle_reflexive(now);
+        self.tables.follow_gateways(&self.transport.peers, now);
+        paths::near_tick(&mut self.transport, &self.links, now);
         paths::return_tick(&mut self.transport, now);
         paths::keepalive_tick(&mut self.transport, &self.reflexive, &self.publisher.own().endpoints, now);
     }

@@ -199,7 +199,7 @@ fn table_of_members_has_a_cap() {
         gossip.accept_record(certificate_record(&key, &certify(&ca(1), certificate)), now);
     }
     gossip.settle_routes();
-    assert_eq!(gossip.members().len(), MAX_MEMBERS);
+    assert_eq!(gossip.members().len(), 1024);
 }
 
 #[test]

@@ -174,10 +174,10 @@ fn thousands_of_containers_fit_and_the_rest_is_told() {
     let list: Vec<(&str, &str)> = list.iter().map(|address| (address.as_str(), "web")).collect();
     assert_eq!(publish(&mut sim, 0, &list), 0);
     sim.run_until(SECOND * 5, |sim| list.iter().all(|(address, _)| known(sim, 1, address).is_some()));
-    let wide: Identities = (0..9000u128)
-        .map(|n| (IpAddr::from((0xfd42_0000_0000_0001u128 << 64 | n).to_be_bytes()), role(&format!("r{n}"))))
-        .collect();
+    let long = |n| (0..6).map(|key| (format!("key{key}"), format!("{n:063}"))).collect();
+    let wide: Identities =
+        (0..3000u128).map(|n| (IpAddr::from((0xfd42_0000_0000_0001u128 << 64 | n).to_be_bytes()), long(n))).collect();
     let now = sim.now;
     let left_out = sim.nodes[0].gossip.publish_labels(&wide, now);
-    assert!((1..9000).contains(&left_out), "{left_out}");
+    assert!((1..3000).contains(&left_out), "{left_out}");
 }

@@ -308,6 +308,23 @@ fn restarted_host_looks_for_members_where_they_were() {
 }
 
 #[test]
+fn members_on_a_shared_private_link_talk_there_while_it_works() {
+    let private = |index: usize| SocketAddr::from(([10, 9, 0, index as u8 + 1], 51821));
+    let mut sim = cluster(2, 46);
+    let now = sim.now;
+    for index in 0..2 {
+        sim.nodes[index].others = vec![private(index)];
+        let own = OwnHost { endpoints: vec![address(index), private(index)], ..own_host(index) };
+        sim.nodes[index].gossip.set_own_host(own, now).expect("a valid record");
+    }
+    sim.run_until(SECOND * 60, |sim| all_know_all(sim) && both_at(sim, address));
+    sim.nodes.iter_mut().for_each(|node| node.gossip.set_links(vec!["10.9.0.0/24".parse().expect("a prefix")]));
+    sim.run_until(SECOND * 400, |sim| both_at(sim, private));
+    sim.dead.extend([private(0), private(1)]);
+    sim.run_until(SECOND * 10, |sim| both_at(sim, address));
+}
+
+#[test]
 fn one_lost_probe_moves_nothing() {
     let mut sim = dual(2, 7);
     for _ in 0..20 {

@@ -308,7 +308,7 @@ fn owner_that_had_removed_the_subscriber_is_asked_again() {
 fn largest_pods_arrive_whole_under_loss_and_a_larger_one_not_at_all() {
     let mut sim = cluster(10);
     (sim.loss_percent, sim.delay) = (20, (SECOND / 1000, SECOND / 50));
-    let all = |letter| (10..30).map(|last| (last, large(letter, MAX_POD_BYTES))).collect::<Vec<_>>();
+    let all = |letter| (10..30).map(|last| (last, large(letter, 16 * 1024))).collect::<Vec<_>>();
     assert!(publish(&mut sim, &all("a")).is_empty());
     ask(&mut sim, ASKER, &Vec::from_iter(10..30));
     expect(&mut sim, SECOND * 60, &all("a"));
@@ -317,7 +317,7 @@ fn largest_pods_arrive_whole_under_loss_and_a_larger_one_not_at_all() {
         assert_eq!(sim.nodes[ASKER].gossip.pods().count(), 20, "the old pod stays until the new one is complete");
         known(sim, ASKER) == by_address(&all("b"))
     });
-    assert_eq!(publish(&mut sim, &[(10, large("c", MAX_POD_BYTES + 1))]), [ip(10)]);
+    assert_eq!(publish(&mut sim, &[(10, large("c", 16 * 1024 + 1))]), [ip(10)]);
     expect(&mut sim, SECOND * 20, &[]);
     ask(&mut sim, ASKER, &[10]);
     sim.run_for(SECOND * 5);

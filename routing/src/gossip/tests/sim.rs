@@ -28,13 +28,15 @@ impl Node {
         Self { gossip, address, others: Vec::new(), nat: None, events: Vec::new(), alive: true, epoch }
     }
 
-    /// The source address of a datagram: the one gossip chose if the node has it, or else its first address in that
-    /// family.
+    /// The source address of a datagram: the one gossip chose if the node has it, or else one in the
+    /// destination's /24, or else its first address in that family.
     fn source_of(&self, transmit: &Transmit) -> SocketAddr {
         let all = std::iter::once(&self.address).chain(&self.others);
         let own: Vec<SocketAddr> = all.filter(|own| own.is_ipv4() == transmit.to.is_ipv4()).copied().collect();
         let named = own.iter().find(|own| transmit.source == Some(own.ip()));
-        named.or(own.first()).copied().unwrap_or(self.address)
+        let network = |at: &SocketAddr| Prefix::truncating(at.ip(), 24).ok().filter(|_| at.is_ipv4());
+        let near = own.iter().find(|own| network(own) == network(&transmit.to));
+        named.or(near).or(own.first()).copied().unwrap_or(self.address)
     }
 }
 

@@ -1,0 +1,237 @@
+//! Fetches and serves the pieces of documents ([`overlay_wire::gossip::document`]).
+//!
+//! A piece is accepted only if the signed head leads to its hash, so any member may supply it. A document takes effect whole; until then
+//! its previous version stays in force. Pieces that two versions share are not fetched again.
+
+mod tree;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
+use overlay_wire::gossip::document::{DocumentHead, FAN_OUT, PieceHash, PieceMessage, Shards};
+use overlay_wire::gossip::{Message, RecordKey, RecordKind};
+
+use self::tree::{Pieces, Progress};
+use super::limiter::{Bucket, Rate};
+use super::peer::ANSWER_RATE;
+use super::store::Store;
+use super::transport::Transport;
+use super::view::MemberState;
+
+/// The most pieces of all members' documents together, apart from policies: 256 MiB of memory at worst.
+const MAX_PIECES: usize = 131_072;
+/// Bytes of pieces sent to all members together. Those who get no answer ask another member.
+const SERVE_RATE: Rate = Rate { per_second: 2 << 20, burst: 4 << 20 };
+/// The first and the longest wait for an answer.
+const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+/// Members drawn when one is sought that knows documents.
+const DRAWN: usize = 4;
+
+/// The documents of all members, this host included, by the key of their DOCUMENT record.
+pub(super) struct Documents {
+    held: BTreeMap<RecordKey, Document>,
+    /// Those that are not complete.
+    fetches: BTreeMap<RecordKey, Fetch>,
+    served: Bucket,
+}
+
+struct Document {
+    head: DocumentHead,
+    pieces: Pieces,
+}
+
+struct Fetch {
+    /// When this host last had the whole document.
+    since: Instant,
+    /// Whether it fits into [`MAX_PIECES`]. Otherwise nothing is asked for.
+    has_room: bool,
+    asked: BTreeSet<PieceHash>,
+    source: Option<HostId>,
+    /// Requests since the last piece arrived.
+    unanswered: u32,
+    retry_at: Instant,
+}
+
+/// A document of which this host lacks pieces.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissingDocument {
+    /// The member that published it.
+    pub owner: HostId,
+    /// The kind of records that it continues.
+    pub kind: RecordKind,
+    /// Since when it has been incomplete.
+    pub since: Instant,
+    /// Whether this host has room for it.
+    pub has_room: bool,
+}
+
+/// The key of the record that names an owner's document of one kind.
+pub(super) fn document_key(owner: HostId, kind: RecordKind) -> RecordKey {
+    RecordKey { owner, kind: RecordKind::DOCUMENT, shard: kind.0 }
+}
+
+/// Whether a member reads documents; `None` until its HOST record has arrived.
+pub(super) fn reads_documents(store: &Store, host: HostId) -> Option<bool> {
+    store.host_body(host).map(|body| body.features & FEATURE_DOCUMENTS != 0)
+}
+
+/// The body of the record that names these pieces; empty if there are none.
+pub(super) fn head_of(first: usize, bodies: &[Vec<u8>]) -> Vec<u8> {
+    if bodies.is_empty() { Vec::new() } else { tree::build(first, bodies).0.encode() }
+}
+
+impl Documents {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { held: BTreeMap::new(), fetches: BTreeMap::new(), served: Bucket::full(SERVE_RATE, now) }
+    }
+
+    /// Follows the stored DOCUMENT record of this key. `known` are bodies that this host has by other means and that may be its pieces.
+    /// Returns whether the store's shards have changed.
+    pub(super) fn handle_record(
+        &mut self,
+        (transport, store): (&mut Transport, &mut Store),
+        key: RecordKey,
+        known: &[Vec<u8>],
+        now: Instant,
+    ) -> bool {
+        let kind = RecordKind(key.shard);
+        let before = self.held.remove(&key);
+        let since = self.fetches.remove(&key).map_or(now, |fetch| fetch.since);
+        let Some(head) = store.get(&key).and_then(|record| DocumentHead::decode(&record.body, kind).ok()) else {
+            return store.set_document(key, 0, Vec::new());
+        };
+        let mut pieces = before.map(|document| document.pieces).unwrap_or_default();
+        pieces.extend(tree::build(0, known).1);
+        self.held.insert(key, Document { head, pieces });
+        let has_room = key.owner == transport.host() || self.has_room_for(key);
+        let fetch = Fetch { since, has_room, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
+        self.fetches.insert(key, fetch);
+        self.advance((transport, store), key, now)
+    }
+
+    /// Handles a member's message. Returns the key of a document that is complete now.
+    pub(super) fn handle_message(
+        &mut self,
+        (transport, store): (&mut Transport, &mut Store),
+        host: HostId,
+        message: PieceMessage,
+        now: Instant,
+    ) -> Option<RecordKey> {
+        match message {
+            PieceMessage::Request(key, hashes) => {
+                self.answer(transport, host, (key, &hashes), now);
+                None
+            }
+            PieceMessage::Piece(key, bytes) => {
+                let (document, fetch) = (self.held.get_mut(&key)?, self.fetches.get_mut(&key)?);
+                let hash = tree::hash(&bytes);
+                fetch.asked.take(&hash)?;
+                fetch.unanswered = 0;
+                document.pieces.insert(hash, bytes);
+                (fetch.asked.is_empty() && self.advance((transport, store), key, now)).then_some(key)
+            }
+        }
+    }
+
+    /// Asks another member for the pieces that have not arrived. Returns the documents that are complete now.
+    pub(super) fn handle_timeout(
+        &mut self,
+        (transport, store): (&mut Transport, &mut Store),
+        now: Instant,
+    ) -> Vec<RecordKey> {
+        let mut due: Vec<RecordKey> =
+            self.fetches.iter().filter(|(_, fetch)| fetch.retry_at <= now).map(|(key, _)| *key).collect();
+        due.retain(|key| {
+            let has_room = self.fetches.get(key).is_some_and(|fetch| fetch.has_room) || self.has_room_for(*key);
+            let Some(fetch) = self.fetches.get_mut(key) else { return false };
+            fetch.has_room = has_room;
+            // The owner and other members take turns.
+            fetch.source = other_source(transport, store, key.owner).filter(|_| fetch.source == Some(key.owner));
+            self.advance((transport, store), *key, now)
+        });
+        due
+    }
+
+    /// When [`Self::handle_timeout`] is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.fetches.values().map(|fetch| fetch.retry_at).min()
+    }
+
+    /// Forgets the documents of a former member.
+    pub(super) fn forget(&mut self, owner: HostId) {
+        self.held.retain(|key, _| key.owner != owner);
+        self.fetches.retain(|key, _| key.owner != owner);
+    }
+
+    /// The documents that are not complete.
+    pub(super) fn missing(&self) -> impl Iterator<Item = MissingDocument> {
+        self.fetches.iter().map(|(key, fetch)| MissingDocument {
+            owner: key.owner,
+            kind: RecordKind(key.shard),
+            since: fetch.since,
+            has_room: fetch.has_room,
+        })
+    }
+
+    fn has_room_for(&self, key: RecordKey) -> bool {
+        let counts = |other: &RecordKey| *other == key || self.fetches.get(other).is_none_or(|fetch| fetch.has_room);
+        let pieces = self.held.iter().filter(|(other, _)| counts(other)).map(|(_, it)| usize::from(it.head.count));
+        key.shard == RecordKind::POLICY.0 || pieces.sum::<usize>() <= MAX_PIECES
+    }
+
+    /// Stores the document if it is complete, and asks for more pieces otherwise. Returns whether the store's shards have changed.
+    fn advance(&mut self, (transport, store): (&mut Transport, &mut Store), key: RecordKey, now: Instant) -> bool {
+        let (Some(document), Some(fetch)) = (self.held.get_mut(&key), self.fetches.get_mut(&key)) else { return false };
+        let Progress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.pieces);
+        // Pieces of the previous version may be needed again, which only the index can tell.
+        if has_index || document.pieces.len() > 2 * Shards::of(RecordKind(key.shard)).map_or(0, |most| most.in_all) {
+            document.pieces.retain(|hash, _| needed.contains(hash));
+        }
+        if !fetch.has_room {
+            fetch.retry_at = now + RETRY.1;
+            return false;
+        }
+        if missing.is_empty() {
+            self.fetches.remove(&key);
+            return store.set_document(key, document.head.first, bodies);
+        }
+        missing.truncate(FAN_OUT);
+        fetch.asked = missing.iter().copied().collect();
+        fetch.retry_at = now + (RETRY.0 * (1 << (fetch.unanswered / 2).min(8))).min(RETRY.1);
+        fetch.unanswered = fetch.unanswered.saturating_add(1);
+        let owner = transport.peers.get(&key.owner).filter(|peer| peer.state == MemberState::Up).map(|peer| peer.host);
+        fetch.source = fetch.source.or(owner).or_else(|| other_source(transport, store, key.owner));
+        if let Some(source) = fetch.source {
+            transport.send(source, &Message::Pieces(PieceMessage::Request(key, missing)));
+        }
+        false
+    }
+
+    /// Sends the requested pieces as far as the budgets allow. A member must have answered a probe at its address, because a forged
+    /// source address could otherwise direct them at a third party.
+    fn answer(
+        &mut self,
+        transport: &mut Transport,
+        host: HostId,
+        (key, hashes): (RecordKey, &[PieceHash]),
+        now: Instant,
+    ) {
+        let Some(document) = self.held.get(&key) else { return };
+        for piece in hashes.iter().filter_map(|hash| document.pieces.get(hash)) {
+            let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
+            let cost = (piece.len() + RecordKey::LEN + 64) as u64;
+            if !self.served.has(SERVE_RATE, cost, now) || !peer.answers.take(ANSWER_RATE, cost, now) {
+                return;
+            }
+            self.served.take(SERVE_RATE, cost, now);
+            transport.send(host, &Message::Pieces(PieceMessage::Piece(key, piece.clone())));
+        }
+    }
+}
+
+/// A member other than the owner that may have its pieces.
+fn other_source(transport: &mut Transport, store: &Store, owner: HostId) -> Option<HostId> {
+    transport.random_reachable(DRAWN, owner).into_iter().find(|host| reads_documents(store, *host) == Some(true))
+}

@@ -1,0 +1,247 @@
+//! Data beyond the room of records, which members fetch in pieces.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use overlay_wire::edge::Stance;
+use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
+use overlay_wire::gossip::document::PieceMessage;
+use overlay_wire::gossip::edge::{EgressSources, Stances};
+use overlay_wire::gossip::identities::{Identities, MAX_LABELS};
+use overlay_wire::gossip::names::ContainerNames;
+use overlay_wire::gossip::services::{Place, TimedDefinition};
+use overlay_wire::gossip::{IdentitiesBody, Labels, Message, RecordKind};
+use overlay_wire::membership::document::MAX_RULES_BYTES;
+use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyShard, PolicyTrial, PreviousPolicy};
+use overlay_wire::service::{Definition, Health, Instance, Registration};
+
+use super::certified::{all_know_all, cluster};
+use super::sim::Sim;
+use crate::gossip::documents::document_key;
+use crate::gossip::{OwnHost, Shortfalls};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Makes these nodes say that they read documents.
+fn upgrade(sim: &mut Sim, nodes: &[usize]) {
+    let now = sim.now;
+    for node in nodes {
+        let gossip = &mut sim.nodes[*node].gossip;
+        gossip.set_own_host(OwnHost { features: FEATURE_DOCUMENTS, ..gossip.own_host().clone() }, now).unwrap();
+    }
+}
+
+fn started(count: usize) -> Sim {
+    let mut sim = Sim::new(count, 7);
+    upgrade(&mut sim, &Vec::from_iter(0..count));
+    sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
+    sim
+}
+
+fn settle(sim: &mut Sim) -> Duration {
+    let is_whole = |sim: &Sim| sim.nodes.iter().all(|node| node.gossip.shortfalls().missing.is_empty());
+    let digests_agree = |sim: &Sim| sim.nodes.iter().all(|node| node.gossip.digest() == sim.nodes[0].gossip.digest());
+    let took = sim.run_until(SECOND * 120, |sim| digests_agree(sim) && is_whole(sim));
+    sim.run_for(SECOND);
+    took
+}
+
+fn ip(n: usize) -> IpAddr {
+    IpAddr::from([10, 42, 1, 4 + (n % 251) as u8])
+}
+
+fn names(count: usize) -> ContainerNames {
+    (0..count).map(|n| (format!("project{n}-worker-1"), vec![ip(n)])).collect()
+}
+
+fn instance(n: usize) -> (String, Instance) {
+    let registration = Registration { id: format!("i{n:05}"), ..Registration::new(&format!("service-{n}"), ip(n), 80) };
+    let mut instance = registration.instance(|_| Health::Passing);
+    instance.meta.insert("note".into(), "x".repeat(40));
+    (registration.id, instance)
+}
+
+fn definitions(count: usize) -> BTreeMap<String, TimedDefinition> {
+    let said = TimedDefinition { at_ms: 1 << 40, definition: Some(Definition::default()) };
+    (0..count).map(|n| (format!("service-{n}"), said.clone())).collect()
+}
+
+/// Two dozen labels of a router, and one that sorts after them.
+fn routed(n: usize) -> Labels {
+    let rule = |at| (format!("traefik.http.routers.site{n}-{at}.entrypoints"), "websecure".to_owned());
+    (0..24).map(rule).chain([("zone".to_owned(), "guest".to_owned())]).collect()
+}
+
+#[test]
+fn everything_at_once_reaches_every_member_despite_loss() {
+    let mut sim = started(3);
+    (sim.loss_percent, sim.duplicate_percent) = (5, 5);
+    let labels: Identities = (0..251).map(|n| (ip(n), routed(n))).collect();
+    let instances: BTreeMap<_, _> = (0..2000).map(instance).collect();
+    let sources = (0..251).map(|n| (ip(n), (0..40).map(|m| IpAddr::from([192, 0, 2, m])).collect())).collect();
+    let stances = (0..200).map(|n| (IpAddr::from([192, 0, 2, n + 1]), Stance::Standby)).collect();
+    let (now, host, owner) = (sim.now, sim.id(0), &mut sim.nodes[0].gossip);
+    // These come first and have the highest keys, so later records displace them.
+    owner.publish_table::<EgressSources>(&sources, &[], now);
+    owner.publish_table::<Stances>(&stances, &[], now);
+    owner.publish_names(&names(1004), now);
+    owner.publish_labels(&labels, now);
+    owner.publish_services(&instances, now);
+    owner.publish_definitions(&Place::default(), &definitions(2000), &BTreeSet::new(), now);
+    // Routes in further shards are ignored, and only take up room here.
+    for shard in 1..30 {
+        owner.publish(
+            overlay_wire::gossip::RecordKey { shard, ..owner.local.key(RecordKind::ROUTES) },
+            Vec::new(),
+            now,
+        );
+    }
+    sim.run_for(SECOND * 2);
+    settle(&mut sim);
+    let Shortfalls { left_out, in_documents, too_old, .. } = sim.nodes[0].gossip.shortfalls();
+    assert!(left_out.is_empty() && too_old.is_empty() && in_documents.contains(&RecordKind::EGRESS_SOURCES));
+    for node in &mut sim.nodes[1..] {
+        assert_eq!(node.gossip.names()[&host], names(1004));
+        let known = node.gossip.identities();
+        assert!((0..251).all(|n| known.of_member(host, ip(n)).is_some_and(|it| **it == routed(n))));
+        let heard = &node.gossip.services()[&host];
+        assert!(heard.instances.iter().eq(instances.values()) && heard.definitions == definitions(2000));
+        assert!(
+            node.gossip.table_of::<EgressSources>(host) == sources && node.gossip.table_of::<Stances>(host) == stances
+        );
+    }
+}
+
+#[test]
+fn one_more_entry_costs_a_few_datagrams_and_a_shrunk_document_is_withdrawn() {
+    let mut sim = started(2);
+    let host = sim.id(0);
+    let publish = |sim: &mut Sim, names: ContainerNames| {
+        let (now, sent) = (sim.now, sim.sent.len());
+        sim.nodes[0].gossip.publish_names(&names, now);
+        settle(sim);
+        assert_eq!(sim.nodes[1].gossip.names()[&host], names);
+        sim.sent.len() - sent
+    };
+    assert!(publish(&mut sim, names(8000)) > 200);
+    assert!(publish(&mut sim, names(8001)) < 50);
+    // Those that remain were all in the document. They move into records, where older hosts see them.
+    publish(&mut sim, names(8001).split_off("project99"));
+    assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+}
+
+#[test]
+fn member_that_cannot_reach_the_owner_fetches_from_another() {
+    let mut sim = started(3);
+    sim.partition(&[0], &[2]);
+    let (now, host) = (sim.now, sim.id(0));
+    sim.nodes[0].gossip.publish_names(&names(3000), now);
+    settle(&mut sim);
+    assert_eq!(sim.nodes[2].gossip.names()[&host], names(3000));
+}
+
+#[test]
+fn document_that_nobody_supplies_is_reported_and_forged_pieces_are_ignored() {
+    let mut sim = started(2);
+    let (now, host) = (sim.now, sim.id(0));
+    sim.nodes[0].gossip.publish_names(&names(3000), now);
+    sim.nodes[0].gossip.documents.forget(host);
+    sim.run_for(SECOND * 5);
+    let (key, member) = (document_key(host, RecordKind::NAMES), sim.id(1));
+    sim.nodes[0].gossip.transport.send(member, &Message::Pieces(PieceMessage::Piece(key, vec![0; 1024])));
+    sim.run_for(SECOND * 5);
+    let missing = sim.nodes[1].gossip.shortfalls().missing;
+    assert_eq!(missing.iter().map(|it| (it.owner, it.kind)).collect::<Vec<_>>(), [(host, RecordKind::NAMES)]);
+    assert!((400..3000).contains(&sim.nodes[1].gossip.names()[&host].len()), "the records count meanwhile");
+}
+
+#[test]
+fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
+    let mut sim = Sim::new(3, 7);
+    upgrade(&mut sim, &[0, 1]);
+    sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
+    let (now, host) = (sim.now, sim.id(0));
+    sim.nodes[0].gossip.publish_names(&names(100), now);
+    assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+    sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0))].into(), now);
+    assert_eq!(sim.nodes[0].gossip.shortfalls().too_old, [sim.id(2)]);
+    let has_zone = |sim: &Sim| {
+        let record = sim.nodes[0].gossip.records().find(|it| it.key.kind == RecordKind::IDENTITIES).unwrap();
+        IdentitiesBody::decode(&record.body).unwrap().iter().any(|(_, labels)| labels.contains_key("zone"))
+    };
+    let long: Labels =
+        (0..MAX_LABELS - 1).map(|n| (format!("k{n}"), "v".into())).chain([("zone".into(), "a".into())]).collect();
+    sim.nodes[0].gossip.publish_labels(&[(ip(0), long.clone())].into(), now);
+    assert!(!has_zone(&sim));
+    sim.nodes[0].gossip.prefer_labels(["zone".to_owned()].into(), now);
+    assert!(has_zone(&sim));
+    settle(&mut sim);
+    assert_eq!(sim.nodes[1].gossip.identities().of_member(host, ip(0)), Some(&long.into()));
+}
+
+#[test]
+fn labels_whose_remainder_is_missing_are_unknown() {
+    let mut sim = started(2);
+    let (now, host) = (sim.now, sim.id(0));
+    sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0)), (ip(1), Labels::new())].into(), now);
+    sim.nodes[0].gossip.documents.forget(host);
+    sim.run_for(SECOND * 3);
+    let known = sim.nodes[1].gossip.identities();
+    assert!(known.of_member(host, ip(0)).is_none() && known.of_member(host, ip(1)).is_some());
+}
+
+#[test]
+fn instance_with_many_tags_arrives_whole() {
+    let mut sim = started(2);
+    let (id, mut large) = instance(1);
+    large.tags = (0..80).map(|n| format!("urlprefix-shop.example.com/{n:070}")).collect();
+    large.meta.insert("overlay.more".into(), "mine".into());
+    large.check().unwrap();
+    let (now, host) = (sim.now, sim.id(0));
+    assert_eq!(sim.nodes[0].gossip.publish_services(&[(id, large.clone())].into(), now), 0);
+    settle(&mut sim);
+    assert_eq!(sim.nodes[1].gossip.services()[&host].instances, [large]);
+}
+
+#[test]
+fn entries_beyond_a_full_document_are_counted() {
+    let mut sim = Sim::new(1, 7);
+    let long = |n: usize| (format!("{n:063}"), vec![ip(n)]);
+    let (now, owner) = (sim.now, &mut sim.nodes[0].gossip);
+    owner.publish_names(&(0..512 * 14).map(long).collect(), now);
+    assert!(owner.shortfalls().left_out.is_empty());
+    owner.publish_names(&(0..512 * 14 + 1).map(long).collect(), now);
+    assert_eq!(owner.shortfalls().left_out, [(RecordKind::NAMES, 1)].into());
+}
+
+#[test]
+fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_they_refuse() {
+    let mut sim = cluster(3, 9);
+    upgrade(&mut sim, &[0, 1, 2]);
+    sim.run_until(SECOND * 20, all_know_all);
+    let rules = |from: usize| {
+        let rule = |n| format!("allow tcp/{n} from any to any name rule-{n} # {}\n", "because ".repeat(9));
+        let mut text: String = (from..from + 5000).map(rule).collect();
+        text.truncate(MAX_RULES_BYTES);
+        text
+    };
+    let previous = Some(PreviousPolicy { revision: 1, rules: rules(1) });
+    let trial = Some(PolicyTrial { seconds: 60, written: 1, previous });
+    let text = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules(2)), trial }.emit().unwrap();
+    let now = sim.now;
+    let hash = sim.nodes[0].gossip.publish_policy(2, &text, now).unwrap();
+    // Both texts have nearly all pieces in common.
+    assert!(settle(&mut sim) < SECOND * 12);
+    assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.hash == hash && it.text == text)));
+    let records: Vec<_> = sim.nodes[1].gossip.records().filter(|it| it.key.kind == RecordKind::POLICY).collect();
+    let [notice] = records[..] else { panic!("{} records", records.len()) };
+    let notice = PolicyShard::decode(&notice.body, 0).unwrap();
+    assert!(notice.revision == 2 && PolicyDocument::parse(str::from_utf8(&notice.piece).unwrap()).is_err());
+
+    let now = sim.now;
+    sim.nodes[0].gossip.publish_policy(3, "small", now).unwrap();
+    settle(&mut sim);
+    assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.text == "small")));
+    assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
+}
