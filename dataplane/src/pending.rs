@@ -171,4 +171,17 @@ mod tests {
         assert_eq!(queue.expire(now + WAIT).len(), MAX_BYTES / (64 << 10));
         assert_eq!(kept(&mut queue, 200..201, 1, MAX_BYTES), 1, "what is over takes no room");
     }
+
+    #[test]
+    fn one_packet_address_or_byte_too_many_is_refused() {
+        let (mut queue, now) = (PendingQueue::default(), Instant::now());
+        for address in 0..256 {
+            assert_eq!((0..17).filter(|_| queue.insert(ip(address), (), 1, now).is_ok()).count(), 16);
+        }
+        assert_eq!(queue.insert(ip(256), (), 1, now), Err(()));
+        assert!(queue.expire(now + Duration::from_millis(2999)).is_empty());
+        assert_eq!(queue.expire(now + Duration::from_secs(3)).len(), 256 * 16);
+        let mut queue = PendingQueue::default();
+        assert_eq!([4 << 20, 1].map(|bytes| queue.insert(ip(1), (), bytes, now)), [Ok(()), Err(())]);
+    }
 }

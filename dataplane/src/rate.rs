@@ -405,14 +405,29 @@ mod tests {
     }
 
     #[test]
+    fn packet_after_the_default_burst_waits() {
+        let at_once = |rate: Rate, bytes: u64| {
+            let zero = Instant::now();
+            let (table, load) = (table(rate, Rate::default(), zero), Load { bytes, packets: 1 });
+            (0..2000).take_while(|_| pass(&table, CONTAINER, "10.42.2.5", load, zero) == Ok(Duration::ZERO)).count()
+        };
+        let bits = |bits| Rate { bits: Some(bits), ..Rate::default() };
+        assert_eq!(at_once(bits(80_000_000), 1000), 500, "50 ms of traffic");
+        assert_eq!(at_once(bits(8_000_000), 1024), 128, "at least 128 KiB");
+        let packets = |packets| Rate { packets: Some(packets), ..Rate::default() };
+        assert_eq!(at_once(packets(10_000), 100), 1000, "100 ms of packets");
+        assert_eq!(at_once(packets(100), 100), 64, "at least 64 packets");
+    }
+
+    #[test]
     fn what_waits_is_bounded_in_time_and_in_bytes() {
         let delay_limit = |bits: u64| {
             let rate = Rate { bits: Some(bits), burst: Some(1), packets: None };
             Duration::from_nanos(Buckets::new(rate).bits.expect("a bucket").delay_limit_ns)
         };
-        assert_eq!(delay_limit(MIN_RATE), MAX_DELAY);
+        assert_eq!(delay_limit(MIN_RATE), Duration::from_millis(500));
         assert_eq!(delay_limit(1_000_000), Duration::from_micros(262_144), "32 KiB");
-        assert_eq!(delay_limit(100_000_000), USUAL_DELAY_LIMIT);
+        assert_eq!(delay_limit(100_000_000), Duration::from_millis(50));
         assert_eq!(delay_limit(10_000_000_000), Duration::from_nanos(3_355_443), "4 MiB");
     }
 

@@ -114,6 +114,26 @@ fn answered_question_lives_30_seconds_and_a_conversation_120() {
     assert_eq!([0, 2, 1].map(&mut exchange), [30, 30, 120].map(|timeout| (secs(timeout), secs(0))));
 }
 
+#[test]
+fn idle_flow_ends_exactly_at_its_timeout() {
+    let assert_lives = |seconds: u64, open: &dyn Fn(&mut World)| {
+        let mut world = World::new("allow any from host:h1 to any\ndefault deny");
+        open(&mut world);
+        world.advance(seconds - 1);
+        assert_eq!(world.flows().len(), 1, "just before {seconds} s");
+        world.advance(1);
+        assert!(world.flows().is_empty(), "after {seconds} s");
+    };
+    let send = |world: &mut World, mut packet: Vec<u8>| assert_eq!(world.out(&mut packet), Verdict::Forward(H2));
+    assert_lives(24 * 3600, &|world| world.connect(A, 1, B, 80));
+    assert_lives(3600, &|world| {
+        world.connect(A, 1, B, 80);
+        send(world, segment(A, 1, B, 80, ACK | FIN, 1001, 5001, 0));
+    });
+    assert_lives(30, &|world| send(world, udp(A, 1, B, 53, 0)));
+    assert_lives(30, &|world| send(world, icmp(A, B, 8, 0, 7, &[])));
+}
+
 /// A resolver: each question comes from another port, and is over with its answer.
 #[test]
 fn questions_of_a_busy_source_make_room_for_its_next_flows() {

@@ -8,8 +8,8 @@ use overlay_wire::kubernetes::policy::{
 };
 
 use super::*;
-use crate::policy::SIGHTING_DELAY;
 use crate::policy::gates::{GateBuilder, LearnedNames, Policies, Population};
+use crate::policy::{SIGHTING_DELAY, Tuple};
 use crate::testing::{ACK, H2, World, ip, prefix, segment, udp};
 use crate::verdict::Verdict;
 
@@ -335,6 +335,23 @@ fn scanning_pod_pushes_out_only_its_own_history_and_every_loss_is_counted() {
     let findings = node.trial("shop/db", Some(ingress("db", Vec::new()))).findings;
     let first_of_web = findings[..4].iter().filter(|it| it.flow.tuple.src == ip(WEB));
     assert_eq!(first_of_web.map(|it| it.flow.connections).collect::<Vec<_>>(), [40, 1]);
+}
+
+#[test]
+fn kind_of_connection_after_the_16384th_evicts_others() {
+    let Node { world, mut observer, .. } = Node::new("default members");
+    let gates: &Gates = world.tables.policy.gates().unwrap();
+    let mut remember = |ports: std::ops::RangeInclusive<u16>| {
+        for dst_port in ports {
+            let tuple = Tuple { src: ip(WEB), dst: ip(DB), protocol: 17, src_port: 40_000, dst_port };
+            observer.store.insert([gates, gates], (&tuple, Decider::Gates), Count::Opened(1), world.now);
+        }
+        let Recollection { flows, missed, .. } = observer.recall(world.now);
+        (flows.len() as u64, missed)
+    };
+    assert_eq!(remember(1..=16_384), (16_384, 0));
+    let (kept, missed) = remember(16_385..=16_385);
+    assert!(missed > 0 && kept + missed == 16_385, "{kept} kept, {missed} missed");
 }
 
 #[test]

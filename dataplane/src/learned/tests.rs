@@ -315,6 +315,20 @@ fn names_of_one_address_are_bounded_and_the_latest_is_in_force() {
 }
 
 #[test]
+fn pair_beyond_the_share_of_a_pod_evicts_others() {
+    for (pods, share) in [(1, 4096), (128, 131_072 / 128)] {
+        let mut node = Node::new();
+        let others = (1..pods).map(|number: usize| pod(&number.to_string(), &[]));
+        node.table.set_pods(others.chain([pod("one", &[POD, POD_V6])]).collect());
+        node.flood("test", share);
+        assert_eq!(node.table.figures().entries, share, "{pods} pods");
+        node.tell(&simple("last.test", WEB));
+        assert!(node.table.figures().entries <= share, "{pods} pods");
+        assert_eq!(node.names(WEB), ["last.test"]);
+    }
+}
+
+#[test]
 fn more_pods_shrink_each_share() {
     let mut node = Node::new();
     node.flood("test", 1000);

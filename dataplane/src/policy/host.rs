@@ -4,6 +4,7 @@
 //! It says the same as [`CompiledPolicy::decide`](super::CompiledPolicy::decide) with this host at one end and one of
 //! its containers at the other: same rules, same order, same gates, same default.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use overlay_routing::networks::Networks;
@@ -64,21 +65,58 @@ pub struct HostPolicy {
 
 impl HostPolicy {
     /// Takes from a policy what can decide about this host and containers with addresses in `containers`; `hosts` resolves
-    /// `host:NAME`. Any address may be the host's own, so its end of a rule rules nothing out.
+    /// `host:NAME`. Any address may be the host's own, except one that a rule names by a container's label.
     #[must_use]
     pub fn new(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
-        let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..Self::default() };
+        Self::default().with_rules(set, hosts, containers)
+    }
+
+    /// Like [`Self::new`] on a Kubernetes node, as [`Node`](super::Node) describes it. Its ports stay closed to internal networks.
+    /// Rules between two pods are kept, because they exempt translated flows from the gates.
+    #[must_use]
+    pub fn of_node(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix], networks: &Networks) -> Self {
+        let mut policy = Self { is_node: true, ..Self::default() }.with_rules(set, hosts, containers);
+        let internal = own_internal_blocks(networks);
+        if default::admits(policy.default, End::Member) && (internal.has_family(true) || internal.has_family(false)) {
+            policy.to_host.push(HostRule {
+                number: policy.next_number,
+                action: Action::Reject,
+                protocol: Protocol::Any,
+                ports: Vec::new(),
+                from: internal,
+                to: Addresses::Any,
+                options: RuleOptions { name: Some("internal-networks".to_owned()), ..RuleOptions::default() },
+            });
+        }
+        policy
+    }
+
+    fn with_rules(self, set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
+        let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..self };
         // The compiled policy has already reported these warnings.
         let mut warnings = Vec::new();
         // Local containers whose labels are not known yet.
         let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
         let awaited: Vec<Prefix> =
             uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
+        let carriers = carriers(set, hosts, containers);
+        let own: Vec<Prefix> = containers.iter().map(|prefix| Prefix::host(prefix.host_address())).collect();
+        let may_be_host = |selector: &Selector| match selector {
+            Selector::Label { key, value } if !self.is_node => {
+                carriers.get(&(key.as_str(), value.as_str())).is_some_and(|all| own.iter().any(|it| all.contains(it)))
+            }
+            _ => true,
+        };
         for (number, (place, rule)) in (0u32..).zip(set.rules.iter().enumerate()) {
-            let mut end = |selector: &Selector| {
-                let addresses = resolve(selector, place, hosts, &mut warnings)?;
-                // Both ends are here, so labels of others' addresses say nothing.
-                Some(if is_label(selector) { within(&addresses, containers) } else { addresses })
+            let (from_host, to_host) = (may_be_host(&rule.from), may_be_host(&rule.to));
+            if !from_host && !to_host {
+                continue;
+            }
+            let mut end = |selector: &Selector| match selector {
+                Selector::Label { key, value } => {
+                    carriers.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
+                }
+                other => resolve(other, place, hosts, &mut warnings),
             };
             let (from, to) = (end(&rule.from), end(&rule.to));
             warnings.clear();
@@ -111,8 +149,12 @@ impl HostPolicy {
                         options: options.clone(),
                     });
                 };
-                keep(within(&from, containers), to.clone(), |policy| &mut policy.to_host);
-                keep(from, within(&to, containers), |policy| &mut policy.to_container);
+                if to_host {
+                    keep(within(&from, containers), to.clone(), |policy| &mut policy.to_host);
+                }
+                if from_host {
+                    keep(from, within(&to, containers), |policy| &mut policy.to_container);
+                }
             }
         }
         policy
@@ -145,24 +187,6 @@ impl HostPolicy {
             self.to_host.push(opening);
         }
         self
-    }
-
-    /// The policy on a Kubernetes node, as [`Node`](super::Node) describes it. Its ports stay closed to internal networks.
-    #[must_use]
-    pub fn on_node(mut self, networks: &Networks) -> Self {
-        let internal = own_internal_blocks(networks);
-        if default::admits(self.default, End::Member) && (internal.has_family(true) || internal.has_family(false)) {
-            self.to_host.push(HostRule {
-                number: self.next_number,
-                action: Action::Reject,
-                protocol: Protocol::Any,
-                ports: Vec::new(),
-                from: internal,
-                to: Addresses::Any,
-                options: RuleOptions { name: Some("internal-networks".to_owned()), ..RuleOptions::default() },
-            });
-        }
-        Self { is_node: true, ..self }
     }
 
     /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress gate reaches
@@ -236,6 +260,29 @@ fn own_internal_blocks(networks: &Networks) -> Addresses {
     Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
 }
 
+/// The containers of this host that carry each label of the rules. Both ends of a flow are here, so others' labels say nothing.
+fn carriers<'a>(
+    set: &'a PolicySet,
+    hosts: &'a impl HostResolver,
+    containers: &[Prefix],
+) -> HashMap<(&'a str, &'a str), Vec<Prefix>> {
+    let mut found = HashMap::new();
+    for selector in set.rules.iter().flat_map(|rule| [&rule.from, &rule.to]) {
+        if let Selector::Label { key, value } = selector {
+            found.insert((key.as_str(), value.as_str()), Vec::new());
+        }
+    }
+    let known = hosts.identities().filter(|_| !found.is_empty()).into_iter().flat_map(|identities| identities.known());
+    for (address, labels) in known.filter(|(address, _)| containers.iter().any(|own| own.contains(*address))) {
+        for (key, value) in labels.iter() {
+            if let Some(list) = found.get_mut(&(key.as_str(), value.as_str())) {
+                list.push(Prefix::host(address));
+            }
+        }
+    }
+    found
+}
+
 fn is_label(selector: &Selector) -> bool {
     matches!(selector, Selector::Label { .. })
 }
@@ -270,6 +317,10 @@ fn joined(ports: &[PortRange]) -> Vec<PortRange> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use overlay_routing::identities::{HostLabels, Identities};
+
     use super::*;
 
     fn hosts(name: &str) -> Option<Vec<Prefix>> {
@@ -301,6 +352,32 @@ mod tests {
         assert_eq!(numbers(&policy, HostWay::ToHost), [0, 2, 4, 5, 7]);
         // Who is at the host's end is not known here, so only the container's end leaves rules out.
         assert_eq!(numbers(&policy, HostWay::ToContainer), [0, 1, 4, 5]);
+    }
+
+    #[test]
+    fn label_names_the_hosts_end_only_if_the_host_carries_it_or_is_a_node() {
+        struct Labelled(Identities);
+        impl HostResolver for Labelled {
+            fn prefixes(&self, _: &str) -> Option<Vec<Prefix>> {
+                None
+            }
+            fn identities(&self) -> Option<&Identities> {
+                Some(&self.0)
+            }
+        }
+        let labelled = [(1, "host"), (4, "web"), (5, "db")].map(|(last, role)| {
+            (IpAddr::from([10, 42, 1, last]), Arc::new([("role".to_owned(), role.to_owned())].into()))
+        });
+        let own = Arc::new(HostLabels { addresses: labelled.into_iter().collect() });
+        let hosts = Labelled(Identities::new([(None, own)].into(), Vec::new()));
+        let set = "deny any from role=web to role=db\ndeny any from role=web to role=host\n\
+                   deny any from role=host to role=db\ndeny any from role=web to any\ndeny any from any to role=db";
+        let (set, containers) = (set.parse().unwrap(), ["10.42.1.0/24".parse().unwrap()]);
+        let plain = HostPolicy::new(&set, &hosts, &containers);
+        assert_eq!(numbers(&plain, HostWay::ToHost), [1, 3]);
+        assert_eq!(numbers(&plain, HostWay::ToContainer), [2, 4]);
+        let node = HostPolicy::of_node(&set, &hosts, &containers, &Networks::default());
+        assert_eq!(node.written_rules(HostWay::ToContainer).len(), 5);
     }
 
     #[test]

@@ -388,6 +388,12 @@ impl CompiledPolicy {
         self
     }
 
+    /// Whether a flow between containers is refused only because their networks differ, and its source may reach the outside.
+    pub(crate) fn only_separates(&self, tuple: &Tuple) -> bool {
+        self.decide(tuple, End::Member, End::Member).by == DecidedBy::Default(Grounds::Apart)
+            && !self.networks.is_from_internal(tuple, End::Member)
+    }
+
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
     pub(crate) fn leans_on_others(&self, tuple: &Tuple, refusal: Decision) -> bool {
         let decides = match refusal.by {

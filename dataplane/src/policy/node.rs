@@ -60,7 +60,7 @@ mod tests {
 
     fn kernel(policy: &str) -> HostPolicy {
         let set: PolicySet = policy.parse().unwrap();
-        HostPolicy::new(&set, &|_: &str| None, &[prefix("10.42.1.0/24")]).on_node(&Default::default())
+        HostPolicy::of_node(&set, &|_: &str| None, &[prefix("10.42.1.0/24")], &Default::default())
     }
 
     #[test]

@@ -75,12 +75,12 @@ impl Frontend {
         let fits = |backend: &Backend| backend.share() > 0 && may_have(backend);
         if !self.slow_start.is_zero()
             && let Some(found) = self.choose(draw, &|backend| {
-                fits(backend) && !backend.state.is_ejected(draw.now_ms) && self.is_warm(backend, draw)
+                fits(backend) && !backend.state.is_ejected_for_all(draw.now_ms) && self.is_warm(backend, draw)
             })
         {
             return Some(found);
         }
-        let open = |backend: &Backend| fits(backend) && !backend.state.is_ejected(draw.now_ms);
+        let open = |backend: &Backend| fits(backend) && !backend.state.is_ejected_for_all(draw.now_ms);
         self.choose(draw, &open).or_else(|| self.choose(draw, &fits))
     }
 

@@ -12,6 +12,7 @@ mod handover;
 mod log;
 mod maglev;
 mod opening;
+mod outlier;
 mod progress;
 mod recent;
 mod table;

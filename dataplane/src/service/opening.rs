@@ -10,6 +10,7 @@ use parking_lot::MutexGuard;
 use super::Scene;
 use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, Name, Shard, is_connection};
+use super::outlier::note_failure;
 use super::table::{Backend, Clients, Frontend};
 use crate::end::End;
 use crate::policy::gates::TRANSLATOR_PORTS;
@@ -73,13 +74,15 @@ fn choose(
     let kept = frontend.affinity.and_then(|_| flows.memory(client).affinity(client, frontend.vip, now.ms));
     let kept = kept
         .and_then(|address| frontend.backend(address))
-        .filter(|backend| may_have(backend) && backend.share() > 0 && !backend.state.is_ejected(now.ms));
-    let Some(backend) = kept.or_else(|| frontend.pick(&draw, may_have)) else {
+        .filter(|backend| may_have(backend) && backend.share() > 0 && !backend.state.is_ejected_for(client, now.ms));
+    let is_open = |backend: &Backend| may_have(backend) && !backend.state.is_avoided_by(client, now.ms);
+    let Some(backend) = kept.or_else(|| frontend.pick(&draw, is_open)).or_else(|| frontend.pick(&draw, may_have))
+    else {
         frontend.state.counts.empty.fetch_add(1, Ordering::Relaxed);
         return Err(DropReason::NoBackend);
     };
-    let stand_in = (frontend.clients == Clients::OutsideMasked).then(|| scene.services.gateway_address(client));
-    let mask = mask(flows, scene, backend, name, stand_in.flatten(), now)?;
+    let stand_in = scene.stand_in(frontend, name.src, backend.address);
+    let mask = mask(flows, scene, backend, name, stand_in, now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
@@ -149,7 +152,7 @@ pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, scene: Scen
 /// allowed.
 fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> {
     let frontend = scene.services.find_for(old.client.ip(), old.vip, old.protocol)?;
-    note_failure(frontend, old.backend, now.ms);
+    note_failure(frontend, old.backend, old.client.ip(), now.ms);
     // A retry needs the saved SYN.
     let may_move = !is_connection(old.protocol) || old.syn.is_some();
     if !may_move || old.tried.len() >= frontend.retries.into() {
@@ -163,26 +166,6 @@ fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> 
     settle(flows, scene, frontend, flow, now).ok()?;
     frontend.state.counts.retried.fetch_add(1, Ordering::Relaxed);
     Some(())
-}
-
-/// Counts a failed connect, and ejects the backend for a while after too many in a row.
-fn note_failure(frontend: &Frontend, address: SocketAddr, now_ms: u64) {
-    let Some(backend) = frontend.backend(address) else { return };
-    let (state, outlier) = (&backend.state, &frontend.outlier);
-    let failures = state.failures.fetch_add(1, Ordering::Relaxed) + 1;
-    if outlier.consecutive == 0 || failures < outlier.consecutive || state.is_ejected(now_ms) {
-        return;
-    }
-    let usable = frontend.backends().iter().filter(|backend| backend.share() > 0);
-    let (mut all, mut out) = (0u32, 0u32);
-    usable.for_each(|backend| (all, out) = (all + 1, out + u32::from(backend.state.is_ejected(now_ms))));
-    if out + 1 >= all || (out + 1) * 100 > all * outlier.max_percent {
-        return;
-    }
-    let times = state.ejections.fetch_add(1, Ordering::Relaxed).saturating_add(1);
-    let pause = outlier.base.saturating_mul(times).min(outlier.max);
-    state.failures.store(0, Ordering::Relaxed);
-    state.ejected_until.store(now_ms + u64::try_from(pause.as_millis()).unwrap_or(u64::MAX / 2), Ordering::Relaxed);
 }
 
 /// The inputs to the choice of a backend. Those that must agree across hosts are not keyed with this host's secret.
@@ -239,6 +222,22 @@ impl Scene<'_> {
         self.services.gateway_address(source).is_some()
             && self.tables.owner(source).is_none()
             && !self.tables.in_pool(source)
+    }
+
+    /// The gateway address, if the backend sees it instead of the client's. A public address is open to the world, so a container that
+    /// only its network keeps from the backend is treated as a client from outside.
+    #[must_use]
+    pub fn stand_in(&self, frontend: &Frontend, client: SocketAddr, backend: SocketAddr) -> Option<IpAddr> {
+        let (src, dst, protocol) = (client.ip(), backend.ip(), frontend.protocol);
+        let is_masked = match frontend.clients {
+            Clients::OutsideMasked => true,
+            Clients::InsideAtExternalAddress => {
+                let tuple = Tuple { src, dst, protocol, src_port: client.port(), dst_port: backend.port() };
+                self.tables.policy.only_separates(&tuple)
+            }
+            Clients::Inside | Clients::Gateway | Clients::Outside => false,
+        };
+        is_masked.then(|| self.services.gateway_address(src))?
     }
 
     /// Whether the backend must see this host as the client, because its reply would otherwise bypass the packet path.
@@ -322,7 +321,7 @@ pub(super) fn free_port(
 
 /// See [`Translator::foresee`](super::Translator::foresee).
 pub(super) fn foresee(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms: u64) -> Option<String> {
-    let takes = |backend: &&Backend| backend.share() > 0 && !backend.state.is_ejected(now_ms);
+    let takes = |backend: &&Backend| backend.share() > 0 && !backend.state.is_ejected_for(client, now_ms);
     if frontend.affinity.is_some()
         && let Some(kept) = flows.memory(client).affinity(client, frontend.vip, now_ms)
         && let Some(backend) = frontend.backend(kept).filter(takes)
@@ -332,6 +331,6 @@ pub(super) fn foresee(flows: &Flows, frontend: &Frontend, client: IpAddr, now_ms
     let is_by_client = frontend.algorithm == Algorithm::SourceHash
         || frontend.algorithm == Algorithm::Maglev && frontend.affinity.is_some();
     let name = Name { protocol: frontend.protocol, src: SocketAddr::new(client, 0), dst: frontend.vip };
-    let found = is_by_client.then(|| frontend.pick(&draw(flows, frontend, &name, 0, now_ms), |_| true))?;
+    let found = is_by_client.then(|| frontend.pick(&draw(flows, frontend, &name, 0, now_ms), |it| takes(&it)))?;
     found.map(|backend| backend.id.to_string())
 }

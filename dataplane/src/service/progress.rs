@@ -88,9 +88,7 @@ fn note_answer(flow: &mut Flow, now: Now) {
     flow.enter(Phase::Open);
     flow.syn = None;
     flow.tried = Vec::new();
-    // The backend answers, so its failures are forgotten.
-    flow.state.failures.store(0, Ordering::Relaxed);
-    flow.state.ejections.store(0, Ordering::Relaxed);
+    flow.state.note_answer(flow.client.ip());
     if is_connection(flow.protocol) {
         let us = now.at.saturating_duration_since(flow.opened).as_micros().try_into().unwrap_or(u32::MAX);
         flow.state.note_latency(us, now.ms);

@@ -13,6 +13,7 @@ use overlay_wire::service::{Algorithm, ServiceLimits};
 use super::balance;
 use super::log::FlowLog;
 use super::maglev::Maglev;
+use super::outlier::Witnesses;
 
 /// The default limit on the backends of one port of a service.
 pub const MAX_BACKENDS: usize = 1024;
@@ -42,15 +43,11 @@ pub struct BackendState {
     pub latency_at_ms: AtomicU64,
     /// When it first appeared, in milliseconds of the flow table's clock.
     pub since_ms: AtomicU64,
+    /// What each client has seen of it.
+    pub witnesses: Witnesses,
 }
 
 impl BackendState {
-    /// Whether it gets no new flow because connects to it failed.
-    #[must_use]
-    pub fn is_ejected(&self, now_ms: u64) -> bool {
-        self.ejected_until.load(Ordering::Relaxed) > now_ms
-    }
-
     /// Records how long a connect took. Old samples count less, because a slow backend gets few connects and would
     /// otherwise need thousands to show that it has recovered.
     pub(crate) fn note_latency(&self, us: u32, now_ms: u64) {
@@ -206,6 +203,8 @@ pub struct Frontend {
     pub unlisted: Unlisted,
     /// Whom it serves.
     pub clients: Clients,
+    /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
+    pub awaits_backend: bool,
     backends: Vec<Backend>,
     /// The places in `backends`, sorted by address.
     by_address: Vec<usize>,
@@ -278,6 +277,8 @@ pub struct FrontendOptions {
     pub unlisted: Unlisted,
     /// Whom it serves.
     pub clients: Clients,
+    /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
+    pub awaits_backend: bool,
 }
 
 impl Default for FrontendOptions {
@@ -294,6 +295,7 @@ impl Default for FrontendOptions {
             max_backends: MAX_BACKENDS,
             unlisted: Unlisted::Reset,
             clients: Clients::Inside,
+            awaits_backend: false,
         }
     }
 }
@@ -330,6 +332,7 @@ impl Frontend {
             state,
             unlisted: options.unlisted,
             clients: options.clients,
+            awaits_backend: options.awaits_backend,
             backends,
             by_address,
             round,
@@ -346,7 +349,7 @@ impl Frontend {
         keeps: impl Fn(&Backend) -> bool,
         state: Arc<FrontendState>,
     ) -> Self {
-        let Self { algorithm, affinity, retries, outlier, limits, slow_start, unlisted, .. } = *self;
+        let Self { algorithm, affinity, retries, outlier, limits, slow_start, unlisted, awaits_backend, .. } = *self;
         let max_backends = self.backends.len();
         let options = FrontendOptions {
             algorithm,
@@ -358,6 +361,7 @@ impl Frontend {
             max_backends,
             unlisted,
             clients,
+            awaits_backend,
         };
         let backends = self.backends.iter().filter(|backend| keeps(backend)).cloned().collect();
         Self::new(Arc::clone(&self.service), vip, self.protocol, &options, backends, state)
@@ -366,8 +370,18 @@ impl Frontend {
     /// Whether another one does the same with the same backends; what they count is not compared.
     #[must_use]
     pub fn is_alike(&self, other: &Self) -> bool {
-        let rest =
-            |it: &Self| (it.algorithm, it.affinity, it.retries, it.outlier, it.limits, it.slow_start, it.unlisted);
+        let rest = |it: &Self| {
+            (
+                it.algorithm,
+                it.affinity,
+                it.retries,
+                it.outlier,
+                it.limits,
+                it.slow_start,
+                it.unlisted,
+                it.awaits_backend,
+            )
+        };
         let same = |(a, b): (&Backend, &Backend)| {
             let parts = |it: &Backend| (it.address, it.weight, it.draining, it.drained_at, it.bridged, it.host);
             a.id == b.id && parts(a) == parts(b)

@@ -1,6 +1,8 @@
 //! Packets through virtual addresses and the whole packet path.
 
 mod kubernetes;
+mod limits;
+mod outliers;
 mod sctp;
 mod unsaved;
 

@@ -307,6 +307,7 @@ impl Translator {
             (DropReason::ServiceLimit, Over::Drop) => Way::Dropped(reason),
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
             (DropReason::NoBackend, _) if frontend.clients == Clients::Outside => Way::Dropped(reason),
+            (DropReason::NoBackend, _) if frontend.awaits_backend => Way::Dropped(reason),
             _ => refuse(reason),
         })?;
         // A SYN with data is not kept: its data may have been delivered.

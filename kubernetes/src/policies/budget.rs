@@ -182,3 +182,19 @@ fn set_entries(set: &PodSet) -> usize {
 fn selector_entries(selector: &LabelSelector) -> usize {
     selector.0.iter().map(|requirement| requirement.values.len().max(1)).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_entry_too_many_for_the_namespace_or_the_cluster_is_not_allowed() {
+        let allowance = |demands: &[usize]| {
+            let named = demands.iter().enumerate().map(|(at, demand)| (at.to_string(), *demand)).collect();
+            Budget { demands: named, total: demands.iter().sum(), ..Budget::default() }.fair_allowance()
+        };
+        assert_eq!(allowance(&[200_001]), 200_000);
+        assert_eq!(allowance(&[200_000, 200_000]), 200_000);
+        assert!(allowance(&[200_000, 200_000, 1]) < 200_000);
+    }
+}

@@ -96,3 +96,18 @@ fn wide_port_ranges_count_more_and_a_rule_with_too_many_ports_is_closed() {
     assert_eq!(whats(&store), ["NetworkPolicy a/more allows nothing"]);
     assert_eq!(["a/most", "a/wide"].map(|key| policy_entries(&tables.policies[key])), [3 + 1024, 3 + 17]);
 }
+
+#[test]
+fn policy_above_768_kib_is_closed() {
+    // With its quotes and comma, a value of 60 characters takes 63 bytes.
+    let padded = |bytes: usize| {
+        let values = (0..bytes / 63).map(|number| format!("{number:060}")).chain(["x".repeat(1 + bytes % 63)]);
+        let pods = json!({"matchExpressions": [{"key": "a", "operator": "In", "values": Vec::from_iter(values)}]});
+        let policy = named("a/x", json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": pods}]}]}));
+        whole(&mut store(&[], &[policy]))
+    };
+    let bytes = |tables: &PolicyTables| json_bytes(&*tables.policies["a/x"]);
+    let room = 768 * 1024 - bytes(&padded(0));
+    assert_eq!(bytes(&padded(room)), 768 * 1024);
+    assert_eq!(closed(&padded(room + 1)), ["a/x"]);
+}
