@@ -354,10 +354,10 @@ mod tests {
         let capture = captures.begin(Choice::default(), 65_535, None).expect("room");
         let more: Vec<Capture> =
             (1..MAX_CAPTURES).filter_map(|_| captures.begin(choice("tcp", None), 64, None)).collect();
-        assert_eq!(more.len(), MAX_CAPTURES - 1);
+        assert_eq!(1 + more.len(), 4);
         assert!(captures.begin(Choice::default(), 64, None).is_none());
         let packet = udp(53, 60_000);
-        let fit = RING_BYTES / (packet.len() + OVERHEAD);
+        let fit = (16 << 20) / (packet.len() + OVERHEAD);
         for _ in 0..fit + 10 {
             show(&captures, &packet, Verdict::Deliver);
         }

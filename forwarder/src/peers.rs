@@ -306,10 +306,10 @@ mod tests {
         for i in 0..PENDING_PACKETS + 10 {
             assert_eq!(state.queue_pending(&[i as u8], start), u64::from(i >= PENDING_PACKETS));
         }
-        assert_eq!(state.pending.len(), PENDING_PACKETS);
-        assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout()), 0);
+        assert_eq!(state.pending.len(), 128);
+        assert_eq!(state.drop_aged(start + Duration::from_secs(1)), 0);
         assert_eq!(state.pop_pending(), Some(vec![10]));
-        assert_eq!(state.drop_aged(start + Pace::Quick.pending_timeout() * 2), PENDING_PACKETS as u64 - 1);
+        assert_eq!(state.drop_aged(start + Duration::from_millis(1001)), 127);
         assert_eq!(state.pop_pending(), None);
     }
 
@@ -320,7 +320,7 @@ mod tests {
         let tunnel = Some(tunnel.with_pace(PeerKind::ForeignWireguard(key).pace()));
         let (mut state, start) = (PeerState { tunnel, ..PeerState::default() }, Instant::now());
         state.queue_pending(&[1], start);
-        assert_eq!([7, 11].map(|seconds| state.drop_aged(start + Duration::from_secs(seconds))), [0, 1]);
+        assert_eq!([10_000, 10_001].map(|ms| state.drop_aged(start + Duration::from_millis(ms))), [0, 1]);
     }
 
     #[test]

@@ -63,7 +63,12 @@ mod tests {
         assert_eq!(overhead(Encapsulation::Wireguard, v4, &none), 60);
         assert_eq!(overhead(Encapsulation::Wireguard, v6, &none), 80);
         assert_eq!(overhead(Encapsulation::Ipip, v4, &none), 20);
+        assert_eq!(overhead(Encapsulation::Ipip, v6, &none), 40);
         assert_eq!(overhead(Encapsulation::Gre, v4, &none), 24);
+        assert_eq!(overhead(Encapsulation::Gre, v6, &none), 44);
+        // Members use a key.
+        let keyed = GreOptions { key: Some(1), ..none };
+        assert_eq!([v4, v6].map(|underlay| overhead(Encapsulation::Gre, underlay, &keyed)), [28, 48]);
         assert_eq!(overhead(Encapsulation::Gre, v6, &all), 56);
     }
 

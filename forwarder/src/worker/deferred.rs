@@ -294,7 +294,7 @@ mod tests {
         let (mut deferred, now) = (DeferredQueue::default(), Instant::now());
         let packet = vec![7; MAX_PACKET];
         let kept = (0..1000).filter(|_| insert(&mut deferred, now, &packet)).count();
-        assert_eq!(Some(kept), Buffers::room_for(MAX_PACKET).map(|room| MAX_BYTES / room));
+        assert_eq!(Some(kept), Buffers::room_for(MAX_PACKET).map(|room| (32 << 20) / room));
         while deferred.pop_due(now).is_some() {}
         assert_eq!(deferred.used, 0);
         assert!(insert(&mut deferred, now, &packet));

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use overlay_dataplane::{EvenShares, Place, QueueDelay, Verdict};
 use overlay_wire::checksum;
+use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 use overlay_wire::gre::{GreHeader, ReceiveSequence};
 use overlay_wire::ipip::{self, Outer};
 use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joined_by_kernel};
@@ -360,8 +361,11 @@ impl Inbound {
     }
 }
 
+/// Copies an unauthenticated datagram for another thread. No handshake or gossip is longer than [`MAX_DATAGRAM_BYTES`], so one more
+/// byte is enough for the reader to refuse it, and a stranger cannot fill the queues with 64 KiB each.
 fn copy(datagram: &[u8], message: &Received<'_>) -> Datagram {
-    Datagram { from: message.from, local: message.local, bytes: datagram.into() }
+    let kept = datagram.get(..=MAX_DATAGRAM_BYTES).unwrap_or(datagram);
+    Datagram { from: message.from, local: message.local, bytes: kept.into() }
 }
 
 /// Checks and removes a GRE header.

@@ -104,3 +104,22 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     assert_eq!(counters.rx_packets.load(Ordering::Relaxed), 3);
     assert_eq!(counters.rx_bytes.load(Ordering::Relaxed), inner.len() as u64);
 }
+
+#[test]
+fn oversized_datagram_is_queued_just_long_enough_to_be_refused() {
+    let queued = |length: usize| {
+        let bytes = vec![0x20; length];
+        let message = Received {
+            bytes: &bytes,
+            segment: length,
+            from: ([192, 0, 2, 99], 4444).into(),
+            local: None,
+            tos: 0,
+            arrived: None,
+            waited: Duration::ZERO,
+            truncated: false,
+        };
+        copy(&bytes, &message).bytes.len()
+    };
+    assert_eq!([148, 1400, 1401, 65_507].map(queued), [148, 1400, 1401, 1401]);
+}
