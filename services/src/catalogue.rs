@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::services::{Place, TimedDefinition};
-use overlay_wire::service::{Definition, Health, Instance, ServiceMode, ServicePort};
+use overlay_wire::service::{Definition, Health, Instance, PortProtocol, ServiceMode, ServicePort, UDP_META};
 
 mod vip;
 
@@ -255,6 +255,13 @@ fn shared<T: PartialEq>(before: Option<&Arc<T>>, now: T) -> Arc<T> {
     before.filter(|before| ***before == now).map_or_else(|| Arc::new(now), Arc::clone)
 }
 
+/// The ports of these instances, each with whether it is UDP.
+fn instance_ports(members: &[Member]) -> BTreeSet<(u16, bool)> {
+    let is_udp = |instance: &Instance| instance.meta.get(UDP_META.0).is_some_and(|value| value == UDP_META.1);
+    let all = members.iter().map(|member| (member.instance.port, is_udp(&member.instance)));
+    all.filter(|(port, _)| *port != 0).collect()
+}
+
 impl Service {
     fn new(
         name: &str,
@@ -267,13 +274,11 @@ impl Service {
         members.sort_by(|a, b| (&a.node, &a.instance.id).cmp(&(&b.node, &b.instance.id)));
         let mut ports = definition.ports.clone();
         if ports.is_empty() {
-            let own = members.iter().map(|member| member.instance.port).filter(|port| *port != 0);
-            let mut own: Vec<u16> = own.collect();
-            own.sort_unstable();
-            own.dedup();
-            own.truncate(overlay_wire::service::MAX_PORTS);
-            let port = |port| ServicePort { name: String::new(), port, target: 0, protocol: Default::default() };
-            ports = own.into_iter().map(port).collect();
+            let port = |(port, is_udp)| {
+                let protocol = if is_udp { PortProtocol::Udp } else { PortProtocol::Tcp };
+                ServicePort { name: String::new(), port, target: 0, protocol }
+            };
+            ports = instance_ports(&members).into_iter().take(overlay_wire::service::MAX_PORTS).map(port).collect();
         }
         Self { name: name.into(), definition, author, rivals, vips: Vec::new(), ports, members }
     }
@@ -282,6 +287,12 @@ impl Service {
     #[must_use]
     pub fn tags(&self) -> BTreeSet<&str> {
         self.members.iter().flat_map(|member| member.instance.tags.iter().map(String::as_str)).collect()
+    }
+
+    /// Whether it defines no ports, and its instances have more than it can take from them.
+    #[must_use]
+    pub fn lacks_ports(&self) -> bool {
+        self.definition.ports.is_empty() && instance_ports(&self.members).len() > self.ports.len()
     }
 
     /// Whether it has addresses of its own.
@@ -343,6 +354,14 @@ pub(crate) mod tests {
         assert_eq!((left.services["web"].ports[0].port, left.services["web"].author.is_none()), (8080, true));
         // A new definition must be dated later than that.
         assert_eq!(["web", "db"].map(|name| (one.said_at(name), left.said_at(name))), [(7, 8), (0, 0)]);
+    }
+
+    #[test]
+    fn service_without_ports_gets_the_lowest_eight_of_its_instances() {
+        let instances = (1..=9).map(|n| instance("web", &format!("10.42.1.{n}"), 90 - n, Health::Passing)).collect();
+        let catalogue = Catalogue::new(&[report("a", instances)], &ranges(), &Catalogue::default());
+        let ports: Vec<u16> = catalogue.services["web"].ports.iter().map(|port| port.port).collect();
+        assert_eq!(ports, Vec::from_iter(81..=88));
     }
 
     #[test]

@@ -356,7 +356,7 @@ mod tests {
     #[test]
     fn page_without_room_in_the_record_is_left_out() {
         let body = json!({ "instance": { "instanceId": "a", "hostName": "h", "ipAddr": "10.42.1.4", "port": 80,
-            "healthCheckUrl": "http://h:81/up", "homePageUrl": format!("http://h/{}", "x".repeat(700)) }});
+            "healthCheckUrl": "http://h:81/up", "homePageUrl": format!("http://h/{}", "x".repeat(overlay_wire::service::MAX_TEXT_BYTES)) }});
         let read = registration("WEB", body.to_string().as_bytes()).unwrap();
         assert_eq!(read.meta, [("eureka.healthCheckUrl".to_owned(), "http://:81/up".to_owned())].into());
     }

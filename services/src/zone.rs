@@ -150,15 +150,14 @@ impl Zone {
         if !is_label(&label) {
             return;
         }
-        let entry = to.entry(label.clone().into_bytes()).or_default();
-        for ip in addresses {
-            entry.add(*ip);
-            if !names.contains_key(ip)
-                && let Ok(wire) = Wire::from_str(&format!("{label}.{kind}.{apex}."))
-            {
-                names.insert(*ip, wire);
+        let is_unnamed = addresses.iter().any(|ip| !names.contains_key(ip));
+        if is_unnamed && let Ok(wire) = Wire::from_str(&format!("{label}.{kind}.{apex}.")) {
+            for ip in addresses {
+                names.entry(*ip).or_insert_with(|| wire.clone());
             }
         }
+        let entry = to.entry(label.into_bytes()).or_default();
+        addresses.iter().for_each(|ip| entry.add(*ip));
     }
 
     /// Takes the services as `own` sees them; `datacenter` is what Consul's clients may call the cluster, and `None` where names
@@ -185,6 +184,35 @@ impl Zone {
     #[must_use]
     pub fn count(&self) -> (usize, usize) {
         (self.hosts.len(), self.containers.len())
+    }
+
+    /// Returns the addresses of a host or container on any network. A single label is the name of a container.
+    #[must_use]
+    pub fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
+        let name = name.strip_suffix('.').unwrap_or(name);
+        let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
+        let found = match labels[..] {
+            [label] => self.containers.get(&label.to_ascii_lowercase()).map_or(Found::Nothing, whole),
+            _ => self.find(&labels, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        };
+        match found {
+            Found::Addresses(addresses) => listed(&addresses),
+            Found::Far(addresses) => listed(addresses),
+            Found::Address(address) => vec![address],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Lists every name of a container with its addresses.
+    pub fn containers(&self) -> impl Iterator<Item = (&str, Vec<IpAddr>)> {
+        let all = self.containers.iter();
+        all.filter_map(|(name, addresses)| Some((std::str::from_utf8(name).ok()?, listed(addresses))))
+    }
+
+    /// Returns the network that an address inside the overlay belongs to.
+    #[must_use]
+    pub fn network_of(&self, address: IpAddr) -> &str {
+        self.networks.of(address)
     }
 
     /// Looks up a name for a client. The labels come leftmost first, without the root.
@@ -328,6 +356,10 @@ impl Kind {
         (b"ep", Self::Instance),
         (b"net", Self::Network),
     ];
+}
+
+fn listed(addresses: &Addresses) -> Vec<IpAddr> {
+    addresses.v4.iter().copied().map(IpAddr::V4).chain(addresses.v6.iter().copied().map(IpAddr::V6)).collect()
 }
 
 fn whole(addresses: &Addresses) -> Found<'_> {

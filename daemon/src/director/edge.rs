@@ -2,12 +2,13 @@
 //! the elections, the packet path, the kernel and the members what follows from them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use overlay_config::Config;
+use overlay_control::ProblemCode;
 use overlay_control::api::EdgeReport;
 use overlay_dataplane::egress::{EgressTable, Gateway};
 use overlay_forwarder::peers::PeerKind;
@@ -19,7 +20,7 @@ use overlay_routing::gossip::{Gossip, GossipEvent, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_services::edge::{Candidate, DefinitionKey, Placement, Standing, plan};
 use overlay_wire::edge::{Exit, Purpose, Stance};
-use overlay_wire::gossip::body::FEATURE_EDGE;
+use overlay_wire::gossip::body::{FEATURE_EDGE, FEATURE_NAT};
 use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table as _, TimedEdgeDefinition};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::watch;
@@ -72,6 +73,8 @@ pub(crate) struct EdgeDriver {
     /// The same for their lists of containers, and when those may be read next.
     changed_sources: BTreeSet<HostId>,
     sources_due: Option<Instant>,
+    /// The addresses that members have on an interface.
+    owners: BTreeMap<IpAddr, HostId>,
     /// The addresses that machines outside the cluster use.
     blocked: BTreeSet<IpAddr>,
     /// The last announcer of each egress address with its term, and the prompts that are still to be sent.
@@ -148,6 +151,7 @@ impl Director {
             return;
         }
 
+        self.find_obstacles(&mut wanted, &view.members);
         let is_own_container = |address| {
             config.node.prefixes.iter().any(|own| own.contains(address))
                 && !parts.host_facts.addresses.contains(&address)
@@ -244,16 +248,44 @@ impl Director {
             tokio::task::spawn_blocking(move || state.save());
         }
         if published != self.edge.own.definitions {
-            let left_out = self.gossip.publish_table::<EdgeDefinitions>(&published, &[], now);
-            self.note_left_out(left_out, "definitions of edge addresses");
+            self.gossip.publish_table::<EdgeDefinitions>(&published, &[], now);
             self.edge.own.definitions = published;
             self.transmit();
         }
     }
 
-    fn note_left_out(&self, count: usize, what: &str) {
-        if count > 0 {
-            self.parts.events.warn("edge-full", None, format!("{count} {what} do not fit what this host may publish"));
+    /// Notes where this host must not announce: nowhere while it cannot forward, and not for an address that another member has.
+    fn find_obstacles(&mut self, wanted: &mut WantedAddresses, members: &[MemberView]) {
+        if self.parts.plumbing.problems().iter().any(|problem| problem.code == ProblemCode::ForwardDropped.name()) {
+            let why = "another firewall drops what this host forwards: see `overlayctl status`";
+            wanted.usable.values_mut().for_each(|wanted| wanted.obstacle = wanted.obstacle.or(Some(why)));
+        }
+        let EdgeDriver { owners, members: records, .. } = &mut self.edge;
+        // A member whose link is down publishes neither the address nor a stance. One that stands by has given the address up.
+        let stands_by =
+            |address, host| records.get(host).and_then(|it| it.stances.get(address)) == Some(&Stance::Standby);
+        let before = std::mem::take(owners);
+        let kept =
+            before.iter().filter(|(address, host)| wanted.usable.contains_key(address) && !stands_by(*address, *host));
+        owners.extend(kept);
+        for member in members {
+            // The word of a host that may not announce an address counts only if it has answered there.
+            let may_announce = |address: &IpAddr| {
+                wanted.usable.get(address).is_some_and(|it| it.hosts.is_empty() || it.hosts.contains(&member.name))
+            };
+            let told =
+                member.host_record.iter().flat_map(|record| &record.endpoints).map(SocketAddr::ip).filter(may_announce);
+            let is_behind_nat = !member.lacks(FEATURE_NAT);
+            let proven =
+                member.validated_source.map(|at| at.ip()).filter(|it| !is_behind_nat && wanted.usable.contains_key(it));
+            owners.extend(told.chain(proven).map(|address| (address, member.host)));
+        }
+        owners.retain(|address, host| {
+            self.endpoints.iter().all(|own| own.ip() != *address) && members.iter().any(|member| member.host == *host)
+        });
+        // Another announcer would take the address away while its owner's link is down.
+        for (_, wanted) in wanted.usable.iter_mut().filter(|(address, _)| owners.contains_key(address)) {
+            wanted.obstacle.get_or_insert("another member has this address on an interface");
         }
     }
 
@@ -323,7 +355,7 @@ impl Director {
             let wanted = wanted.usable.get(address).filter(|wanted| wanted.obstacle.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();
-            let is_surplus = is_announcer && placement.is_surplus && wanted.purpose == Purpose::Public;
+            let is_surplus = is_announcer && placement.is_surplus && !wanted.has(Purpose::Egress);
             Some((*address, Order { turn: byte(ahead), is_surplus }))
         };
         let answers = |member: &&MemberView| member.state.is_reachable() && !self.services.lost.contains(&member.host);
@@ -436,7 +468,7 @@ impl Director {
         let EdgeDriver { gateways, prompts, table, .. } = &mut self.edge;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
-            let is_egress = wanted.usable.get(address).is_some_and(|it| it.purpose == Purpose::Egress);
+            let is_egress = wanted.usable.get(address).is_some_and(|it| it.has(Purpose::Egress));
             if let Some(host) = placement.announcer.filter(|_| is_egress)
                 && gateways.insert(*address, (host, placement.term)) != Some((host, placement.term))
             {
@@ -470,8 +502,7 @@ impl Director {
     ) {
         if sources != self.edge.own.sources {
             let gateways: Vec<HostId> = members.iter().filter(|it| is_gateway(rules, it)).map(|it| it.host).collect();
-            let left_out = self.gossip.publish_table::<EgressSources>(&sources, &gateways, now);
-            self.note_left_out(left_out, "containers with egress addresses");
+            self.gossip.publish_table::<EgressSources>(&sources, &gateways, now);
             self.edge.own.sources = sources;
         }
         if stances == self.edge.own.stances {

@@ -15,4 +15,4 @@ pub(crate) use neighbours::{Neighbours, Order, Orders, Outcome, Outcomes};
 pub(crate) use public::PublicPorts;
 pub(crate) use report::{Reporting, ignoring_members};
 pub(crate) use state::EdgeState;
-pub(crate) use wanted::{Surroundings, WantedAddresses};
+pub(crate) use wanted::{Surroundings, WantedAddresses, common_hosts};

@@ -54,6 +54,9 @@ impl PublicPorts {
         for frontend in services.frontends().filter(|_| !definitions.is_empty()) {
             by_service.entry(&frontend.service).or_default().push(frontend);
         }
+        // The service that has each port, and the addresses for which a service has an instance.
+        let (mut taken, mut served) = (HashMap::<(SocketAddr, u8), &str>::new(), BTreeSet::new());
+        let mut clashes = Vec::new();
         for (name, definition) in definitions {
             let EdgeDefinition::Public(Public { addresses, traffic, .. }) = definition else { continue };
             next.entrances.get_or_insert_default();
@@ -66,6 +69,11 @@ impl PublicPorts {
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
                 for port in ports.iter().filter(|_| !blocked.contains(address)) {
                     let at = SocketAddr::new(*address, port.vip.port());
+                    let first = *taken.entry((at, port.protocol)).or_insert(name);
+                    if first != name {
+                        clashes.push((format!("{at} cannot lead to {name}"), format!("{first} has this port already")));
+                        continue;
+                    }
                     next.add(self, port, (at, Clients::InsideAtExternalAddress), |_| true);
                     let protocol = ServiceProtocol::ALL.into_iter().find(|it| it.number() == port.protocol);
                     let Some(protocol) = protocol.filter(|_| wanted.obstacle.is_none()) else { continue };
@@ -77,14 +85,18 @@ impl PublicPorts {
                     next.exposed.extend(exposed.map(|it| (port.protocol, it.address.ip(), it.address.port())));
                 }
                 let usable = || ports.iter().flat_map(|it| it.backends()).filter(|it| it.weight > 0 && !it.draining);
-                wanted.is_unserved = usable().next().is_none();
-                if is_local && !usable().any(serves) {
+                served.extend(usable().next().map(|_| *address));
+                wanted.is_unserved = !served.contains(address) && !wanted.has(Purpose::Egress);
+                // A service without any instance must not take the address away from its other users.
+                let counts = wanted.users.len() == 1 || usable().next().is_some();
+                if is_local && counts && !usable().any(serves) {
                     wanted
                         .obstacle
                         .get_or_insert("its traffic is local, and no healthy container of it is on this host");
                 }
             }
         }
+        clashes.into_iter().for_each(|(what, why)| wanted.refuse(what, why));
         next.exposed.sort_unstable();
         next
     }

@@ -59,15 +59,15 @@ impl Reporting {
                     problems.push(split(*address, [both.0, both.1].map(&name_of)));
                 }
             }
-            addresses.push(EdgeAddress {
+            addresses.extend(wanted.users.iter().map(|(purpose, name)| EdgeAddress {
                 address: *address,
-                purpose: wanted.purpose,
-                name: wanted.name.clone(),
+                purpose: *purpose,
+                name: name.clone(),
                 announcer: placement.announcer.map(&name_of),
                 standbys: placement.standbys.iter().take(MAX_STANDBYS).map(|host| name_of(*host)).collect(),
                 here,
-                note,
-            });
+                note: note.clone(),
+            }));
         }
         (addresses, problems)
     }
@@ -94,9 +94,9 @@ fn own_part(wanted: &Wanted, outcome: Option<&Outcome>) -> (EdgePart, String) {
 
 /// Why nobody announces an address. `note` is about this host.
 fn vacancy(address: IpAddr, wanted: &Wanted, placement: &Placement, note: &str) -> Problem {
-    let Wanted { purpose, name, hosts, .. } = wanted;
-    let effect = if *purpose == Purpose::Egress { ", so its containers do not reach the outside" } else { "" };
-    let what = format!("no host announces {address}, the {purpose} address of {name}{effect}");
+    let hosts = &wanted.hosts;
+    let effect = if wanted.has(Purpose::Egress) { ", so its containers do not reach the outside" } else { "" };
+    let what = format!("no host announces {address}, {}{effect}", wanted.describe());
     if let Some(mac) = placement.blocked_by {
         return Problem {
             code: ProblemCode::AddressInUse.into(),
@@ -133,7 +133,7 @@ fn split(address: IpAddr, [newer, older]: [String; 2]) -> Problem {
 
 /// The problem of members whose release knows no egress rules.
 pub(crate) fn ignoring_members(members: &[MemberView]) -> Option<Problem> {
-    let ignores = |member: &&MemberView| member.host_record.as_ref().is_some_and(|it| it.features & FEATURE_EDGE == 0);
+    let ignores = |member: &&MemberView| member.lacks(FEATURE_EDGE);
     let names: Vec<&str> = members.iter().filter(ignores).map(|it| it.name.as_str()).take(MAX_PROBLEMS).collect();
     (!names.is_empty()).then(|| Problem {
         code: ProblemCode::EgressIgnored.into(),

@@ -12,19 +12,52 @@ use overlay_wire::kubernetes::EndpointState;
 
 /// The most unusable addresses that `status` names.
 const MAX_SHOWN: usize = 8;
+const NOT_NAMED: &str = "this host is not among those named for it";
 
 /// One edge address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    pub(crate) purpose: Purpose,
-    /// The service or the rule that has it.
-    pub(crate) name: String,
+    /// The services and the rule that have it, the oldest first.
+    pub(crate) users: Vec<(Purpose, String)>,
+    /// Whether further services or a rule may use it. Those of Kubernetes have one user.
+    is_shareable: bool,
     /// The hosts that may announce it; all if empty.
     pub(crate) hosts: Vec<String>,
     /// Why this host may not.
     pub(crate) obstacle: Option<&'static str>,
     /// Whether its service has nothing to send clients to, on any host.
     pub(crate) is_unserved: bool,
+}
+
+impl Wanted {
+    /// Whether it has a user of this kind.
+    pub(crate) fn has(&self, purpose: Purpose) -> bool {
+        self.users.iter().any(|(of, _)| *of == purpose)
+    }
+
+    /// Its users in words, as in "the public address of web and the egress address of mail".
+    pub(crate) fn describe(&self) -> String {
+        let users = self.users.iter().map(|(purpose, name)| format!("the {purpose} address of {name}"));
+        users.collect::<Vec<_>>().join(" and ")
+    }
+
+    /// Lets only these hosts announce it, as far as they may already. Returns false, and changes nothing, if none would be left.
+    fn narrow(&mut self, hosts: &[String], this_host: &str) -> bool {
+        let Some(common) = common_hosts(&self.hosts, hosts) else { return false };
+        self.hosts = common;
+        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| host == this_host) {
+            self.obstacle.get_or_insert(NOT_NAMED);
+        }
+        true
+    }
+}
+
+/// The hosts that two lists both allow; `None` if there is none. An empty list allows all.
+pub(crate) fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
+    if one.is_empty() || other.is_empty() {
+        return Some([one, other].concat());
+    }
+    Some(one.iter().filter(|host| other.contains(host)).cloned().collect::<Vec<_>>()).filter(|both| !both.is_empty())
 }
 
 /// What makes an address unusable, or this host no candidate.
@@ -36,7 +69,8 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) overlay: &'a [Prefix],
 }
 
-/// All edge addresses. Of two that want the same address, the first has it.
+/// All edge addresses. Services and one egress rule share an address if some host may announce it for all of them.
+/// Otherwise the first has it.
 #[derive(Debug, Default)]
 pub(crate) struct WantedAddresses {
     pub(crate) usable: BTreeMap<IpAddr, Wanted>,
@@ -49,8 +83,14 @@ impl WantedAddresses {
         let mut all = Self::default();
         let of = |purpose, name: &str, hosts: &[String]| {
             let is_named = hosts.is_empty() || hosts.iter().any(|host| host == here.name);
-            let obstacle = (!is_named).then_some("this host is not among those named for it");
-            Wanted { purpose, name: name.to_owned(), hosts: hosts.to_vec(), obstacle, is_unserved: false }
+            let obstacle = (!is_named).then_some(NOT_NAMED);
+            Wanted {
+                users: vec![(purpose, name.to_owned())],
+                is_shareable: false,
+                hosts: hosts.to_vec(),
+                obstacle,
+                is_unserved: false,
+            }
         };
         for (name, egress) in tables.cluster().egress.iter().filter(|(_, it)| it.exit.check().is_ok()) {
             for address in &egress.exit.addresses {
@@ -60,7 +100,8 @@ impl WantedAddresses {
         all.insert_balancers(tables, here);
         for (name, definition) in definitions {
             for address in definition.addresses() {
-                all.insert(*address, of(definition.purpose(), name, definition.hosts()), here);
+                let wanted = of(definition.purpose(), name, definition.hosts());
+                all.insert(*address, Wanted { is_shareable: true, ..wanted }, here);
             }
         }
         all
@@ -68,7 +109,15 @@ impl WantedAddresses {
 
     /// Whether an address is usable and belongs to this service or rule.
     pub(crate) fn belongs_to(&self, address: IpAddr, purpose: Purpose, name: &str) -> bool {
-        self.usable.get(&address).is_some_and(|wanted| wanted.purpose == purpose && wanted.name == name)
+        self.usable.get(&address).is_some_and(|wanted| wanted.users.iter().any(|it| it.0 == purpose && it.1 == name))
+    }
+
+    /// Reports that a service or a rule cannot have an address or one of its ports.
+    pub(crate) fn refuse(&mut self, what: String, why: String) {
+        if self.problems.len() < MAX_SHOWN {
+            let next = "choose a free address in the hosts' own network; `overlayctl edge list` shows those in use";
+            self.problems.push(Problem { code: ProblemCode::AddressInvalid.into(), what, why, next: next.into() });
+        }
     }
 
     fn insert_balancers(&mut self, tables: &Tables, here: Surroundings<'_>) {
@@ -89,10 +138,10 @@ impl WantedAddresses {
                     let lacks_endpoint = external.traffic == TrafficPolicy::Local && is_local != Some(true);
                     lacks_endpoint.then_some("externalTrafficPolicy is Local, and this node has no ready endpoint")
                 };
-                let (name, is_unserved) = (key.to_owned(), is_local.is_none());
+                let (users, is_unserved) = (vec![(Purpose::Public, key.to_owned())], is_local.is_none());
                 self.insert(
                     *address,
-                    Wanted { purpose: Purpose::Public, name, hosts: Vec::new(), obstacle, is_unserved },
+                    Wanted { users, is_shareable: false, hosts: Vec::new(), obstacle, is_unserved },
                     here,
                 );
             }
@@ -100,8 +149,14 @@ impl WantedAddresses {
     }
 
     fn insert(&mut self, address: IpAddr, wanted: Wanted, here: Surroundings<'_>) {
-        let why = if let Some(first) = self.usable.get(&address) {
-            format!("it is the {} address of {} already", first.purpose, first.name)
+        let why = if let Some(first) = self.usable.get_mut(&address) {
+            let may_share = first.is_shareable && !(first.has(Purpose::Egress) && wanted.has(Purpose::Egress));
+            if may_share && first.narrow(&wanted.hosts, here.name) {
+                first.users.extend(wanted.users);
+                return;
+            }
+            let hosts = if may_share { ", and no host is named for both" } else { "" };
+            format!("it is {} already{hosts}", first.describe())
         } else if let Some(range) = here.overlay.iter().find(|range| range.contains(address)) {
             format!("it lies in {range}, which belongs to the overlay")
         } else if !is_announceable(address) {
@@ -112,15 +167,7 @@ impl WantedAddresses {
             self.usable.insert(address, wanted);
             return;
         };
-        if self.problems.len() < MAX_SHOWN {
-            self.problems.push(Problem {
-                code: ProblemCode::AddressInvalid.into(),
-                what: format!("{address} cannot be the {} address of {}", wanted.purpose, wanted.name),
-                why,
-                next: "choose a free address in the hosts' own network; `overlayctl edge list` shows those in use"
-                    .into(),
-            });
-        }
+        self.refuse(format!("{address} cannot be {}", wanted.describe()), why);
     }
 }
 
@@ -143,14 +190,12 @@ mod tests {
     }
 
     #[test]
-    fn first_definition_keeps_an_address_and_the_overlays_own_are_refused() {
+    fn services_share_an_address_and_the_overlays_own_are_refused() {
         let found = wanted("{}", &[("old", "192.0.2.80"), ("new", "192.0.2.80"), ("inner", "10.42.1.9")]);
-        assert!(found.usable.len() == 1 && found.belongs_to([192, 0, 2, 80].into(), Purpose::Public, "old"));
+        assert_eq!(found.usable.len(), 1);
+        assert!(["old", "new"].iter().all(|name| found.belongs_to([192, 0, 2, 80].into(), Purpose::Public, name)));
         let whys: Vec<_> = found.problems.iter().map(|it| it.why.as_str()).collect();
-        assert_eq!(
-            whys,
-            ["it is the public address of old already", "it lies in 10.42.0.0/16, which belongs to the overlay"]
-        );
+        assert_eq!(whys, ["it lies in 10.42.0.0/16, which belongs to the overlay"]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Requests about public addresses and egress rules.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use overlay_control::api::{EdgeAddress, EdgePart, EdgeReport, EdgeRequest, Response};
 use overlay_control::{ApiError, Code};
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
+use overlay_wire::gossip::body::FEATURE_SHARING;
 
 use super::ask::Prober;
 use super::services::check_clocks;
@@ -15,7 +17,7 @@ use super::{done, not_found};
 use crate::clock::unix_ms;
 use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
-use crate::edge::EdgeState;
+use crate::edge::{EdgeState, common_hosts};
 use crate::errors::ended;
 use crate::gossip_view::GossipView;
 use crate::settings::Settings;
@@ -97,7 +99,7 @@ impl EdgeRequests {
         Ok(true)
     }
 
-    fn check(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
+    pub(super) fn check(&self, name: &str, definition: &EdgeDefinition) -> Result<(), ApiError> {
         let refuse = |why: String, next: &str| Err(ApiError::new(Code::Invalid, UNCHANGED, why, next));
         if let Err(error) = definition.check(name) {
             return refuse(error.to_string(), "correct the value and try again");
@@ -116,11 +118,50 @@ impl EdgeRequests {
             if let Some(range) = overlay.find(|range| range.contains(*address)) {
                 return refuse(format!("{address} lies in {range}, which belongs to the overlay"), next);
             }
-            if let Some(other) = others.iter().find(|other| other.address == *address) {
-                return refuse(format!("{address} is the {} address of {}", other.purpose, other.name), next);
+            let mut hosts = definition.hosts().to_vec();
+            for other in others.iter().filter(|other| other.address == *address) {
+                let why = match self.why_not_shared((name, definition), other, &hosts) {
+                    Ok(common) => {
+                        hosts = common;
+                        continue;
+                    }
+                    Err(why) => why,
+                };
+                return refuse(
+                    format!("{address} is the {} address of {}, and {why}", other.purpose, other.name),
+                    next,
+                );
             }
         }
-        if others.len() + definition.addresses().len() > MAX_ADDRESSES { Err(too_many()) } else { Ok(()) }
+        let all: BTreeSet<&IpAddr> = others.iter().map(|other| &other.address).chain(definition.addresses()).collect();
+        if all.len() > MAX_ADDRESSES { Err(too_many()) } else { Ok(()) }
+    }
+
+    /// Checks that a definition can share an address with its other user. Returns those of `hosts` that may announce it for both.
+    fn why_not_shared(
+        &self,
+        (name, definition): (&str, &EdgeDefinition),
+        other: &EdgeAddress,
+        hosts: &[String],
+    ) -> Result<Vec<String>, String> {
+        let theirs = self.state.book.lock().get(other.purpose, &other.name).cloned();
+        let theirs = theirs.ok_or("Kubernetes shares no address")?;
+        if let Some(old) = self.gossip_view.view.load().members.iter().find(|it| it.lacks(FEATURE_SHARING)) {
+            return Err(format!("{} runs a release that cannot share an address", old.name));
+        }
+        let services = &self.service_state.catalogue.load().catalogue.services;
+        let ports =
+            |name: &str| services.get(name).into_iter().flat_map(|it| &it.ports).map(|it| (it.port, it.protocol));
+        match (definition.purpose(), other.purpose) {
+            (Purpose::Egress, Purpose::Egress) => return Err("an address has one egress rule".to_owned()),
+            (Purpose::Public, Purpose::Public) => {
+                if let Some((port, _)) = ports(name).find(|port| ports(&other.name).any(|theirs| theirs == *port)) {
+                    return Err(format!("both services have port {port}"));
+                }
+            }
+            _ => {}
+        }
+        common_hosts(hosts, theirs.hosts()).ok_or_else(|| "no host is named for both".to_owned())
     }
 
     /// Waits until the addresses are announced or blocked, and says what has become of each.

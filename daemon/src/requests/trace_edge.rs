@@ -27,7 +27,10 @@ impl Tracer {
     /// The first steps of a packet from outside to a public address; `None` for any other packet.
     pub(super) fn arrival(&self, packet: &TracedPacket) -> Option<Arrival> {
         let report = self.edge.report.load();
-        let found = report.addresses.iter().find(|it| it.address == packet.dst && it.purpose == Purpose::Public);
+        let table = self.packet_path.shared.services.load();
+        let at_port = table.find((packet.dst, packet.dst_port).into(), packet.protocol);
+        let users = report.addresses.iter().filter(|it| it.address == packet.dst && it.purpose == Purpose::Public);
+        let found = users.min_by_key(|user| at_port.is_none_or(|frontend| *frontend.service != user.name));
         let EdgeAddress { address, name, announcer, here, note, .. } =
             found.filter(|_| self.owner(packet.src).is_none())?;
         let host = self.settings.config.load().node.name.clone();
@@ -51,7 +54,6 @@ impl Tracer {
                 Some(format!("the packet arrives at {announcer}; run `overlayctl trace` there for the rest"));
             return Some(arrival);
         }
-        let table = self.packet_path.shared.services.load();
         let frontend = table.all_frontends().find(|it| {
             (&*it.service, it.protocol, it.vip.port()) == (name.as_str(), packet.protocol, packet.dst_port)
                 && it.clients.are_outside()

@@ -28,7 +28,15 @@ const CLAIM_PAUSE: Duration = Duration::from_millis(150);
 const CHECK_EVERY: Duration = Duration::from_millis(600);
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 /// The pauses after the announcements of a new announcer. The last one repeats.
-const ANNOUNCE_PAUSES: [Duration; 3] = [Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(60)];
+const ANNOUNCE_PAUSES: [Duration; 5] = [
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(4),
+    Duration::from_secs(5),
+    Duration::from_secs(60),
+];
+/// An announcer has no turn, so it sends this bit and its seniority in that field. Release 0.2.0 sends 0 there.
+const SENIORITY: u8 = 0x80;
 /// An announcer gives way to a stranger that claims the address twice within this time (RFC 5227, section 2.4).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an announcer that reaches no member keeps an address that a standby with members is watching.
@@ -78,6 +86,7 @@ enum State {
 
 #[derive(Debug, Clone, Copy)]
 struct Tenure {
+    since: Instant,
     /// How many announcements were sent, and when the next is due.
     announced: usize,
     announce_at: Instant,
@@ -105,6 +114,8 @@ struct Election {
 struct Voice {
     host: [u8; 8],
     reach: u8,
+    /// When the announcer was last called.
+    now: Instant,
     outbox: VecDeque<(u32, Frame)>,
 }
 
@@ -113,7 +124,6 @@ struct Voice {
 pub struct Announcer {
     elections: BTreeMap<IpAddr, Election>,
     voice: Voice,
-    called_at: Instant,
     /// When this host last probed for all its addresses at once.
     swept_at: Option<Instant>,
 }
@@ -125,8 +135,7 @@ impl Announcer {
         let host = host.0.first_chunk().copied().unwrap_or_default();
         Self {
             elections: BTreeMap::new(),
-            voice: Voice { host, reach: 0, outbox: VecDeque::new() },
-            called_at: now,
+            voice: Voice { host, reach: 0, now, outbox: VecDeque::new() },
             swept_at: None,
         }
     }
@@ -193,7 +202,7 @@ impl Announcer {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let due = self.elections.values().filter_map(Election::poll_timeout).min()?;
-        Some(due.min(self.called_at + WATCH_EVERY))
+        Some(due.min(self.voice.now + WATCH_EVERY))
     }
 
     /// The next frame to send, with its link.
@@ -224,7 +233,7 @@ impl Announcer {
 
     /// After this host has not run for a while, another may have its addresses. It claims them anew before it answers anybody.
     fn notice_stall(&mut self, now: Instant) {
-        if now.saturating_duration_since(std::mem::replace(&mut self.called_at, now)) <= SILENCE {
+        if now.saturating_duration_since(std::mem::replace(&mut self.voice.now, now)) <= SILENCE {
             return;
         }
         for election in self.elections.values_mut() {
@@ -278,6 +287,7 @@ impl Election {
                 }
                 State::Claiming { probes_left: 0 } => {
                     let tenure = Tenure {
+                        since: now,
                         announced: 0,
                         announce_at: now,
                         probed_at: now,
@@ -335,7 +345,11 @@ impl Election {
         let within = |at: Instant, time: Duration| now.saturating_duration_since(at) < time;
         let is_beaten = match (claimant, frame.tag) {
             // The one that reaches more members was on the side of the link where the cluster is.
-            (Some(Holder::Member(_)), Some(tag)) => (tag.reach, tag.host) > (voice.reach, voice.host),
+            // Otherwise the one that has announced for longer has the clients.
+            (Some(Holder::Member(_)), Some(tag)) => {
+                let own = if tag.turn & SENIORITY == 0 { tag.turn } else { seniority(tenure.since, now) };
+                (tag.reach, tag.turn, tag.host) > (voice.reach, own, voice.host)
+            }
             (Some(_), _) => tenure.stranger_at.replace(now).is_some_and(|at| within(at, DEFEND_INTERVAL)),
             (None, Some(tag)) if tag.role == Role::Watching && tag.reach > 0 && voice.reach == 0 => {
                 !within(*tenure.alone_since.get_or_insert(now), ALONE_FOR)
@@ -352,6 +366,8 @@ impl Election {
             (tenure.rivals, tenure.rival_at) = (tenure.rivals.wrapping_add(1), Some(now));
         }
         match (frame.kind, frame.tag.map(|tag| tag.role)) {
+            // A probe corrects no cache, so the address is defended with announcements (RFC 5227, section 2.4).
+            _ if matches!(claimant, Some(Holder::Stranger(_))) => (tenure.announced, tenure.announce_at) = (0, now),
             // Clients may have learned the other's hardware address.
             (_, Some(Role::Releasing)) => (tenure.announced, tenure.announce_at) = (0, now),
             (Kind::Request { source }, role) => {
@@ -386,9 +402,16 @@ impl Election {
 
     fn send(&self, voice: &mut Voice, kind: Kind, role: Role, to: Option<Mac>) {
         let Candidacy { link, mac, turn } = self.candidacy;
+        let turn = if let State::Announcing(tenure) = self.state { seniority(tenure.since, voice.now) } else { turn };
         let tag = Some(Tag { role, reach: voice.reach, turn, host: voice.host });
         voice.outbox.push_back((link, Frame { kind, address: self.address, from: mac, to, tag }));
     }
+}
+
+/// The length of a tenure on a scale with three steps to a doubling, and the bit that marks it as such.
+fn seniority(since: Instant, now: Instant) -> u8 {
+    let tenths = now.saturating_duration_since(since).as_millis().min(1 << 40) / 100 + 1;
+    SENIORITY | tenths.pow(3).ilog2() as u8
 }
 
 #[cfg(test)]

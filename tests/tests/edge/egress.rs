@@ -84,6 +84,7 @@ fn chosen_containers_have_the_address_from_their_first_packet_and_never_another(
 fn gateway_corrects_open_flows_shields_its_own_ports_and_tells_of_a_split_network() {
     let Some(site) = Site::start("efix", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
+    site.lab().expect_problems(&["ADDRESS_SPLIT"]);
     let (fixed, server) = (Lan::addresses(90)[0], Lan::addresses(OUTSIDE)[0]);
     let rule = format!("egress add mail --label role=mail --address {fixed} --via");
     site.ctl("h1", &format!("{rule} h2"));

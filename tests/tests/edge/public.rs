@@ -121,6 +121,7 @@ fn addresses_are_spread_and_only_idle_ones_move_to_a_host_that_comes() {
 fn address_of_another_machine_is_left_to_it_and_wrong_addresses_are_explained() {
     let Some(site) = Site::start("eoth", "wireguard") else { return };
     let _logs = site.lab().logs_on_failure();
+    site.lab().expect_problems(&["ADDRESS_IN_USE"]);
     let ([v4, v6], _server) = (Lan::addresses(80), Server::start(&site.container("h1").view));
     let other = site.lan.add_machine(site.lab(), "other", 80).unwrap();
     site.serve("h1", "web");

@@ -187,7 +187,33 @@ fn clients_request_makes_two_announcers_meet_at_once() {
     link.run(4000);
     link.hosts[1].side = 0;
     assert_eq!(link.ask().len(), 2);
-    assert!(link.until(&[1]) <= 200);
+    assert!(link.until(&[0]) <= 200);
+}
+
+#[test]
+fn host_that_claimed_behind_a_closed_port_gives_way_whichever_has_the_greater_id() {
+    for (rightful, returning) in [(0, 1), (1, 0)] {
+        let mut link = Link::new(2, "192.0.2.80");
+        (0..2).for_each(|n| link.tell(n, 0, 0));
+        (link.hosts[returning].is_running, link.hosts[returning].side) = (false, 1);
+        link.run(60_000);
+        link.hosts[returning].is_running = true;
+        link.until(&[0, 1]);
+        link.run(5000);
+        link.hosts[returning].side = 0;
+        link.run(5000);
+        assert_eq!((link.announcers(), link.ask()), (vec![rightful], vec![mac(rightful)]));
+    }
+}
+
+#[test]
+fn single_claim_of_a_stranger_is_corrected_at_once() {
+    let mut link = Link::settled(2);
+    link.run(20_000);
+    link.carry(0, Frame { kind: Kind::Announcement, address: link.address, from: STRANGER, to: None, tag: None });
+    assert_eq!(link.cached, Some(STRANGER));
+    link.run(100);
+    assert_eq!((link.announcers(), link.cached), (vec![0], Some(mac(0))));
 }
 
 #[test]
