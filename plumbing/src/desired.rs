@@ -53,6 +53,15 @@ impl Mark {
         Self { value: (Self::SIGNATURE.value | value) & !config.mark_socket, mask: Self::SIGNATURE.mask | mask }
     }
 
+    /// Returns the mark of replies that another engine's container sends to one of ours. It differs from that of containers in one bit of
+    /// the signature.
+    #[must_use]
+    pub fn of_bridge_replies(config: &PlumbingConfig) -> Self {
+        let Self { value, mask } = Self::of_containers(config);
+        let free = 0x7f00_0000 & !Self::of_bit(config.mark_container).mask & !config.mark_socket;
+        Self { value: value ^ (1 << free.trailing_zeros()), mask }
+    }
+
     /// Returns the mark that has this bit and no other in its hexadecimal digit. Cilium counts through a whole digit, so half of its marks
     /// have any one bit of it.
     #[must_use]
@@ -152,6 +161,7 @@ pub fn rules(config: &PlumbingConfig) -> BTreeSet<RuleSpec> {
     let entries = [
         (base, Selector::Arrived(config.interface.clone()), config.tables.local),
         (base + 1, Selector::Arrived("lo".into()), config.tables.local),
+        (base + 2, Selector::Marked(Mark::of_bridge_replies(config)), config.tables.local),
         (base + 10, Selector::Marked(Mark::of_containers(config)), config.tables.egress),
         (base + 20, Selector::NotMarked(Mark::of_bit(config.mark_socket)), config.tables.overlay),
     ];

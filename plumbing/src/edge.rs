@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use overlay_wire::Prefix;
 use overlay_wire::edge::Exit;
+use overlay_wire::neighbour::Mac;
 
 use super::PlumbingConfig;
 use super::nft::{line, list_of, prefix_set};
@@ -74,9 +75,9 @@ pub fn table(config: &PlumbingConfig) -> String {
     format!("{}-edge", config.nft_table)
 }
 
-/// The whole script that installs the table.
+/// The whole script that installs the table. `bridges` are the hardware addresses of this host's bridges.
 #[must_use]
-pub fn script(config: &PlumbingConfig, rules: &EdgeRules) -> String {
+pub fn script(config: &PlumbingConfig, rules: &EdgeRules, bridges: &BTreeSet<Mac>) -> String {
     let (name, tun) = (table(config), &config.interface);
     let mut text = String::with_capacity(2048);
     // Adding first makes the deletion succeed on a host that has no such table.
@@ -85,7 +86,11 @@ pub fn script(config: &PlumbingConfig, rules: &EdgeRules) -> String {
     line(&mut text, 0, format_args!("table inet {name} {{"));
     prefix_set(&mut text, "addresses", rules.addresses.iter().copied().map(Prefix::host));
     prefix_set(&mut text, "direct", config.pool.iter().chain(&config.own_prefixes).chain(&rules.direct).copied());
-    let (mut unused, mut untracked, mut sources) = (Vec::new(), Vec::new(), Vec::new());
+    let bridges: Vec<String> = bridges.iter().map(ToString::to_string).collect();
+    line(&mut text, 1, format_args!("set bridges {{ type ether_addr;{} }}", list_of(&bridges)));
+    // With br_netfilter the hook also sees frames that only cross a bridge. It rewrites their `pkttype`.
+    let mut unused = vec!["  meta iifkind \"bridge\" ether daddr != @bridges accept".to_owned()];
+    let (mut untracked, mut sources) = (Vec::new(), Vec::new());
     for (number, Translation { address, exit, sources: chosen }) in rules.translations.iter().enumerate() {
         let (ip, kind, n) = if address.is_ipv4() { ("ip", "ipv4_addr", 4) } else { ("ip6", "ipv6_addr", 6) };
         let elements: Vec<String> = chosen.iter().map(ToString::to_string).collect();
@@ -127,6 +132,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+
+    fn script(config: &PlumbingConfig, rules: &EdgeRules) -> String {
+        super::script(config, rules, &BTreeSet::new())
+    }
     use crate::tests::config;
     use crate::{nft, nft_elements};
 

@@ -49,6 +49,11 @@ pub(super) fn interface_names(tun: &str, name: &str) -> (String, String) {
     (format!("ov{short:010x}"), format!("op{short:010x}"))
 }
 
+/// Whether a name is of the form that [`interface_names`] gives to a peer.
+pub(super) fn is_peer_name(name: &str) -> bool {
+    name.strip_prefix("op").is_some_and(|rest| rest.len() == 10 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// The bridge of a network; the same for the same arguments, also after a restart.
 #[must_use]
 pub(super) fn bridge_name(tun: &str, network: &str) -> String {

@@ -9,7 +9,7 @@ use overlay_control::codes::Code;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::identities::LabelError;
 
-use super::holder::Counts;
+use super::holder::{Counts, Shortage};
 
 /// A failed step of the host plumbing.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +39,14 @@ pub enum PlumbingError {
         /// What `nft` printed.
         stderr: String,
     },
+    /// `nft` died.
+    #[error("nft died of signal {signal} when it was to {what}")]
+    NftCrashed {
+        /// What was tried.
+        what: &'static str,
+        /// The signal's number.
+        signal: i32,
+    },
     /// The host's side of a new interface is not as it must be.
     #[error("the new interface could not be bound to its endpoint: {}", .0.what)]
     NotBound(Problem),
@@ -64,7 +72,7 @@ pub enum PlumbingError {
         why: String,
     },
     /// Every address of a network in a prefix is in use or cooling down.
-    #[error("no free address for network {network} in {prefix}: {counts}")]
+    #[error("no free address for network {network} in {prefix}: {counts}{shortage}")]
     PrefixExhausted {
         /// The network.
         network: String,
@@ -72,6 +80,8 @@ pub enum PlumbingError {
         prefix: Prefix,
         /// What its addresses are held by.
         counts: Counts,
+        /// Why it cannot get more.
+        shortage: Shortage,
     },
     /// No own prefix lies in what a network is confined to.
     #[error("network {network} is confined to {}, and no prefix of this host lies there", list(pool))]
@@ -244,13 +254,19 @@ impl PlumbingError {
             Self::Unguarded(_) => {
                 "put right what `overlayctl status` says of `nft`; the links then come up by themselves".into()
             }
+            Self::NftCrashed { .. } => {
+                "nft 1.1.1 and older crash on sets that nft 1.1.2 or later has written, for example from a container: \
+                                        upgrade the host's nft, or delete that program's table with its own nft"
+                    .into()
+            }
             Self::Nft { .. } => "run `nft list ruleset` as root to see what is in the way".into(),
             Self::File { path, .. } => format!("check space and permissions of {}", path.display()),
             Self::StateFormat { path, .. } => {
                 format!("install the release that wrote it, or remove {}", path.display())
             }
             Self::PrefixExhausted { .. } => {
-                "see who has them with `overlayctl ipam list`; remove endpoints, or give this host another prefix"
+                "see who has them with `overlayctl ipam show` and `overlayctl ipam list`; remove unused containers or \
+                 networks, or use another host"
                     .into()
             }
             Self::OutsidePool { .. } => "use another network here, or make it again with a wider --pool".into(),

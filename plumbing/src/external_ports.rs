@@ -9,12 +9,13 @@
 //!
 //! | from | to | source |
 //! | --- | --- | --- |
+//! | another engine's bridge | the TUN | the gateway address |
 //! | outside | a ClusterIP | kept; the daemon masks it unless `externalTrafficPolicy` is `Local` |
 //! | outside | a pod of this node, if kube-proxy asks for no masquerade | kept |
 //! | anywhere | a pod of this node, without passing the TUN | the host address |
 //! | anywhere else | the TUN | the gateway address (`.3`) |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::Prefix;
@@ -22,7 +23,7 @@ use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::PlumbingConfig;
 use super::desired::{Family, gateway_address, source_for};
-use super::nft::{line, list_of, prefix_set};
+use super::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
@@ -75,9 +76,9 @@ pub fn table(config: &PlumbingConfig) -> String {
     format!("{}-services", config.nft_table)
 }
 
-/// The whole script that installs the table.
+/// The whole script that installs the table. All bridges but those in `outward` belong to other engines.
 #[must_use]
-pub fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
+pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet<String>) -> String {
     let name = table(config);
     let mut text = String::with_capacity(4096);
     // Adding first makes the deletion succeed on a host that has no such table.
@@ -88,6 +89,7 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
     prefix_set(&mut text, "own", config.own_prefixes.iter().copied());
     prefix_set(&mut text, "cluster_ips", ports.service_ranges.iter().copied());
     prefix_set(&mut text, "node", ports.node_port_ranges.iter().copied());
+    dns_bridge_sets(&mut text, outward);
     for family in Family::ALL {
         maps(&mut text, family, ports);
         for protocol in ServiceProtocol::ALL {
@@ -212,6 +214,8 @@ fn sources(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
             format!("{translated} oifname \"{tun}\" iifgroup != {group} iifname != \"{tun}\" {ip} saddr != @pool{n}");
         let keep = format!("snat {ip} to {ip} saddr");
         lines.extend([
+            // Docker 28 drops what comes for its containers by any interface but their bridge.
+            format!("  {outside} {FROM_OTHERS} snat {ip} to {gateway} fully-random"),
             format!("  {outside} {ip} daddr @cluster_ips{n} {keep}"),
             format!("  {outside} {ip} daddr @own{n} meta mark & 0x{KUBE_PROXY_MARK:x} == 0 {keep}"),
             format!("  {translated} oifgroup {group} snat {ip} to {host}"),
@@ -231,6 +235,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+
+    fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
+        super::script(config, ports, &BTreeSet::new())
+    }
     use crate::tests::config;
     use crate::{nft, nft_elements};
 

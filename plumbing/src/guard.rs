@@ -14,7 +14,7 @@ use super::desired::{Attachment, Family, Mark, gateway_address, service_addresse
 use super::flannel::GuardRules;
 use super::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
 use super::ports::table::NAMES_PORT;
-use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking};
+use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking, other_bridges};
 
 /// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, including those that yield to a network of
 /// the host. DNS queries from the bridges in `dns_blocked` are not answered.
@@ -38,8 +38,11 @@ pub fn script(
     dns_bridge_sets(&mut text, dns_blocked);
     let yielded: Vec<Prefix> = virtuals.iter().filter(|range| !learned.virtuals.contains(range)).copied().collect();
     let flannel = GuardRules::new(learned.unmoved.as_deref().unwrap_or_default());
-    raw_chains(&mut text, config, &yielded, &flannel);
-    forward_chain(&mut text, config, attachments, &[returning(config, &learned.translated), flannel.forward].concat());
+    let bridges = other_bridges::GuardRules::new(config);
+    raw_chains(&mut text, config, &yielded, (&flannel, &bridges.raw));
+    let exceptions = [returning(config, &learned.translated), flannel.forward, bridges.forward].concat();
+    forward_chain(&mut text, config, attachments, &exceptions);
+    bridges.chains.iter().for_each(|content| line(&mut text, 1, format_args!("{content}")));
     gateway_chains(&mut text, config, &learned.translated);
     nat_chain(&mut text, config, &flannel.nat);
     line(&mut text, 0, format_args!("}}"));
@@ -103,7 +106,12 @@ fn internal_only(yielded: &[Prefix]) -> Vec<String> {
     rules
 }
 
-fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], flannel: &GuardRules) {
+fn raw_chains(
+    text: &mut String,
+    config: &PlumbingConfig,
+    yielded: &[Prefix],
+    (flannel, replies): (&GuardRules, &[String]),
+) {
     let (tun, group, port) = (&config.interface, config.group, config.listen_port);
     let mut first = vec![
         "chain raw {".to_owned(),
@@ -133,7 +141,12 @@ fn raw_chains(text: &mut String, config: &PlumbingConfig, yielded: &[Prefix], fl
         "  ip daddr @overlay4 counter drop comment \"overlay address from outside\"".to_owned(),
         "  ip6 daddr @overlay6 counter drop comment \"overlay address from outside\"".to_owned(),
     ];
-    for content in lines.into_iter().chain(flannel.raw.iter().cloned()).chain(foreign_dns_queries(config)).chain(last) {
+    for content in lines
+        .into_iter()
+        .chain(flannel.raw.iter().chain(replies).cloned())
+        .chain(foreign_dns_queries(config))
+        .chain(last)
+    {
         line(text, 1, format_args!("{content}"));
     }
     let Mark { value, mask } = Mark::of_containers(config);
@@ -252,8 +265,13 @@ fn nat_chain(text: &mut String, config: &PlumbingConfig, of_flannel: &[String]) 
         format!("  oifname {{ \"{}\", \"lo\" }} accept", config.interface),
         format!("  oifgroup {} accept", config.group),
     ];
-    let last =
-        [format!("  ip saddr @{sources}4 masquerade"), format!("  ip6 saddr @{sources}6 masquerade"), "}".to_owned()];
+    let mut last = vec![format!("  ip saddr @{sources}4 masquerade"), format!("  ip6 saddr @{sources}6 masquerade")];
+    if config.masquerade == Masquerade::On {
+        // Nor do they know the way to networks behind other hosts, or to foreign peers.
+        let behind = |(ip, n)| format!("  iifname \"{}\" {ip} daddr @behind{n} masquerade", config.interface);
+        last.extend([("ip", 4), ("ip6", 6)].map(behind));
+    }
+    last.push("}".to_owned());
     for content in lines.iter().chain(of_flannel).chain(&last) {
         line(text, 1, format_args!("{content}"));
     }

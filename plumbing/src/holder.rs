@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use overlay_wire::gossip::networks::MAX_NETWORK_BLOCKS;
+
 /// Why an address is not free.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
@@ -27,6 +29,28 @@ impl fmt::Display for Holder {
             }
             Self::Plugin(owner) => write!(f, "{owner} has it"),
             Self::Reserved => f.write_str("it is reserved (`overlayctl ipam release` frees it)"),
+        }
+    }
+}
+
+/// Why a network cannot get more room. It is shown after the network's own [`Counts`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortage {
+    /// The network has all the room there is.
+    Full,
+    /// Other networks hold this many addresses: their blocks, and the addresses taken in the default network.
+    OtherNetworks(u64),
+    /// The network has as many blocks as a host can announce.
+    BlockLimit,
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Full => Ok(()),
+            Self::OtherNetworks(1) => f.write_str("; another network holds 1 address"),
+            Self::OtherNetworks(held) => write!(f, "; other networks hold {held} addresses"),
+            Self::BlockLimit => write!(f, "; it has reached the limit of {MAX_NETWORK_BLOCKS} blocks per host"),
         }
     }
 }

@@ -6,16 +6,19 @@
 //! after a translation, which is what the filter's rules speak of.
 //!
 //! A walk over many rules is slow, so flows that were allowed are remembered for a while in sets of this table, by all that
-//! a rule can look at and by who opened them. The table is replaced whole, in one transaction, and the memory goes with it.
-//! It is apart from `inet NAME`, so that attaching a container does not load the policy again.
+//! a rule can look at and by who opened them. Their names follow from the rules, so the transaction that changes the
+//! rules replaces them with empty ones.
+//!
+//! One more container should change little of a long policy. So rules stand in short chains, by their numbers, and a set is
+//! named after the first rule that uses it.
 //!
 //! Lists of prefixes or ports are named sets, one for all rules with the same list: thousands of anonymous sets take the
 //! kernel many seconds.
 
 mod gates;
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
 use overlay_dataplane::policy::gates::Crossing;
@@ -23,14 +26,17 @@ use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
-use super::PlumbingConfig;
 use super::nft::line;
 use super::ports::table::{NAMES_PORT, SERVICES_PORT};
+use super::{PlumbingConfig, other_bridges};
 
 /// Flows of one family and way that are remembered as allowed; about 100 bytes each. Others walk the rules.
 const REMEMBERED: u32 = 16_384;
 /// How long a flow is remembered before the rules are asked again.
 const REMEMBERED_FOR: &str = "30s";
+
+/// How many rules of the policy share a chain.
+const RULES_PER_CHAIN: u32 = 16;
 
 /// Lines of the kernel's log that one rule may write: per second, and at once.
 const LOG_RATE: &str = "limit rate 10/second burst 20 packets";
@@ -78,17 +84,22 @@ pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
     for way in HostWay::ALL {
         policy_chain(&mut chains, &mut sets, policy, way);
     }
+    bridge_chains(&mut chains, &mut sets, config, policy);
     let mut text = String::with_capacity(4096 + chains.len());
     // Adding first makes the deletion succeed on a host that has no such table.
     line(&mut text, 0, format_args!("table inet {name}"));
     line(&mut text, 0, format_args!("delete table inet {name}"));
     line(&mut text, 0, format_args!("table inet {name} {{"));
-    sets.write(&mut text);
+    text.push_str(&sets.text);
     line(&mut text, 1, format_args!("{}", asked_ports()));
     // A chain is there before one that leads to it.
     refusal(&mut text);
+    let mut stamp = DefaultHasher::new();
+    // Flows that pass the gates for ways into a pod are not remembered.
+    let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
+    deciding.for_each(|line| line.hash(&mut stamp));
     for way in HostWay::ALL {
-        memory(&mut text, way);
+        memory(&mut text, way, stamp.finish());
     }
     text.push_str(&chains);
     entrances(&mut text, config, gates::question_verdict(policy));
@@ -195,11 +206,11 @@ fn entrances(text: &mut String, config: &PlumbingConfig, question_verdict: &str)
 ///
 /// Ports lie at the same place in TCP and UDP; other protocols are not remembered. The headers hold the addresses that the
 /// rules speak of at both hooks: translations of a destination are behind, those of a source ahead.
-fn memory(text: &mut String, way: HostWay) {
+fn memory(text: &mut String, way: HostWay, stamp: u64) {
     let chain = chain_of(way);
     let (mut known, mut allowed) = (Vec::new(), Vec::new());
     for (ip, kind, version) in [("ip", "ipv4_addr", 4), ("ip6", "ipv6_addr", 6)] {
-        let set = format!("allowed{version}_{chain}");
+        let set = format!("allowed{version}_{chain}_{stamp:x}");
         line(
             text,
             1,
@@ -229,18 +240,20 @@ fn memory(text: &mut String, way: HostWay) {
 /// The rules for flows of one way, and what happens where none matches.
 fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: HostWay) {
     let chain = chain_of(way);
-    line(text, 1, format_args!("chain {chain} {{"));
-    line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
     let rules = policy.rules(way);
     let (written, openings) = rules.split_at(policy.written_rules(way).len().min(rules.len()));
-    for rule in written {
-        rule_lines(text, sets, rule, chain);
-    }
+    let written: Vec<&HostRule> = written.iter().collect();
+    let first = rule_chains(text, chain, &written, |text, rule| {
+        rule_lines(text, sets, rule, (&verdict(rule.action, chain), DELIVERED_TO));
+    });
+    line(text, 1, format_args!("chain {chain} {{"));
+    line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
+    text.push_str(&first);
     if way == HostWay::ToHost {
         lines(text, &gates::lookups(policy, Crossing::ToNode));
     }
     for rule in openings {
-        rule_lines(text, sets, rule, chain);
+        rule_lines(text, sets, rule, (&verdict(rule.action, chain), DELIVERED_TO));
     }
     for (family, number) in [("ipv4", 1), ("ipv6", 58)] {
         let verdict = verdict(policy.default_action(way, number), chain);
@@ -253,6 +266,63 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
     line(text, 1, format_args!("}}"));
 }
 
+/// Writes the chains with the later rules of `chain`. Returns its own lines: the first rules, and the jumps to the others.
+fn rule_chains(
+    text: &mut String,
+    chain: &str,
+    rules: &[&HostRule],
+    mut write: impl FnMut(&mut String, &HostRule),
+) -> String {
+    let mut own = String::new();
+    let place = |rule: &HostRule| rule.number / RULES_PER_CHAIN;
+    for rules in rules.chunk_by(|one, other| place(one) == place(other)) {
+        let Some(place @ 1..) = rules.first().map(|rule| place(rule)) else {
+            rules.iter().for_each(|rule| write(&mut own, rule));
+            continue;
+        };
+        line(&mut own, 2, format_args!("jump {chain}{place}"));
+        line(text, 1, format_args!("chain {chain}{place} {{"));
+        rules.iter().for_each(|rule| write(text, rule));
+        line(text, 1, format_args!("}}"));
+    }
+    own
+}
+
+/// The rules for ports of this host that lead to another engine's container ([`other_bridges`]). They look at the address and port that
+/// were asked for.
+fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
+    let verdict = |action| if action == Action::Allow { "accept".to_owned() } else { verdict(action, "") };
+    let overlay: Vec<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
+    // A rule about containers alone cannot name an address of this host.
+    let names_host = |rule: &&HostRule| match &rule.to {
+        Addresses::Any => true,
+        Addresses::Prefixes(to) => to.iter().any(|prefix| {
+            config.host_addresses.iter().any(|own| prefix.contains(*own)) || !overlay.iter().any(|it| it.covers(prefix))
+        }),
+    };
+    let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(names_host).collect();
+    let first = rule_chains(text, "container_to_bridge", &rules, |text, rule| {
+        rule_lines(text, sets, rule, (&verdict(rule.action), ASKED_FOR));
+    });
+    line(text, 1, format_args!("chain container_to_bridge {{"));
+    lines(text, &ERRORS.map(|errors| format!("  ct state related {errors} accept")));
+    text.push_str(&first);
+    let group = config.group;
+    let mut contents = vec![
+        format!("  counter {} comment \"default\"", verdict(policy.default_action(HostWay::ToHost, 6))),
+        "}".to_owned(),
+        "chain other_bridges {".to_owned(),
+        "  type filter hook forward priority filter; policy accept;".to_owned(),
+        format!("  oifgroup {group} {} goto container_to_bridge", other_bridges::is_reply(config)),
+        "  ct status & dnat != dnat accept".to_owned(),
+    ];
+    contents
+        .extend(overlay.iter().map(|it| format!("  {} daddr {it} accept", if it.is_ipv4() { "ip" } else { "ip6" })));
+    contents.push(format!("  iifgroup {group} meta oifkind \"bridge\" oifgroup != {group} goto container_to_bridge"));
+    contents.push("}".to_owned());
+    lines(text, &contents);
+}
+
 fn verdict(action: Action, chain: &str) -> String {
     match action {
         Action::Allow => format!("goto allow_{chain}"),
@@ -263,10 +333,10 @@ fn verdict(action: Action, chain: &str) -> String {
 
 /// One rule: a line for each family it matches, or one for both, each after a line that logs if the rule asks for it. What
 /// most rules differ in comes first.
-fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, chain: &str) {
-    let traffic = traffic(sets, rule, DELIVERED_TO);
-    let verdict = verdict(rule.action, chain);
+fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, (verdict, destination): (&str, Destination)) {
     let number = rule.number + 1;
+    sets.rule = number;
+    let traffic = traffic(sets, rule, destination);
     let label = match &rule.options.name {
         Some(name) => format!("rule {number} {name}"),
         None => format!("rule {number}"),
@@ -278,7 +348,7 @@ fn rule_lines(text: &mut String, sets: &mut Sets, rule: &HostRule, chain: &str) 
         (true, false) => Some(""),
         (false, false) => None,
     };
-    for ends in ends(sets, rule, DELIVERED_TO) {
+    for ends in ends(sets, rule, destination) {
         if let Some(kind) = kind {
             let action = rule.action.name();
             let log = format!("log prefix \"overlayd {kind}{label} {action}: \" level info");
@@ -323,18 +393,36 @@ fn address_match(sets: &mut Sets, addresses: &Addresses, (tuple, field): (&str, 
         // nft makes no comparison of a prefix of length 0, so the family has to be asked for itself.
         [all] if all.len() == 0 => format!("meta nfproto {} ", if ipv4 { "ipv4" } else { "ipv6" }),
         [one] => format!("ct {tuple} {family} {field} {one} "),
-        list => format!("ct {tuple} {family} {field} @{} ", sets.prefixes(list, ipv4)),
+        list => format!("ct {tuple} {family} {field} @{} ", sets.prefixes(list, ipv4, field)),
     }
 }
 
-/// The named sets, by type and content.
+/// The named sets, one for each content.
 #[derive(Debug, Default)]
-struct Sets(BTreeMap<(&'static str, String), String>);
+struct Sets {
+    /// Their definitions.
+    text: String,
+    /// The number of the rule that is being written; 0 for the gates.
+    rule: u32,
+    by_text: HashMap<(&'static str, String), String>,
+    by_prefixes: HashMap<Vec<Prefix>, String>,
+    /// How many names begin with a stem.
+    stems: HashMap<String, u32>,
+}
 
 impl Sets {
-    fn prefixes(&mut self, prefixes: &[Prefix], ipv4: bool) -> String {
-        let elements: Vec<String> = prefixes.iter().map(ToString::to_string).collect();
-        self.name(if ipv4 { "ipv4_addr" } else { "ipv6_addr" }, elements.join(", "))
+    fn prefixes(&mut self, prefixes: &[Prefix], ipv4: bool, field: &str) -> String {
+        if let Some(name) = self.by_prefixes.get(prefixes) {
+            return name.clone();
+        }
+        let (kind, version) = if ipv4 { ("ipv4_addr", 4) } else { ("ipv6_addr", 6) };
+        // Only a set without ranges can be changed element by element.
+        let has_ranges = prefixes.iter().any(|prefix| *prefix != Prefix::host(prefix.addr()));
+        let element = |prefix: &Prefix| if has_ranges { prefix.to_string() } else { prefix.addr().to_string() };
+        let elements: Vec<String> = prefixes.iter().map(element).collect();
+        let name = self.define(&format!("{field}{version}"), kind, has_ranges, &elements.join(", "));
+        self.by_prefixes.insert(prefixes.to_vec(), name.clone());
+        name
     }
 
     fn ports(&mut self, ranges: &[PortRange]) -> String {
@@ -343,15 +431,23 @@ impl Sets {
     }
 
     fn name(&mut self, kind: &'static str, elements: String) -> String {
-        let next = self.0.len();
-        self.0.entry((kind, elements)).or_insert_with(|| format!("list{next}")).clone()
+        let key = (kind, elements);
+        if let Some(name) = self.by_text.get(&key) {
+            return name.clone();
+        }
+        let name = self.define(kind.trim_start_matches("inet_"), kind, key.1.contains('-'), &key.1);
+        self.by_text.insert(key, name.clone());
+        name
     }
 
-    fn write(&self, text: &mut String) {
-        for ((kind, elements), name) in &self.0 {
-            writeln!(text, "  set {name} {{ type {kind}; flags interval; elements = {{ {elements} }} }}")
-                .expect("writing to a String cannot fail");
-        }
+    fn define(&mut self, role: &str, kind: &str, has_ranges: bool, elements: &str) -> String {
+        let stem = format!("list{}_{role}", self.rule);
+        let count = self.stems.entry(stem.clone()).or_default();
+        let name = format!("{stem}_{count}");
+        *count += 1;
+        let flags = if has_ranges { " flags interval;" } else { "" };
+        line(&mut self.text, 1, format_args!("set {name} {{ type {kind};{flags} elements = {{ {elements} }} }}"));
+        name
     }
 }
 

@@ -4,6 +4,11 @@
 //! Pure: leases, blocks and reservations are the arguments. A network other than the default one has blocks, carved from
 //! the upper end of a prefix; what is in no block is the default network's, from the lower end. A released address is not
 //! given again before its cooldown has passed, so that packets for the old holder do not reach the new one.
+//!
+//! Blocks have the usual size while the prefix has room for one. After that, a network gets the largest unused piece,
+//! which may be cut out of another network's block: see the `pieces` module.
+
+mod pieces;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +18,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 
 use super::PlumbingError;
-pub use super::holder::{Counts, Holder};
+pub use super::holder::{Counts, Holder, Shortage};
 
 /// Addresses at the start of every prefix that containers never get: network, host, service, spare.
 pub const RESERVED: u128 = 4;
@@ -29,6 +34,20 @@ pub struct Space {
     pub blocks: Vec<(String, Prefix)>,
     /// Taken addresses that do not stand in the way of a block around them: their holder is who wants the block.
     pub aside: BTreeSet<IpAddr>,
+    /// Networks whose blocks are never cut smaller.
+    pub uncut: BTreeSet<String>,
+    /// Where room for a new address may come from. [`Self::give`] widens this when it has to.
+    pub supply: Supply,
+}
+
+/// Where room for a new address may come from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Supply {
+    /// Free blocks of the usual size.
+    #[default]
+    WholeBlocks,
+    /// Also smaller IPv4 blocks, free or cut out of another network's block.
+    Pieces,
 }
 
 /// What is given.
@@ -38,13 +57,29 @@ pub struct Grant {
     pub addresses: Vec<IpAddr>,
     /// Blocks that the network gets for them.
     pub carved: Vec<Prefix>,
-    /// Blocks that stood empty and are taken back for them.
+    /// Blocks that are taken back for them: empty ones, and those that a piece is cut from.
     pub freed: Vec<Prefix>,
+    /// The remainders of cut blocks, with the networks that keep them.
+    pub remainders: Vec<(String, Prefix)>,
+}
+
+impl Grant {
+    fn of(address: IpAddr) -> Self {
+        Self { addresses: vec![address], ..Self::default() }
+    }
+
+    fn extend(&mut self, more: Self) {
+        self.addresses.extend(more.addresses);
+        self.carved.extend(more.carved);
+        self.freed.extend(more.freed);
+        self.remainders.extend(more.remainders);
+    }
 }
 
 impl Space {
     /// Gives what `find` finds. Where a prefix is used up, it looks once more as if blocks in which nobody has an address were
     /// nobody's, but for those of networks in `keep`; and then as if the addresses furthest into their cooldown were free.
+    /// If both fail, it tries them again with [`Supply::Pieces`], which leaves the blocks of `keep` whole too.
     ///
     /// # Errors
     /// Those of `find`.
@@ -55,8 +90,13 @@ impl Space {
     ) -> Result<Grant, PlumbingError> {
         let found = find(self);
         let Err(PlumbingError::PrefixExhausted { prefix, .. }) = found else { return found };
-        let grant = self.with_empty_blocks(&prefix, keep, &find).or_else(|| self.with_cooling(&prefix, &find));
-        grant.map_or(found, Ok)
+        let whole = self.with_empty_blocks(&prefix, keep, &find);
+        if let Some(grant) = whole.or_else(|| self.with_cooling(&prefix, |space| find(space).ok())) {
+            return Ok(grant);
+        }
+        let tight = Self { supply: Supply::Pieces, uncut: &self.uncut | keep, ..self.clone() };
+        let piece = |space: &Self| space.with_empty_blocks(&prefix, keep, &find);
+        piece(&tight).or_else(|| tight.with_cooling(&prefix, piece)).map_or(found, Ok)
     }
 
     fn with_empty_blocks(
@@ -71,16 +111,19 @@ impl Space {
         };
         let (empty, blocks): (Vec<_>, Vec<_>) = self.blocks.iter().cloned().partition(is_empty);
         let mut grant = find(&Self { blocks, ..self.clone() }).ok()?;
-        let is_needed = |block: &Prefix| {
-            grant.carved.iter().any(|carved| carved.overlaps(block))
+        let is_needed = |(network, block): &(String, Prefix)| {
+            // A network that is cut was counted without its empty blocks, so they go too.
+            grant.remainders.iter().any(|(owner, _)| owner == network)
+                || grant.carved.iter().any(|carved| carved.overlaps(block))
                 || grant.addresses.iter().any(|address| block.contains(*address))
         };
-        grant.freed = empty.into_iter().map(|(_, block)| block).filter(is_needed).collect();
+        let needed: Vec<Prefix> = empty.into_iter().filter(is_needed).map(|(_, block)| block).collect();
+        grant.freed.extend(needed);
         Some(grant)
     }
 
     /// Ends as few cooldowns as necessary, the oldest first.
-    fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Result<Grant, PlumbingError>) -> Option<Grant> {
+    fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Option<Grant>) -> Option<Grant> {
         let left = |(address, holder): (&IpAddr, &Holder)| match holder {
             Holder::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
             _ => None,
@@ -90,7 +133,7 @@ impl Space {
         let without = |count: usize| {
             let mut space = self.clone();
             cooling[..count].iter().for_each(|(_, address)| drop(space.taken.remove(address)));
-            find(&space).ok()
+            find(&space)
         };
         // Binary search: ending none fails, and ending more never hurts.
         let (mut few, mut enough) = (0, cooling.len());
@@ -118,21 +161,17 @@ impl Space {
             if !pool.is_empty() && !prefixes.iter().any(|own| pool.iter().any(|part| part.overlaps(own))) {
                 continue;
             }
-            if network == DEFAULT_NETWORK {
-                let free = prefixes.iter().find_map(|prefix| self.lowest_free(prefix, &self.all_blocks()));
-                grant.addresses.push(free.ok_or_else(|| self.exhausted(network, **last))?);
-                continue;
-            }
-            let in_block = self.blocks_of(network).filter(|block| block.is_ipv4() == ipv4);
-            if let Some(address) = in_block.into_iter().find_map(|block| self.lowest_free(&block, &[])) {
-                grant.addresses.push(address);
-                continue;
-            }
-            let block = self.carve(network, pool, ipv4);
-            let found = block.and_then(|block| Some((block, self.lowest_free(&block, &[])?)));
-            let (block, address) = found.ok_or_else(|| self.exhausted(network, **last))?;
-            grant.carved.push(block);
-            grant.addresses.push(address);
+            let found = if network == DEFAULT_NETWORK {
+                prefixes.iter().find_map(|prefix| self.lowest_free(prefix, &self.all_blocks())).map(Grant::of)
+            } else {
+                let mut in_block = self.blocks_of(network).filter(|block| block.is_ipv4() == ipv4);
+                in_block.find_map(|block| self.lowest_free(&block, &[])).map(Grant::of).or_else(|| {
+                    let block = self.carve(network, pool, ipv4)?;
+                    Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free(&block, &[])?) })
+                })
+            };
+            let found = found.or_else(|| pieces::largest(self, network, pool, &prefixes));
+            grant.extend(found.ok_or_else(|| self.exhausted(network, **last))?);
         }
         match grant.addresses.is_empty() {
             false => Ok(grant),
@@ -155,11 +194,7 @@ impl Space {
         self.own.retain(|own| grant.addresses.iter().all(|address| address.is_ipv4() != own.is_ipv4()));
         self.blocks.extend(grant.carved.iter().map(|block| (network.to_owned(), *block)));
         match self.give(keep, |space| space.allocate(network, pool)) {
-            Ok(more) => {
-                grant.addresses.extend(more.addresses);
-                grant.carved.extend(more.carved);
-                grant.freed.extend(more.freed);
-            }
+            Ok(more) => grant.extend(more),
             Err(PlumbingError::NoOwnPrefix | PlumbingError::OutsidePool { .. }) if !grant.addresses.is_empty() => {}
             Err(error) => return Err(error),
         }
@@ -196,7 +231,8 @@ impl Space {
                 None if network == DEFAULT_NETWORK => {}
                 None => {
                     let around = self.candidates(prefix, pool).find(|block| block.contains(*address));
-                    let block = around.filter(|block| self.is_free(prefix, block)).ok_or_else(|| {
+                    let block = around.and_then(|usual| pieces::around(self, prefix, usual, *address));
+                    let block = block.ok_or_else(|| {
                         refuse(format!("it is in the part of network {DEFAULT_NETWORK}, or outside the network's pool"))
                     })?;
                     grant.carved.push(block);
@@ -216,9 +252,9 @@ impl Space {
         if !self.own.iter().any(|own| own.covers(within)) {
             return Err(PlumbingError::NotOwnPrefix(*within));
         }
-        let free = self.lowest_free(within, &self.all_blocks());
-        let address = free.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))?;
-        Ok(Grant { addresses: vec![address], ..Grant::default() })
+        let free = self.lowest_free(within, &self.all_blocks()).map(Grant::of);
+        let found = free.or_else(|| pieces::largest(self, DEFAULT_NETWORK, &[], &[within]));
+        found.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))
     }
 
     /// The lowest free address of a network that lies in `within`; where its blocks have none there, a block more is cut.
@@ -227,22 +263,17 @@ impl Space {
     /// When `within` is not of this host, or every address of it is taken or another network's.
     pub fn allocate_part(&self, network: &str, pool: &[Prefix], within: &Prefix) -> Result<Grant, PlumbingError> {
         let own = self.own.iter().find(|own| own.covers(within)).ok_or(PlumbingError::NotOwnPrefix(*within))?;
-        let inside = |block: &Prefix| {
-            let part = if block.covers(within) { *within } else { *block };
-            block.overlaps(within).then(|| self.lowest_free(&part, &[])).flatten()
-        };
-        if let Some(address) = self.blocks_of(network).find_map(|block| inside(&block)) {
-            return Ok(Grant { addresses: vec![address], ..Grant::default() });
+        if let Some(address) = self.blocks_of(network).find_map(|block| self.lowest_free_of_both(&block, within)) {
+            return Ok(Grant::of(address));
         }
-        self.check_count(network, 1)?;
-        let mut free = self.candidates(own, pool).filter(|block| block.overlaps(within) && self.is_free(own, block));
-        let found = free.find_map(|block| Some((block, inside(&block)?)));
-        let (block, address) = found.ok_or_else(|| {
-            let mut counts = Counts::default();
-            self.taken.iter().filter(|(one, _)| within.contains(**one)).for_each(|(_, holder)| counts.add(holder));
-            PlumbingError::PrefixExhausted { network: network.to_owned(), prefix: *within, counts }
-        })?;
-        Ok(Grant { addresses: vec![address], carved: vec![block], freed: Vec::new() })
+        let has_room = self.check_count(network, 1).is_ok();
+        let usual = self.candidates(own, pool).filter(|block| has_room && block.overlaps(within));
+        let whole = usual.filter(|block| self.is_free(own, block)).find_map(|block| {
+            Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free_of_both(&block, within)?) })
+        });
+        whole
+            .or_else(|| pieces::largest(self, network, pool, &[within]))
+            .ok_or_else(|| self.exhausted(network, *within))
     }
 
     /// A block for a network that needs one: the uppermost that is free.
@@ -333,6 +364,12 @@ impl Space {
         self.taken.range(block.addr()..=last).map(|(address, _)| address)
     }
 
+    /// The lowest free address that lies in both prefixes.
+    fn lowest_free_of_both(&self, block: &Prefix, within: &Prefix) -> Option<IpAddr> {
+        let part = if block.covers(within) { within } else { block };
+        if block.overlaps(within) { self.lowest_free(part, &[]) } else { None }
+    }
+
     fn lowest_free(&self, prefix: &Prefix, holes: &[Prefix]) -> Option<IpAddr> {
         let around = self.own.iter().find(|own| own.covers(prefix))?;
         let last = broadcast(around);
@@ -353,17 +390,31 @@ impl Space {
     }
 
     fn exhausted(&self, network: &str, prefix: Prefix) -> PlumbingError {
-        let is_ours = |address: &IpAddr| {
-            let block = self.blocks.iter().find(|(_, block)| block.contains(*address));
-            address.is_ipv4() == prefix.is_ipv4() && block.map_or(DEFAULT_NETWORK, |(name, _)| name) == network
+        // A part of an own prefix is counted by itself; otherwise all own prefixes of the family were tried.
+        let is_part = !self.own.contains(&prefix);
+        let was_tried =
+            |other: &Prefix| if is_part { prefix.overlaps(other) } else { other.is_ipv4() == prefix.is_ipv4() };
+        let (mut counts, mut of_others) = (Counts::default(), 0u128);
+        for (address, holder) in self.taken.iter().filter(|(address, _)| was_tried(&Prefix::host(**address))) {
+            match self.network_of(*address) {
+                owner if owner == network => counts.add(holder),
+                DEFAULT_NETWORK => of_others += 1,
+                _ => {}
+            }
+        }
+        for (_, block) in self.blocks.iter().filter(|(owner, block)| owner != network && was_tried(block)) {
+            of_others = of_others.saturating_add(size(block).min(size(&prefix)));
+        }
+        let shortage = match of_others {
+            _ if self.check_count(network, 1).is_err() => Shortage::BlockLimit,
+            0 => Shortage::Full,
+            held => Shortage::OtherNetworks(u64::try_from(held).unwrap_or(u64::MAX)),
         };
-        let mut counts = Counts::default();
-        self.taken.iter().filter(|(address, _)| is_ours(address)).for_each(|(_, holder)| counts.add(holder));
-        PlumbingError::PrefixExhausted { network: network.to_owned(), prefix, counts }
+        PlumbingError::PrefixExhausted { network: network.to_owned(), prefix, counts, shortage }
     }
 }
 
-/// The length of the blocks of a prefix: an eighth of an IPv4 prefix, of 256 addresses at most; a /80 of a /64.
+/// The usual length of the blocks of a prefix: an eighth of an IPv4 prefix, of 256 addresses at most; a /80 of a /64.
 fn block_len(prefix: &Prefix) -> u8 {
     let (more, least) = if prefix.is_ipv4() { (3, 24) } else { (16, 0) };
     (prefix.len() + more).max(least).min(bits(prefix)).min(prefix.len() + 16)

@@ -10,6 +10,7 @@ use std::fs;
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState};
@@ -122,7 +123,7 @@ impl Lease {
         }
     }
 
-    /// What `endpoint list` shows.
+    /// What `endpoint list` shows, without the names, which are kept apart from the lease.
     #[must_use]
     pub fn to_info(&self) -> EndpointInfo {
         let state = match self.state {
@@ -140,6 +141,7 @@ impl Lease {
             owner: self.owner.clone(),
             network: self.network.clone(),
             labels: self.labels.clone(),
+            names: Vec::new(),
         }
     }
 
@@ -233,6 +235,8 @@ pub struct Journal {
     live: BTreeMap<String, Lease>,
     /// Cooling ones, by number.
     cooling: BTreeMap<u64, Lease>,
+    /// The result of [`Self::labels`], until a lease changes more than its state.
+    labels: OnceLock<Arc<OwnLabels>>,
 }
 
 impl Journal {
@@ -243,7 +247,7 @@ impl Journal {
     pub fn open(state_dir: &Path) -> Result<Self, PlumbingError> {
         let directory = state_dir.join("leases");
         fs::create_dir_all(&directory).map_err(PlumbingError::file("create", &directory))?;
-        let mut journal = Self { directory, live: BTreeMap::new(), cooling: BTreeMap::new() };
+        let mut journal = Self { directory, live: BTreeMap::new(), cooling: BTreeMap::new(), labels: OnceLock::new() };
         let directory = &journal.directory;
         let entries = fs::read_dir(directory).map_err(PlumbingError::file("list", directory))?;
         for entry in entries {
@@ -290,7 +294,11 @@ impl Journal {
 
     /// The labels of this host's containers.
     #[must_use]
-    pub fn labels(&self) -> OwnLabels {
+    pub fn labels(&self) -> Arc<OwnLabels> {
+        Arc::clone(self.labels.get_or_init(|| Arc::new(self.collect_labels())))
+    }
+
+    fn collect_labels(&self) -> OwnLabels {
         let mut labels = OwnLabels::default();
         for lease in self.all_live() {
             if let Some(claim) = PodClaim::of(lease.pod_uid.as_deref(), lease.owner.as_deref(), &lease.labels) {
@@ -346,9 +354,13 @@ impl Journal {
         let bytes = serde_json::to_vec_pretty(&lease).expect("a lease serialises");
         write_durably(&self.path(&lease), &bytes)?;
         if lease.state != LeaseState::Cooling {
-            self.live.insert(lease.name.clone(), lease);
+            let before = self.live.insert(lease.name.clone(), lease.clone());
+            if before.map(|it| Lease { state: lease.state, changed_unix: lease.changed_unix, ..it }) != Some(lease) {
+                self.labels.take();
+            }
             return Ok(());
         }
+        self.labels.take();
         let before = self.live.get(&lease.name).filter(|live| live.id == lease.id).map(|live| self.path(live));
         let name = lease.name.clone();
         self.cooling.insert(lease.id, lease);
@@ -376,6 +388,7 @@ impl Journal {
     /// When the file cannot be removed.
     pub fn remove(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         self.delete(&self.path(lease))?;
+        self.labels.take();
         if lease.state == LeaseState::Cooling {
             self.cooling.remove(&lease.id);
         } else {

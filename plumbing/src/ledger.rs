@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::networks::is_network_name;
+use overlay_wire::gossip::networks::{MAX_NETWORKS, is_network_name};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions, NetworksBody};
 use serde::{Deserialize, Serialize};
 
@@ -97,6 +97,10 @@ impl Ledger {
         if !is_network_name(name) {
             return Err(PlumbingError::BadName { name: name.to_owned(), why: "no network can have it" });
         }
+        if self.content.networks.len() >= MAX_NETWORKS {
+            let why = format!("this host is in {MAX_NETWORKS} networks already, which is the limit");
+            return Err(PlumbingError::TooManyNetworks(why));
+        }
         let mut next = self.content.clone();
         next.networks.insert(name.to_owned(), NetworkEntry { options, blocks: Vec::new() });
         self.save(next).map(|()| true)
@@ -114,28 +118,20 @@ impl Ledger {
         self.save(next).map(|()| true)
     }
 
-    /// Adds blocks to a network.
+    /// Removes blocks from the networks that have them and adds others, in one write. A block that is cut smaller is
+    /// therefore never missing, not even after a crash.
     ///
     /// # Errors
-    /// When there are too many, or the file cannot be written; then nothing has changed.
-    pub fn add_blocks(&mut self, name: &str, blocks: &[Prefix]) -> Result<(), PlumbingError> {
-        let mut next = self.content.clone();
-        let Some(network) = next.networks.get_mut(name) else {
-            return Err(PlumbingError::NetworkUnknown(name.to_owned()));
-        };
-        network.blocks.extend(blocks);
-        network.blocks.sort_unstable();
-        self.save(next)
-    }
-
-    /// Removes blocks from the networks that have them.
-    ///
-    /// # Errors
-    /// When the file cannot be written; then nothing has changed.
-    pub fn remove_blocks(&mut self, blocks: &[Prefix]) -> Result<(), PlumbingError> {
+    /// When a network is unknown, there are too many blocks, or the file cannot be written; then nothing has changed.
+    pub fn replace_blocks(&mut self, removed: &[Prefix], added: &[(String, Prefix)]) -> Result<(), PlumbingError> {
         let mut next = self.content.clone();
         for network in next.networks.values_mut() {
-            network.blocks.retain(|block| !blocks.contains(block));
+            network.blocks.retain(|block| !removed.contains(block));
+        }
+        for (name, block) in added {
+            let network = next.networks.get_mut(name).ok_or_else(|| PlumbingError::NetworkUnknown(name.clone()))?;
+            network.blocks.push(*block);
+            network.blocks.sort_unstable();
         }
         self.save(next)
     }
@@ -193,13 +189,29 @@ impl Ledger {
 mod tests {
     use super::*;
 
+    fn of_web(block: &str) -> (String, Prefix) {
+        ("web".to_owned(), block.parse().unwrap())
+    }
+
+    #[test]
+    fn sixty_fifth_network_is_refused_with_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ledger = Ledger::open(dir.path()).unwrap();
+        for number in 0..MAX_NETWORKS {
+            assert!(ledger.join(&format!("n{number}"), NetworkOptions::default()).unwrap());
+        }
+        let said = ledger.join("late", NetworkOptions::default()).unwrap_err().to_string();
+        assert_eq!(said, "too many networks: this host is in 64 networks already, which is the limit");
+        assert!(!ledger.join("n0", NetworkOptions::default()).unwrap());
+    }
+
     #[test]
     fn reopened_ledger_holds_what_was_put() {
         let dir = tempfile::tempdir().unwrap();
         let mut ledger = Ledger::open(dir.path()).unwrap();
         assert!(ledger.join("web", NetworkOptions { internal: true, ..NetworkOptions::default() }).unwrap());
         assert!(!ledger.join("web", NetworkOptions::default()).unwrap());
-        ledger.add_blocks("web", &["10.42.1.224/27".parse().unwrap()]).unwrap();
+        ledger.replace_blocks(&[], &[of_web("10.42.1.224/27")]).unwrap();
         ledger.reserve("10.42.1.9".parse().unwrap()).unwrap();
         let again = Ledger::open(dir.path()).unwrap();
         assert_eq!(again.content, ledger.content);
@@ -225,13 +237,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut ledger = Ledger::open(dir.path()).unwrap();
         ledger.join("web", NetworkOptions::default()).unwrap();
-        ledger.add_blocks("web", &["10.42.1.224/27".parse().unwrap(), "10.42.9.0/27".parse().unwrap()]).unwrap();
+        ledger.replace_blocks(&[], &[of_web("10.42.1.224/27"), of_web("10.42.9.0/27")]).unwrap();
         // Root writes everywhere, but to no directory.
         fs::create_dir(dir.path().join("networks.tmp")).unwrap();
         assert!(ledger.drop_foreign_blocks(&["10.42.1.0/24".parse().unwrap()]));
         fs::remove_dir(dir.path().join("networks.tmp")).unwrap();
         assert_eq!(ledger.blocks().collect::<Vec<_>>(), [("web", "10.42.1.224/27".parse().unwrap())]);
-        ledger.remove_blocks(&["10.42.1.224/27".parse().unwrap()]).unwrap();
+        ledger.replace_blocks(&["10.42.1.224/27".parse().unwrap()], &[]).unwrap();
         let again = Ledger::open(dir.path()).unwrap();
         assert!(again.blocks().next().is_none() && again.network("web").is_some(), "the network stays");
     }

@@ -30,6 +30,8 @@ mod netfilter;
 mod netlink;
 pub mod nft;
 mod nft_elements;
+mod nft_parts;
+mod other_bridges;
 mod plumber;
 pub mod ports;
 pub mod protected;

@@ -44,7 +44,7 @@ impl GivenNames {
         Ok(Self { path, names })
     }
 
-    /// The names of a lease.
+    /// The names of a lease, in the order in which they were given. The first is the one to show.
     #[must_use]
     pub fn of(&self, lease: u64) -> &[String] {
         self.names.get(&lease).map_or(&[], Vec::as_slice)
@@ -62,12 +62,12 @@ impl GivenNames {
             if !is_label(&label) {
                 return Err(bad(name, "a name is a label: letters, digits, `-` and `_` inside, at most 63 of them"));
             }
-            labels.push(label);
-        }
-        labels.sort_unstable();
-        labels.dedup();
-        if labels.len() > MAX_NAMES {
-            return Err(bad(&names[0], "an endpoint has at most 16 names"));
+            if !labels.contains(&label) {
+                labels.push(label);
+            }
+            if labels.len() > MAX_NAMES {
+                return Err(bad(&names[0], "an endpoint has at most 16 names"));
+            }
         }
         if self.of(lease) == labels {
             return Ok(false);
@@ -118,14 +118,14 @@ mod tests {
     }
 
     #[test]
-    fn names_are_kept_in_lower_case_until_the_lease_ends() {
+    fn names_are_kept_in_order_and_lower_case_until_the_lease_ends() {
         let dir = tempfile::tempdir().unwrap();
         let mut names = GivenNames::open(dir.path()).unwrap();
         assert!(names.set(7, &list(&["Web", "db", "web"])).unwrap());
-        assert!(!names.set(7, &list(&["db", "web"])).unwrap());
+        assert!(!names.set(7, &list(&["web", "db"])).unwrap());
         assert!(names.set(8, &list(&["other"])).unwrap());
         let mut again = GivenNames::open(dir.path()).unwrap();
-        assert_eq!((again.of(7), again.of(9)), (&list(&["db", "web"])[..], &[][..]));
+        assert_eq!((again.of(7), again.of(9)), (&list(&["web", "db"])[..], &[][..]));
         again.retain(|lease| lease == 8).unwrap();
         assert!(GivenNames::open(dir.path()).unwrap().of(7).is_empty());
     }
@@ -141,5 +141,15 @@ mod tests {
         assert!(names.set(7, &many).is_err() && names.of(7).is_empty());
         std::fs::write(dir.path().join("names.json"), b"{\"version\":2,\"names\":{}}").unwrap();
         assert!(matches!(GivenNames::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
+    }
+
+    #[test]
+    fn seventeenth_name_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut names = GivenNames::open(dir.path()).unwrap();
+        let longest: Vec<String> = (0..17).map(|number| format!("n{number:062}")).collect();
+        assert!(names.set(7, &longest[..16]).unwrap());
+        assert!(matches!(names.set(7, &longest), Err(PlumbingError::BadDnsName { .. })));
+        assert_eq!(names.of(7), &longest[..16]);
     }
 }

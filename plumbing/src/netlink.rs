@@ -455,7 +455,7 @@ fn links_of(entries: &[RouteNetlinkMessage]) -> Vec<Link> {
     entries.iter().filter_map(link).collect()
 }
 
-fn parse_link(message: &LinkMessage) -> Link {
+pub(crate) fn parse_link(message: &LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
         name: String::new(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::IpAddr;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, Output, Stdio};
 
 use overlay_wire::Prefix;
@@ -12,11 +12,13 @@ use parking_lot::Mutex;
 
 use super::desired::Attachment;
 use super::netfilter::{ACK, REQUEST, ask, connect, find, message};
-use super::{PlumbingError, nft_elements};
+use super::{PlumbingError, nft_elements, nft_parts};
 
 /// What arrived from a container of another engine on this host, as from those on Docker's own networks.
 pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
 
+/// What goes to such a container.
+pub(super) const TO_OTHERS: &str = "meta oifkind @heard oifname != @unheard";
 /// Where the programs of firewalls are, whatever the environment says.
 const PATH: &str = "/usr/sbin:/sbin:/usr/bin:/bin";
 
@@ -97,6 +99,8 @@ pub struct Installation {
     /// Family and name of each.
     pub tables: Vec<(&'static str, String)>,
     installed: Option<Installed>,
+    /// Whether chains and sets may be changed one by one, and not only elements.
+    changes_parts: bool,
     /// Whether the latest script could not be put in force: then the one before still is.
     is_outdated: bool,
 }
@@ -109,6 +113,8 @@ struct Installed {
     listing: Option<String>,
     /// The latest [`generation`] at which the kernel's tables were known to equal `listing`.
     generation: Option<u32>,
+    /// Whether only a difference was put in force. Listing would cost much more, so it waits for the next comparison.
+    is_patched: bool,
 }
 
 /// What a script and the listing of its tables have in common, however rules are written: chains, and comments of rules.
@@ -121,7 +127,13 @@ impl Installation {
     /// Nothing is installed yet, as far as is known.
     #[must_use]
     pub fn new(what: &'static str, tables: Vec<(&'static str, String)>) -> Self {
-        Self { what, tables, installed: None, is_outdated: false }
+        Self { what, tables, installed: None, changes_parts: false, is_outdated: false }
+    }
+
+    /// Lets a new script replace only the chains and sets that differ. For a single table.
+    #[must_use]
+    pub fn changing_parts(self) -> Self {
+        Self { changes_parts: true, ..self }
     }
 
     /// Whether this process has installed the tables.
@@ -136,10 +148,10 @@ impl Installation {
         self.is_installed() && !self.is_outdated
     }
 
-    /// Whether what was installed has not been listed.
+    /// Whether tables were installed whole and have not been listed.
     #[must_use]
     pub fn needs_listing(&self) -> bool {
-        self.installed.as_ref().is_some_and(|installed| installed.listing.is_none())
+        self.installed.as_ref().is_some_and(|installed| installed.listing.is_none() && !installed.is_patched)
     }
 
     /// Makes the kernel's tables those of `script`, if they differ. Returns whether anything changed. Unless
@@ -167,13 +179,14 @@ impl Installation {
             (Some(Installed { listing: None, .. }), Verification::Compare) => true,
             (None, _) => false,
         };
-        if !self.change_elements(script, verification)? {
+        let is_patched = self.patch(script, verification)?;
+        if !is_patched {
             let output = run(&["-f", "-"], script)?;
             if !output.status.success() {
                 return Err(refused(self.what, &output));
             }
         }
-        self.installed = Some(Installed { script: script.to_owned(), listing: None, generation: None });
+        self.installed = Some(Installed { script: script.to_owned(), listing: None, generation: None, is_patched });
         Ok(!is_unsure)
     }
 
@@ -189,11 +202,11 @@ impl Installation {
         Ok(unchanged.map(|installed| installed.generation = now).is_some())
     }
 
-    /// Puts another script in force by changing elements of sets, where the tables are taken to be as installed and nothing
-    /// else differs; whether that was possible.
-    fn change_elements(&self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
+    /// Puts only the difference to another script in force, where the tables are taken to be as installed; whether that was possible.
+    fn patch(&self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
         let before = self.installed.as_ref().filter(|_| verification == Verification::Skip);
-        let Some(changes) = before.and_then(|before| nft_elements::difference(&before.script, script)) else {
+        let difference = if self.changes_parts { nft_parts::difference } else { nft_elements::difference };
+        let Some(changes) = before.and_then(|before| difference(&before.script, script)) else {
             return Ok(false);
         };
         // Refused where somebody changed the tables: then they are replaced.
@@ -231,6 +244,9 @@ impl Installation {
         // One process for each: `nft` lists nothing in a batch.
         for (family, name) in &self.tables {
             let output = run(&["-s", "list", "table", family, name], "")?;
+            if output.status.signal().is_some() {
+                return Err(refused("list a table", &output));
+            }
             if !output.status.success() {
                 return Ok(None);
             }
@@ -292,6 +308,9 @@ pub enum Verification {
 }
 
 fn refused(what: &'static str, output: &Output) -> PlumbingError {
+    if let Some(signal) = output.status.signal() {
+        return PlumbingError::NftCrashed { what, signal };
+    }
     PlumbingError::Nft { what, stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() }
 }
 
@@ -336,11 +355,20 @@ mod tests {
     fn tables_are_behind_from_a_refused_script_to_the_next_that_is_in_force() {
         let mut tables = Installation::new("test", Vec::new());
         assert!(!tables.is_up_to_date());
-        tables.installed = Some(Installed { script: "old".to_owned(), listing: None, generation: None });
+        tables.installed =
+            Some(Installed { script: "old".to_owned(), listing: None, generation: None, is_patched: false });
         assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
         assert!(tables.ensure("no words of nft", Verification::Skip).is_err());
         assert!(tables.is_installed() && !tables.is_up_to_date());
         assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
+    }
+
+    #[test]
+    fn crash_of_nft_is_told_with_its_signal_and_known_cause() {
+        let status = std::process::ExitStatus::from_raw(libc::SIGSEGV);
+        let error = refused("install the overlay tables", &Output { status, stdout: Vec::new(), stderr: Vec::new() });
+        let problem = overlay_control::api::Problem::from(&error);
+        assert!(error.to_string().contains("signal 11") && problem.next.contains("nft 1.1.2"), "{problem:?}");
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// What to tell `nft` so that the tables of one script become those of another; `None` where more than elements differ.
+/// The commands that turn the tables of one script into those of another; `None` where more than elements differ.
 pub(super) fn difference(old: &str, new: &str) -> Option<String> {
     let mut text = String::new();
     let mut table = "";
@@ -20,20 +20,39 @@ pub(super) fn difference(old: &str, new: &str) -> Option<String> {
         if let Some(name) = after.strip_prefix("table ").and_then(|rest| rest.strip_suffix(" {")) {
             table = name;
         }
-        if before == after {
-            continue;
-        }
-        let (had, wanted) = (Set::parse(before)?, Set::parse(after)?);
-        if (had.name, had.kind) != (wanted.name, wanted.kind) || had.kind.contains("flags") {
-            return None;
-        }
-        for (verb, from, without) in [("delete", &had, &wanted), ("add", &wanted, &had)] {
-            let moved: Vec<&str> = from.elements.difference(&without.elements).copied().collect();
-            if !moved.is_empty() {
-                writeln!(text, "{verb} element {table} {} {{ {} }}", from.name, moved.join(", ")).ok()?;
-            }
+        if before != after {
+            change_set(&mut text, table, before, after)?;
         }
     }
+}
+
+/// Writes how the set of one line becomes that of another; `None` where more than elements differ, or the set has flags.
+pub(super) fn change_set(text: &mut String, table: &str, before: &str, after: &str) -> Option<()> {
+    let (had, wanted) = (Set::parse(before)?, Set::parse(after)?);
+    if (had.name, had.kind) != (wanted.name, wanted.kind) || had.kind.contains("flags") {
+        return None;
+    }
+    let [old, new] = exclusive(&had.elements, &wanted.elements);
+    for (verb, moved) in [("delete", old), ("add", new)] {
+        if !moved.is_empty() {
+            writeln!(text, "{verb} element {table} {} {{ {} }}", had.name, moved.join(", ")).ok()?;
+        }
+    }
+    Some(())
+}
+
+/// The elements that only one list has, and those that only the other has. It is quick where both begin and end alike.
+fn exclusive<'a>(one: &[&'a str], other: &[&'a str]) -> [Vec<&'a str>; 2] {
+    let start = one.iter().zip(other).take_while(|(a, b)| a == b).count();
+    let end = one[start..].iter().rev().zip(other[start..].iter().rev()).take_while(|(a, b)| a == b).count();
+    [(one, other), (other, one)].map(|(list, without)| {
+        let mut found: BTreeSet<&str> = list[start..list.len() - end].iter().copied().collect();
+        // An element may be listed twice, so the common ends count too.
+        for element in without {
+            found.remove(element);
+        }
+        found.into_iter().collect()
+    })
 }
 
 /// A set or a map as the scripts write it, in one line.
@@ -41,7 +60,7 @@ struct Set<'a> {
     name: &'a str,
     /// What stands before the elements.
     kind: &'a str,
-    elements: BTreeSet<&'a str>,
+    elements: Vec<&'a str>,
 }
 
 impl<'a> Set<'a> {
@@ -51,7 +70,7 @@ impl<'a> Set<'a> {
         let rest = rest.strip_suffix(" }")?;
         let (kind, elements) = match rest.split_once(" elements = { ") {
             Some((kind, elements)) => (kind, elements.strip_suffix(" }")?.split(", ").collect()),
-            None => (rest, BTreeSet::new()),
+            None => (rest, Vec::new()),
         };
         Some(Self { name, kind, elements })
     }
@@ -60,6 +79,12 @@ impl<'a> Set<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn element_that_was_listed_twice_stays_while_it_is_listed_once() {
+        assert_eq!(exclusive(&["a", "b", "b", "a"], &["a"]), [vec!["b"], vec![]]);
+        assert_eq!(exclusive(&["a", "b", "d"], &["a", "c", "d", "d"]), [vec!["b"], vec!["c"]]);
+    }
 
     fn script(bound: &str, prefixes: &str, rule: &str) -> String {
         format!(

@@ -80,6 +80,19 @@ pub struct Plumber {
     footprints: Footprints,
     /// Problems that only a full reconcile finds. The others report them again.
     full_scope_problems: Vec<Problem>,
+    /// Other programs' rules that were in the way when rules were last listed.
+    rule_conflicts: Vec<Problem>,
+    /// The host as the last reconcile saw it; `None` if it failed in any step.
+    seen: Option<Seen>,
+}
+
+/// The facts that a reconcile of [`Scope::Changes`] does not read again.
+#[derive(Debug)]
+struct Seen {
+    /// The links, without veths that were made since.
+    links: Vec<Link>,
+    /// Whether the host's networks were read.
+    has_host_networks: bool,
 }
 
 /// The lease for a requested endpoint, before the reconcile that binds it.
@@ -114,6 +127,8 @@ impl Plumber {
             firewalls: Firewalls::new(config.clone()),
             foreign_bridges: ForeignBridges::new(kernel.clone(), config.group),
             full_scope_problems: Vec::new(),
+            rule_conflicts: Vec::new(),
+            seen: None,
             config,
             kernel,
         })
@@ -127,8 +142,16 @@ impl Plumber {
 
     /// Repairs the host. A step that fails becomes a problem, and the other steps still run.
     pub async fn reconcile(&mut self, scope: Scope) -> Reconciled {
-        let listed = self.kernel.links().await;
-        self.reconcile_listed(scope, listed).await
+        let needs_host_networks = self.needs_host_networks();
+        let suffices = |seen: &Seen| scope == Scope::Changes && (seen.has_host_networks || !needs_host_networks);
+        match self.seen.take().filter(suffices) {
+            Some(seen) => self.reconcile_listed(scope, Ok(seen.links)).await,
+            None => self.reconcile_listed(scope.max(Scope::Routing), self.kernel.links().await).await,
+        }
+    }
+
+    fn needs_host_networks(&self) -> bool {
+        self.routing.depends_on_host_routes() || self.guards.depends_on_host_addresses()
     }
 
     /// Like [`Self::reconcile`], from a listing of links that may be incomplete.
@@ -138,9 +161,11 @@ impl Plumber {
         listed: Result<Vec<Link>, PlumbingError>,
     ) -> Reconciled {
         let mut outcome = Reconciled::default();
-        let is_full = scope == Scope::Everything;
+        let (is_full, looks) = (scope == Scope::Everything, scope != Scope::Changes);
+        // The links that need no second look.
+        let settled: BTreeSet<String> = listed.iter().flatten().filter(|_| !looks).map(|it| it.name.clone()).collect();
         self.footprints.register(&self.config);
-        let links = match self.links.complete(listed, self.endpoints.journal()).await {
+        let mut links = match self.links.complete(listed, self.endpoints.journal()).await {
             Ok(links) => links,
             Err(error) => {
                 outcome.report(&error);
@@ -148,15 +173,20 @@ impl Plumber {
             }
         };
         self.addresses.expire(&mut outcome);
-        self.endpoints.expire(&links, self.addresses.plugin_reservations(), &mut outcome).await;
-        let links = self.links.reconcile_bridges(links, self.endpoints.journal(), &mut outcome).await;
+        if looks {
+            self.endpoints.expire(&links, self.addresses.plugin_reservations(), &mut outcome).await;
+            links = self.links.reconcile_bridges(links, self.endpoints.journal(), &mut outcome).await;
+        }
 
-        if is_full || self.routing.depends_on_host_routes() || self.guards.depends_on_host_addresses() {
+        let has_host_networks = is_full || self.needs_host_networks();
+        if has_host_networks && looks {
             self.routing.scan_host_networks(&mut outcome).await;
         }
         self.foreign_bridges.scan(scope, &links, self.settings.sysctl(), &mut outcome).await;
         outcome.problems.extend(self.foreign_bridges.problem());
-        self.settings.reconcile_ipv6(self.endpoints.journal(), &mut outcome);
+        self.external.set_outward(self.foreign_bridges.dns_blocked());
+        self.edge.set_links(&links);
+        self.settings.reconcile_ipv6(self.endpoints.journal(), &settled, &mut outcome);
         let attachments = self.endpoints.attachments(&links, &self.settings);
         if is_full {
             self.full_scope_problems = self.firewalls.scan(&mut self.shortcut);
@@ -168,6 +198,7 @@ impl Plumber {
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
         }
+        self.reconcile_veths(&links, &settled, &mut outcome).await;
         self.reconcile_forwarding(scope, &links, &attachments, &mut outcome).await;
         if is_full && self.guards.are_in_force() && !self.links.has_unguarded() {
             self.remove_former(&mut outcome).await;
@@ -176,10 +207,14 @@ impl Plumber {
         outcome.problems.extend(self.full_scope_problems.iter().cloned());
         let in_use = InUse::of(self.endpoints.journal(), &self.publisher, self.settings.sysctl());
         outcome.problems.extend(self.firewalls.problems(in_use));
-        let conflicts = foreign_rules::find(&self.kernel, &self.config).await;
-        outcome.problems.extend(conflicts.unwrap_or_else(|error| vec![Problem::from(&error)]));
+        if looks {
+            let conflicts = foreign_rules::find(&self.kernel, &self.config).await;
+            self.rule_conflicts = conflicts.unwrap_or_else(|error| vec![Problem::from(&error)]);
+        }
+        outcome.problems.extend(self.rule_conflicts.iter().cloned());
         outcome.problems.extend(self.routing.overlaps());
         outcome.problems.extend(self.routing.shadowed());
+        self.seen = (!outcome.has_failed).then_some(Seen { links, has_host_networks });
         outcome
     }
 
@@ -203,7 +238,14 @@ impl Plumber {
         self.external.reconcile(scope, self.routing.host_addresses(), outcome);
     }
 
-    /// Makes packets flow: sets links up, adds routes and rules, and plans the shortcut.
+    /// Sets up the veths that are not `settled`.
+    async fn reconcile_veths(&mut self, links: &[Link], settled: &BTreeSet<String>, outcome: &mut Reconciled) {
+        let leases = self.endpoints.journal().all_live().filter(|lease| !settled.contains(&lease.host_ifname));
+        let veths: Vec<_> = leases.map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
+        self.links.reconcile_veths(&veths, links, &self.settings, outcome).await;
+    }
+
+    /// Makes packets flow: adds routes and rules, and plans the shortcut.
     async fn reconcile_forwarding(
         &mut self,
         scope: Scope,
@@ -212,20 +254,23 @@ impl Plumber {
         outcome: &mut Reconciled,
     ) {
         let journal = self.endpoints.journal();
-        let veths: Vec<_> = journal.all_live().map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
-        self.links.reconcile_veths(&veths, links, outcome).await;
         self.publisher.reconcile_loopback(links, attachments, self.settings.sysctl(), outcome).await;
         let tun = links.iter().find(|link| link.name == self.config.interface);
         match tun {
             Some(tun) => {
-                self.links.reconcile_tun(tun, &self.settings, outcome).await;
+                if scope != Scope::Changes {
+                    self.links.reconcile_tun(tun, &self.settings, outcome).await;
+                }
                 let routes = self.routing.desired_routes(attachments, tun.index, |ip| self.settings.can_carry(ip));
-                self.routing.reconcile_routes(routes, outcome).await;
+                self.routing.reconcile_routes(scope, routes, outcome).await;
             }
             None => outcome.report(&PlumbingError::InterfaceMissing(self.config.interface.clone())),
         }
-        self.routing.reconcile_rules(outcome).await;
-        let script = self.shortcut.script(self.routing.learned(), attachments, journal, tun.map(|tun| tun.index)).await;
+        if scope != Scope::Changes {
+            self.routing.reconcile_rules(outcome).await;
+        }
+        let script =
+            self.shortcut.script(scope, self.routing.learned(), attachments, journal, tun.map(|tun| tun.index)).await;
         self.shortcut.note_attachments(attachments);
         self.shortcut.set(script.inspect_err(|error| outcome.report(error)).unwrap_or(None), scope);
     }
@@ -251,8 +296,11 @@ impl Plumber {
     /// Says whether there is work that no caller waits for, to be done when the thread is idle.
     #[must_use]
     pub fn has_idle_work(&self) -> bool {
-        self.shortcut.is_due()
-            || self.guards.needs_listing()
+        self.shortcut.is_due() || self.needs_listing()
+    }
+
+    fn needs_listing(&self) -> bool {
+        self.guards.needs_listing()
             || self.publisher.needs_listing()
             || self.external.needs_listing()
             || self.edge.needs_listing()
@@ -264,13 +312,20 @@ impl Plumber {
         self.shortcut.kept_until()
     }
 
+    /// Notes that another program has changed nft. No further link gets the shortcut before the firewalls are read again.
+    pub fn note_firewall_change(&mut self) {
+        self.shortcut.note_firewall_change();
+    }
+
     /// Does the work that no caller waits for: applies the shortcut and lists new tables.
     pub fn do_idle_work(&mut self) {
         self.shortcut.apply();
-        self.cache_table_listings();
+        if self.needs_listing() {
+            self.cache_table_listings();
+        }
     }
 
-    /// Lists the tables that were installed since the last call, for later comparison.
+    /// Lists the tables that have changed since the last call, for later comparison.
     pub fn cache_table_listings(&mut self) {
         self.guards.cache_listings();
         self.publisher.cache_listing();
@@ -358,6 +413,12 @@ impl Plumber {
         self.shortcut.obstacle()
     }
 
+    /// The fallback of a shortcut that the kernel has refused. It is installed outside reconciles, so they do not report it.
+    #[must_use]
+    pub fn shortcut_fallback(&self) -> Option<Problem> {
+        self.shortcut.fallback()
+    }
+
     /// Says whether there is a problem that a change to another firewall's rules could end.
     #[must_use]
     pub fn has_firewall_problems(&self) -> bool {
@@ -392,20 +453,23 @@ impl Plumber {
     /// # Errors
     /// When names or addresses are refused or the kernel refuses; then nothing is left behind.
     pub async fn prepare(&mut self, request: &EndpointRequest) -> Result<Lease, PlumbingError> {
-        let mut outcomes = self.prepare_all(std::slice::from_ref(request)).await;
+        let (mut outcomes, _) = self.prepare_all(std::slice::from_ref(request)).await;
         outcomes.pop().unwrap_or_else(|| Err(PlumbingError::InterfaceMissing(request.name.clone())))
     }
 
-    /// Prepares several endpoints with a single reconcile.
-    pub async fn prepare_all(&mut self, requests: &[EndpointRequest]) -> Vec<Result<Lease, PlumbingError>> {
+    /// Prepares several endpoints with a single reconcile, and also returns its problems if it ran.
+    pub async fn prepare_all(
+        &mut self,
+        requests: &[EndpointRequest],
+    ) -> (Vec<Result<Lease, PlumbingError>>, Option<Vec<Problem>>) {
         let mut leased = Vec::with_capacity(requests.len());
         for request in requests {
             leased.push(self.lease(request).await);
         }
         let is_new = |leased: &Result<Leased, PlumbingError>| matches!(leased, Ok(Leased::New(_)));
         let any_new = leased.iter().any(is_new);
-        let outcome = if any_new { self.reconcile(Scope::Routing).await } else { Reconciled::default() };
-        let mut leases = Vec::with_capacity(leased.len());
+        let outcome = if any_new { self.reconcile(Scope::Changes).await } else { Reconciled::default() };
+        let (mut leases, mut is_undone) = (Vec::with_capacity(leased.len()), false);
         for leased in leased {
             leases.push(match leased {
                 // It may have been made by an earlier request of this batch.
@@ -418,13 +482,14 @@ impl Plumber {
                     Err(error) => {
                         // The caller gets the original error. A failed clean-up is retried from the journal.
                         let _ = self.endpoints.undo_prepared(&lease).await;
+                        (self.seen, is_undone) = (None, true);
                         Err(error)
                     }
                 },
                 Err(error) => Err(error),
             });
         }
-        leases
+        (leases, (any_new && !is_undone).then_some(outcome.problems))
     }
 
     async fn lease(&mut self, request: &EndpointRequest) -> Result<Leased, PlumbingError> {
@@ -433,6 +498,9 @@ impl Plumber {
             return Ok(Leased::Existing(lease));
         }
         let placement = self.addresses.place(request, &mut self.endpoints, &self.settings)?;
+        // Only a look at the host makes a bridge, or notices that a veth of the same name was replaced.
+        let (name, _) = endpoint::interface_names(&self.config.interface, &request.name);
+        self.seen.take_if(|seen| placement.bridge.is_some() || seen.links.iter().any(|link| link.name == name));
         self.endpoints.create(request, placement).await.map(Leased::New)
     }
 
@@ -486,7 +554,7 @@ impl Plumber {
 
     /// Returns the labels of this host's containers.
     #[must_use]
-    pub fn labels(&self) -> OwnLabels {
+    pub fn labels(&self) -> Arc<OwnLabels> {
         self.endpoints.journal().labels()
     }
 
@@ -630,7 +698,7 @@ impl Plumber {
         let targets = Targets { journal: self.endpoints.journal(), learned: self.routing.learned() };
         let ports = self.publisher.publish(requests, beside, targets, &restrictions).await?;
         if ports.iter().any(|(_, is_new)| *is_new) {
-            self.reconcile(Scope::Routing).await;
+            self.reconcile(Scope::Changes).await;
         }
         Ok(ports)
     }

@@ -309,6 +309,15 @@ mod tests {
     }
 
     #[test]
+    fn port_after_the_4096th_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ports = Ports::open(dir.path()).unwrap();
+        let mut add = |port| ports.add(publication(None, port, "10.42.1.4:80", None));
+        (1..=4096).for_each(|port| add(port).unwrap());
+        assert!(matches!(add(4097), Err(PlumbingError::TooManyPorts(4096))));
+    }
+
+    #[test]
     fn holder_is_found_where_addresses_overlap() {
         let dir = tempfile::tempdir().unwrap();
         let mut ports = Ports::open(dir.path()).unwrap();

@@ -19,6 +19,14 @@ pub struct Resident {
     pub names: Vec<String>,
 }
 
+impl Resident {
+    /// Returns the names that the endpoint was given, without its own.
+    #[must_use]
+    pub fn given_names(&self) -> &[String] {
+        self.names.get(1..).unwrap_or_default()
+    }
+}
+
 /// All of them, by the endpoint's name.
 pub type Residents = Arc<BTreeMap<String, Resident>>;
 

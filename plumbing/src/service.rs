@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -44,10 +45,6 @@ const QUEUE: usize = 64;
 /// So long after somebody asked for something the tables that were installed are listed: it takes as long as to install them, and
 /// who attaches a container asks several times.
 const QUIET: Duration = Duration::from_millis(200);
-
-/// So long after an endpoint was made the host is not looked at because of notifications about links and routes: most tell of
-/// what was just made, and its caller is about to ask for more. Making the next one looks at the host, too.
-const SETTLING: Duration = Duration::from_millis(150);
 
 /// Endpoints that are made together at most.
 const MAX_TOGETHER: usize = 16;
@@ -94,11 +91,12 @@ pub struct PlumbingHandle {
     problems: Arc<Mutex<Vec<Problem>>>,
     openings: watched::Receiver<Openings>,
     names: watched::Receiver<ContainerNames>,
-    labels: watched::Receiver<OwnLabels>,
+    labels: watched::Receiver<Arc<OwnLabels>>,
     residents: watched::Receiver<Residents>,
     internal_addresses: watched::Receiver<BTreeSet<IpAddr>>,
     edge_rules: watched::Receiver<Arc<EdgeRules>>,
     firewall: watched::Receiver<()>,
+    shortcut: watched::Receiver<Option<Problem>>,
     own_networks: OwnNetworks,
 }
 
@@ -107,11 +105,14 @@ struct Outputs {
     problems: Arc<Mutex<Vec<Problem>>>,
     openings: watched::Sender<Openings>,
     names: watched::Sender<ContainerNames>,
-    labels: watched::Sender<OwnLabels>,
+    labels: watched::Sender<Arc<OwnLabels>>,
     residents: watched::Sender<Residents>,
     internal_addresses: watched::Sender<BTreeSet<IpAddr>>,
     edge_rules: watched::Sender<Arc<EdgeRules>>,
     firewall: watched::Sender<()>,
+    shortcut: watched::Sender<Option<Problem>>,
+    /// Whether somebody else may have changed our nft tables since they were last compared.
+    is_tampered: Arc<AtomicBool>,
 }
 
 /// Starts the plumbing thread in this thread's network namespace and reconciles once, with this policy between containers
@@ -129,11 +130,13 @@ pub async fn start(
     let (send_openings, openings) = watched::channel(Openings::default());
     let (send_names, names) = watched::channel(ContainerNames::new());
     let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
-    let (send_labels, labels) = watched::channel(OwnLabels::default());
+    let (send_labels, labels) = watched::channel(Arc::default());
     let (send_residents, residents) = watched::channel(Residents::default());
     let (send_edge_rules, edge_rules) = watched::channel(Arc::default());
     let (send_firewall, firewall) = watched::channel(());
+    let (send_shortcut, shortcut) = watched::channel(None);
     let outputs = Outputs {
+        shortcut: send_shortcut,
         problems: Arc::clone(&problems),
         openings: send_openings,
         names: send_names,
@@ -142,6 +145,7 @@ pub async fn start(
         internal_addresses: send_internal_addresses,
         edge_rules: send_edge_rules,
         firewall: send_firewall,
+        is_tampered: Arc::default(),
     };
     let body = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -163,6 +167,7 @@ pub async fn start(
         internal_addresses,
         edge_rules,
         firewall,
+        shortcut,
         own_networks,
     };
     Ok((handle, first, thread))
@@ -206,12 +211,7 @@ impl PlumbingHandle {
         read: impl FnOnce(&Plumber) -> T + Send + 'static,
     ) -> Result<T, PlumbingError> {
         self.send(|reply| {
-            Command::Read(Box::new(move |plumber, outputs| {
-                Box::pin(async move {
-                    drop(reply.send(read(plumber)));
-                    outputs.publish(plumber);
-                })
-            }))
+            Command::Read(Box::new(move |plumber, _| Box::pin(async move { drop(reply.send(read(plumber))) })))
         })
         .await
     }
@@ -279,7 +279,7 @@ impl PlumbingHandle {
 
     /// The labels of this host's containers; told anew when they change.
     #[must_use]
-    pub fn labels(&self) -> watched::Receiver<OwnLabels> {
+    pub fn labels(&self) -> watched::Receiver<Arc<OwnLabels>> {
         self.labels.clone()
     }
 
@@ -295,10 +295,11 @@ impl PlumbingHandle {
         self.own_networks.load_full()
     }
 
-    /// The problems found by the latest reconcile.
+    /// The problems and fallbacks found by the latest reconcile.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
-        self.problems.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let found = self.problems.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        found.into_iter().chain(self.shortcut.borrow().clone()).collect()
     }
 
     /// Removes everything from the host and ends the thread; for a host that leaves the cluster.
@@ -323,13 +324,14 @@ async fn serve(
     ready: Reply<Result<(Reconciled, OwnNetworks), PlumbingError>>,
     outputs: &Outputs,
 ) {
-    // One slot per kind of change is enough: a waiting change says everything that a second one would.
     let (changes, mut changed) = mpsc::channel(4);
-    let mut plumber =
-        match watch::start(&config, changes, outputs.firewall.clone()).and_then(|()| Plumber::open(config)) {
-            Ok(plumber) => plumber,
-            Err(error) => return drop(ready.send(Err(error))),
-        };
+    let mut firewall = outputs.firewall.subscribe();
+    let mut plumber = match watch::start(&config, changes, outputs.firewall.clone(), outputs.is_tampered.clone())
+        .and_then(|()| Plumber::open(config))
+    {
+        Ok(plumber) => plumber,
+        Err(error) => return drop(ready.send(Err(error))),
+    };
     plumber.set_host_policy(policy);
     plumber.adopt_routes().await;
     let first = reconcile(&mut plumber, Scope::Everything, outputs).await;
@@ -344,8 +346,6 @@ async fn serve(
     let mut last = Instant::now();
     // When somebody asked for something last.
     let mut asked = last;
-    // When an endpoint was made last.
-    let mut made = last;
     let mut pending: Option<(Instant, Scope)> = None;
     // So long after a reconcile the next one is due while links wait for their tables: `nft` may fail just at the start. It doubles
     // until the full check is sooner.
@@ -353,11 +353,7 @@ async fn serve(
     // When to see whether changed rules of another firewall have ended a problem.
     let mut recheck: Option<Instant> = None;
     loop {
-        let due = match pending {
-            Some((at, Scope::Routing)) => at.max(made + SETTLING),
-            Some((at, Scope::Everything)) => at,
-            None => Instant::now() + FULL_CHECK,
-        };
+        let due = pending.map_or_else(|| Instant::now() + FULL_CHECK, |(at, _)| at);
         let quiet = plumber.idle_work_not_before().map_or(asked + QUIET, |at| (asked + QUIET).max(at.into()));
         tokio::select! {
             command = inbox.recv() => {
@@ -385,7 +381,6 @@ async fn serve(
                         }
                     }
                     prepare(&mut plumber, waiting, outputs).await;
-                    made = Instant::now();
                     match next {
                         Some(Command::Stop(reply)) => {
                             drop(reply.send(plumber.remove_all().await));
@@ -412,12 +407,11 @@ async fn serve(
                     None => ((Instant::now() + GATHER).max(last + MIN_GAP), scope),
                 });
             }
-            () = sleep_until(quiet), if plumber.has_idle_work() => plumber.do_idle_work(),
+            () = sleep_until(quiet), if plumber.has_idle_work() => {
+                do_idle_work(&mut plumber, &mut firewall, outputs);
+            }
             () = sleep_until(due), if pending.is_some() => {
                 let scope = pending.take().map_or(Scope::Everything, |(_, scope)| scope);
-                if scope == Scope::Everything {
-                    plumber.cache_table_listings();
-                }
                 reconcile(&mut plumber, scope, outputs).await;
                 last = Instant::now();
             }
@@ -432,12 +426,20 @@ async fn serve(
             }
             _ = full.tick() => {
                 pending = None;
-                plumber.do_idle_work();
+                do_idle_work(&mut plumber, &mut firewall, outputs);
                 reconcile(&mut plumber, Scope::Everything, outputs).await;
                 last = Instant::now();
             }
         }
     }
+}
+
+fn do_idle_work(plumber: &mut Plumber, firewall: &mut watched::Receiver<()>, outputs: &Outputs) {
+    if firewall.borrow_and_update().has_changed() {
+        plumber.note_firewall_change();
+    }
+    plumber.do_idle_work();
+    send_if_changed(&outputs.shortcut, plumber.shortcut_fallback());
 }
 
 /// Makes endpoints ready, and tells each caller.
@@ -447,7 +449,10 @@ async fn prepare(
     outputs: &Outputs,
 ) {
     let (requests, replies): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
-    let outcomes = plumber.prepare_all(&requests).await;
+    let (outcomes, problems) = plumber.prepare_all(&requests).await;
+    if let Some(problems) = problems {
+        outputs.set_problems(&problems);
+    }
     outputs.publish(plumber);
     for (outcome, reply) in outcomes.into_iter().zip(replies) {
         drop(reply.send(outcome));
@@ -455,16 +460,15 @@ async fn prepare(
 }
 
 async fn reconcile(plumber: &mut Plumber, scope: Scope, outputs: &Outputs) -> Reconciled {
+    // A table without a listing is installed again.
+    if scope == Scope::Everything && !outputs.is_tampered.swap(false, Ordering::Relaxed) {
+        plumber.cache_table_listings();
+    }
     let outcome = plumber.reconcile(scope).await;
     if !outcome.changes.is_empty() {
         tracing::info!(changes = outcome.changes.join("; "), "host plumbing brought up to date");
     }
-    let mut known = outputs.problems.lock().unwrap_or_else(PoisonError::into_inner);
-    for problem in outcome.problems.iter().filter(|problem| !known.contains(problem)) {
-        tracing::warn!(code = %problem.code, what = %problem.what, next = %problem.next, "host plumbing problem");
-    }
-    known.clone_from(&outcome.problems);
-    drop(known);
+    outputs.set_problems(&outcome.problems);
     outputs.publish(plumber);
     outcome
 }
@@ -473,14 +477,15 @@ async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<De
     match command {
         Command::Apply(desired) => {
             // Only what changed is set: new routes must not take back a policy that is being tried meanwhile.
-            if applied.as_ref().is_none_or(|applied| applied.routes != desired.routes) {
+            let has_new_routes = applied.as_ref().is_none_or(|applied| applied.routes != desired.routes);
+            if has_new_routes {
                 plumber.set_routes(desired.routes.clone());
             }
             if applied.as_ref().is_none_or(|applied| !Arc::ptr_eq(&applied.host_policy, &desired.host_policy)) {
                 plumber.set_host_policy(&desired.host_policy);
             }
             *applied = Some(desired);
-            reconcile(plumber, Scope::Routing, outputs).await;
+            reconcile(plumber, if has_new_routes { Scope::Routing } else { Scope::Changes }, outputs).await;
         }
         Command::Prepare(request, reply) => prepare(plumber, vec![(request, reply)], outputs).await,
         Command::Run(job) | Command::Read(job) => job(plumber, outputs).await,
@@ -490,6 +495,14 @@ async fn handle(plumber: &mut Plumber, command: Command, applied: &mut Option<De
 }
 
 impl Outputs {
+    fn set_problems(&self, problems: &[Problem]) {
+        let mut known = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+            tracing::warn!(code = %problem.code, what = %problem.what, next = %problem.next, "host plumbing problem");
+        }
+        *known = problems.to_vec();
+    }
+
     /// Wakes the watchers of whatever has changed.
     fn publish(&self, plumber: &Plumber) {
         send_if_changed(
@@ -500,6 +513,7 @@ impl Outputs {
                 addresses: plumber.underlay_addresses().to_vec(),
             },
         );
+        send_if_changed(&self.shortcut, plumber.shortcut_fallback());
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
         send_if_changed(&self.edge_rules, Arc::clone(plumber.edge_rules()));
         send_if_changed(&self.labels, plumber.labels());

@@ -10,17 +10,14 @@
 //!
 //! A saved ruleset must load while our devices are absent. `nft` lists an interface index as a name and refuses a name
 //! that it cannot find, so the table has indexes only as plain numbers. `nft` 1.1.3 takes no such number from a map, so
-//! each link has a chain of its own.
+//! each link has a chain of its own. Each also has a chain at its hook, so that one more link leaves the others alone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::desired::Attachment;
 use super::nft::{bindings, line, list_of, prefix_set};
 use super::{LearnedRoutes, PlumbingConfig};
-
-/// More devices than these a chain does not take (`NFT_NETDEVICE_MAX`).
-const DEVICES: usize = 255;
 
 /// What is the same in both directions and families: no options or extension headers, no fragments, and hops left.
 const PLAIN: [(&str, &str); 2] = [
@@ -62,7 +59,8 @@ pub fn script(
     let Host { addresses: ref here, mtu, tun_index } = *host;
     let (name, tun, port) = (table(config), &config.interface, config.listen_port);
     let attachments: Vec<Attachment> = attachments.iter().filter(|link| link.index.is_some()).cloned().collect();
-    let links: BTreeSet<&str> = attachments.iter().map(Attachment::interface).collect();
+    let links: BTreeMap<u32, &str> =
+        attachments.iter().filter_map(|link| Some((link.index?, link.interface()))).collect();
     if links.is_empty() {
         return None;
     }
@@ -87,40 +85,32 @@ pub fn script(
             ways.filter(|(ip, _)| wanted(ip)).map(|(ip, link)| format!("{ip} : goto to_link{link}")).collect();
         line(&mut text, 1, format_args!("map way{suffix} {{ type {kind} : verdict;{} }}", list_of(&ways)));
     }
-    for index in attachments.iter().filter_map(|link| link.index).collect::<BTreeSet<u32>>() {
-        line(&mut text, 1, format_args!("chain to_link{index} {{"));
-        for family in ["ip", "ip6"] {
-            line(&mut text, 2, format_args!("fwd {family} to {family} daddr {}", device(index)));
-        }
-        line(&mut text, 1, format_args!("}}"));
-    }
     let into_tun = device(tun_index);
     let [(_, plain4), (_, plain6)] = PLAIN;
-    let links: Vec<String> = links.into_iter().map(|link| format!("\"{link}\"")).collect();
-    for (number, links) in links.chunks(DEVICES).enumerate() {
-        let known = |suffix: &str, family: &str| {
-            format!("th dport != {port} {family} daddr @overlay{suffix} {family} daddr != @here{suffix}")
-        };
-        let lines = [
-            format!("chain from_containers{number} {{"),
-            format!("  type filter hook ingress devices = {{ {} }} priority 0; policy accept;", links.join(", ")),
-            // Where somebody listens on a bridge, it also shows what neighbours send each other.
-            "  meta pkttype != host accept".to_owned(),
-            // No frame with a VLAN tag: the TUN would write the tag over the packet's source address. The kernel's own word for the
-            // protocol, `meta protocol`, is that behind the tag.
-            format!(
-                "  ether type ip {plain4} ip protocol {{ 1, 6, 17 }} {} iifname . ip saddr @bound4 fwd ip to 0.0.0.0 {into_tun}",
-                known("4", "ip")
-            ),
-            format!(
-                "  ether type ip6 {plain6} ip6 nexthdr {{ 6, 17 }} {} iifname . ip6 saddr @bound6 fwd ip6 to :: {into_tun}",
-                known("6", "ip6")
-            ),
-            "}".to_owned(),
-        ];
-        for content in lines {
-            line(&mut text, 1, format_args!("{content}"));
-        }
+    let known = |suffix: &str, family: &str| {
+        format!("th dport != {port} {family} daddr @overlay{suffix} {family} daddr != @here{suffix}")
+    };
+    let lines = [
+        "chain from_containers {".to_owned(),
+        // Where somebody listens on a bridge, it also shows what neighbours send each other.
+        "  meta pkttype != host accept".to_owned(),
+        // No frame with a VLAN tag: the TUN would write the tag over the packet's source address. The kernel's own word for the
+        // protocol, `meta protocol`, is that behind the tag.
+        format!(
+            "  ether type ip {plain4} ip protocol {{ 1, 6, 17 }} {} iifname . ip saddr @bound4 fwd ip to 0.0.0.0 {into_tun}",
+            known("4", "ip")
+        ),
+        format!(
+            "  ether type ip6 {plain6} ip6 nexthdr {{ 6, 17 }} {} iifname . ip6 saddr @bound6 fwd ip6 to :: {into_tun}",
+            known("6", "ip6")
+        ),
+        "}".to_owned(),
+    ];
+    for content in lines {
+        line(&mut text, 1, format_args!("{content}"));
+    }
+    for (index, link) in links {
+        link_chains(&mut text, index, link);
     }
     // What is too long for a link is answered by the stack. TCP that is longer than any packet on the overlay was joined from segments,
     // and those are as long as the container itself asked for.
@@ -139,6 +129,18 @@ pub fn script(
     }
     line(&mut text, 0, format_args!("}}"));
     Some(text)
+}
+
+fn link_chains(text: &mut String, index: u32, name: &str) {
+    line(text, 1, format_args!("chain to_link{index} {{"));
+    for family in ["ip", "ip6"] {
+        line(text, 2, format_args!("fwd {family} to {family} daddr {}", device(index)));
+    }
+    line(text, 1, format_args!("}}"));
+    line(text, 1, format_args!("chain from_link{index} {{"));
+    line(text, 2, format_args!("type filter hook ingress device \"{name}\" priority 0; policy accept;"));
+    line(text, 2, format_args!("goto from_containers"));
+    line(text, 1, format_args!("}}"));
 }
 
 #[cfg(test)]
@@ -177,11 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn chain_has_no_more_devices_than_the_kernel_takes() {
+    fn one_more_link_changes_as_much_beside_many_as_beside_few() {
         let attachments: Vec<Attachment> = (0..600).map(attachment).collect();
+        let changes = |beside: usize| {
+            let [before, after] = [beside, beside + 1].map(|count| text(&attachments[..count]).unwrap());
+            crate::nft_parts::difference(&before, &after).unwrap().lines().count()
+        };
+        assert_eq!(changes(400), changes(1));
         let whole = text(&attachments).unwrap();
-        let devices = whole.lines().filter(|line| line.contains("devices = ")).map(|line| line.matches("\"ov").count());
-        assert_eq!(devices.collect::<Vec<_>>(), [255, 245]);
         assert!(!whole.contains("\"ov500\""), "a link that is gone");
         assert_eq!(text(&attachments[500..]), None);
     }

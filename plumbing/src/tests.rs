@@ -1,5 +1,6 @@
 //! Tests of the whole module in throw-away network namespaces; they need root and skip loudly without it.
 
+mod bridged;
 pub(crate) mod gates;
 pub(crate) mod host;
 mod namespaces;
@@ -70,7 +71,8 @@ fn containers_of_every_host_leave_the_overlay_with_the_host_s_address() {
         let rules = script.lines().filter_map(|line| line.trim().strip_suffix(" masquerade"));
         rules.map(str::to_owned).collect()
     };
-    assert_eq!(translated(Masquerade::On), ["ip saddr @overlay4", "ip6 saddr @overlay6"]);
+    let announced = ["iifname \"overlay0\" ip daddr @behind4", "iifname \"overlay0\" ip6 daddr @behind6"];
+    assert_eq!(translated(Masquerade::On), [["ip saddr @overlay4", "ip6 saddr @overlay6"], announced].concat());
     assert_eq!(translated(Masquerade::Off), [] as [&str; 0]);
 }
 
@@ -98,10 +100,10 @@ fn attachment_without_interface_has_no_route_but_its_prefix_is_unreachable() {
 #[test]
 fn overlay_of_one_family_has_no_rules_of_the_other() {
     let mut config = config(Path::new("/nowhere"));
-    assert_eq!(desired::rules(&config).len(), 8);
+    assert_eq!(desired::rules(&config).len(), 10);
     config.own_prefixes.truncate(1);
     config.pool.truncate(1);
     let rules = desired::rules(&config);
-    assert_eq!(rules.len(), 4);
+    assert_eq!(rules.len(), 5);
     assert!(rules.iter().all(|rule| rule.family == desired::Family::V4));
 }

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::interfaces::Interface;
 use super::netlink::{Kernel, KernelAddress, Link};
-use super::watch::{Watching, concerns_uplinks, follow_kernel};
+use super::watch::{NewLinks, Watching, concerns_uplinks, follow_kernel};
 use super::{PlumbingConfig, PlumbingError};
 
 /// What must not be taken for an address of the underlay.
@@ -67,6 +67,16 @@ impl Uplinks {
         let gateways = self.kernel.gateway_links(ours.route_protocol).await?;
         Ok(counting(&links, &addresses, &gateways, sources, trusted, ours))
     }
+
+    /// The networks in which these addresses of this host have their neighbours.
+    ///
+    /// # Errors
+    /// When the kernel cannot be asked.
+    pub async fn networks(&self, own: &BTreeSet<IpAddr>, ours: &Ours) -> Result<Vec<Prefix>, PlumbingError> {
+        let reached = self.kernel.reached(Some(ours.route_protocol)).await?.into_iter();
+        let networks = reached.filter(|it| it.is_neighbourhood).map(|it| it.network);
+        Ok(networks.filter(|network| own.iter().any(|address| network.contains(*address))).collect())
+    }
 }
 
 /// Tells `changed` whenever links, addresses or routes of the host change; must run inside a tokio runtime.
@@ -81,9 +91,9 @@ pub fn watch(config: &PlumbingConfig, changed: Arc<Notify>) -> Result<(), Plumbi
         MulticastGroup::Ipv4Route,
         MulticastGroup::Ipv6Route,
     ];
-    let tables = config.tables;
+    let (tables, mut new_links) = (config.tables, NewLinks::new(config.group));
     let notify = move |message: Option<&RouteNetlinkMessage>| {
-        if message.is_none_or(|message| concerns_uplinks(message, tables)) {
+        if !new_links.explain(message) && message.is_none_or(|message| concerns_uplinks(message, tables)) {
             changed.notify_one();
         }
         Watching::Goes

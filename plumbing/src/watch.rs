@@ -3,7 +3,11 @@
 //! A notification only says that something may have changed; the reconcile that follows reads the state afresh, so a lost
 //! or overrun notification costs time and never correctness.
 
+mod new_links;
+
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
@@ -14,6 +18,7 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::{mpsc, watch};
 
+pub(crate) use self::new_links::NewLinks;
 use super::{PlumbingConfig, PlumbingError, Tables, edge, external_ports, host_policy, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
@@ -41,14 +46,15 @@ pub(super) enum Change {
     ForeignRules,
 }
 
-/// Starts watching; must run inside a tokio runtime. A full channel is fine: a change is pending already.
-/// `firewall` is marked at every change that somebody else makes to nft.
+/// Starts watching; must run inside a tokio runtime.
+/// `firewall` is marked at every change that somebody else makes to nft, and `is_tampered` is set if it may be one of our tables.
 pub(super) fn start(
     config: &PlumbingConfig,
     changes: mpsc::Sender<Change>,
     firewall: watch::Sender<()>,
+    is_tampered: Arc<AtomicBool>,
 ) -> Result<(), PlumbingError> {
-    watch_routing(config.tables, changes.clone()).map_err(PlumbingError::NetlinkSocket)?;
+    watch_routing(config, changes.clone()).map_err(PlumbingError::NetlinkSocket)?;
     let tables = [
         config.nft_table.clone(),
         host_policy::table(config),
@@ -56,10 +62,11 @@ pub(super) fn start(
         external_ports::table(config),
         edge::table(config),
     ];
-    watch_nft(tables, changes, firewall).map_err(PlumbingError::NetlinkSocket)
+    watch_nft(tables, changes, firewall, is_tampered).map_err(PlumbingError::NetlinkSocket)
 }
 
-fn watch_routing(tables: Tables, changes: mpsc::Sender<Change>) -> io::Result<()> {
+fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> io::Result<()> {
+    let (tables, mut new_links) = (config.tables, NewLinks::new(config.group));
     let groups = [
         MulticastGroup::Link,
         MulticastGroup::Ipv4Ifaddr,
@@ -70,6 +77,9 @@ fn watch_routing(tables: Tables, changes: mpsc::Sender<Change>) -> io::Result<()
         MulticastGroup::Ipv6Rule,
     ];
     follow_kernel(&groups, move |message| {
+        if new_links.explain(message) {
+            return Watching::Goes;
+        }
         let is_ours = message.is_none_or(|message| concerns(message, tables));
         let change = if is_ours { Change::Routing } else { Change::HostRoutes };
         // A routing daemon must not fill the channel with changes that may be ignored.
@@ -136,7 +146,12 @@ fn route_table(route: &RouteMessage) -> u32 {
     attribute.unwrap_or(u32::from(route.header.table))
 }
 
-fn watch_nft(tables: [String; 5], changes: mpsc::Sender<Change>, firewall: watch::Sender<()>) -> io::Result<()> {
+fn watch_nft(
+    tables: [String; 5],
+    changes: mpsc::Sender<Change>,
+    firewall: watch::Sender<()>,
+    is_tampered: Arc<AtomicBool>,
+) -> io::Result<()> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
     socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
     socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;
@@ -146,8 +161,11 @@ fn watch_nft(tables: [String; 5], changes: mpsc::Sender<Change>, firewall: watch
             if !received.as_ref().is_ok_and(|(bytes, _)| of_others(bytes).next().is_none()) {
                 firewall.send_replace(());
             }
+            let may_be_ours =
+                received.as_ref().ok().is_none_or(|(bytes, _)| tables.iter().any(|it| mentions_table(bytes, it)));
+            is_tampered.fetch_or(may_be_ours, Ordering::Relaxed);
             let change = match received {
-                Ok((bytes, _)) if tables.iter().any(|table| mentions_table(&bytes, table)) => Change::Nft,
+                Ok((bytes, _)) if may_be_ours || adds_chain(&bytes) => Change::Nft,
                 // A busy firewall must not fill the channel with changes that may be ignored.
                 Ok((bytes, _)) if changes_rules(&bytes) && changes.capacity() == changes.max_capacity() => {
                     Change::ForeignRules
@@ -159,7 +177,8 @@ fn watch_nft(tables: [String; 5], changes: mpsc::Sender<Change>, firewall: watch
                     return;
                 }
             };
-            if changes.try_send(change).is_err() && changes.is_closed() {
+            // The channel may be full of changes to routing, after which nobody looks at nft.
+            if changes.send(change).await.is_err() {
                 return;
             }
         }
@@ -167,13 +186,16 @@ fn watch_nft(tables: [String; 5], changes: mpsc::Sender<Change>, firewall: watch
     Ok(())
 }
 
-/// Whether a datagram of nf_tables messages tells of a new chain or policy of anybody else, which may stand in the overlay's
-/// way, or names a table in a change that is not our own. In messages about tables, chains,
+/// Whether a datagram of nf_tables messages names a table in a change that is not our own. In messages about tables, chains,
 /// rules, sets and elements attribute 1 is the table's name; the header has the port of who made the change, which is the
 /// number of its process.
 fn mentions_table(bytes: &[u8], table: &str) -> bool {
-    of_others(bytes)
-        .any(|(kind, attributes)| kind == NEW_CHAIN || first_attribute(attributes) == Some(table.as_bytes()))
+    of_others(bytes).any(|(_, attributes)| first_attribute(attributes) == Some(table.as_bytes()))
+}
+
+/// Whether a datagram tells of a new chain or policy of anybody else, which may stand in the overlay's way.
+fn adds_chain(bytes: &[u8]) -> bool {
+    of_others(bytes).any(|(kind, _)| kind == NEW_CHAIN)
 }
 
 /// Whether a datagram tells of a rule that somebody else added or deleted.
@@ -236,9 +258,9 @@ mod tests {
     fn chain_of_another_table_is_a_cause_to_look() {
         let mut datagram = message("filter");
         datagram[4..6].copy_from_slice(&NEW_CHAIN.to_ne_bytes());
-        assert!(mentions_table(&datagram, "overlay"));
+        assert!(adds_chain(&datagram) && !mentions_table(&datagram, "overlay"));
         datagram[4..6].copy_from_slice(&(NEW_CHAIN + 3).to_ne_bytes());
-        assert!(!mentions_table(&datagram, "overlay"));
+        assert!(!adds_chain(&datagram));
     }
 
     #[test]

@@ -82,9 +82,10 @@ fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
 #[must_use]
 pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
     let to_problem = |Obstacle { chain, remedy }| {
-        // The daemon may not take the lock of the old iptables under its unit.
+        // Under its unit the daemon may neither take the lock of the old iptables nor write ufw's files.
         let line = remedy.line();
-        let how = if line.contains("tables-legacy ") { "as root" } else { "overlayctl doctor --fix, or" };
+        let is_manual = line.contains("tables-legacy ") || line.starts_with("ufw ");
+        let how = if is_manual { "as root" } else { "overlayctl doctor --fix, or" };
         problem(
             "FORWARD_DROPPED",
             format!("{chain} drops forwarded packets"),

@@ -432,7 +432,7 @@ prop_compose! {
 proptest! {
     #[test]
     fn every_packet_of_a_flow_fares_as_the_compiled_policy_says(
-        rules in proptest::collection::vec(rule(), 0..30),
+        rules in proptest::collection::vec(rule(), 0..40),
         default in prop_oneof![Just(DefaultPolicy::Open), Just(DefaultPolicy::Members), Just(DefaultPolicy::Deny)],
         flows in proptest::collection::vec(
             (pair(), any::<bool>(), prop_oneof![Just(1u8), Just(6), Just(17), Just(132)], 0u16..70), 1..60,
@@ -552,8 +552,27 @@ fn equal_lists_are_one_set() {
     assert_eq!(text.matches("  set list").count(), 2, "{text}");
     for set in [
         "type ipv4_addr; flags interval; elements = { 10.42.1.0/24, 192.0.2.0/24 } }",
-        "type inet_service; flags interval; elements = { 80, 443 } }",
+        "type inet_service; elements = { 80, 443 } }",
     ] {
         assert_eq!(text.matches(set).count(), 1, "{set} in {text}");
+    }
+}
+
+#[test]
+fn one_more_container_changes_as_much_of_a_long_policy_as_of_a_short_one_and_allowed_flows_are_forgotten() {
+    let config = config(Path::new("/nowhere"));
+    let text = |rules: u8, containers: u8| {
+        let rules: Vec<String> = (0..rules).map(|n| format!("allow tcp/80 from app=a{} to any", n / 2)).collect();
+        let labels = |n: u8| Arc::new(Labels::from([("app".to_owned(), format!("a{}", n / 3))]));
+        let addresses = (0..containers).map(|n| (IpAddr::from([10, 42, 1, n + 2]), labels(n))).collect();
+        let known = Known(Identities::new([(None, Arc::new(HostLabels { addresses }))].into(), Vec::new()));
+        script(&config, &HostPolicy::new(&rules.join("\n").parse().unwrap(), &known, &config.own_prefixes))
+    };
+    let changes = |rules, beside| crate::nft_parts::difference(&text(rules, beside), &text(rules, beside + 1)).unwrap();
+    // The container is the first, second or third with its label.
+    for nth in 0..3 {
+        let (few, many) = (changes(32, 27 + nth), changes(250, 243 + nth));
+        assert_eq!(few.lines().count(), many.lines().count(), "{few}\n{many}");
+        assert!(many.contains("delete set inet overlay-host allowed4_container_to_host"), "{many}");
     }
 }

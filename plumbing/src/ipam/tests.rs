@@ -104,6 +104,23 @@ fn network_with_room_gets_no_block_and_a_full_one_does() {
 }
 
 #[test]
+fn network_gets_no_seventeenth_block() {
+    let mut space = space(&["fd42::/64"], &[]);
+    for _ in 0..16 {
+        let block = space.carve("web", &[], false).unwrap();
+        space.blocks.push(("web".to_owned(), block));
+    }
+    assert_eq!(space.carve("web", &[], false), None);
+    assert!(space.carve("db", &[], false).is_some());
+}
+
+#[test]
+fn block_is_an_eighth_of_the_prefix_and_at_most_256_addresses() {
+    let len = |own: &str| space(&[own], &[]).carve("web", &[], true).unwrap().len();
+    assert_eq!(["10.42.0.0/22", "10.42.0.0/21", "10.42.0.0/20"].map(len), [25, 24, 24]);
+}
+
+#[test]
 fn blocks_that_stand_empty_come_back_where_a_prefix_is_used_up() {
     let mut space = with_blocks(
         &["10.42.1.0/28", "fd42::/64"],

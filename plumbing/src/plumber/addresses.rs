@@ -18,7 +18,7 @@ use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 use super::endpoints::{Endpoints, Placement};
 use super::outcome::Reconciled;
 use super::settings::Settings;
-use crate::ipam::{Grant, Holder, Space};
+use crate::ipam::{Grant, Holder, Space, Supply};
 use crate::lease::Journal;
 use crate::ledger::Ledger;
 use crate::reservations::PluginReservations;
@@ -301,16 +301,17 @@ impl Addresses {
 
     /// Saves the blocks that a grant adds or frees. The daemon announces them to the cluster afterwards.
     fn save_blocks(&mut self, network: &str, options: NetworkOptions, grant: &Grant) -> Result<(), PlumbingError> {
-        if !grant.freed.is_empty() {
-            self.ledger.remove_blocks(&grant.freed)?;
-            self.publish_ledger();
+        if grant.carved.is_empty() && grant.freed.is_empty() {
+            return Ok(());
         }
         if !grant.carved.is_empty() {
             self.ledger.join(network, options)?;
-            self.ledger.add_blocks(network, &grant.carved)?;
-            self.publish_ledger();
         }
-        Ok(())
+        let carved = grant.carved.iter().map(|block| (network.to_owned(), *block));
+        let added: Vec<(String, Prefix)> = carved.chain(grant.remainders.iter().cloned()).collect();
+        let saved = self.ledger.replace_blocks(&grant.freed, &added);
+        self.publish_ledger();
+        saved
     }
 
     fn end_cooldown(&mut self, addresses: &[IpAddr], endpoints: &mut Endpoints) -> Result<(), PlumbingError> {
@@ -338,7 +339,21 @@ impl Addresses {
             taken,
             blocks: self.ledger.blocks().map(|(name, block)| (name.to_owned(), block)).collect(),
             aside: BTreeSet::new(),
+            uncut: self.uncut_networks(),
+            supply: Supply::WholeBlocks,
         }
+    }
+
+    /// Returns the networks whose blocks must stay whole. Containers on a bridge have their block as on-link prefix, and a
+    /// network whose pool is a part of the host's prefix has nowhere else to grow.
+    fn uncut_networks(&self) -> BTreeSet<String> {
+        let is_narrow = |part: &Prefix| {
+            part.is_ipv4() && self.config.own_prefixes.iter().any(|own| own != part && own.covers(part))
+        };
+        let is_uncut =
+            |options: NetworkOptions| options.mode == NetworkMode::Bridge || options.pool.iter().any(is_narrow);
+        let names: BTreeSet<&str> = self.ledger.blocks().map(|(name, _)| name).collect();
+        names.into_iter().filter(|name| self.network_options(name).is_ok_and(is_uncut)).map(str::to_owned).collect()
     }
 
     /// Like [`Self::space`], but a requested address counts as free if the caller reserved it and no endpoint uses it, or if the

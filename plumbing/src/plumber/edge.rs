@@ -1,10 +1,15 @@
 //! Installs the nft table for edge addresses, and makes the kernel forget flows whose source address is no longer right.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+use overlay_wire::neighbour::Mac;
+use rtnetlink::packet_route::link::InfoKind;
 
 use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
 use crate::edge::{self, EdgeRules};
+use crate::netlink::Link;
 use crate::nft::Installation;
 use crate::ports::{Flow, forget_of_any_protocol};
 
@@ -15,6 +20,8 @@ pub(super) struct Edge {
     table: Installation,
     /// The rules and their script. Until they are set, the table of an earlier run stays as it is.
     wanted: Option<(Arc<EdgeRules>, String)>,
+    /// The hardware addresses that the script was written for.
+    bridges: BTreeSet<Mac>,
     /// The rules that were installed last, and those that can be relied on. After a failure, none can.
     installed: Arc<EdgeRules>,
     in_force: Arc<EdgeRules>,
@@ -23,13 +30,31 @@ pub(super) struct Edge {
 impl Edge {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = Installation::new("install the rules for edge addresses", vec![("inet", edge::table(&config))]);
-        Self { config, table, wanted: None, installed: Arc::default(), in_force: Arc::default() }
+        Self {
+            config,
+            table,
+            wanted: None,
+            bridges: BTreeSet::new(),
+            installed: Arc::default(),
+            in_force: Arc::default(),
+        }
     }
 
     /// Sets the rules for the next reconcile; `None` if the cluster has no edge addresses.
     pub(super) fn set(&mut self, rules: Option<&Arc<EdgeRules>>) {
         if rules != self.wanted.as_ref().map(|(rules, _)| rules) {
-            self.wanted = rules.map(|rules| (Arc::clone(rules), edge::script(&self.config, rules)));
+            self.wanted = rules.map(|rules| (Arc::clone(rules), edge::script(&self.config, rules, &self.bridges)));
+        }
+    }
+
+    /// Follows the hardware addresses of the host's bridges.
+    pub(super) fn set_links(&mut self, links: &[Link]) {
+        let bridges = links.iter().filter(|link| link.kind == Some(InfoKind::Bridge));
+        let bridges: BTreeSet<Mac> = bridges.filter_map(|link| link.hardware.first_chunk().copied().map(Mac)).collect();
+        if bridges != self.bridges {
+            self.bridges = bridges;
+            let rules = self.wanted.take().map(|(rules, _)| rules);
+            self.set(rules.as_ref());
         }
     }
 

@@ -284,15 +284,20 @@ impl Endpoints {
 
     /// Describes every endpoint as routes and nft tables need it.
     pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Vec<Attachment> {
+        let indices: BTreeMap<&str, u32> = links.iter().map(|link| (link.name.as_str(), link.index)).collect();
+        let mut by_namespace: BTreeMap<&str, Vec<&Lease>> = BTreeMap::new();
+        for lease in self.journal.all_live().filter(|lease| !lease.netns.is_empty()) {
+            by_namespace.entry(&lease.netns).or_default().push(lease);
+        }
         // A container with several links may answer on any of them, whichever one the packet arrived on.
         let siblings = |lease: &Lease| -> Vec<IpAddr> {
-            let same = self.journal.all_live().filter(|other| !lease.netns.is_empty() && other.netns == lease.netns);
+            let same = by_namespace.get(lease.netns.as_str()).into_iter().flatten();
             same.filter(|other| other.name != lease.name).flat_map(|other| other.addresses.iter().copied()).collect()
         };
         let attachment = |lease: &Lease| Attachment {
             host_ifname: lease.host_ifname.clone(),
             bridge: lease.bridge.clone(),
-            index: links.iter().find(|link| link.name == *lease.interface_on_host()).map(|link| link.index),
+            index: indices.get(lease.interface_on_host()).copied(),
             addresses: settings.working_addresses(lease),
             siblings: siblings(lease),
             internal: lease.internal,

@@ -1,5 +1,6 @@
 //! Installs the nft table for the external ports of Kubernetes Services, and moves UDP flows when a port comes, goes or changes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -18,19 +19,31 @@ pub(super) struct External {
     table: Installation,
     /// The ports and their script. Until they are set, the table of an earlier run stays as it is.
     wanted: Option<(Arc<ExternalPorts>, String)>,
+    /// The bridges that the script was written for.
+    outward: BTreeSet<String>,
     in_force: Arc<ExternalPorts>,
 }
 
 impl External {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = Installation::new("install the ports of Services", vec![("inet", external_ports::table(&config))]);
-        Self { config, table, wanted: None, in_force: Arc::default() }
+        Self { config, table, wanted: None, outward: BTreeSet::new(), in_force: Arc::default() }
     }
 
     /// Sets the ports for the next reconcile; `None` on a host that has none.
     pub(super) fn set(&mut self, ports: Option<&Arc<ExternalPorts>>) {
         if ports != self.wanted.as_ref().map(|(ports, _)| ports) {
-            self.wanted = ports.map(|ports| (Arc::clone(ports), external_ports::script(&self.config, ports)));
+            self.wanted =
+                ports.map(|ports| (Arc::clone(ports), external_ports::script(&self.config, ports, &self.outward)));
+        }
+    }
+
+    /// Sets the bridges that are not those of other engines.
+    pub(super) fn set_outward(&mut self, bridges: &BTreeSet<String>) {
+        if *bridges != self.outward {
+            self.outward.clone_from(bridges);
+            let ports = self.wanted.take().map(|(ports, _)| ports);
+            self.set(ports.as_ref());
         }
     }
 

@@ -42,7 +42,7 @@ impl ForeignBridges {
         let bridged: BTreeMap<String, Option<u32>> =
             foreign.filter(is_bridged).map(|link| (link.name.clone(), link.controller)).collect();
         // Listing routes and rules can be slow, and most hosts have no such bridge.
-        if bridged == self.bridged && (scope == Scope::Routing || bridged.is_empty()) {
+        if bridged == self.bridged && (scope != Scope::Everything || bridged.is_empty()) {
             return;
         }
         match self.kernel.default_links().await {

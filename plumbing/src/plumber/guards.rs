@@ -51,7 +51,8 @@ impl Guards {
             host_policy: Installation::new(
                 "install the policy between containers and this host",
                 vec![("inet", host_policy::table(&config))],
-            ),
+            )
+            .changing_parts(),
             host_script: host_policy::script(&config, &HostPolicy::default()),
             names_host_addresses: false,
             config,

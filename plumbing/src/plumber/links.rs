@@ -145,10 +145,22 @@ impl Links {
     }
 
     /// Configures the host end of every veth. One that is down stays down until its tables are in force.
-    pub(super) async fn reconcile_veths(&mut self, veths: &[Veth<'_>], links: &[Link], outcome: &mut Reconciled) {
+    pub(super) async fn reconcile_veths(
+        &mut self,
+        veths: &[Veth<'_>],
+        links: &[Link],
+        settings: &Settings,
+        outcome: &mut Reconciled,
+    ) {
         let mut unguarded = 0;
         for veth in veths {
             let Some(link) = links.iter().find(|link| link.name == veth.lease.host_ifname) else { continue };
+            // The guard checks its sources. The kernel's check would ask for the way back from another engine's bridge, and find the TUN.
+            if !link.up && settings.sysctl().rp_filter_is_strict(&link.name) {
+                outcome.note(self.kernel.loosen_rp_filter(link.index).await, || {
+                    format!("set rp_filter of {} to loose", link.name)
+                });
+            }
             // A link that is up was guarded when it came up, and the tables outlive a daemon that was killed.
             if link.up || veth.is_guarded {
                 self.reconcile_veth(veth, link, links, outcome).await;

@@ -6,9 +6,11 @@ use crate::PlumbingError;
 use crate::nft::Verification;
 
 /// How much of the host a reconcile covers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
-    /// Links, addresses, routes and rules, which are cheap to read over netlink.
+    /// Only the daemon's own changes. The rest of the host is taken to be as it was last seen, so the cost hardly grows with it.
+    Changes,
+    /// Also links, addresses, routes and rules, as netlink lists them.
     Routing,
     /// Also the installed nft tables, foreign firewalls and kernel settings.
     Everything,
@@ -18,7 +20,7 @@ impl Scope {
     /// Says whether installed nft tables are compared with the kernel's in this scope.
     pub(super) fn verification(self) -> Verification {
         match self {
-            Self::Routing => Verification::Skip,
+            Self::Changes | Self::Routing => Verification::Skip,
             Self::Everything => Verification::Compare,
         }
     }
@@ -31,6 +33,8 @@ pub struct Reconciled {
     pub changes: Vec<String>,
     /// What could not be repaired.
     pub problems: Vec<Problem>,
+    /// Whether a step has failed.
+    pub(super) has_failed: bool,
 }
 
 impl Reconciled {
@@ -51,5 +55,6 @@ impl Reconciled {
     /// Adds an error as a problem.
     pub(super) fn report(&mut self, error: &PlumbingError) {
         self.problems.push(Problem::from(error));
+        self.has_failed = true;
     }
 }

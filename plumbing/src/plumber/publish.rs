@@ -16,6 +16,7 @@ use overlay_wire::Prefix;
 use super::outcome::{Reconciled, Scope};
 use crate::desired::{self, Attachment};
 use crate::endpoint::check_owner;
+use crate::error::problem;
 use crate::lease::{Journal, Lease, LeaseState};
 use crate::netlink::{Kernel, KernelAddress, Link};
 use crate::nft::{Installation, Verification};
@@ -33,6 +34,10 @@ pub(super) struct Publisher {
     ports: Ports,
     nat: Installation,
     own_servers: Vec<OwnServer>,
+    /// Whether those have been set.
+    knows_servers: bool,
+    /// Whether the kernel has refused the rules that check their sockets.
+    are_servers_unguarded: bool,
 }
 
 /// What a port may lead to: local containers, and whatever the overlay reaches.
@@ -65,6 +70,8 @@ impl Publisher {
             ports: Ports::open(&config.state_dir)?,
             nat: Installation::new("install published ports", vec![("inet", table::table(&config))]),
             own_servers: Vec::new(),
+            knows_servers: false,
+            are_servers_unguarded: false,
             config,
             kernel,
         })
@@ -77,7 +84,7 @@ impl Publisher {
 
     /// Sets the daemon's own servers for the next reconcile.
     pub(super) fn set_servers(&mut self, servers: Vec<OwnServer>) {
-        self.own_servers = servers;
+        (self.own_servers, self.knows_servers) = (servers, true);
     }
 
     /// Makes the kernel forget flows that it leads to the ports of an earlier run. A client that keeps its source port and goes on
@@ -187,6 +194,14 @@ impl Publisher {
         outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
         let result = self.install(scope.verification(), restrictions);
         outcome.note_if_changed(result, || format!("installed published ports in {}", table::table(&self.config)));
+        outcome.problems.extend(self.are_servers_unguarded.then(|| {
+            problem(
+                "DNS_UNGUARDED",
+                "while overlayd is stopped, a local user could answer containers' DNS queries",
+                "the kernel refused the rule that checks whose socket gets them",
+                "use a kernel with the module nft_socket",
+            )
+        }));
         forget_translated(&gone);
     }
 
@@ -290,16 +305,18 @@ impl Publisher {
             table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.dns_blocked, ports);
         let named: Vec<_> =
             self.own_servers.iter().filter(|server| server.asked == table::NAMES_PORT).copied().collect();
-        if named.is_empty() {
+        if !self.knows_servers {
+            return self.nat.ensure(&(script + &own::starting_script(&self.config)), verification);
+        }
+        if named.is_empty() || self.are_servers_unguarded && verification == Verification::Skip {
             return self.nat.ensure(&script, verification);
         }
         let guarded = script.clone() + &own::script(&self.config, &named);
+        self.are_servers_unguarded = false;
         self.nat.ensure(&guarded, verification).or_else(|error| {
             // A kernel without CONFIG_NFT_SOCKET cannot match sockets, but still gets the ports.
             let installed = self.nat.ensure(&script, verification).map_err(|_| error)?;
-            if installed {
-                tracing::warn!("the kernel lacks nft_socket: while overlayd is stopped local users could answer questions about names");
-            }
+            self.are_servers_unguarded = true;
             Ok(installed)
         })
     }

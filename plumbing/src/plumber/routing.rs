@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt as _};
 use overlay_control::api::Problem;
 use overlay_wire::Prefix;
 
-use super::outcome::Reconciled;
+use super::outcome::{Reconciled, Scope};
 use crate::desired::{self, Attachment, Family, RouteKey, RouteSpec, Target};
 use crate::error::problem;
 use crate::host_networks::HostNetworks;
@@ -39,6 +39,8 @@ pub(super) struct Routing {
     virtuals: Vec<Prefix>,
     host_networks: HostNetworks,
     protected: ProtectedNetworks,
+    /// The routes that our tables were last given.
+    installed: BTreeMap<RouteKey, RouteSpec>,
 }
 
 impl Routing {
@@ -50,6 +52,7 @@ impl Routing {
             virtuals: Vec::new(),
             host_networks: HostNetworks::default(),
             protected: ProtectedNetworks::default(),
+            installed: BTreeMap::new(),
         }
     }
 
@@ -124,7 +127,28 @@ impl Routing {
     }
 
     /// Makes our tables hold exactly the wanted routes.
-    pub(super) async fn reconcile_routes(&self, wanted: BTreeMap<RouteKey, RouteSpec>, outcome: &mut Reconciled) {
+    pub(super) async fn reconcile_routes(
+        &mut self,
+        scope: Scope,
+        wanted: BTreeMap<RouteKey, RouteSpec>,
+        outcome: &mut Reconciled,
+    ) {
+        let before = std::mem::replace(&mut self.installed, wanted);
+        let wanted = &self.installed;
+        let missing = if scope == Scope::Changes && before.iter().all(|(key, spec)| wanted.get(key) == Some(spec)) {
+            wanted.iter().filter(|(key, _)| !before.contains_key(key)).map(|(key, spec)| (*key, spec.clone())).collect()
+        } else {
+            self.remove_other_routes(wanted.clone(), outcome).await
+        };
+        self.add_routes(missing, outcome).await;
+    }
+
+    /// Removes the routes that are not wanted. Returns the wanted ones that the kernel lacks.
+    async fn remove_other_routes(
+        &self,
+        wanted: BTreeMap<RouteKey, RouteSpec>,
+        outcome: &mut Reconciled,
+    ) -> BTreeMap<RouteKey, RouteSpec> {
         let mut missing = wanted;
         let tables = self.config.tables;
         for family in Family::ALL {
@@ -146,6 +170,10 @@ impl Routing {
                 }
             }
         }
+        missing
+    }
+
+    async fn add_routes(&self, missing: BTreeMap<RouteKey, RouteSpec>, outcome: &mut Reconciled) {
         // The host's own networks come first, so that a prefix around them never takes them over, even for a moment.
         let mut missing: Vec<_> = missing.into_iter().collect();
         missing.sort_by_key(|(_, spec)| spec.target != Target::Elsewhere);
@@ -198,7 +226,7 @@ impl Routing {
             };
             let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
             Some(problem(
-                CODE,
+                "HOST_NETWORK_KEPT",
                 format!("the prefix {prefix} of a peer overlaps {place}{more}"),
                 "this host and its containers keep their own route to these addresses and do not reach them through the peer",
                 format!(

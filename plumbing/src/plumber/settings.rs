@@ -46,14 +46,15 @@ impl Settings {
         self.sysctl.restore()
     }
 
-    /// Switches IPv6 on where our interfaces need it, and notes where that fails.
-    pub(super) fn reconcile_ipv6(&mut self, journal: &Journal, outcome: &mut Reconciled) {
+    /// Switches IPv6 on where our interfaces need it, and notes where that fails. It has worked on the `settled` ones.
+    pub(super) fn reconcile_ipv6(&mut self, journal: &Journal, settled: &BTreeSet<String>, outcome: &mut Reconciled) {
         if !desired::uses(&self.config, Family::V6) {
             return;
         }
-        self.without_ipv6.clear();
+        let failed = std::mem::take(&mut self.without_ipv6);
         let leases = journal.all_live().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
         let interfaces = leases.map(Lease::interface_on_host).chain([self.config.interface.as_str()]);
+        let interfaces = interfaces.filter(|interface| failed.contains(*interface) || !settled.contains(*interface));
         for interface in interfaces.filter(|interface| self.sysctl.is_ipv6_off(interface)) {
             if self.sysctl.switch_ipv6_on(interface).is_ok() {
                 outcome.changes.push(format!("switched IPv6 on for {interface}"));

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_control::api::Problem;
 use overlay_wire::ruleset::tables;
 
 use super::outcome::Scope;
 use crate::desired::Attachment;
+use crate::error::problem;
 use crate::lease::Journal;
 use crate::netlink::Kernel;
 use crate::nft::{Installation, Verification};
@@ -36,10 +38,14 @@ pub(super) struct Shortcut {
     /// Until when such a table is left as it is, and the containers' links that it was found with.
     kept: Option<(Instant, Option<Vec<Attachment>>)>,
     wanted: Option<String>,
+    /// The addresses of this host when they were last listed.
+    addresses: BTreeSet<IpAddr>,
     /// How the table is applied next; `None` once that has been tried.
     due: Option<Verification>,
     /// Why another firewall of this host rules the table out, if one does.
     blocked: Option<&'static str>,
+    /// Whether another program has changed nft since the firewalls were last read.
+    firewalls_changed: bool,
     /// Why the last attempt failed.
     failure: Option<String>,
 }
@@ -47,7 +53,7 @@ pub(super) struct Shortcut {
 impl Shortcut {
     pub(super) fn new(config: Arc<PlumbingConfig>, kernel: Kernel) -> Self {
         let tables = vec![("netdev", shortcut::table(&config))];
-        let table = Installation::new("install the shortcut", tables);
+        let table = Installation::new("install the shortcut", tables).changing_parts();
         Self {
             config,
             kernel,
@@ -56,8 +62,10 @@ impl Shortcut {
             is_adopted: false,
             kept: None,
             wanted: None,
+            addresses: BTreeSet::new(),
             due: Some(Verification::Skip),
             blocked: None,
+            firewalls_changed: false,
             failure: None,
         }
     }
@@ -75,6 +83,13 @@ impl Shortcut {
         off.or(self.blocked).or(failure).map(str::to_owned)
     }
 
+    /// Reports that the kernel has refused the table.
+    pub(super) fn fallback(&self) -> Option<Problem> {
+        let cause = self.failure.as_deref()?.lines().next()?;
+        let what = "the daemon carries what containers send, which is slower than the fast path";
+        Some(problem("SHORTCUT_REFUSED", what, cause, "update nft or the kernel, or set plumbing.shortcut = false"))
+    }
+
     /// Notes whether another firewall must see the overlay's packets. If so, the table is removed at once.
     pub(super) fn set_blocked(&mut self, is_blocked: bool) {
         self.blocked = is_blocked
@@ -84,6 +99,11 @@ impl Shortcut {
         if self.blocked.is_some() {
             self.install(Verification::Skip);
         }
+    }
+
+    /// Makes the next [`Self::apply`] read the other firewalls first.
+    pub(super) fn note_firewall_change(&mut self) {
+        self.firewalls_changed = true;
     }
 
     /// Keeps the table of the last run until the first [`Self::apply`]. Flows on the fast path depend on it.
@@ -116,14 +136,19 @@ impl Shortcut {
 
     /// Builds the script of the table; `None` if there should be no table. `tun` is the index of the TUN device.
     pub(super) async fn script(
-        &self,
+        &mut self,
+        scope: Scope,
         learned: &LearnedRoutes,
         attachments: &[Attachment],
         journal: &Journal,
         tun: Option<u32>,
     ) -> Result<Option<String>, PlumbingError> {
         let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };
-        let addresses: BTreeSet<IpAddr> = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
+        if scope != Scope::Changes {
+            self.addresses = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
+        }
+        let gateways = journal.all_live().flat_map(|lease| &lease.link_gateways);
+        let addresses = self.addresses.iter().chain(gateways).copied().collect();
         let mtu = journal.all_live().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
         Ok(shortcut::script(&self.config, learned, attachments, &shortcut::Host { addresses, mtu, tun_index }))
     }
@@ -142,7 +167,9 @@ impl Shortcut {
     pub(super) fn apply(&mut self) {
         let Some(verification) = self.due.take() else { return };
         (self.is_adopted, self.kept) = (false, None);
-        if self.wanted.is_some() && self.blocked.is_none() {
+        let is_update = self.table.is_installed() && verification == Verification::Skip;
+        if self.wanted.is_some() && self.blocked.is_none() && (self.firewalls_changed || !is_update) {
+            self.firewalls_changed = false;
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
             let (ours, tun) = (&self.config.nft_table, &self.config.interface);
             let found = firewall::chains().and_then(|chains| firewall::suspects(&chains, ours, &["forward"]));
@@ -156,7 +183,7 @@ impl Shortcut {
         let mut result = match self.wanted.as_ref().filter(|_| self.blocked.is_none()) {
             Some(script) => {
                 self.may_exist = true;
-                self.table.ensure(script, verification).and_then(|_| self.table.cache_listing())
+                Self::ensure(&mut self.table, script, verification)
             }
             None => self.remove(),
         };
@@ -169,6 +196,14 @@ impl Shortcut {
             tracing::warn!(cause, "containers' packets take the longer way through the host's IP stack");
         }
         self.failure = failure;
+    }
+
+    fn ensure(table: &mut Installation, script: &str, verification: Verification) -> Result<(), PlumbingError> {
+        if verification == Verification::Compare {
+            table.cache_listing()?;
+        }
+        table.ensure(script, verification)?;
+        if table.needs_listing() { table.cache_listing() } else { Ok(()) }
     }
 
     /// Removes the table. A missing table is fine, even on a kernel without `netdev` tables.

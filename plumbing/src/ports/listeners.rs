@@ -180,7 +180,8 @@ mod tests {
         let found = find(&all, Some(address.ip()), true, address.port()).unwrap();
         assert!(found.describe().contains(&format!("process {} (", std::process::id())), "{}", found.describe());
         assert!(find(&listeners(PortProtocol::Udp), Some(address.ip()), true, address.port()).is_none());
-        drop(socket);
+        // Closing would not do: a child process of another test may hold a copy.
+        socket2::SockRef::from(&socket).shutdown(std::net::Shutdown::Both).unwrap();
         assert!(find(&listeners(PortProtocol::Tcp), Some(address.ip()), true, address.port()).is_none());
     }
 }

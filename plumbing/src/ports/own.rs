@@ -13,7 +13,7 @@ use socket2::SockRef;
 
 use super::super::PlumbingConfig;
 use super::super::nft::line;
-use super::table::{OwnServer, table};
+use super::table::{NAMES_PORT, OwnServer, table};
 
 /// Marks a socket as one of this daemon, before packets are led to it.
 ///
@@ -22,6 +22,29 @@ use super::table::{OwnServer, table};
 pub fn mark(socket: &impl AsFd, address: IpAddr) -> io::Result<()> {
     let socket = SockRef::from(socket);
     if address.is_ipv4() { socket.set_ip_transparent_v4(true) } else { socket.set_ip_transparent_v6(true) }
+}
+
+/// One more chain for that table while the daemon starts. DNS queries wait until its servers are known.
+pub(crate) fn starting_script(config: &PlumbingConfig) -> String {
+    let mut text = String::new();
+    line(&mut text, 0, format_args!("table inet {} {{", table(config)));
+    line(&mut text, 1, format_args!("set names {{ type inet_service; elements = {{ {NAMES_PORT} }} }}"));
+    line(&mut text, 1, format_args!("chain own_sockets {{"));
+    line(&mut text, 2, format_args!("type filter hook input priority filter - 5; policy accept;"));
+    for address in &config.host_addresses {
+        let family = if address.is_ipv4() { "ip" } else { "ip6" };
+        for protocol in [6, 17] {
+            let asked = format!("{family} daddr {address} meta l4proto {protocol} ct original proto-dst @names");
+            line(
+                &mut text,
+                2,
+                format_args!("{asked} ct direction original counter drop comment \"overlayd is starting\""),
+            );
+        }
+    }
+    line(&mut text, 1, format_args!("}}"));
+    line(&mut text, 0, format_args!("}}"));
+    text
 }
 
 /// One more chain for the table that leads packets to these servers.

@@ -6,7 +6,7 @@
 //! | from | to a container of this host | to another host |
 //! | --- | --- | --- |
 //! | outside | kept | the host's overlay address |
-//! | a container of this host | the service address | the host's overlay address |
+//! | a container of this host, also one on another engine's bridge | the service address | the host's overlay address |
 //! | another host, by this host's overlay address | the host's overlay address | not carried on |
 //! | this host | kept, or the host's overlay address instead of 127.0.0.0/8 | the host's overlay address |
 //!
@@ -184,7 +184,10 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
             let to = format!("{family} daddr {{ {own} }} meta l4proto {{ 6, 17, 132 }}");
             // The ports below are the translator's.
             let service = format!("{}-{}", SocketAddr::new(service, TRANSLATOR_PORTS.end), u16::MAX);
-            line(text, 2, format_args!("iifgroup {group} oifname \"{tun}\" {to} snat {family} to {service}"));
+            // Docker 28 drops what comes for its containers by any interface but their bridge.
+            for from in [&format!("iifgroup {group}"), FROM_OTHERS] {
+                line(text, 2, format_args!("{from} oifname \"{tun}\" {to} snat {family} to {service}"));
+            }
         }
         line(text, 2, format_args!("oifname \"{tun}\" {family} daddr != {{ {own} }} snat {family} to {host}"));
         line(text, 2, format_args!("iifname \"{tun}\" {family} daddr {{ {own} }} snat {family} to {host}"));

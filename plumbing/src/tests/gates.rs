@@ -182,8 +182,9 @@ impl Node {
         let gates = gates_of(policies, &["client", "server", "other"].map(Some));
         let config = self.plumber.config();
         let own = [&config.host_addresses, self.plumber.underlay_addresses()].concat();
-        let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &config.own_prefixes);
-        let policy = policy.on_node(&Default::default()).with_gates(&gates, &own);
+        let policy =
+            HostPolicy::of_node(&rules.parse().unwrap(), &|_: &str| None, &config.own_prefixes, &Default::default());
+        let policy = policy.with_gates(&gates, &own);
         self.plumber.apply_host_policy(&policy.with_host_ports(&gates, &self.plumber.openings())).unwrap();
     }
 

@@ -186,6 +186,27 @@ fn reconcile_installs_everything_once_and_removal_leaves_nothing() {
 }
 
 #[test]
+fn attachments_replace_no_table_and_leave_nothing_for_a_full_reconcile() {
+    on_host(|config| async move {
+        let mut plumber = Plumber::open(config).unwrap();
+        assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
+        let namespaces = ["one", "two", "three"].map(Namespace::new);
+        let mut handles = BTreeSet::new();
+        for (namespace, name) in namespaces.iter().zip(["one", "two", "three"]) {
+            let lease = attach(&mut plumber, namespace, name).await;
+            plumber.do_idle_work();
+            let ruleset = sh("nft -a list ruleset");
+            assert!(ruleset.contains(&format!("device \"{}\"", lease.host_ifname)), "{ruleset}");
+            // A table that is replaced gets another handle.
+            handles.insert(ruleset.lines().filter(|line| line.starts_with("table ")).collect::<String>());
+        }
+        assert_eq!(handles.len(), 1, "{handles:?}");
+        plumber.cache_table_listings();
+        assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
+    });
+}
+
+#[test]
 fn links_that_are_missing_from_one_listing_keep_their_leases_and_routes() {
     on_host(|config| async move {
         let mut plumber = Plumber::open(config).unwrap();
@@ -431,6 +452,13 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);
         plumber.do_idle_work();
         assert_eq!(outcome(""), (true, 0, 2));
+        // A container may come before the full reconcile that a new firewall causes.
+        sh("nft 'add table inet wall; add chain inet wall f { type filter hook forward priority 0; policy drop; }'");
+        plumber.note_firewall_change();
+        let late = Namespace::new("late");
+        attach(&mut plumber, &late, "late").await;
+        plumber.do_idle_work();
+        assert!(!outcome("-W 1").0);
         plumber.remove_all().await.unwrap();
         assert!(!run("nft list ruleset").1.contains("shortcut"));
     });
@@ -478,7 +506,7 @@ fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
         assert_eq!(plumber.reconcile(Scope::Routing).await.problems, []);
         assert!(connect("10.42.1.1"), "the positive control failed");
         // The kernel remembers the flow, and that is no damage to the table.
-        let known = sh("nft list set inet overlay-host allowed4_container_to_host");
+        let known = sh("nft list table inet overlay-host");
         assert!(known.contains("10.42.1.4 . 10.42.1.1 . tcp"), "{known}");
         assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
     });

@@ -89,7 +89,7 @@ proptest! {
         let gates = Arc::new(gates_of(policies, &APPS));
         let node = Node { pods: config.own_prefixes.clone(), addresses: own_addresses() };
         let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_gates(Some(gates.clone()));
-        let policy = HostPolicy::new(&set, &known(), &config.own_prefixes).on_node(&Networks::default());
+        let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &Networks::default());
         let ruleset = Ruleset::read(&script(&config, &policy.with_gates(&gates, &own_addresses())));
         let mut seen = HashSet::new();
         for (pod, dst, protocol, port) in flows {
@@ -132,13 +132,13 @@ proptest! {
 }
 
 fn with_gates(gates: &Gates) -> HostPolicy {
-    HostPolicy::default().on_node(&Networks::default()).with_gates(gates, &own_addresses())
+    HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default()).with_gates(gates, &own_addresses())
 }
 
 #[test]
 fn policies_that_restrict_no_pod_here_change_nothing() {
     let gates = gates_of(vec![network_policy("elsewhere", Some(Vec::new()), Some(Vec::new()))], &[Some("a")]);
-    assert_eq!(with_gates(&gates), HostPolicy::default().on_node(&Networks::default()));
+    assert_eq!(with_gates(&gates), HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default()));
     assert!(!script(&config(Path::new("/nowhere")), &with_gates(&gates)).contains("network policy"));
 }
 
@@ -148,8 +148,8 @@ fn pod_that_gets_an_egress_gate_replaces_the_table_and_one_with_an_ingress_gate_
     let policies = [network_policy("out", Some(Vec::new()), None), network_policy("in", None, Some(Vec::new()))];
     let text =
         |third| script(&config, &with_gates(&gates_of(policies.to_vec(), &[Some("out"), Some("in"), Some(third)])));
-    assert_eq!(crate::nft_elements::difference(&text("free"), &text("out")), None);
-    assert!(crate::nft_elements::difference(&text("free"), &text("in")).unwrap().starts_with("add element"));
+    assert_eq!(crate::nft_parts::difference(&text("free"), &text("out")), None);
+    assert!(crate::nft_parts::difference(&text("free"), &text("in")).unwrap().starts_with("add element"));
 }
 
 /// Processor time of this thread and of the programs that have ended. Unlike the clock, it does not grow on a busy machine.
