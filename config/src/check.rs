@@ -3,7 +3,7 @@
 
 mod cross;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -379,7 +379,8 @@ impl Checker {
         let path = raw.path;
         let key = |name: &str| format!("{path}.{name}");
         let whose = EndpointOwner::Peer(raw.name.as_ref()?.value.0.clone());
-        let before: Vec<String> = self.origins.0.keys().cloned().collect();
+        let from_path = self.origins.0.range(path.clone()..).map(|(key, _)| key);
+        let before: Vec<String> = from_path.take_while(|key| key.starts_with(&path)).cloned().collect();
         self.origins.0.entry(path.clone()).or_insert((layer, raw.place));
         let kind = match raw.kind {
             RawKind::Wireguard { public_key, endpoint, preshared_key_file, persistent_keepalive } => {
@@ -402,8 +403,9 @@ impl Checker {
         };
         let allowed_ips = self.list(&key("allowed_ips"), raw.allowed_ips, |prefix| prefix.0);
         if layer == OriginLayer::Cli {
-            for (key, origin) in &mut self.origins.0 {
-                if key.starts_with(&path) && before.binary_search(key).is_err() {
+            for (key, origin) in self.origins.0.range_mut(path.clone()..).take_while(|(key, _)| key.starts_with(&path))
+            {
+                if before.binary_search(key).is_err() {
                     origin.0 = OriginLayer::Cli;
                 }
             }
@@ -471,15 +473,15 @@ impl Checker {
                 }
             }
         }
+        let mut names: BTreeSet<String> = parts.peers.iter().map(|peer| peer.name.clone()).collect();
         for raw in cli.peers {
-            let conflict =
-                parts.peers.iter().find(|peer| Some(&peer.name) == raw.name.as_ref().map(|name| &name.value.0));
-            if let Some(peer) = conflict {
-                let (path, undo) = (raw.path.clone(), format!("overlayctl peer rm {}", peer.name));
+            if let Some(name) = raw.name.as_ref().and_then(|name| names.get(&name.value.0)) {
+                let (path, undo) = (raw.path.clone(), format!("overlayctl peer rm {name}"));
                 self.conflict(raw.place, &path, &path, &undo);
                 continue;
             }
             let peer = self.peer(raw, OriginLayer::Cli);
+            names.extend(peer.as_ref().map(|peer| peer.name.clone()));
             parts.peers.extend(peer);
         }
     }

@@ -40,11 +40,10 @@ pub struct Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[CONFIG]: {}: ", self.place)?;
-        if !self.key.is_empty() {
-            write!(f, "{}: ", self.key)?;
-        }
-        write!(f, "{}; expected {}", self.what, self.expected)
+        let key = if self.key.is_empty() { String::new() } else { format!("{}: ", self.key) };
+        let line = format!("error[CONFIG]: {}: {key}{}; expected {}", self.place, self.what, self.expected);
+        // A problem has one line, even if the key or the value that it quotes has more.
+        f.write_str(&line.replace('\n', "\\n"))
     }
 }
 

@@ -2,10 +2,12 @@
 
 mod address;
 mod capture;
+mod container;
 mod custody;
 mod dns;
 mod edge;
 mod endpoint;
+mod engine;
 mod error;
 mod kubernetes;
 mod limit;
@@ -23,6 +25,7 @@ mod trial;
 
 pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
+pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use custody::{
     Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, NodeMembership, NodeStanding,
 };
@@ -32,6 +35,7 @@ pub use endpoint::{
     CNI_OWNER, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, EngineNetwork, LabelChange, MAX_POD_WAIT,
     PODMAN_OWNER, cni_container, link_alias,
 };
+pub use engine::{EngineReport, Omission, StoppedContainer};
 pub use error::{ApiError, Problem};
 pub use kubernetes::{
     Handler, KubeProxy, KubeProxyMode, KubernetesRequest, KubernetesStatus, NetworkPolicyStatus, ServiceTraffic,

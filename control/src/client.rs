@@ -3,6 +3,7 @@
 pub mod last_failure;
 
 use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -42,6 +43,9 @@ pub enum ControlError {
         /// The daemon's version.
         theirs: u32,
     },
+    /// The request is larger than the daemon accepts.
+    #[error("the request is too large")]
+    TooLarge(usize),
     /// What came is not a frame of this protocol.
     #[error("unreadable answer: {0}")]
     Frame(FrameError),
@@ -94,6 +98,11 @@ impl ControlError {
                 format!("program and daemon come from different releases ({PROTOCOL_VERSION} here, {theirs} there)"),
                 "restart the daemon after an upgrade: `systemctl restart overlayd`",
             ),
+            Self::TooLarge(bytes) => error(
+                Code::Invalid,
+                format!("it has {bytes} bytes, and the daemon takes at most {MAX_REQUEST_BYTES}"),
+                "check that you gave the right file, or ask for less at once",
+            ),
             Self::Frame(cause) => {
                 error(Code::BadFrame, format!("{cause}"), "check that --socket names the control socket of overlayd")
             }
@@ -117,6 +126,12 @@ impl ControlError {
 pub struct Client {
     stream: UnixStream,
     timeout: Duration,
+}
+
+impl AsFd for Client {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
 }
 
 impl Client {
@@ -149,9 +164,34 @@ impl Client {
     /// # Errors
     /// When the connection fails, times out, or the daemon refuses.
     pub fn call(&mut self, request: Request) -> Result<Response, ControlError> {
+        self.send(request)?;
+        self.receive()
+    }
+
+    /// Asks, and calls `on_silence` each time `interval` passes without the answer.
+    ///
+    /// # Errors
+    /// As for [`Self::call`], and those of `on_silence`.
+    pub fn call_while(
+        &mut self,
+        request: Request,
+        interval: Duration,
+        mut on_silence: impl FnMut() -> Result<(), ControlError>,
+    ) -> Result<Response, ControlError> {
+        self.send(request)?;
+        loop {
+            if let Some(response) = self.receive_within(Some(interval))? {
+                return Ok(response);
+            }
+            on_silence()?;
+        }
+    }
+
+    fn send(&mut self, request: Request) -> Result<(), ControlError> {
         let frame = RequestFrame { version: PROTOCOL_VERSION, request };
         match frame::write(&mut self.stream, &frame, MAX_REQUEST_BYTES) {
-            Ok(()) => self.receive(),
+            Ok(()) => Ok(()),
+            Err(FrameError::TooLarge(bytes)) => Err(ControlError::TooLarge(bytes)),
             // The daemon may have said why before it closed.
             Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
                 Err(self.receive().err().unwrap_or(ControlError::Closed))
@@ -177,6 +217,15 @@ impl Client {
     /// # Errors
     /// When the stream ends.
     pub fn next_captured(&mut self, wait: Option<Duration>) -> Result<Option<Captured>, ControlError> {
+        match self.receive_within(wait)? {
+            Some(Response::Captured(captured)) => Ok(Some(*captured)),
+            Some(other) => Err(ControlError::Unexpected(other.name())),
+            None => Ok(None),
+        }
+    }
+
+    /// Receives an answer; `None` if none begins within `wait`.
+    fn receive_within(&mut self, wait: Option<Duration>) -> Result<Option<Response>, ControlError> {
         self.stream.set_read_timeout(wait).map_err(|error| ControlError::Frame(error.into()))?;
         let mut first = Vec::new();
         if let Err(error) = (&self.stream).take(1).read_to_end(&mut first) {
@@ -187,10 +236,7 @@ impl Client {
         }
         // A frame that has begun is read whole: what is left of it would be taken for the next one.
         self.set_timeout(self.timeout)?;
-        match self.receive_after(&first)? {
-            Response::Captured(captured) => Ok(Some(*captured)),
-            other => Err(ControlError::Unexpected(other.name())),
-        }
+        self.receive_after(&first).map(Some)
     }
 
     fn receive(&mut self) -> Result<Response, ControlError> {

@@ -81,6 +81,9 @@ problem_codes! {
     CertificateHidden "CERTIFICATE_HIDDEN" Host
         "Only to that member's `allow` prefixes."
         "Replace its `[[member]]` entry with [grants](../guide/operations.md#a-network-behind-a-host).";
+    CheckDenied "CHECK_DENIED" Host
+        "Yes, but not to instances whose health checks the policy refuses."
+        "Add the rule shown.";
     ClaimRefused "CLAIM_REFUSED" Host
         "Yes, to the prefix's owner."
         "Run `overlayctl route why PREFIX`, then allow or withdraw the claim.";
@@ -108,7 +111,7 @@ problem_codes! {
     HostNetwork "HOST_NETWORK" Host
         "Between containers, but one of [the host's networks](../internals/host-plumbing.md#the-hosts-own-networks) \
          overlaps the overlay."
-        "Renumber one, unless they are the same network. For services, change `services.cidr`.";
+        "Renumber that network. For services, change `services.cidr`.";
     HttpListen "HTTP_LISTEN" Host
         "Yes, but the HTTP API is down."
         "Free the address or set `services.http`, then restart. If the address was left to a Consul that does not use \
@@ -173,6 +176,15 @@ problem_codes! {
     KubernetesSilent "KUBERNETES_SILENT" Host
         "Yes, but new pods cannot start."
         "Read the agent's log.";
+    LabelsLeftOut "LABELS_LEFT_OUT" Host
+        "Yes, but rules do not see some labels of the named containers."
+        "Create them again with fewer labels.";
+    LabelsUnknown "LABELS_UNKNOWN" Host
+        "Not where a rule needs the labels of the named containers."
+        "Create them again.";
+    MemberTooOld "MEMBER_TOO_OLD" Host
+        "Yes, but the named hosts lack some of this host's names, labels or services."
+        "Upgrade them.";
     MetricsListen "METRICS_LISTEN" Host
         "Yes, but metrics are not served."
         "Free the address or change `metrics.listen`, then restart.";
@@ -203,6 +215,12 @@ problem_codes! {
     PolicyRule "POLICY_RULE" Host
         "Yes, but a rule is misleading."
         "Correct it.";
+    RecordsFull "RECORDS_FULL" Host
+        "Not to the containers or instances that other hosts do not learn of."
+        "Stay within [the limits](limits.md#what-one-host-publishes).";
+    RecordsMissing "RECORDS_MISSING" Host
+        "Not to some containers or instances of the named hosts."
+        "Run the command shown.";
     Revoked "REVOKED" Host
         "No."
         "Run `overlayctl leave`, and join again.";
@@ -218,6 +236,12 @@ problem_codes! {
     ServiceRefused "SERVICE_REFUSED" Host
         "Yes, but this host's definitions are ignored."
         "Use a host that [may define services](services.md#permissions).";
+    ServiceTooLarge "SERVICE_TOO_LARGE" Host
+        "Yes, but not to every instance."
+        "Split the service.";
+    StartRefused "START_REFUSED" Host
+        "Yes, but Docker has given up on starting the named containers."
+        "Start or remove them.";
     StateDamaged "STATE_DAMAGED" Host
         "Yes. A damaged copy is being rewritten."
         "Check the disk.";
@@ -264,15 +288,39 @@ problem_codes! {
     UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer
         "Yes, but anyone on the underlay can read them."
         "Nothing, if intended.";
+    DnsUnguarded "DNS_UNGUARDED" Fallback
+        "Yes, but while the daemon is stopped a local user could answer containers' DNS queries."
+        "Use a kernel with `nft_socket`.";
+    FlowLogFailed "FLOW_LOG_FAILED" Fallback
+        "Yes, but finished connections are not logged."
+        "Check the disk and `services.flow_log`.";
+    HostNetworkKept "HOST_NETWORK_KEPT" Fallback
+        "Yes, by this host's own route instead of through the peer."
+        "Nothing, if both are the same network. Otherwise renumber one.";
     JoiningRefused "JOINING_REFUSED" Fallback
         "Yes, more slowly."
         "Update the kernel.";
+    NamesLeftOut "NAMES_LEFT_OUT" Fallback
+        "Yes, but other hosts do not find the named containers by some of their names."
+        "Add an alias without dots.";
     PathMtu "PATH_MTU" Fallback
         "Yes, in smaller packets."
         "Let ICMP through on the way.";
+    PortsLeftOut "PORTS_LEFT_OUT" Fallback
+        "Yes, but the virtual addresses of the named services lack some ports of their instances."
+        "Define the service's ports.";
+    RoutesLeftOut "ROUTES_LEFT_OUT" Fallback
+        "Yes, but a Docker container in several large networks may use the wrong one of its addresses."
+        "Keep it in one network.";
     SegmentationOff "SEGMENTATION_OFF" Fallback
         "Yes, more slowly."
         "Update the kernel or the card's driver.";
+    ServicesLeftOut "SERVICES_LEFT_OUT" Fallback
+        "Yes, but not through the services that the named containers could not register."
+        "Correct their labels.";
+    ShortcutRefused "SHORTCUT_REFUSED" Fallback
+        "Yes, but the daemon carries what containers send, which is slower."
+        "See the message from `nft`.";
     UdpJoiningOff "UDP_JOINING_OFF" Fallback
         "Yes, UDP more slowly."
         "Update the kernel.";

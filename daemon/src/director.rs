@@ -18,6 +18,7 @@ mod path_probes;
 mod policy;
 pub mod rebuild;
 mod services;
+pub(crate) mod shortfalls;
 mod sources;
 mod stale;
 mod traces;
@@ -58,7 +59,7 @@ use crate::limits::Limits;
 use crate::membership::{MembershipState, SavedMembership, Work};
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
-use crate::problem_board::ProblemBoard;
+use crate::problem_board::{ProblemBoard, Reporter};
 use crate::settings::{Settings, check_identities};
 use path_mtus::PathMtus;
 use path_probes::PathProbes;
@@ -157,7 +158,7 @@ pub struct Director {
     /// What the plumbing was last given.
     pub desired: Option<Desired>,
     /// Labels of this host's containers as last published.
-    pub labels_published: OwnLabels,
+    pub labels_published: Arc<OwnLabels>,
     /// Whether the plumbing was given what the last rebuilding found.
     pub host_policy_taken: bool,
     /// How many policies it was given.
@@ -182,8 +183,6 @@ pub struct Director {
     pub(crate) must_save: bool,
     /// The policy of the whole cluster.
     pub(crate) policy: PolicyDriver,
-    /// Addresses of containers whose labels do not fit what this host may publish.
-    pub(crate) labels_left_out: usize,
     /// Computes the answer to a member's trace request.
     pub(crate) answer_trace: AnswerTrace,
     /// Services.
@@ -265,6 +264,7 @@ impl Director {
                 Some(event) = self.worker_events.recv() => self.worker_event(event).await,
                 _ = probe.tick() => {
                     self.probe();
+                    self.report_shortfalls();
                     if !slow && Instant::now() > quick_until {
                         slow = true;
                         probe = tokio::time::interval(PROBE_EVERY);
@@ -324,6 +324,17 @@ impl Director {
                 }
             }
         }
+    }
+
+    fn report_shortfalls(&self) {
+        let DirectorParts { events, gossip_view, peer_table, problem_board, .. } = &*self.parts;
+        let found = self.gossip.shortfalls();
+        let problems = shortfalls::problems(&found, |host| gossip_view.name_of(host, peer_table), Instant::now());
+        let known = problem_board.set(Reporter::Gossip, problems.clone());
+        for problem in problems.iter().filter(|problem| known.iter().all(|it| it.code != problem.code)) {
+            events.warn("records-short", None, format!("{}: {}", problem.what, problem.why));
+        }
+        problem_board.set_unpublished(found.left_out);
     }
 
     fn transmit(&mut self) {
@@ -508,10 +519,12 @@ impl Director {
         self.refresh_edge();
     }
 
-    /// Tells the fast path which configuration file and policy are in force.
-    fn publish_rules(&self) {
+    /// Tells the fast path and gossip which configuration file and policy are in force.
+    fn publish_rules(&mut self) {
         let DirectorParts { packet_path, policy_state, settings, .. } = &*self.parts;
-        packet_path.offloader.set_rules(&settings.file_text.lock(), &policy_state.in_force(settings));
+        let policy = policy_state.in_force(settings);
+        packet_path.offloader.set_rules(&settings.file_text.lock(), &policy);
+        self.prefer_labels(&policy);
     }
 
     /// Passes the desired state to the plumbing, if it has changed.

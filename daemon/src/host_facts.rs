@@ -13,16 +13,10 @@ use overlay_wire::{HostId, Mtu, Prefix};
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
 
-/// The host's own address in a prefix, which is also its containers' gateway: the first behind the network address.
-#[must_use]
-pub fn host_address(prefix: &Prefix) -> IpAddr {
-    prefix.nth(1).unwrap_or_else(|| prefix.addr())
-}
-
 /// The host's addresses: that of the first prefix of each family.
 #[must_use]
 pub fn host_addresses(prefixes: &[Prefix]) -> Vec<IpAddr> {
-    let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(host_address);
+    let first = |ipv4: bool| prefixes.iter().find(|prefix| prefix.is_ipv4() == ipv4).map(Prefix::host_address);
     [first(true), first(false)].into_iter().flatten().collect()
 }
 

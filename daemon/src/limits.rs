@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{Slots, StateDir, StateError};
-use overlay_plumbing::lease::{Lease, LeaseState};
 
 /// Limits on one host, at most.
 pub(crate) const MAX_LIMITS: usize = 4096;
@@ -145,11 +144,9 @@ impl Limits {
     ///
     /// # Errors
     /// When that cannot be kept; then they stay.
-    pub(crate) fn prune(&self, leases: &[Lease]) -> Result<bool, StateError> {
+    pub(crate) fn prune(&self, is_live: impl Fn(u64) -> bool) -> Result<bool, StateError> {
         self.retain(|saved| match saved.target {
-            Target::Container { lease, .. } => {
-                leases.iter().any(|known| known.id == lease && known.state != LeaseState::Cooling)
-            }
+            Target::Container { lease, .. } => is_live(lease),
             Target::Prefix(_) | Target::Peer(_) => true,
         })
     }
@@ -231,7 +228,21 @@ mod tests {
         let shown = limits.list();
         assert_eq!(shown.len(), 1);
         assert_eq!((shown[0].from, shown[0].to), (bits(2000), LimitRate::default()), "nothing is left of the first");
-        assert!(limits.prune(&[]).expect("kept"));
+        assert!(limits.prune(|_| false).expect("kept"));
         assert_eq!(limits.list(), []);
+    }
+
+    #[test]
+    fn limit_after_the_4096th_is_refused_and_the_others_can_still_change() {
+        let (_place, directory) = directory();
+        let limits = Limits::open(&directory).expect("limits");
+        // `set` would write the whole file for each of them.
+        limits.entries.lock().extend((1..4096).map(|number| {
+            let name = format!("h{number}");
+            Entry::new(Saved { selector: name.clone(), target: Target::Peer(name), from: bits(1000), to: bits(1000) })
+        }));
+        let set = |name: &str| limits.set(name, Target::Peer(name.to_owned()), Some(bits(2000)), None).expect("kept");
+        assert_eq!(["h4096", "h4097", "h1"].map(set), [Some(true), None, Some(true)]);
+        assert_eq!(limits.list().len(), 4096);
     }
 }

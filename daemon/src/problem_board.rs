@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use overlay_control::ApiError;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_wire::gossip::RecordKind;
 use parking_lot::Mutex;
 
 /// Who reports. `status` shows problems in this order.
@@ -28,6 +29,12 @@ pub(crate) enum Reporter {
     Epoch,
     /// The services of this host.
     Services,
+    /// The health checks of this host.
+    Checks,
+    /// The log of flows through virtual addresses.
+    FlowLog,
+    /// Entries that gossip cannot spread, or has not received.
+    Gossip,
     /// Public addresses and egress rules.
     Edge,
     /// `overlay-kubernetes`, or its silence.
@@ -44,6 +51,8 @@ pub(crate) struct ProblemBoard {
     problems: Mutex<BTreeMap<Reporter, Vec<Problem>>>,
     /// Where another machine uses this host's identity. It has no problem code: `doctor` reports it, `status` does not.
     duplicate_identity: Mutex<Option<String>>,
+    /// The number of this host's entries that no member gets, by kind.
+    unpublished: Mutex<BTreeMap<RecordKind, usize>>,
 }
 
 impl ProblemBoard {
@@ -80,9 +89,32 @@ impl ProblemBoard {
         self.duplicate_identity.lock().clone()
     }
 
+    /// Records how many of this host's entries no member gets.
+    pub(crate) fn set_unpublished(&self, counts: BTreeMap<RecordKind, usize>) {
+        *self.unpublished.lock() = counts;
+    }
+
+    /// The number of this host's entries of one kind that no member gets.
+    pub(crate) fn unpublished(&self, kind: RecordKind) -> usize {
+        self.unpublished.lock().get(&kind).copied().unwrap_or(0)
+    }
+
+    /// The problems of all reporters.
+    pub(crate) fn all(&self) -> Vec<Problem> {
+        self.problems.lock().values().flatten().cloned().collect()
+    }
+
     /// The problems of these reporters.
     pub(crate) fn of(&self, reporters: &[Reporter]) -> Vec<Problem> {
         let all = self.problems.lock();
         reporters.iter().filter_map(|reporter| all.get(reporter)).flatten().cloned().collect()
     }
+}
+
+/// The first three names in order, and how many more there are.
+pub(crate) fn first_names<T: AsRef<str> + Ord>(names: impl IntoIterator<Item = T>) -> String {
+    let mut names: Vec<T> = names.into_iter().collect();
+    names.sort_unstable();
+    let shown = names.iter().take(3).map(T::as_ref).collect::<Vec<_>>().join(", ");
+    if names.len() <= 3 { shown } else { format!("{shown} and {} more", names.len() - 3) }
 }

@@ -1,6 +1,6 @@
 //! Checks of values against each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::gossip::body::{MAX_ENDPOINTS, MAX_HOST_PREFIXES, MAX_ROUTES_PER_RECORD};
@@ -69,9 +69,10 @@ impl Checker {
                 self.problem(&key, format!("{prefix} overlaps {other}"), "own prefixes that share no address");
             }
         }
+        let mut announced = BTreeSet::new();
         for (index, prefix) in parts.node.announce.iter().enumerate() {
             let key = format!("node.announce[{index}]");
-            if parts.node.announce[..index].contains(prefix) {
+            if !announced.insert(*prefix) {
                 self.problem(&key, format!("{prefix} is written twice"), "each prefix once");
             }
             if parts.node.prefixes.contains(prefix) {
@@ -118,11 +119,13 @@ impl Checker {
 
     /// Checks that no underlay address lies inside the overlay, where packets to it would loop forever.
     fn loops(&mut self, parts: &Parts) {
-        let mut overlay: Vec<(Prefix, String)> = Vec::new();
+        // Each prefix has its position, because a problem names the first prefix that holds the address.
+        let mut overlay: BTreeMap<Prefix, (usize, String)> = BTreeMap::new();
         let mut add = |prefix: &Prefix, what: String| {
             // A default route through a peer is common, and marked sockets bypass it.
             if prefix.len() > 0 {
-                overlay.push((*prefix, what));
+                let position = overlay.len();
+                overlay.entry(*prefix).or_insert((position, what));
             }
         };
         parts.overlay.pool.iter().for_each(|prefix| add(prefix, "overlay.pool".to_owned()));
@@ -133,8 +136,10 @@ impl Checker {
         for peer in &parts.peers {
             peer.allowed_ips.iter().for_each(|prefix| add(prefix, format!("peer[{}].allowed_ips", peer.name)));
         }
+        let lengths: BTreeSet<u8> = overlay.keys().map(|prefix| prefix.len()).collect();
         let mut check = |key: &str, ip: IpAddr| {
-            if let Some((prefix, whose)) = overlay.iter().find(|(prefix, _)| prefix.contains(ip)) {
+            let around = lengths.iter().filter_map(|len| overlay.get_key_value(&Prefix::truncating(ip, *len).ok()?));
+            if let Some((prefix, (_, whose))) = around.min_by_key(|(_, (position, _))| *position) {
                 let what = format!("{ip} lies inside the overlay prefix {prefix} ({whose})");
                 self.problem(key, what, "an underlay address outside every overlay prefix, else packets would loop");
             }
@@ -290,4 +295,34 @@ impl Checker {
 
 fn join(prefixes: &[Prefix]) -> String {
     prefixes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use crate::Config;
+
+    fn peer(name: &str, endpoint: Ipv4Addr, behind: Ipv4Addr) -> String {
+        format!(
+            "[[peer]]\nname = \"{name}\"\nencapsulation = \"ipip\"\nendpoint = \"{endpoint}\"\n\
+             allowed_ips = [\"{behind}/32\"]\n"
+        )
+    }
+
+    #[test]
+    fn one_loop_among_ten_thousand_peers_is_found() {
+        let mut text = "[node]\nname = \"h1\"\nprefixes = [\"10.42.1.0/24\"]\n[overlay]\npool = [\"10.42.0.0/16\"]\n\
+                        trusted_underlay = [\"172.16.0.0/12\"]\n"
+            .to_owned();
+        for number in 0..10_000u16 {
+            let [high, low] = number.to_be_bytes();
+            let (endpoint, behind) = (Ipv4Addr::new(172, 16, high, low), Ipv4Addr::new(172, 17, high, low));
+            text.push_str(&peer(&format!("p{number}"), endpoint, behind));
+        }
+        text.push_str(&peer("looped", Ipv4Addr::new(172, 17, 1, 1), Ipv4Addr::new(10, 9, 0, 1)));
+        let said = Config::parse(&text, "file").expect_err("one peer loops").to_string();
+        assert_eq!(said.matches("lies inside the overlay prefix").count(), 1, "{said}");
+        assert!(said.contains("172.17.1.1/32 (peer[p257].allowed_ips)"), "{said}");
+    }
 }

@@ -455,6 +455,14 @@ section! {
             applies: Restart,
             manual: "The loopback address of the [HTTP API](http-api.md), or `\"off\"`.",
         }
+        /// Whether administrators may make every change over loopback, and not only register services.
+        changes_over_loopback: bool {
+            format: Boolean,
+            default: false, // a container on the host's network cannot be told from the host's root
+            applies: Restart,
+            manual: "Let root and `overlay-admin` change the policy, service definitions and maintenance at `http`. A \
+                container on the host's network that runs as root can then do so too.",
+        }
         /// What containers may do by HTTP.
         containers: ContainerAccess {
             format: Parsed("\"off\", \"read\" or \"register\""),

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::container::ContainerEnds;
 use super::network::KubernetesNames;
 
 /// The longest part of a packet that is captured, in bytes.
@@ -56,6 +57,9 @@ pub struct CapturedPacket {
     /// The pods and the Service at its ends.
     #[serde(flatten)]
     pub names: KubernetesNames,
+    /// The containers at its ends.
+    #[serde(flatten)]
+    pub containers: ContainerEnds,
 }
 
 /// Packets captured since the last ones.

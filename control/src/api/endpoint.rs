@@ -167,4 +167,15 @@ pub struct EndpointInfo {
     /// Its labels.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// The names that it was given: the container's name, then aliases and the short id. Older daemons do not tell them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+}
+
+impl EndpointInfo {
+    /// Returns the name that an engine has for the container. An endpoint that was attached by hand has none.
+    #[must_use]
+    pub fn container(&self) -> Option<&str> {
+        super::display_name(&self.names).filter(|_| self.owner.is_some())
+    }
 }

@@ -35,7 +35,12 @@ impl ApiError {
 
 impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error[{}]: {}\nwhy: {}\nnext: {}", self.code, self.what, self.why, self.next)
+        // The parts quote arguments, and a line break in one could pass for another part or another error.
+        let one_line = |text: &str| text.trim_end_matches('\n').replace('\n', "\\n").replace('\r', "\\r");
+        // The problems of a configuration have a line each, and are escaped already.
+        let is_list = self.code == Code::Config.name() && self.why.starts_with("error[CONFIG]: ");
+        let why = if is_list { self.why.clone() } else { one_line(&self.why) };
+        write!(f, "error[{}]: {}\nwhy: {why}\nnext: {}", self.code, one_line(&self.what), one_line(&self.next))
     }
 }
 
@@ -52,4 +57,17 @@ pub struct Problem {
     pub why: String,
     /// What to do.
     pub next: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_break_in_an_argument_makes_no_line() {
+        let error = ApiError::new(Code::NotFound, "no `a\nnext: b`", "c\nd", "e\r\nf");
+        assert_eq!(error.to_string(), "error[NOT_FOUND]: no `a\\nnext: b`\nwhy: c\\nd\nnext: e\\r\\nf");
+        let list = ApiError::new(Code::Config, "a", "error[CONFIG]: b\nerror[CONFIG]: c", "d");
+        assert_eq!(list.to_string().lines().count(), 4);
+    }
 }

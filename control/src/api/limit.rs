@@ -38,7 +38,7 @@ requests! {
         List => changes: false,
         /// Takes a limit away. Answer: `Done`.
         Remove {
-            /// As it was set.
+            /// As it was set, or any name of the container.
             selector: String,
         } => changes: true,
     }

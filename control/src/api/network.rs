@@ -180,6 +180,9 @@ pub struct Flow {
     /// The pods and the Service at its ends.
     #[serde(flatten)]
     pub names: KubernetesNames,
+    /// The containers at its ends.
+    #[serde(flatten)]
+    pub containers: super::ContainerEnds,
 }
 
 /// What Kubernetes calls the ends of a flow or a packet. Each name is `NAMESPACE/NAME`, and is absent where there is none.

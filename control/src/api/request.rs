@@ -12,6 +12,7 @@ use super::capture::{CaptureRequest, Captured};
 use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
+use super::engine::EngineReport;
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
 use super::limit::{LimitInfo, LimitRequest};
 use super::membership::{MembershipRequest, MembershipResponse};
@@ -160,6 +161,8 @@ requests! {
         EndpointLabel(request: LabelChange) => changes: true,
         /// Every container on this host. Answer: `Endpoints`.
         EndpointList => changes: false,
+        /// Reports what a container did not get. Answer: `Done`.
+        Engine(report: EngineReport) => changes: true,
         /// Holds an address for a plugin. Answer: `Held`.
         AddressHold(request: AddressHold) => changes: true,
         /// Releases a held address; one that is not held is fine. Answer: `Done`.

@@ -40,6 +40,13 @@ requests! {
             /// The endpoint's name.
             endpoint: String,
         } => changes: true,
+        /// Says whether the engine holds a container fit for new connections. Answer: `Done`.
+        EndpointFitness {
+            /// The endpoint's name.
+            endpoint: String,
+            /// Why it is not, such as `unhealthy`; absent: it is fit.
+            fault: Option<String>,
+        } => changes: true,
         /// Takes an instance of this host away. Answer: `Done`.
         Deregister {
             /// Its id.

@@ -6,7 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, Request, Response};
+use overlay_control::api::{
+    ApiError, CaptureRequest, Captured, Event, MAX_POD_WAIT, Request, Response, ServiceRequest,
+};
 use overlay_control::codes::Code;
 use overlay_control::frame::{
     self, FrameError, HEADER_BYTES, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame,
@@ -25,6 +27,8 @@ use super::socket_file::{self, BindError, SocketFile};
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// How long `doctor` may work: it asks a peer, for 10 s at most, and runs commands of the system.
 const DOCTOR_DEADLINE: Duration = Duration::from_secs(25);
+/// How long the steps of an attachment may take. They queue behind each other when an engine starts all its containers.
+const ATTACH_DEADLINE: Duration = Duration::from_secs(60);
 /// How long requests that are being answered may take to end once the server stops.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a connection may say nothing.
@@ -185,7 +189,21 @@ async fn serve<B: Backend>(
         let deadline = match &request {
             Request::Doctor { .. } => DOCTOR_DEADLINE,
             Request::Membership(request) if request.is_slow() => DOCTOR_DEADLINE,
-            Request::EndpointPrepare(request) if request.pod_wait_ms.is_some() => REQUEST_DEADLINE + MAX_POD_WAIT,
+            Request::EndpointPrepare(_) => ATTACH_DEADLINE + MAX_POD_WAIT,
+            Request::EndpointCommit { .. }
+            | Request::EndpointAbort { .. }
+            | Request::EndpointRemove { .. }
+            | Request::EndpointLabel(_)
+            | Request::EndpointList
+            | Request::AddressHold(_)
+            | Request::AddressRelease { .. }
+            | Request::AddressList
+            | Request::Engine(_)
+            | Request::Dns(_)
+            | Request::Nat(_)
+            | Request::Network(_)
+            | Request::Limit(_) => ATTACH_DEADLINE,
+            Request::Service(ServiceRequest::Attach(_)) => ATTACH_DEADLINE,
             _ => REQUEST_DEADLINE,
         };
         let reply = match timeout(deadline, backend.handle(caller, request)).await {

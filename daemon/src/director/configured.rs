@@ -8,8 +8,8 @@ use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
-    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_EDGE, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS,
-    FEATURE_TRACE, FEATURE_UNFINISHED_UDP,
+    FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_LABEL_REQUESTS, FEATURE_ON_FAIL,
+    FEATURE_PATHS, FEATURE_PODS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_UNFINISHED_UDP,
 };
 
 use crate::host_facts::HostFacts;
@@ -67,6 +67,8 @@ pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr
             | FEATURE_LABEL_REQUESTS
             | FEATURE_PODS
             | FEATURE_EDGE
+            | FEATURE_DOCUMENTS
+            | FEATURE_SHARING
             | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
         software: crate::release::software(),
         prefixes: config.node.prefixes.clone(),

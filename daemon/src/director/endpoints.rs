@@ -14,7 +14,7 @@ use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::Datagram;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
-use overlay_routing::gossip::{DataPath, Gossip, GossipError, MemberView, OwnHost, ReflexiveUse};
+use overlay_routing::gossip::{DataPath, Gossip, GossipError, MemberView, OwnHost, ReflexiveUse, is_private};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
 use tokio::sync::Notify;
@@ -93,6 +93,15 @@ impl Director {
             match uplinks.addresses(&used, &config.overlay.trusted_underlay, &ours(&config)).await {
                 Ok(found) => self.underlay.found = found,
                 Err(error) => tracing::warn!(cause = %error, "own addresses could not be listed"),
+            }
+            // Where the configuration says how hosts meet, nothing is guessed.
+            let is_open = config.node.endpoints.is_empty() && config.overlay.trusted_underlay.is_empty();
+            let private: BTreeSet<IpAddr> =
+                self.underlay.found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
+            if private.is_empty() {
+                self.gossip.set_links(Vec::new());
+            } else if let Ok(links) = uplinks.networks(&private, &ours(&config)).await {
+                self.gossip.set_links(links);
             }
         }
         let now = Instant::now();

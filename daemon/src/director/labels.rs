@@ -1,9 +1,11 @@
 //! Labels of containers: publishing those of this host, and getting those of others when packets wait for them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
 use overlay_wire::PeerIndex;
+use overlay_wire::policy::{PolicySet, Selector};
 
 use super::Director;
 use overlay_forwarder::peers::PeerKind;
@@ -12,14 +14,11 @@ impl Director {
     /// Publishes the labels that the plumbing has; in force on this host when it returns, but for what the kernel filters:
     /// which policy of those that the plumbing was given has them, unless it could not be given.
     pub(super) fn publish_labels(&mut self) -> Option<u64> {
-        self.labels_published = self.parts.plumbing.labels().borrow().clone();
-        self.gossip.await_labels(&self.labels_published.awaited);
-        let left_out = self.gossip.publish_labels(&self.labels_published.known, Instant::now());
-        let before = std::mem::replace(&mut self.labels_left_out, left_out);
-        if left_out > before {
-            let message =
-                format!("{left_out} addresses of containers do not fit: rules about labels deny them elsewhere");
-            self.parts.events.warn("labels-full", None, message);
+        let labels = self.parts.plumbing.labels().borrow().clone();
+        if labels != self.labels_published {
+            self.gossip.await_labels(&labels.awaited);
+            self.gossip.publish_labels(&labels.known, Instant::now());
+            self.labels_published = labels;
         }
         self.stale.outdated.gates = true;
         // Changed labels have everything built anew.
@@ -64,6 +63,13 @@ impl Director {
             }
         }
         self.transmit();
+    }
+
+    /// Tells gossip which labels the rules in force name.
+    pub(super) fn prefer_labels(&mut self, policy: &PolicySet) {
+        let selectors = policy.rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
+        let keys = selectors.filter_map(|it| if let Selector::Label { key, .. } = it { Some(key) } else { None });
+        self.gossip.prefer_labels(keys.collect::<BTreeSet<_>>().into_iter().cloned().collect(), Instant::now());
     }
 
     fn rules_name_labels(&self) -> bool {

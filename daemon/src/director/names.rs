@@ -9,6 +9,7 @@ use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
 
 use super::Director;
+use super::services::is_restarting;
 use crate::host_facts::host_addresses;
 
 /// Whether an event may change what is known by name.
@@ -30,7 +31,7 @@ impl Director {
     pub(super) fn publish_names(&mut self) {
         let names = self.parts.plumbing.names().borrow().clone();
         self.gossip.publish_names(&names, Instant::now());
-        self.rebuild_zone();
+        self.stale.outdated.zone = true;
     }
 
     /// Builds the zone that the server of names answers from.
@@ -50,18 +51,24 @@ impl Director {
         linked(&self.parts.plumbing.residents().borrow()).for_each(|addresses| zone.add_linked(&addresses));
         zone.add_host(&config.node.name, &self.parts.host_facts.addresses);
         let published = self.gossip.names();
-        for member in self.gossip.members() {
+        let (members, now) = (self.gossip.members(), Instant::now());
+        let own = self.parts.plumbing.names();
+        // What cannot be reached is not named, so that another container of the name is found.
+        let reachable = || members.iter().filter(|it| it.state.is_reachable()).filter_map(|it| published.get(&it.host));
+        reachable().flatten().for_each(|(name, addresses)| zone.add_container(name, addresses));
+        for member in &members {
             if let Some(record) = &member.host_record {
                 zone.add_host(&member.name, &host_addresses(&record.prefixes));
             }
-            // What cannot be reached is not named, so that another container of the name is found.
-            if member.state.is_reachable()
-                && let Some(names) = published.get(&member.host)
+            // A client would remember that a name does not exist for longer than a restart takes.
+            for (name, addresses) in
+                published.get(&member.host).filter(|_| is_restarting(member, now)).into_iter().flatten()
             {
-                names.iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
+                if !own.borrow().contains_key(name) && !reachable().any(|names| names.contains_key(name)) {
+                    zone.add_container(name, addresses);
+                }
             }
         }
-        let own = self.parts.plumbing.names();
         own.borrow().iter().for_each(|(name, addresses)| zone.add_container(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
         zone.set_services(

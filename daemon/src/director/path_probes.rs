@@ -9,10 +9,11 @@ use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe::{self, DataState};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_routing::gossip::MemberView;
+use overlay_wire::Prefix;
 
 use crate::director::DirectorParts;
 use crate::health::events::EventLog;
-use crate::host_facts::{HostFacts, host_address};
+use crate::host_facts::HostFacts;
 use crate::packet_path::PacketPath;
 
 /// The shortest pause between two checks of one path.
@@ -98,7 +99,7 @@ impl<'a> Path<'a> {
 
 /// An address of this host and one of the member that an echo can pass between.
 pub(super) fn echo_ends(host_facts: &HostFacts, member: &MemberView) -> Option<(IpAddr, IpAddr)> {
-    member.host_record.as_ref()?.prefixes.iter().map(host_address).find_map(|to| {
+    member.host_record.as_ref()?.prefixes.iter().map(Prefix::host_address).find_map(|to| {
         let from = host_facts.addresses.iter().find(|from| from.is_ipv4() == to.is_ipv4())?;
         Some((*from, to))
     })

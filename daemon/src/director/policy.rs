@@ -208,12 +208,7 @@ impl Director {
 
     fn publish_policy(&mut self, document: &PolicyDocument) -> Result<(u64, [u8; 32]), ApiError> {
         let text = document.emit().map_err(|error| {
-            let next = match &document.trial {
-                Some(_) => {
-                    "shorten the rules, or apply them without --confirm: a trial carries the rules before it too"
-                }
-                None => "shorten the rules: a prefix or a port list in one rule says what many rules do",
-            };
+            let next = "shorten the rules: a prefix or a port list in one rule says what many rules do";
             ApiError::new(Code::Invalid, "the policy is too long for the whole cluster", error.to_string(), next)
         })?;
         let revision = self.gossip.next_policy_revision(Instant::now());
@@ -280,7 +275,9 @@ impl Director {
                 return Err(ApiError::new(
                     Code::NotFound,
                     format!("revision {revision} of the policy is not known here"),
-                    format!("a host keeps the last {HISTORY} that it got; this one has: {known}"),
+                    format!(
+                        "a host keeps the last {HISTORY} that it got, and fewer if they are very long; this one has: {known}"
+                    ),
                     "roll back to one of these, to 0 for no policy of the cluster, or apply a file",
                 ));
             }

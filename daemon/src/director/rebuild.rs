@@ -34,7 +34,6 @@ use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use crate::director::{DirectorParts, flannel};
 use crate::gossip_view::{Gateways, HostKind, announced_in_use};
-use crate::host_facts::host_address;
 use crate::peer_table::PeerTable;
 
 /// MTU assumed while a peer's address is not known.
@@ -172,7 +171,7 @@ impl Builder<'_> {
                 Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
                 None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
             }
-            self.hosts.extend(record.prefixes.iter().map(|prefix| (host_address(prefix), peer.index)));
+            self.hosts.extend(record.prefixes.iter().map(|prefix| (prefix.host_address(), peer.index)));
         }
         let wanted = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
         let negotiation = Negotiation::with_member(view, wanted, route.map(|route| route.source), input.source);
@@ -486,8 +485,12 @@ pub fn host_policy(config: &Config, policy: &PolicySet, known: Known<'_>, served
 }
 
 fn host_policy_of(config: &Config, policy: &PolicySet, names: &Names<'_>, served: &Served) -> HostPolicy {
-    let policy = HostPolicy::new(policy, names, &config.node.prefixes).with_served(served, names.networks);
-    if names.kind == HostKind::Node { policy.on_node(names.networks) } else { policy }
+    let policy = if names.kind == HostKind::Node {
+        HostPolicy::of_node(policy, names, &config.node.prefixes, names.networks)
+    } else {
+        HostPolicy::new(policy, names, &config.node.prefixes)
+    };
+    policy.with_served(served, names.networks)
 }
 
 /// What this host has kept about itself from its last run.

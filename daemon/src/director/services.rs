@@ -9,29 +9,32 @@ use std::time::{Duration, Instant};
 use overlay_config::Services;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_dataplane::service::ServiceTable;
+use overlay_dataplane::service::{MAX_BACKENDS, ServiceTable};
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
 use overlay_routing::gossip::{DEFINING_RIGHT, DownReason, GossipEvent, MemberView, ungranted_name};
 use overlay_services::Catalogue;
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices};
+use overlay_services::catalogue::Service;
 use overlay_wire::HostId;
 use overlay_wire::gossip::services::Place;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
-use overlay_wire::service::{Definition, Instance};
+use overlay_wire::service::{Definition, Instance, MAX_PORTS};
 
 use super::Director;
 use crate::clock::unix_ms;
 use crate::discovery::services::{Homeless, TableBuilder, TableInput, Unreachable};
 use crate::host_facts::host_addresses;
-use crate::problem_board::Reporter;
+use crate::problem_board::{Reporter, first_names};
 
 /// Changes within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);
 /// After its start a host takes what it does not know for something that it has not heard yet.
 const SETTLES_AFTER: Duration = Duration::from_secs(5);
 
+/// How long a member that has announced its stop is expected back. Its containers go on running during a restart.
+pub(super) const RESTART_TIME: Duration = Duration::from_secs(15);
 /// Members that are probed more often because they are late or lost, of each at most so many.
 pub(super) const MAX_LOST: usize = 64;
 
@@ -44,7 +47,8 @@ pub(crate) struct ServiceDriver {
     assembler: Assembler,
     /// When the catalogue is to be put together anew.
     pub(super) due: Option<Instant>,
-    left_out: usize,
+    /// The members that have just announced their stop.
+    pub(super) restarting: BTreeSet<String>,
     /// Members whose data path was lost.
     pub(super) lost: BTreeSet<HostId>,
 }
@@ -67,6 +71,11 @@ impl ServiceDriver {
     }
 }
 
+/// Whether a member has just announced its stop.
+pub(super) fn is_restarting(member: &MemberView, now: Instant) -> bool {
+    !member.state.is_reachable() && member.down_reason == Some(DownReason::Left) && now < member.since + RESTART_TIME
+}
+
 /// Whether an event may change the catalogue.
 pub(super) fn concerns(event: &GossipEvent) -> bool {
     match event {
@@ -75,6 +84,7 @@ pub(super) fn concerns(event: &GossipEvent) -> bool {
                 key.kind,
                 RecordKind::SERVICES
                     | RecordKind::DEFINITIONS
+                    | RecordKind::MORE_TAGS
                     | RecordKind::HOST
                     | RecordKind::CERTIFICATE
                     | RecordKind::REISSUED
@@ -117,16 +127,9 @@ impl Director {
         let place = self.own_place();
         let instances = self.own_instances();
         let all = instances.iter().map(|instance| (instance.id.clone(), instance.clone())).collect();
-        let mut left_out = self.gossip.publish_services(&all, now);
+        self.gossip.publish_services(&all, now);
         let (definitions, copies) = self.parts.service_state.registry.definitions();
-        left_out += self.gossip.publish_definitions(&place, &definitions, &copies, now);
-        if left_out > self.services.left_out {
-            let told = format!(
-                "{left_out} instances and services do not fit what this host may publish: others do not see them"
-            );
-            self.parts.events.warn("services-full", None, told);
-        }
-        self.services.left_out = left_out;
+        self.gossip.publish_definitions(&place, &definitions, &copies, now);
     }
 
     fn own_place(&self) -> Place {
@@ -192,6 +195,11 @@ impl Director {
         let members = self.gossip.members();
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.services.lost.retain(|host| known.contains(host));
+        let restarting: Vec<&MemberView> = members.iter().filter(|member| is_restarting(member, now)).collect();
+        restarting.iter().for_each(|member| self.services.wake_at(member.since + RESTART_TIME));
+        let restarting = restarting.iter().map(|member| member.name.clone()).collect();
+        self.stale.outdated.zone |=
+            std::mem::replace(&mut self.services.restarting, restarting) != self.services.restarting;
         let mut must_rebuild = self.follow_gateways(&members, &config);
         let ranges = self.kubernetes.free_ranges(&config);
         let before = parts.service_state.catalogue.load();
@@ -242,6 +250,8 @@ impl Director {
         let has_right = self.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
         let mut found = refused(&config.services, catalogue, has_right, granted);
         found.extend(self.kubernetes.range_problems(config, catalogue));
+        found.extend(too_large(catalogue));
+        found.extend(ports_left_out(catalogue));
         found.extend(parts.service_state.registry.homeless().into_iter().map(|homeless| without_container(&homeless)));
         found.extend(parts.service_state.registry.unreachable().into_iter().map(|(id, why)| unreachable(&id, why)));
         let known = parts.problem_board.set(Reporter::Services, found.clone());
@@ -282,6 +292,7 @@ impl Director {
             masks: &masks,
             bridged: &bridged,
             now_ms: shared.translator.now_ms(now),
+            restarting: &self.services.restarting,
             is_settled,
             has_flows: !shared.translator.is_empty(),
         });
@@ -336,6 +347,34 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
         });
     }
     problems
+}
+
+/// Services with more instances than the packet path balances.
+fn too_large(catalogue: &Catalogue) -> Option<Problem> {
+    let is_over = |service: &Service, ipv4| {
+        service.members.iter().filter(|it| it.instance.address.is_ipv4() == ipv4).nth(MAX_BACKENDS).is_some()
+    };
+    let large =
+        catalogue.services.values().filter(|it| !it.vips.is_empty() && (is_over(it, true) || is_over(it, false)));
+    let names = first_names(large.map(|service| service.name.to_string()));
+    (!names.is_empty()).then(|| Problem {
+        code: ProblemCode::ServiceTooLarge.into(),
+        what: format!("some instances of {names} get no connections"),
+        why: format!("a virtual address leads to at most {MAX_BACKENDS} instances"),
+        next: "split the service, or remove instances that have ended".to_owned(),
+    })
+}
+
+/// Services without a definition whose instances have more ports than a service may.
+fn ports_left_out(catalogue: &Catalogue) -> Option<Problem> {
+    let lacking = catalogue.services.values().filter(|it| !it.vips.is_empty() && it.lacks_ports());
+    let names = first_names(lacking.map(|service| service.name.to_string()));
+    (!names.is_empty()).then(|| Problem {
+        code: ProblemCode::PortsLeftOut.into(),
+        what: format!("some ports of the instances of {names} are closed at the virtual address"),
+        why: format!("a service that defines no ports takes the lowest {MAX_PORTS} of its instances"),
+        next: "define one port for all instances with `overlayctl service add NAME -p PORT`".to_owned(),
+    })
 }
 
 const WITHOUT_CONTAINER: &str = ProblemCode::InstanceWithoutContainer.name();

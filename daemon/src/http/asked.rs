@@ -144,7 +144,14 @@ mod tests {
         assert_eq!(question("index=0&wait=2s").unwrap().index, None);
         assert!(question("passing").unwrap().filter.passing && question("passing=True").unwrap().filter.passing);
         assert!(!question("passing=false").unwrap().filter.passing);
-        assert!(question("wait=100h").unwrap().wait <= MAX_WAIT + MAX_WAIT / 16);
+    }
+
+    #[test]
+    fn wait_above_ten_minutes_is_cut_before_the_jitter_is_added() {
+        let most = Duration::from_secs(600);
+        for text in ["wait=10m", "wait=11m", "wait=100h"] {
+            assert!((most..=most + most / 16).contains(&question(text).unwrap().wait), "{text}");
+        }
     }
 
     #[test]

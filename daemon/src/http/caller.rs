@@ -2,8 +2,8 @@
 //!
 //! On loopback we ask the kernel who owns the other socket; on the socket file the kernel reports the user directly. A
 //! change needs the same right as on the control socket. On loopback, a container that shares the host's network and
-//! user cannot be distinguished from a user of the host, so only services may be registered there. Containers with
-//! their own network are identified by their address, which the kernel prevents anyone else from using.
+//! user cannot be distinguished from a user of the host, so by default only services may be registered there.
+//! Containers with their own network are identified by their address, which the kernel prevents anyone else from using.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
@@ -47,25 +47,35 @@ pub(super) enum Client {
     },
 }
 
+/// The changes that an administrator may make over a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// Registering services.
+    Registration,
+    /// Every change.
+    All,
+}
+
 /// A user of this host.
 #[derive(Debug)]
 pub(super) struct User {
     /// How they came, where not by the socket file.
     loopback: Option<Loopback>,
     is_by_file: bool,
+    scope: Scope,
     /// What the user may do, once somebody asked: a connection belongs to one.
     right: OnceLock<Right>,
 }
 
 impl User {
     /// One who came over loopback.
-    pub(super) fn over(loopback: Loopback) -> Self {
-        Self { loopback: Some(loopback), is_by_file: false, right: OnceLock::new() }
+    pub(super) fn over(loopback: Loopback, scope: Scope) -> Self {
+        Self { loopback: Some(loopback), is_by_file: false, scope, right: OnceLock::new() }
     }
 
     /// One whose rights are known.
     pub(super) fn with(right: Right) -> Self {
-        Self { loopback: None, is_by_file: false, right: right.into() }
+        Self { loopback: None, is_by_file: false, scope: Scope::All, right: right.into() }
     }
 
     /// One who came by the socket file.
@@ -162,9 +172,9 @@ pub(super) fn may_change(request: &Request) -> Result<(), Refusal> {
     let message = "changes are made by root, the daemon's user and the group overlay-admin: add your user to the group \
                 (`groupadd --system overlay-admin` makes it), or ask an administrator";
     match request.extensions().get::<Arc<Client>>().map(|client| &**client) {
-        Some(Client::User(user)) if user.right() == Right::Change => match user.loopback {
-            Some(_) => may_change_over_loopback(request.uri().path()),
-            None => Ok(()),
+        Some(Client::User(user)) if user.right() == Right::Change => match user.scope {
+            Scope::Registration => may_change_over_loopback(request.uri().path()),
+            Scope::All => Ok(()),
         },
         Some(Client::Container { may_register, .. }) => guest::may_write(request.uri().path(), *may_register),
         _ => Err(Refusal::new(StatusCode::FORBIDDEN, message)),
@@ -178,7 +188,8 @@ fn may_change_over_loopback(path: &str) -> Result<(), Refusal> {
     }
     let message = format!(
         "over loopback services are registered, and nothing else is changed: a container with the host's network reaches it too. Ask \
-         at the socket file, `curl --unix-socket /run/overlay/http.sock http://localhost{path}`, or use overlayctl"
+         at the socket file, `curl --unix-socket /run/overlay/http.sock http://localhost{path}`, or use overlayctl. \
+         `services.changes_over_loopback = true` allows it here"
     );
     Err(Refusal::new(StatusCode::FORBIDDEN, message))
 }
@@ -255,6 +266,19 @@ mod tests {
             let refusal = may_change_over_loopback(closed).expect_err(closed);
             assert!(refusal.message.contains(&format!("http.sock http://localhost{closed}")), "{}", refusal.message);
         }
+    }
+
+    #[test]
+    fn setting_opens_loopback_to_administrators_only() {
+        let ask = |right: Right, scope| {
+            let mut request = Request::new(axum::body::Body::empty());
+            *request.uri_mut() = axum::http::Uri::from_static("/v1/overlay/policies");
+            request.extensions_mut().insert(Arc::new(Client::User(User { scope, ..User::with(right) })));
+            may_change(&request)
+        };
+        assert!(ask(Right::Change, Scope::All).is_ok() && ask(Right::Read, Scope::All).is_err());
+        let refusal = ask(Right::Change, Scope::Registration).expect_err("it is closed");
+        assert!(refusal.message.contains("services.changes_over_loopback"), "{}", refusal.message);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use overlay_config::ContainerAccess;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-use super::caller::{Client, Loopback, User};
+use super::caller::{Client, Loopback, Scope, User};
 use crate::control_socket::access::Right;
 use crate::control_socket::socket_file::SocketFile;
 use crate::control_socket::{Access, Caller};
@@ -20,7 +20,7 @@ use crate::http::HttpParts;
 #[derive(Debug)]
 pub(super) enum Entrance {
     /// Over loopback.
-    Loopback(TcpListener, Guests),
+    Loopback(TcpListener, Guests, Scope),
     /// By a file, which the kernel guards.
     File {
         /// The socket.
@@ -47,7 +47,7 @@ impl Entrance {
     /// The address by which this host is asked here.
     pub(super) fn local(&self) -> io::Result<IpAddr> {
         match self {
-            Self::Loopback(listener, _) | Self::Overlay(listener, ..) => Ok(listener.local_addr()?.ip()),
+            Self::Loopback(listener, ..) | Self::Overlay(listener, ..) => Ok(listener.local_addr()?.ip()),
             Self::File { .. } => Ok(Ipv4Addr::LOCALHOST.into()),
         }
     }
@@ -55,11 +55,11 @@ impl Entrance {
     /// Waits for the next connection; who is at its other end, and what must be kept while it lasts. Who has too many is hung up on.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Client, Option<Guest>)> {
         match self {
-            Self::Loopback(listener, users) => loop {
+            Self::Loopback(listener, users, scope) => loop {
                 let (stream, peer) = listener.accept().await?;
                 let loopback = Loopback::new(&stream, peer, stream.local_addr()?)?;
                 if let Ok(place) = place_of(users, loopback.user()) {
-                    return Ok((Stream::Tcp(stream), Client::User(User::over(loopback)), place));
+                    return Ok((Stream::Tcp(stream), Client::User(User::over(loopback, *scope)), place));
                 }
             },
             Self::File { listener, access, users, .. } => loop {
@@ -184,7 +184,7 @@ mod tests {
         };
         let held: Vec<Vec<Guest>> = (1..=3).map(all_of).collect();
         let count: usize = held.iter().map(Vec::len).sum();
-        assert!(count >= 3 * 500 && count < limits.connections / 2, "{count}");
+        assert!(count == 3 * 544 && count < limits.connections / 2, "{count}");
     }
 
     #[test]

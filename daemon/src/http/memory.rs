@@ -86,4 +86,12 @@ mod tests {
         drop(sent);
         assert!(memory.for_answer(one, other).is_some());
     }
+
+    #[test]
+    fn byte_beyond_128_mib_has_no_room() {
+        let memory = Memory::default();
+        let take = |(last, bytes): (u8, usize)| memory.for_body(Some([10, 42, 1, last].into()), bytes);
+        let held = [(4, (128 << 20) - 1), (5, 1), (6, 1)].map(take);
+        assert_eq!(held.each_ref().map(Option::is_some), [true, true, false]);
+    }
 }

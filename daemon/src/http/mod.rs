@@ -242,7 +242,9 @@ impl Sockets {
     fn entrances(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<Entrance>> {
         let guests = Guests::new(Limits::few().of_one());
         let users = Guests::new(Limits::default().of_user());
-        let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users)];
+        let is_open = parts.settings.config.load().services.changes_over_loopback;
+        let scope = if is_open { caller::Scope::All } else { caller::Scope::Registration };
+        let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
         if let Some((listener, file)) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
             let (access, users) =

@@ -60,8 +60,13 @@ impl Limits {
     /// Where others than programs on loopback come in: by the file, and at an overlay address of each family. All three together have no
     /// more than half of the descriptors that those leave.
     pub(super) fn few() -> Self {
-        let usual = Self::default();
-        let left = files() - usual.connections;
+        Self::few_within(files())
+    }
+
+    /// [`Self::few`] for a process that may have this many descriptors.
+    pub(super) fn few_within(files: usize) -> Self {
+        let usual = Self::within(files);
+        let left = files - usual.connections;
         Self { connections: (usual.connections / 4).min(left / 6).max(1), ..usual }
     }
 
@@ -74,16 +79,21 @@ impl Limits {
     pub(super) fn of_one(self) -> usize {
         (self.connections / 8).max(8)
     }
+
+    /// The limits on loopback for a process that may have this many descriptors.
+    pub(super) fn within(files: usize) -> Self {
+        Self {
+            // The rest of the daemon needs descriptors too.
+            connections: (MAX_WAITING + SPARE).min(files - files / 8),
+            head: Duration::from_secs(75),
+            answer: Duration::from_secs(30),
+        }
+    }
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            // The rest of the daemon needs descriptors too.
-            connections: (MAX_WAITING + SPARE).min(files() - files() / 8),
-            head: Duration::from_secs(75),
-            answer: Duration::from_secs(30),
-        }
+        Self::within(files())
     }
 }
 

@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use super::caller::Scope;
 use super::entrance::{Entrance, Guests};
 use super::memory::Memory;
 use super::server::{Limits, Server, guarded};
@@ -47,7 +48,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFig
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = watch::channel(false);
         let server = Server {
-            entrance: Entrance::Loopback(listener, Guests::new(usize::MAX)),
+            entrance: Entrance::Loopback(listener, Guests::new(usize::MAX), Scope::Registration),
             limits,
             figures: Arc::clone(&figures),
         };
@@ -165,6 +166,9 @@ fn large_answer_in_memory_leaves_no_room_for_another() {
         stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
         stream.read_u8().await.expect("it begins");
         assert_eq!(status(address, &request("GET /large", OURS, "")).await, "429");
+        // Only bodies above 16 KiB need room.
+        assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(16 * 1024))).await, "200");
+        assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(16 * 1024 + 1))).await, "429");
     });
 }
 
@@ -232,5 +236,45 @@ fn request_ends_with_its_client() {
         tokio::time::timeout(PATIENCE, until(1)).await.expect("it waits");
         drop(stream);
         tokio::time::timeout(PATIENCE, until(0)).await.expect("its place is free again");
+    });
+}
+
+#[test]
+fn default_timeouts_are_those_of_the_manual() {
+    let Limits { head, answer, .. } = Limits::default();
+    assert_eq!([head, answer], [75, 30].map(Duration::from_secs));
+}
+
+#[test]
+fn connections_are_those_of_the_manual_with_43_520_files_and_fewer_below() {
+    let connections = |files| [Limits::within(files), Limits::few_within(files)].map(|limits| limits.connections);
+    assert_eq!([1 << 20, 43_520, 43_519].map(connections), [[17_408, 4352], [17_408, 4352], [17_408, 4351]]);
+}
+
+#[test]
+fn connection_beyond_the_limit_is_served_when_another_ends() {
+    with_server(Limits { connections: 2, head: NEVER, ..Limits::default() }, async |address, figures| {
+        let mut held = Vec::new();
+        for _ in 0..3 {
+            let mut stream = TcpStream::connect(address).await.expect("it listens");
+            stream.write_all(request("GET /never", OURS, "").as_bytes()).await.expect("written");
+            held.push(stream);
+        }
+        let asked = request("GET /page", OURS, "");
+        let mut fourth = std::pin::pin!(status(address, &asked));
+        let watch = async {
+            for _ in 0..1000 {
+                tokio::task::yield_now().await;
+            }
+            while figures.waiting() < 2 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            answer = &mut fourth => panic!("{answer} beyond the limit"),
+            () = watch => assert_eq!(figures.waiting(), 2),
+        }
+        held.drain(..2);
+        assert_eq!(tokio::time::timeout(PATIENCE, fourth).await.expect("an answer"), "200");
     });
 }

@@ -10,7 +10,7 @@ use overlay_forwarder::underlay::refusal::is_refused;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::{probe, sizes, worker};
 use overlay_routing::gossip::MemberView;
-use overlay_wire::{Encapsulation, HostId, PeerIndex};
+use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
 use rand_core::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,7 +20,7 @@ use crate::asking::{MemberAnswer, Question};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::gossip_view::GossipView;
 use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
-use crate::host_facts::{HostFacts, host_address};
+use crate::host_facts::HostFacts;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
 use crate::requests::peers::PeerReport;
@@ -127,7 +127,10 @@ impl Prober {
             no_path: view.as_ref().filter(|view| !view.state.is_reachable()).map(|view| {
                 let (own, mark) =
                     (OwnSide::of(self.gossip_view.view.load().is_behind_nat), config.plumbing.mark_socket);
-                no_path::explain(view, own, config.overlay.listen_port, |all| are_private_elsewhere(all, mark))
+                let addresses = self.gossip_view.own_endpoints.load();
+                no_path::explain(view, (own, &addresses), config.overlay.listen_port, |all| {
+                    are_private_elsewhere(all, mark)
+                })
             }),
             udp,
             data: targets.iter().zip(&data).map(carried).collect(),
@@ -397,7 +400,7 @@ fn targets(host_facts: &HostFacts, view: &MemberView, encapsulation: Encapsulati
     let prefixes = view.host_record.iter().flat_map(|record| &record.prefixes);
     let own = |ipv4: bool| host_facts.addresses.iter().copied().find(|own| own.is_ipv4() == ipv4);
     let mut found: Vec<Target> = Vec::new();
-    for to in prefixes.map(host_address) {
+    for to in prefixes.map(Prefix::host_address) {
         let carrier = match (encapsulation, to.is_ipv4()) {
             (Encapsulation::Wireguard, _) => Carrier::Wireguard,
             (Encapsulation::Gre, _) => Carrier::Gre,

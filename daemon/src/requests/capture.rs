@@ -16,6 +16,7 @@ use overlay_forwarder::shared::SharedRef;
 use overlay_plumbing::PlumbingHandle;
 use overlay_wire::packet::Headers;
 
+use super::containers::{ContainerIndex, ContainerLookup};
 use super::pod_names::{Directory, NameIndex, Named};
 use super::{label_lookup, not_found};
 use crate::control_socket::Batches;
@@ -37,6 +38,8 @@ pub(crate) struct Reading {
     packet_path: Arc<PacketPath>,
     capture: Capture,
     index: NameIndex,
+    containers: Arc<ContainerLookup>,
+    container_index: ContainerIndex,
     /// The addresses whose labels were asked for.
     asked: HashSet<IpAddr>,
 }
@@ -44,6 +47,8 @@ pub(crate) struct Reading {
 /// Answers requests about captures.
 #[derive(Debug)]
 pub(crate) struct CaptureRequests {
+    /// Looks up containers.
+    pub(super) containers: Arc<ContainerLookup>,
     /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
@@ -84,15 +89,21 @@ impl CaptureRequests {
         if let Some(labels) = directory().unknown_pod(name) {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }
-        match directory().find(name)? {
+        let named = directory().find(name)?;
+        match named {
             Some(Named::Pod(addresses)) => Ok(addresses),
             Some(Named::Service { addresses, endpoints }) => Ok([addresses, endpoints].concat()),
-            None => Err(not_found("endpoint", name, "overlayctl endpoint list")),
+            None => {
+                let local = self.containers.local_addresses(name).await;
+                let found = if local.is_empty() { self.containers.cluster_addresses(name) } else { local };
+                if found.is_empty() { Err(not_found("endpoint", name, "overlayctl endpoint list")) } else { Ok(found) }
+            }
         }
     }
 
     pub(super) async fn begin_capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
         let choice = self.choice_of(request).await?;
+        let container_index = self.containers.index().await;
         let captures = &self.packet_path.shared.captures;
         if request.back_ms.is_some() && !captures.keeps() {
             return Err(ApiError::new(
@@ -129,6 +140,8 @@ impl CaptureRequests {
             packet_path: self.packet_path.clone(),
             capture,
             index,
+            containers: Arc::clone(&self.containers),
+            container_index,
         })
     }
 }
@@ -151,10 +164,14 @@ impl Batches for Reading {
     async fn next(&mut self) -> Captured {
         self.capture.tap.arrived().await;
         tokio::time::sleep(GATHER).await;
+        self.containers.refresh(&mut self.container_index).await;
         let (packets, lost) = self.capture.tap.take(BATCH_BYTES);
         self.ask_for_labels(&packets);
         self.index.refresh(Directory::current(&self.gossip_view, &self.packet_path));
-        let packets = packets.iter().map(|packet| shown(&self.packet_path.shared, &self.index, packet)).collect();
+        let packets = packets
+            .iter()
+            .map(|packet| shown(&self.packet_path.shared, &self.index, &self.container_index, packet))
+            .collect();
         Captured { packets, lost }
     }
 }
@@ -165,7 +182,7 @@ fn tuple_of(headers: &Headers) -> Tuple {
     Tuple { src: headers.src, dst: headers.dst, protocol: headers.protocol, src_port, dst_port }
 }
 
-fn shown(shared: &SharedRef, index: &NameIndex, packet: &Packet) -> CapturedPacket {
+fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, packet: &Packet) -> CapturedPacket {
     let snapshot = shared.snapshot.load();
     let tables = &snapshot.tables;
     let name = |peer| tables.peer_name(Route::Peer(peer));
@@ -180,6 +197,8 @@ fn shown(shared: &SharedRef, index: &NameIndex, packet: &Packet) -> CapturedPack
     };
     // A rule has a number and a text for one revision only.
     let decision = packet.notes.decision.filter(|_| packet.revision == tables.revision);
+    let tuple = packet.headers.as_ref().map(tuple_of);
+    let names = tuple.as_ref().map(|tuple| index.names(tuple)).unwrap_or_default();
     CapturedPacket {
         at_us: packet.at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64),
         outbound: packet.origin == Origin::Tun,
@@ -191,6 +210,7 @@ fn shown(shared: &SharedRef, index: &NameIndex, packet: &Packet) -> CapturedPack
             .map(|(decision, headers)| trace::policy_words(tables, &tuple_of(headers), decision.by)),
         peer: peer_of(packet.origin, &packet.notes).map(name),
         data: STANDARD.encode(&packet.bytes),
-        names: packet.headers.as_ref().map(|headers| index.names(&tuple_of(headers))).unwrap_or_default(),
+        containers: tuple.as_ref().map(|tuple| containers.ends(tuple, &names)).unwrap_or_default(),
+        names,
     }
 }

@@ -256,3 +256,14 @@ impl ClusterPolicyRequests {
         problems
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trial_under_five_seconds_or_over_a_day_is_refused() {
+        let accepted = [4, 5, 86_400, 86_401].map(|seconds| check_trial(Some(seconds)).is_ok());
+        assert_eq!(accepted, [false, true, true, false]);
+    }
+}

@@ -124,7 +124,10 @@ impl Examiner {
         let is_news = |problem: &Problem| !ASKED_FOR.contains(&problem.code.as_str());
         let of_peers = self.peer_report.peers().into_iter().flat_map(|peer| peer.problems);
         let keys = of_peers.filter(|problem| problem.code == PRESHARED_KEY);
-        let problems = self.status_report.all_problems().into_iter().filter(is_news).chain(keys);
+        let (problems, mut worked_around) = self.status_report.problems_and_fallbacks();
+        let of_packet_path = fallbacks::all(&self.packet_path);
+        worked_around.retain(|fallback| of_packet_path.iter().all(|shown| shown.code != fallback.code));
+        let problems = problems.into_iter().filter(is_news).chain(keys);
         let finding = |problem: Problem| Finding {
             check: "status".to_owned(),
             status: FindingStatus::Bad,
@@ -132,7 +135,8 @@ impl Examiner {
             fix: Some(problem.next),
             undo: None,
         };
-        problems.map(finding).collect()
+        let note = |fallback| Finding { status: FindingStatus::Ok, fix: None, ..finding(fallback) };
+        problems.map(finding).chain(worked_around.into_iter().map(note)).collect()
     }
 
     /// What the largest encapsulation in use adds to a packet, by the peers whose addresses are known.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use overlay_control::api::{EndpointRequest, LabelChange, Response};
 use overlay_control::{ApiError, Code};
-use overlay_plumbing::lease::{Lease, LeaseState};
+use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_wire::gossip::NetworkEntry;
 
-use super::done;
+use super::{containers, done};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
 use crate::gossip_view::{GossipView, HostKind};
@@ -167,8 +167,6 @@ impl EndpointRequests {
     }
 
     pub(super) async fn endpoint_list(&self) -> Result<Response, ApiError> {
-        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.map_err(|error| refused(&error))?;
-        let shown = leases.iter().filter(|lease| lease.state != LeaseState::Cooling).map(Lease::to_info);
-        Ok(Response::Endpoints(shown.collect()))
+        containers::endpoints(&self.plumbing).await.map(Response::Endpoints).map_err(|error| refused(&error))
     }
 }

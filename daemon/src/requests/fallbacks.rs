@@ -11,9 +11,8 @@ use overlay_forwarder::snapshot::{PathPeer, Sending, Snapshot};
 use overlay_wire::Encapsulation;
 
 use crate::packet_path::PacketPath;
+use crate::problem_board::first_names as list;
 
-/// Peers that a message names; the rest are counted.
-const NAMED: usize = 3;
 const PATH_MTU: &str = ProblemCode::PathMtu.name();
 
 /// Every fault that is worked around right now.
@@ -125,13 +124,6 @@ fn runs_spoiled(names: Vec<&str>) -> Problem {
             .to_owned(),
         next: "update the kernel or the card's driver; Linux 7.0 to 7.1.4 are known for this".to_owned(),
     }
-}
-
-fn list(mut names: Vec<&str>) -> String {
-    names.sort_unstable();
-    let more = names.len().saturating_sub(NAMED);
-    let shown = names[..names.len() - more].join(", ");
-    if more == 0 { shown } else { format!("{shown} and {more} more") }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use overlay_control::api::{Flow, FlowSelector as RequestedSelector, Response};
 use overlay_dataplane::{FlowSelector, FlowSnapshot};
 use overlay_wire::packet::protocol;
 
+use super::containers::{ContainerIndex, ContainerLookup};
 use super::label_lookup;
 use super::pod_names::{Directory, NameIndex};
 use crate::director_handle::DirectorHandle;
@@ -18,6 +19,8 @@ use crate::packet_path::PacketPath;
 /// Answers requests about flows.
 #[derive(Debug)]
 pub(crate) struct FlowRequests {
+    /// Looks up containers.
+    pub(super) containers: Arc<ContainerLookup>,
     /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
     /// What gossip last reported.
@@ -47,11 +50,13 @@ impl FlowRequests {
         flows.truncate(limit);
         let addresses = flows.iter().flat_map(|flow| [flow.tuple.src, flow.tuple.dst]).collect();
         label_lookup::fetch(&self.director, &self.gossip_view, addresses).await;
+        let containers = self.containers.index().await;
         let snapshot = self.packet_path.shared.snapshot.load();
         let name =
             |flow: &FlowSnapshot| flow.peer.and_then(|peer| snapshot.tables.peer(peer)).map(|peer| peer.name.clone());
         let index = Directory::current(&self.gossip_view, &self.packet_path).index();
-        Ok(Response::Flows { flows: flows.iter().map(|flow| shown(flow, name(flow), &index)).collect(), more })
+        let flows = flows.iter().map(|flow| shown(flow, name(flow), &index, &containers)).collect();
+        Ok(Response::Flows { flows, more })
     }
 
     pub(super) fn flow_kill(&self, asked: &RequestedSelector) -> Result<Response, ApiError> {
@@ -63,12 +68,13 @@ impl FlowRequests {
 /// Flows listed at most with one request; an answer stays far below the size of a reply.
 const MAX_LISTED: usize = 2000;
 
-fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex) -> Flow {
+fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex, containers: &ContainerIndex) -> Flow {
     let tuple = &flow.tuple;
     let has_ports = protocol::has_ports(tuple.protocol);
     let end = |address: IpAddr, port: u16| {
         if has_ports { SocketAddr::new(address, port).to_string() } else { address.to_string() }
     };
+    let names = index.names(tuple);
     Flow {
         protocol: match tuple.protocol {
             protocol::ICMP => "icmp".to_owned(),
@@ -88,6 +94,7 @@ fn shown(flow: &FlowSnapshot, peer: Option<String>, index: &NameIndex) -> Flow {
         reply_bytes: flow.reply.bytes,
         idle_ms: flow.idle.as_millis() as u64,
         in_kernel: flow.is_in_kernel,
-        names: index.names(tuple),
+        containers: containers.ends(tuple, &names),
+        names,
     }
 }

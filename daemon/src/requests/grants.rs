@@ -8,6 +8,7 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{GrantRefusal, Taken, grants_after};
 use overlay_routing::ownership::Owner;
 use overlay_routing::rib::{Claim, Refusal};
+use overlay_wire::gossip::body::FEATURE_SHARING;
 use overlay_wire::membership::{Certificate, GrantAction, Regrant, Rights};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::oneshot;
@@ -34,6 +35,9 @@ impl MembershipRequests {
             let held = self.member_state.certificate_of(member, &self.gossip_view).ok_or_else(unknown)?.certificate;
             if !self.would_change(&held, prefix, action).map_err(|why| refused(prefix, &held.name, action, &why))? {
                 return Ok(done(attempt > 0, self.outcome(member, &held.name, prefix, action)));
+            }
+            if action == GrantAction::Give {
+                self.check_second_gateway(member, prefix)?;
             }
             if attempt < ATTEMPTS.0 {
                 self.request(Regrant { member, serial: held.serial, prefix, action }, attempt).await?;
@@ -87,6 +91,33 @@ impl MembershipRequests {
                 .to_owned(),
         });
         ungranted.chain(shadowed).collect()
+    }
+
+    /// The members other than `member` that hold a grant of this very prefix.
+    fn other_gateways(&self, member: HostId, prefix: Prefix) -> Vec<(HostId, String)> {
+        let (view, own) = (self.gossip_view.view.load(), self.member_state.certificate());
+        let members = view.members.iter().filter_map(|it| Some((it.host, it.authority.certificate()?)));
+        let all = members.chain(own.as_ref().map(|own| (self.host_facts.id, own)));
+        let holders =
+            all.filter(|(host, it)| *host != member && it.certificate.grants.iter().any(|it| it.prefix() == prefix));
+        holders.map(|(host, it)| (host, it.certificate.name.clone())).collect()
+    }
+
+    /// Refuses a second gateway if one of the gateways has an older release, which would give the network up.
+    fn check_second_gateway(&self, member: HostId, prefix: Prefix) -> Result<(), ApiError> {
+        let others = self.other_gateways(member, prefix);
+        let is_gateway =
+            |host| !others.is_empty() && (host == member || others.iter().any(|(other, _)| *other == host));
+        let view = self.gossip_view.view.load();
+        let Some(old) = view.members.iter().find(|it| is_gateway(it.host) && it.lacks(FEATURE_SHARING)) else {
+            return Ok(());
+        };
+        Err(ApiError::new(
+            Code::Conflict,
+            format!("{prefix} cannot have a second gateway yet"),
+            format!("{} runs a release before 0.3.0", old.name),
+            "upgrade overlayd there",
+        ))
     }
 
     fn may_grant(&self) -> Result<(), ApiError> {
@@ -155,7 +186,11 @@ impl MembershipRequests {
             GrantAction::End => ("may no longer announce", announced.map(|claim| format!("rm {}", claim.prefix))),
         };
         let next = next.map(|words| format!("next: `overlayctl route {words}` on {name}"));
-        [format!("{name} {said} {prefix}")].into_iter().chain(next).collect()
+        let others = self.other_gateways(member, prefix).into_iter().filter(|_| action == GrantAction::Give);
+        let shared = others.map(|(_, other)| {
+            format!("{other} has this grant too, so both must be in the same network; one stands by for the other")
+        });
+        [format!("{name} {said} {prefix}")].into_iter().chain(shared).chain(next).collect()
     }
 }
 
@@ -174,9 +209,12 @@ fn refused(prefix: Prefix, name: &str, action: GrantAction, why: &GrantRefusal) 
         GrantRefusal::DefaultRoute | GrantRefusal::Reserved | GrantRefusal::Overlay(_) => {
             (Code::Invalid, "name a network behind the host, such as 192.168.7.0/24".to_owned())
         }
-        GrantRefusal::Held { prefix, member } => {
-            (Code::Conflict, format!("end that grant first: `overlayctl route revoke {prefix} {member}`"))
-        }
+        GrantRefusal::Held { prefix, member } => (
+            Code::Conflict,
+            format!(
+                "for a second gateway, grant {prefix} itself; otherwise end that grant first: `overlayctl route revoke {prefix} {member}`"
+            ),
+        ),
         GrantRefusal::Partly(whole) => {
             (Code::Conflict, format!("run `overlayctl route revoke {whole} {name}`, then grant what should stay"))
         }

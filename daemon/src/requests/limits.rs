@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use overlay_control::api::{LimitRate, LimitRequest, Response};
+use overlay_control::api::{EndpointInfo, LimitRate, LimitRequest, Response};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::{MAX_RATE, MIN_RATE};
 use overlay_plumbing::PlumbingHandle;
-use overlay_plumbing::lease::LeaseState;
 use overlay_wire::Prefix;
 
+use super::containers::ContainerLookup;
 use super::{done, not_found};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::limits::{Limits, MAX_LIMITS, Target};
@@ -23,6 +23,8 @@ const MAX_BURST: u64 = 1 << 32;
 /// Answers requests about limits.
 #[derive(Debug)]
 pub(crate) struct LimitRequests {
+    /// Looks up containers.
+    pub(super) containers: Arc<ContainerLookup>,
     /// The way to the director.
     pub(super) director: Arc<DirectorHandle>,
     /// Limits on rates.
@@ -41,15 +43,23 @@ impl LimitRequests {
                 Ok(Response::Limits(self.limits.list()))
             }
             LimitRequest::Set { selector, from, to } => self.limit_set(&selector, from, to).await,
-            LimitRequest::Remove { selector } => {
-                let removed = self.limits.remove(&selector).map_err(not_saved)?;
-                if !removed {
-                    return Err(not_found("limit", &selector, "overlayctl limit list"));
-                }
-                self.rebuild().await;
-                Ok(done(true, vec![format!("{selector} is not limited any more")]))
+            LimitRequest::Remove { selector } => self.limit_remove(&selector).await,
+        }
+    }
+
+    async fn limit_remove(&self, selector: &str) -> Result<Response, ApiError> {
+        let mut removed = self.limits.remove(selector).map_err(not_saved)?;
+        if !removed {
+            let links = self.containers.local(selector).await.one()?;
+            for link in links {
+                removed |= self.limits.remove(&link.name).map_err(not_saved)?;
             }
         }
+        if !removed {
+            return Err(not_found("limit", selector, "overlayctl limit list"));
+        }
+        self.rebuild().await;
+        Ok(done(true, vec![format!("{selector} is not limited any more")]))
     }
 
     async fn limit_set(
@@ -63,41 +73,54 @@ impl LimitRequests {
         if given.count() == 0 {
             return Err(invalid("no rate is given", "there is nothing to set", "give --rate or --pps"));
         }
-        let target = self.limit_target(selector).await?;
-        match self.limits.set(selector, target, from, to).map_err(not_saved)? {
-            None => Err(ApiError::new(
-                Code::Busy,
-                format!("{MAX_LIMITS} limits are set"),
-                "that is as many as the daemon allows",
-                "take some away with `overlayctl limit rm`",
-            )),
-            Some(false) => Ok(done(false, Vec::new())),
-            Some(true) => {
-                self.rebuild().await;
-                Ok(done(true, vec![format!("{selector} is limited")]))
-            }
+        let targets = self.limit_targets(selector).await?;
+        let note = match targets.len() {
+            1 => format!("{selector} is limited"),
+            links => format!("{selector} is limited on each of its {links} links"),
+        };
+        let mut changed = false;
+        let outcome = targets.into_iter().try_for_each(|(name, target)| -> Result<(), ApiError> {
+            changed |= self.limits.set(&name, target, from, to).map_err(not_saved)?.ok_or_else(too_many)?;
+            Ok(())
+        });
+        // The limits that were saved before a failure must be in force too.
+        if changed {
+            self.rebuild().await;
         }
+        outcome?;
+        Ok(done(changed, if changed { vec![note] } else { Vec::new() }))
     }
 
-    async fn limit_target(&self, selector: &str) -> Result<Target, ApiError> {
+    /// Returns each target with the selector that its limit is kept under.
+    ///
+    /// A container has one for each link, under the endpoint's name, so that all its names lead to the same limits.
+    async fn limit_targets(&self, selector: &str) -> Result<Vec<(String, Target)>, ApiError> {
         if let Some(name) = selector.strip_prefix("peer:") {
-            return super::peer_named(&self.packet_path, name).map(|_| Target::Peer(name.to_owned()));
+            super::peer_named(&self.packet_path, name)?;
+            return Ok(vec![(selector.to_owned(), Target::Peer(name.to_owned()))]);
         }
         let address = selector.parse().map(Prefix::host);
         if let Some(prefix) = address.ok().or_else(|| selector.parse::<Prefix>().ok()) {
-            return Ok(Target::Prefix(prefix));
+            return Ok(vec![(selector.to_owned(), Target::Prefix(prefix))]);
         }
+        let links = self.containers.local(selector).await.one()?;
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
-        let lease = leases.into_iter().find(|lease| lease.name == selector && lease.state != LeaseState::Cooling);
-        let lease = lease.ok_or_else(|| not_found("endpoint", selector, "overlayctl endpoint list"))?;
-        let prefixes = lease.addresses.iter().copied().map(Prefix::host).collect();
-        Ok(Target::Container { lease: lease.id, prefixes })
+        let target = |link: EndpointInfo| {
+            let lease = leases.iter().find(|lease| lease.name == link.name)?;
+            let prefixes = lease.addresses.iter().copied().map(Prefix::host).collect();
+            Some((link.name, Target::Container { lease: lease.id, prefixes }))
+        };
+        let targets: Vec<(String, Target)> = links.into_iter().filter_map(target).collect();
+        if targets.is_empty() {
+            return Err(not_found("endpoint", selector, "overlayctl endpoint list"));
+        }
+        Ok(targets)
     }
 
     /// Takes away the limits of containers that are gone: their addresses may be given to others.
     pub(super) async fn prune_limits(&self) {
-        let Ok(leases) = self.plumbing.read(|plumber| plumber.endpoints()).await else { return };
-        match self.limits.prune(&leases) {
+        let residents = self.plumbing.residents().borrow().clone();
+        match self.limits.prune(|lease| residents.values().any(|resident| resident.lease == lease)) {
             Ok(false) => {}
             Ok(true) => self.rebuild().await,
             Err(error) => tracing::warn!(cause = %error, "the limit of a container that is gone stays for now"),
@@ -130,6 +153,15 @@ fn check(rate: &LimitRate) -> Result<(), ApiError> {
 
 fn invalid(what: &str, why: &str, next: &str) -> ApiError {
     ApiError::new(Code::Invalid, what, why, next)
+}
+
+fn too_many() -> ApiError {
+    ApiError::new(
+        Code::Busy,
+        format!("{MAX_LIMITS} limits are set"),
+        "that is as many as the daemon allows",
+        "take some away with `overlayctl limit rm`",
+    )
 }
 
 fn not_saved(error: StateError) -> ApiError {

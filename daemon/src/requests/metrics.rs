@@ -107,8 +107,12 @@ impl MetricsPage {
         let started = self.host_facts.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         page.put(Metric::DaemonStart, &[], started);
         page.put(Metric::DaemonReady, &[], if self.status_report.missing().is_empty() { 1.0 } else { 0.0 });
-        page.count(Metric::DaemonProblems, &[], self.status_report.all_problems().len() as u64);
-        page.count(Metric::DaemonFallbacks, &[], super::fallbacks::all(&self.packet_path).len() as u64);
+        for (kind, name, ..) in crate::director::shortfalls::SUBJECTS {
+            page.count(Metric::DaemonUnpublished, &[name], self.status_report.problem_board.unpublished(kind) as u64);
+        }
+        let (problems, fallbacks) = self.status_report.problems_and_fallbacks();
+        page.count(Metric::DaemonProblems, &[], problems.len() as u64);
+        page.count(Metric::DaemonFallbacks, &[], fallbacks.len() as u64);
         page.count(Metric::DaemonReloads, &["applied"], self.settings.reloads.applied.load(Relaxed));
         page.count(Metric::DaemonReloads, &["refused"], self.settings.reloads.refused.load(Relaxed));
         if let Some(certificate) = self.member_state.own_certificate.load().as_deref() {

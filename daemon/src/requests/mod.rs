@@ -5,11 +5,13 @@ mod ask;
 mod capture;
 mod change;
 mod cluster_policy;
+mod containers;
 mod custody;
 mod dns;
 mod doctor;
 mod edge;
 mod endpoints;
+mod engines;
 mod fallbacks;
 mod flows;
 mod grants;
@@ -43,7 +45,7 @@ mod wiring;
 
 use std::sync::Arc;
 
-use overlay_control::api::{CaptureRequest, Event, MembershipRequest, Request, Response};
+use overlay_control::api::{CaptureRequest, DnsRequest, Event, MembershipRequest, Request, Response};
 use overlay_control::{ApiError, Code};
 use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
@@ -59,6 +61,7 @@ use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
 use crate::requests::edge::EdgeRequests;
 use crate::requests::endpoints::EndpointRequests;
+use crate::requests::engines::EngineRequests;
 use crate::requests::flows::FlowRequests;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::limits::LimitRequests;
@@ -95,6 +98,8 @@ pub(crate) struct Api {
     pub(crate) edge_requests: Arc<EdgeRequests>,
     /// Answers requests about endpoints and their addresses.
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
+    /// Takes the reports of container engines.
+    pub(crate) engine_requests: Arc<EngineRequests>,
     /// Runs `doctor`.
     pub(crate) examiner: Arc<Examiner>,
     /// Answers requests about flows.
@@ -135,12 +140,8 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
-        // `overlay-kubernetes` asks all the time, and nobody did that by hand.
-        let is_routine = matches!(request, Request::Kubernetes(_) | Request::Membership(MembershipRequest::Custody(_)));
-        if request.is_change() && !is_routine {
-            tracing::info!(?caller, request = request_name(&request), "change asked for");
-        }
         if request.is_change() {
+            log_change(caller, &request);
             self.packet_path.offloader.take_over();
         }
         if matches!(request, Request::PeerList | Request::PeerShow { .. } | Request::FlowList { .. }) {
@@ -182,6 +183,7 @@ impl Backend for Api {
             Request::EndpointRemove { name } => self.endpoint_requests.endpoint_remove(&name).await,
             Request::EndpointLabel(change) => self.endpoint_requests.endpoint_label(change).await,
             Request::EndpointList => self.endpoint_requests.endpoint_list().await,
+            Request::Engine(report) => self.engine_requests.report(report).await,
             Request::AddressHold(wanted) => self.endpoint_requests.address_hold(wanted).await,
             Request::AddressRelease { owner, address } => self.endpoint_requests.address_release(owner, address).await,
             Request::AddressList => self.endpoint_requests.address_list().await,
@@ -223,6 +225,28 @@ impl Backend for Api {
     async fn capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
         tracing::info!(filter = %request.filter, "capture begins");
         self.captures.begin_capture(request).await
+    }
+}
+
+/// Logs who asked for a change.
+fn log_change(caller: Caller, request: &Request) {
+    let Caller { uid, pid, .. } = caller;
+    let is_routine = match request {
+        // `overlay-kubernetes` asks all the time, and nobody did that by hand.
+        Request::Kubernetes(_) | Request::Membership(MembershipRequest::Custody(_)) => return,
+        // Plugins repeat these for each container.
+        Request::EndpointPrepare(endpoint) => endpoint.owner.is_some(),
+        Request::AddressHold(_)
+        | Request::AddressRelease { .. }
+        | Request::Dns(DnsRequest::SetNames { .. })
+        | Request::EndpointCommit { .. }
+        | Request::Engine(_) => true,
+        _ => false,
+    };
+    if is_routine {
+        tracing::debug!(uid, pid, request = %request_name(request), "change asked for");
+    } else {
+        tracing::info!(uid, pid, request = %request_name(request), "change asked for");
     }
 }
 

@@ -186,10 +186,7 @@ impl NetworkRequests {
 
     /// Waits until every member that answers has what this host announced, for a while.
     pub(super) async fn members_aware(&self) {
-        let deadline = Instant::now() + AWARE_WITHIN;
-        while !self.gossip_view.view.load().unaware.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        wait_until_aware(|| self.gossip_view.view.load().unaware.is_empty()).await;
     }
 
     fn other_hosts(&self, name: &str) -> Vec<String> {
@@ -300,4 +297,23 @@ fn words(options: &NetworkOptions) -> String {
         words.push(format!("in {}", options.pool.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")));
     }
     words.join(" ")
+}
+
+async fn wait_until_aware(are_aware: impl Fn() -> bool) {
+    let deadline = Instant::now() + AWARE_WITHIN;
+    while !are_aware() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn member_that_never_learns_of_a_block_is_given_up_on_after_one_and_a_half_seconds() {
+        let began = Instant::now();
+        tokio::time::timeout(Duration::from_secs(60), wait_until_aware(|| false)).await.expect("the wait ends");
+        assert!(began.elapsed() >= Duration::from_millis(1500));
+    }
 }

@@ -38,15 +38,27 @@ fn is_between_nats(member: &MemberView, own: OwnSide) -> bool {
     theirs && own == OwnSide::BehindNat
 }
 
-/// Why nothing comes back from a member that was looked for, and what to do about it. `is_elsewhere` says whether addresses are all
-/// private ones of networks that this host is not connected to.
+/// Why nothing comes back from a member that was looked for, and what to do about it. `addresses` are this host's own. `is_elsewhere`
+/// says whether addresses are all private ones of networks that this host is not connected to.
 pub(super) fn explain(
     member: &MemberView,
-    own: OwnSide,
+    (own, addresses): (OwnSide, &[SocketAddr]),
     port: u16,
     is_elsewhere: impl Fn(&[SocketAddr]) -> bool,
 ) -> NoPath {
     let name = &member.name;
+    let theirs = member.host_record.as_ref().map_or(&member.candidates, |record| &record.endpoints);
+    let has_family = |of: &SocketAddr| addresses.iter().any(|own| own.is_ipv4() == of.is_ipv4());
+    if let Some(first) =
+        theirs.first().filter(|_| !addresses.is_empty() && !theirs.iter().chain(&member.candidates).any(has_family))
+    {
+        let (theirs, ours) = if first.is_ipv4() { ("IPv4", "IPv6") } else { ("IPv6", "IPv4") };
+        return NoPath {
+            why: format!("only {theirs} addresses of {name} are known, and this host has only {ours}"),
+            next: format!("give this host an {theirs} address, or {name} an {ours} address"),
+            cause: Cause::Families,
+        };
+    }
     if is_between_nats(member, own) {
         return NoPath {
             why: BOTH_BEHIND_NAT.to_owned(),
@@ -74,6 +86,16 @@ pub(super) fn explain(
                  `overlayctl config reload`, and open UDP {port}"
             ),
             cause: Cause::Elsewhere,
+        };
+    }
+    if member.state == MemberState::Degraded {
+        return NoPath {
+            why: format!("{why}; other members reach it, so the fault lies on the way between these two hosts"),
+            next: format!(
+                "look at the route and at filters that name one of the two addresses, here and on {name}: `traceroute -U -p {port} \
+                 ADDRESS`; where it has another address: `overlayctl peer set {name} endpoint=ADDRESS`"
+            ),
+            cause: Cause::Path,
         };
     }
     let next = format!(
@@ -148,8 +170,9 @@ mod tests {
         let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
         let candidates = vec![address("10.0.0.5:51821")];
         let member = MemberView { candidates, ..member(MemberState::Down, Instant::now()) };
-        let explained =
-            |member: &MemberView, is_elsewhere: bool| explain(member, OwnSide::BehindNat, 51821, |_| is_elsewhere);
+        let explained = |member: &MemberView, is_elsewhere: bool| {
+            explain(member, (OwnSide::BehindNat, &[]), 51821, |_| is_elsewhere)
+        };
         let (elsewhere, near) = (explained(&member, true), explained(&member, false));
         assert!(
             elsewhere.cause == Cause::Elsewhere && elsewhere.next.contains("node.endpoints there"),
@@ -159,6 +182,20 @@ mod tests {
         assert!(near.cause == Cause::Silence && near.next.contains("overlayctl doctor --peer h2"), "{near:?}");
         let heard = MemberView { last_heard: Some(Instant::now()), ..member };
         assert_eq!(explained(&heard, true), near, "a private network may be routed");
+    }
+
+    #[test]
+    fn member_of_the_other_family_or_that_others_reach_is_no_matter_of_the_firewall() {
+        let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
+        let explained = |state, own: &str| {
+            let member =
+                MemberView { candidates: vec![address("[2001:db8::2]:51821")], ..member(state, Instant::now()) };
+            explain(&member, (OwnSide::BehindNat, &[address(own)]), 51821, |_| false)
+        };
+        let families = explained(MemberState::Down, "192.0.2.1:51821");
+        assert!(families.cause == Cause::Families && families.next.contains("this host an IPv6"), "{families:?}");
+        assert_eq!(explained(MemberState::Degraded, "[2001:db8::1]:51821").cause, Cause::Path);
+        assert_eq!(explained(MemberState::Down, "[2001:db8::1]:51821").cause, Cause::Silence);
     }
 
     #[test]

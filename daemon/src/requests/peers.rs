@@ -76,7 +76,9 @@ impl PeerReport {
             let asked = config.encapsulation_with(&member.name);
             status.endpoints = member.candidates.iter().map(ToString::to_string).collect();
             let trusted = &config.overlay.trusted_underlay;
+            let addresses = self.gossip_view.own_endpoints.load();
             let here = Here {
+                addresses: &addresses,
                 port: config.overlay.listen_port,
                 mark: config.plumbing.mark_socket,
                 side: OwnSide::of(view.is_behind_nat),

@@ -12,7 +12,7 @@ use rand_core::RngCore;
 
 use super::not_found;
 use crate::gossip_view::GossipView;
-use crate::host_facts::{HostFacts, host_address, host_addresses};
+use crate::host_facts::{HostFacts, host_addresses};
 use crate::packet_path::PacketPath;
 use crate::requests::peers::PeerReport;
 use crate::settings::Settings;
@@ -56,7 +56,7 @@ impl PingRequests {
                 // A foreign peer has no address of its own: the first one behind it.
                 let behind = || {
                     let mut others = view.rib.best().filter(|claim| !matches!(claim.owner, Owner::Local));
-                    others.find(|claim| claim.name == target).map(|claim| host_address(&claim.prefix))
+                    others.find(|claim| claim.name == target).map(|claim| claim.prefix.host_address())
                 };
                 own.or_else(behind).ok_or_else(|| not_found("peer", target, "overlayctl peer list"))?
             }

@@ -15,7 +15,7 @@ use overlay_dataplane::service::{Backend, Frontend, ServiceTable};
 use overlay_forwarder::shared::Shared;
 use overlay_routing::identities::Identities;
 use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::identities::check_labels;
+use overlay_wire::gossip::identities::{check_labels, fits_record};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 
 use crate::gossip_view::GossipView;
@@ -106,7 +106,7 @@ impl Directory {
         let pairs = [(POD_NAMESPACE_LABEL, namespace.to_owned()), (POD_NAME_LABEL, pod_name_label(name))];
         let labels: Labels = pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         let is_unknown = self.find(word).is_err_and(|error| error.code == Code::NotFound.name());
-        (is_unknown && check_labels(&labels).is_ok()).then_some(labels)
+        (is_unknown && check_labels(&labels).is_ok() && fits_record(&labels)).then_some(labels)
     }
 
     /// The pod that has an address of the overlay.

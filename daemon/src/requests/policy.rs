@@ -77,7 +77,8 @@ impl PolicyRequests {
         };
         let names = Names::new(&config, known);
         let compiled = CompiledPolicy::compile(policy, &names);
-        compiled.warnings().iter().map(ToString::to_string).collect()
+        let doubts = policy.doubts();
+        compiled.warnings().iter().map(ToString::to_string).chain(doubts.iter().map(ToString::to_string)).collect()
     }
 
     pub(super) async fn policy_test(&self, test: &PolicyTest) -> Response {

@@ -1,5 +1,7 @@
 //! What is wrong with a peer, why, and what to do about it.
 
+use std::net::SocketAddr;
+
 use overlay_control::ProblemCode;
 use overlay_control::api::{ControlState, DataState, PeerStatus, Problem};
 use overlay_forwarder::sizes;
@@ -15,7 +17,9 @@ use crate::settings::Settings;
 
 /// What this host knows beside gossip.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Here {
+pub(super) struct Here<'a> {
+    /// This host's endpoints.
+    pub addresses: &'a [SocketAddr],
     /// The UDP port.
     pub port: u16,
     /// The mark of what it sends to others.
@@ -27,11 +31,16 @@ pub(super) struct Here {
 }
 
 /// What is wrong with a member: whether it is heard, answers, and is reached as asked.
-pub(super) fn of_member(member: &MemberView, status: &PeerStatus, asked: Encapsulation, here: Here) -> Vec<Problem> {
+pub(super) fn of_member(
+    member: &MemberView,
+    status: &PeerStatus,
+    asked: Encapsulation,
+    here: Here<'_>,
+) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let Here { port, mark, side, is_trusted } = here;
+    let Here { addresses, port, mark, side, is_trusted } = here;
     let is_known_by_others = member.state == MemberState::New && member.host_record.is_some();
-    let explain = || no_path::explain(member, side, port, |all| are_private_elsewhere(all, mark));
+    let explain = || no_path::explain(member, (side, addresses), port, |all| are_private_elsewhere(all, mark));
     if is_known_by_others || member.state == MemberState::Degraded {
         let NoPath { why, next, .. } = explain();
         problems.push(Problem {

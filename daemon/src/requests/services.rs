@@ -113,6 +113,12 @@ impl ServiceRequests {
                     return Ok(done(false, Vec::new()));
                 }
             }
+            ServiceRequest::EndpointFitness { endpoint, fault } => {
+                let fault = fault.map(|fault| fault.chars().take(MAX_REASON).collect::<String>());
+                if !self.in_registry(move |registry| registry.set_fitness(&endpoint, fault.as_deref())).await? {
+                    return Ok(done(false, Vec::new()));
+                }
+            }
             ServiceRequest::Deregister { id } => {
                 self.in_registry(move |registry| registry.deregister(Actor::Host, &id)).await?
             }

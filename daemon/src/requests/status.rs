@@ -12,6 +12,7 @@ use overlay_control::api::{
     ControlState, DataState, FlowUse, Health, HostInfo, Problem, Response, Status, VersionInfo,
 };
 use overlay_control::frame::PROTOCOL_VERSION;
+use overlay_control::problem_codes::Scope;
 use overlay_dataplane::Counters;
 use overlay_forwarder::device::Offload;
 use overlay_forwarder::peers::{Peer, PeerKind};
@@ -31,7 +32,7 @@ use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
-use crate::problem_board::{ProblemBoard, Reporter};
+use crate::problem_board::ProblemBoard;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
@@ -51,6 +52,8 @@ pub(super) const PRESHARED_KEY: &str = ProblemCode::PresharedKey.name();
 /// Says how this host is.
 #[derive(Debug)]
 pub(crate) struct StatusReport {
+    /// The reports of container engines.
+    pub(super) engines: Arc<super::engines::EngineRequests>,
     /// Edge addresses.
     pub(super) edge: Arc<EdgeState>,
     /// What gossip last reported.
@@ -109,7 +112,6 @@ impl StatusReport {
                         .to_owned(),
             });
         }
-        problems.extend(self.problem_board.of(&[Reporter::Issuer, Reporter::Keeper, Reporter::Epoch]));
         for damage in self.member_state.store.damage() {
             problems.push(Problem {
                 code: ProblemCode::StateDamaged.into(),
@@ -122,13 +124,6 @@ impl StatusReport {
         problems.extend(self.member_requests.grant_problems());
         problems.extend(self.cluster_requests.policy_problems());
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
-        problems.extend(self.problem_board.of(&[
-            Reporter::Services,
-            Reporter::Edge,
-            Reporter::KubernetesAgent,
-            Reporter::KubernetesRanges,
-            Reporter::KubernetesFile,
-        ]));
         problems.extend(pod_problems(&self.kubernetes.census.lock(), Instant::now()));
         let snapshot = self.packet_path.shared.snapshot.load();
         if snapshot.tables.policy.gates().is_some_and(|gates| !gates.policies().is_empty()) {
@@ -221,7 +216,7 @@ impl StatusReport {
         let counters = self.packet_path.workers.report().await.unwrap_or_default().engine;
         let in_kernel = self.packet_path.offloader.refresh();
         let peers = self.peer_report.peers();
-        let problems = self.all_problems();
+        let (problems, fallbacks) = self.problems_and_fallbacks();
         let down = peers.iter().filter(|peer| peer.data == DataState::Down).count();
         let health = if !peers.is_empty() && down == peers.len() {
             Health::Unhealthy
@@ -266,20 +261,23 @@ impl StatusReport {
             drops: self.drops(&counters),
             peers,
             problems,
-            fallbacks: fallbacks::all(&self.packet_path),
+            fallbacks,
             service_traffic: *self.kubernetes.traffic.lock(),
         }
     }
 
-    /// Everything that is wrong with this host.
-    pub(super) fn all_problems(&self) -> Vec<Problem> {
+    /// Everything that is reported, split into problems and the faults that the daemon works around.
+    pub(super) fn problems_and_fallbacks(&self) -> (Vec<Problem>, Vec<Problem>) {
         let plumbing = self.plumbing_problems().into_iter().map(|problem| Problem {
             code: problem.code.to_ascii_uppercase(),
             what: problem.what,
             why: problem.why,
             next: problem.next,
         });
-        plumbing.chain(self.host_problems()).chain(self.state_problems()).collect()
+        let all = plumbing.chain(self.host_problems()).chain(self.state_problems()).chain(self.engines.problems());
+        let is_fallback =
+            |it: &Problem| ProblemCode::from_name(&it.code).is_some_and(|it| it.scope() == Scope::Fallback);
+        all.chain(fallbacks::all(&self.packet_path)).partition(|problem| !is_fallback(problem))
     }
 
     fn drops(&self, counters: &Counters) -> BTreeMap<String, u64> {
@@ -290,12 +288,10 @@ impl StatusReport {
 
     pub(super) fn host_problems(&self) -> Vec<Problem> {
         let config = self.settings.config.load();
-        let mut problems =
-            self.problem_board.of(&[Reporter::WgTools, Reporter::Metrics, Reporter::Names, Reporter::Http]);
+        let mut problems = self.problem_board.all();
         problems.extend(crate::uapi::exposure());
         problems.extend(fallbacks::problem(&self.packet_path));
         problems.extend(super::next_start::problem(&self.settings));
-        problems.extend(self.problem_board.of(&[Reporter::Flows]));
         if config.overlay.offload && self.host_facts.offload == Offload::None {
             problems.push(Problem {
                 code: ProblemCode::NoOffload.into(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{
-    ControlState, DataState, PeerStatus, Response, Trace, TraceOutcome, TraceRequest, TraceStep,
+    ControlState, DataState, PeerStatus, Response, Trace, TraceOutcome, TraceRequest, TraceStep, display_name,
 };
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::{sample, smallest, steps};
@@ -21,14 +21,15 @@ use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::Owner;
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::Protocol;
-use overlay_wire::{HostId, PeerIndex, gossip};
+use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
+use super::containers::ContainerLookup;
 use super::pod_names::{Directory, Named, pod_of};
 use super::{label_lookup, not_found, trace_answer, trace_edge, trace_gates};
 use crate::director_handle::{Change, DirectorHandle};
 use crate::edge::EdgeState;
 use crate::gossip_view::GossipView;
-use crate::host_facts::{HostFacts, host_address};
+use crate::host_facts::HostFacts;
 use crate::kubernetes::KubernetesState;
 use crate::packet_path::PacketPath;
 use crate::peer_table::PeerTable;
@@ -59,6 +60,8 @@ enum End {
 /// Traces packets.
 #[derive(Debug)]
 pub(crate) struct Tracer {
+    /// Looks up containers.
+    pub(super) containers: Arc<ContainerLookup>,
     /// Edge addresses.
     pub(super) edge: Arc<EdgeState>,
     /// The way to the director.
@@ -90,7 +93,7 @@ impl Tracer {
         {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }
-        let (from, to) = self.ends(request, &leases)?;
+        let (from, to) = self.ends(request, &leases).await?;
         let echo = if from.is_ipv4() { 1 } else { 58 };
         let protocol = match request.protocol {
             // `icmp` means the one of the family.
@@ -124,7 +127,11 @@ impl Tracer {
             // It comes back to its sender, which the packet path hides from it.
             (None, Some((step, Some(backend)))) if backend.ip() == from => (vec![step], None),
             (None, Some((step, Some(backend)))) => {
-                let led = gossip::TracedPacket { dst: backend.ip(), dst_port: backend.port(), ..packet };
+                let src = self.stand_in(&packet, backend).unwrap_or(from);
+                let seen =
+                    if src == from { String::new() } else { format!("; it sees {src}, as for a client from outside") };
+                let step = TraceStep { text: step.text + &seen, ..step };
+                let led = gossip::TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..packet };
                 let (mut steps, missing) = self.both_parts(&led, &leases).await?;
                 steps.insert(0, step);
                 (steps, missing)
@@ -141,15 +148,12 @@ impl Tracer {
         Ok(Response::Trace(Box::new(trace)))
     }
 
-    /// The two addresses, of one family.
-    fn ends(&self, request: &TraceRequest, leases: &[Lease]) -> Result<(IpAddr, IpAddr), ApiError> {
-        let (from, to) = (
-            self.addresses(&request.from, End::Source, leases)?,
-            self.addresses(&request.to, End::Destination, leases)?,
-        );
-        let pair = from
-            .iter()
-            .find_map(|from| to.iter().find(|to| to.is_ipv4() == from.is_ipv4() && *to != from).map(|to| (*from, *to)));
+    /// The two addresses: of one family, and in one network if the ends share one.
+    async fn ends(&self, request: &TraceRequest, leases: &[Lease]) -> Result<(IpAddr, IpAddr), ApiError> {
+        let sources = self.candidates(&request.from, End::Source, leases).await?;
+        let destinations = self.candidates(&request.to, End::Destination, leases).await?;
+        let pairs = sources.iter().flat_map(|from| destinations.iter().map(move |to| (*from, *to)));
+        let pair = self.containers.best_pair(pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4() && from != to));
         pair.ok_or_else(|| {
             ApiError::new(
                 Code::Invalid,
@@ -160,33 +164,14 @@ impl Tracer {
         })
     }
 
-    /// What a word stands for: an address, a container of this host, a host, a service, or a pod or Service of Kubernetes.
-    fn addresses(&self, word: &str, end: End, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
-        if let Ok(address) = word.parse() {
-            return Ok(vec![address]);
+    /// The addresses that a word may mean. It names a container only if it names nothing else; those of this host come first.
+    async fn candidates(&self, word: &str, end: End, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
+        if let Some(addresses) = self.addresses(word, end, leases)? {
+            return Ok(addresses);
         }
-        let lease = leases.iter().find(|lease| lease.name == word && lease.state != LeaseState::Cooling);
-        if let Some(lease) = lease {
-            return Ok(lease.addresses.clone());
-        }
-        match (self.directory().find(word)?, end) {
-            (Some(Named::Pod(addresses)), _) | (Some(Named::Service { addresses, .. }), End::Destination) => {
-                return Ok(addresses);
-            }
-            (Some(Named::Service { endpoints, .. }), End::Source) => {
-                return senders(word, endpoints, |address| self.owner(address) == Some(Owner::Local));
-            }
-            (None, _) => {}
-        }
-        if word == self.settings.config.load().node.name {
-            return Ok(self.host_facts.addresses.clone());
-        }
-        let view = self.gossip_view.view.load();
-        let named =
-            view.members.iter().find(|member| member.name == word).and_then(|member| member.host_record.as_ref());
-        let mut addresses: Vec<IpAddr> = named.iter().flat_map(|record| &record.prefixes).map(host_address).collect();
-        if addresses.is_empty() {
-            addresses = self.service_addresses(word);
+        let mut addresses = self.containers.local_addresses(word).await;
+        if addresses.is_empty() || end == End::Destination {
+            addresses.extend(self.containers.cluster_addresses(word));
         }
         if addresses.is_empty() {
             return Err(not_found(
@@ -196,6 +181,38 @@ impl Tracer {
             ));
         }
         Ok(addresses)
+    }
+
+    /// What a word stands for: an address, an endpoint of this host, a host, a service, or a pod or Service of Kubernetes.
+    fn addresses(&self, word: &str, end: End, leases: &[Lease]) -> Result<Option<Vec<IpAddr>>, ApiError> {
+        if let Ok(address) = word.parse() {
+            return Ok(Some(vec![address]));
+        }
+        let lease = leases.iter().find(|lease| lease.name == word && lease.state != LeaseState::Cooling);
+        if let Some(lease) = lease {
+            return Ok(Some(lease.addresses.clone()));
+        }
+        match (self.directory().find(word)?, end) {
+            (Some(Named::Pod(addresses)), _) | (Some(Named::Service { addresses, .. }), End::Destination) => {
+                return Ok(Some(addresses));
+            }
+            (Some(Named::Service { endpoints, .. }), End::Source) => {
+                return senders(word, endpoints, |address| self.owner(address) == Some(Owner::Local)).map(Some);
+            }
+            (None, _) => {}
+        }
+        if word == self.settings.config.load().node.name {
+            return Ok(Some(self.host_facts.addresses.clone()));
+        }
+        let view = self.gossip_view.view.load();
+        let named =
+            view.members.iter().find(|member| member.name == word).and_then(|member| member.host_record.as_ref());
+        let mut addresses: Vec<IpAddr> =
+            named.iter().flat_map(|record| &record.prefixes).map(Prefix::host_address).collect();
+        if addresses.is_empty() {
+            addresses = self.service_addresses(word);
+        }
+        Ok((!addresses.is_empty()).then_some(addresses))
     }
 
     /// The pods and Services that are known now.
@@ -410,7 +427,12 @@ impl Tracer {
         if let Some(lease) = lease {
             let text = match pod_of(&lease.labels) {
                 Some(pod) => format!("to the pod {pod} through {}", lease.host_ifname),
-                None => format!("to the container {} through {}", lease.name, lease.host_ifname),
+                None => {
+                    let residents = self.plumbing.residents().borrow().clone();
+                    let resident = residents.get(&lease.name).filter(|_| lease.owner.is_some());
+                    let given = resident.and_then(|resident| display_name(resident.given_names()));
+                    format!("to the container {} through {}", given.unwrap_or(&lease.name), lease.host_ifname)
+                }
             };
             return step(name, TraceOutcome::Pass, text);
         }

@@ -132,6 +132,15 @@ impl Tracer {
         Some((step(TraceOutcome::Pass, text, None), Some(address)))
     }
 
+    /// The address that a backend sees instead of the source, where a public address treats it as a client from outside.
+    pub(super) fn stand_in(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<IpAddr> {
+        let shared = &self.packet_path.shared;
+        let (services, snapshot) = (shared.services.load(), shared.snapshot.load());
+        let scene = Scene { tables: &snapshot.tables, services: &services, conntrack: &self.packet_path.conntrack };
+        let frontend = services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
+        scene.stand_in(frontend, SocketAddr::new(packet.src, packet.src_port), backend)
+    }
+
     /// The filter of a capture that sees what goes between a client and a service. Packets are seen on their way to an instance, this
     /// one or another, and under the address that stands for the client where one does; what is refused before, as it came.
     pub(super) fn service_filter(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<String> {

@@ -25,6 +25,7 @@ use crate::requests::ask::Prober;
 use crate::requests::capture::CaptureRequests;
 use crate::requests::change::ConfigRequests;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
+use crate::requests::containers::ContainerLookup;
 use crate::requests::dns::DnsRequests;
 use crate::requests::doctor::Examiner;
 use crate::requests::edge::EdgeRequests;
@@ -120,18 +121,26 @@ impl Api {
             settings: parts.settings.clone(),
             layer_editor: Arc::clone(&layer_editor),
         });
+        let containers = Arc::new(ContainerLookup {
+            name_state: parts.name_state.clone(),
+            plumbing: parts.plumbing.clone(),
+            settings: parts.settings.clone(),
+        });
         let captures = Arc::new(CaptureRequests {
+            containers: Arc::clone(&containers),
             director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
             plumbing: parts.plumbing.clone(),
         });
         let flows = Arc::new(FlowRequests {
+            containers: Arc::clone(&containers),
             director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
         });
         let rates = Arc::new(LimitRequests {
+            containers: Arc::clone(&containers),
             director: parts.director.clone(),
             limits: parts.limits.clone(),
             packet_path: parts.packet_path.clone(),
@@ -150,6 +159,7 @@ impl Api {
             plumbing: parts.plumbing.clone(),
             settled: Default::default(),
         });
+        let engine_requests = Arc::new(super::engines::EngineRequests::open(parts.plumbing.clone(), &parts.settings));
         let endpoint_requests = Arc::new(EndpointRequests {
             director: parts.director.clone(),
             events: parts.events.clone(),
@@ -233,6 +243,7 @@ impl Api {
             prober: Arc::clone(&prober),
         });
         let tracer = Arc::new(Tracer {
+            containers: Arc::clone(&containers),
             edge: parts.edge.clone(),
             director: parts.director.clone(),
             gossip_view: parts.gossip_view.clone(),
@@ -246,6 +257,7 @@ impl Api {
             service_requests: Arc::clone(&service_requests),
         });
         let status_report = Arc::new(StatusReport {
+            engines: Arc::clone(&engine_requests),
             edge: parts.edge.clone(),
             gossip_view: parts.gossip_view.clone(),
             host_facts: parts.host_facts.clone(),
@@ -300,6 +312,7 @@ impl Api {
             configuration,
             edge_requests,
             endpoint_requests,
+            engine_requests,
             examiner,
             flows,
             kubernetes: KubernetesRequests {

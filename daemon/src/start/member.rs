@@ -390,7 +390,7 @@ fn remembered_host_policy(
 ) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let mut labels = journal.labels();
+    let mut labels = Arc::unwrap_or_clone(journal.labels());
     drop(journal);
     if let Some(own) = membership.and_then(SavedMembership::certificate) {
         labels.known.extend(
@@ -640,7 +640,6 @@ fn director(
         kubernetes: crate::director::KubernetesDriver::default(),
         gates,
         edge: crate::director::EdgeDriver::default(),
-        labels_left_out: 0,
         answer_trace,
         policy: PolicyDriver::new(&parts),
         parts,

@@ -108,6 +108,7 @@ impl Tasks {
         let check_parts = Arc::new(CheckParts {
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
+            problem_board: parts.problem_board.clone(),
             service_state: parts.service_state.clone(),
             settings: parts.settings.clone(),
         });

@@ -50,7 +50,7 @@ pub(super) struct State {
     pub(super) places: Stock,
     pub(super) flights: Flights,
     pub(super) folding: Folding,
-    connections: RefCell<HashMap<IpAddr, usize>>,
+    connections: RefCell<Connections>,
     beginnings: Beginnings,
     settling: Settling,
 }
@@ -192,6 +192,28 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
     }
 }
 
+/// The number of open connections of each client.
+#[derive(Default)]
+struct Connections(HashMap<IpAddr, usize>);
+
+impl Connections {
+    /// Counts one more, unless the client or all together have too many.
+    fn admit(&mut self, client: IpAddr) -> bool {
+        let own = self.0.get(&client).copied().unwrap_or(0);
+        let has_room = own < MAX_OF_ONE && self.0.values().sum::<usize>() < MAX_CONNECTIONS;
+        if has_room {
+            self.0.insert(client, own + 1);
+        }
+        has_room
+    }
+
+    fn release(&mut self, client: IpAddr) {
+        if let Some(own @ 2..) = self.0.remove(&client) {
+            self.0.insert(client, own - 1);
+        }
+    }
+}
+
 async fn accept(state: Rc<State>, listener: TcpListener) {
     loop {
         let Ok((stream, client)) = listener.accept().await else {
@@ -199,27 +221,15 @@ async fn accept(state: Rc<State>, listener: TcpListener) {
             continue;
         };
         let client = client.ip();
-        {
-            let mut connections = state.connections.borrow_mut();
-            let all: usize = connections.values().sum();
-            let own = connections.entry(client).or_default();
-            if all >= MAX_CONNECTIONS || *own >= MAX_OF_ONE {
-                count(&state.parts.counters.refused);
-                continue;
-            }
-            *own += 1;
+        if !state.connections.borrow_mut().admit(client) {
+            count(&state.parts.counters.refused);
+            continue;
         }
         let state = Rc::clone(&state);
         tokio::task::spawn_local(async move {
             // The client is gone, or has had its time.
             let _ = converse(&state, stream, client).await;
-            let mut connections = state.connections.borrow_mut();
-            if let Some(own) = connections.get_mut(&client) {
-                *own -= 1;
-                if *own == 0 {
-                    connections.remove(&client);
-                }
-            }
+            state.connections.borrow_mut().release(client);
         });
     }
 }
@@ -260,12 +270,30 @@ async fn read_query(stream: &mut TcpStream, first: u8, query: &mut Vec<u8>) -> i
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::Beginnings;
+    use super::{Beginnings, Connections, MAX_FORWARDED, Stock};
 
     #[test]
     fn every_second_answer_begins_with_any_address() {
         let beginnings = Beginnings::default();
         let drawn: BTreeSet<usize> = (0..128).map(|_| beginnings.draw() % 2).step_by(2).collect();
         assert_eq!(drawn, [0, 1].into());
+    }
+
+    #[test]
+    fn client_has_64_connections_and_all_together_1024() {
+        let mut open = Connections::default();
+        let mut admitted = |last: u8| (0..65).filter(|_| open.admit([10, 42, 1, last].into())).count();
+        assert!((1..=16).all(|last| admitted(last) == 64));
+        assert_eq!(admitted(17), 0);
+        open.release([10, 42, 1, 1].into());
+        assert_eq!([17, 17].map(|last| open.admit([10, 42, 1, last].into())), [true, false]);
+    }
+
+    #[test]
+    fn forwarded_query_after_the_thousandth_has_no_place() {
+        let places = Stock::new(MAX_FORWARDED);
+        let clients = (0..1001u32).map(|number| Some(number.to_be_bytes().into()));
+        let pending: Vec<_> = clients.filter_map(|client| places.take(client, 1)).collect();
+        assert_eq!(pending.len(), 1000);
     }
 }

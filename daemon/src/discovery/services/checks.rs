@@ -4,19 +4,21 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
 use overlay_dataplane::{Tables, Tuple, direct};
 use overlay_wire::packet::protocol;
-use overlay_wire::service::Health;
+use overlay_wire::service::{Health, Probe};
 use rand_core::{OsRng, RngCore as _};
 use tokio::sync::watch;
 
 use super::flow_file::Saving;
 use super::places::Places;
-use super::registry::Due;
 use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
 use crate::gossip_view::GossipView;
 use crate::packet_path::PacketPath;
+use crate::problem_board::{ProblemBoard, Reporter, first_names};
 use crate::settings::Settings;
 
 /// How often results are kept on disk.
@@ -29,6 +31,8 @@ pub(crate) struct CheckParts {
     pub(crate) gossip_view: Arc<GossipView>,
     /// The packet path.
     pub(crate) packet_path: Arc<PacketPath>,
+    /// Where denied checks and a log that cannot be written are reported.
+    pub(crate) problem_board: Arc<ProblemBoard>,
     /// Services.
     pub(crate) service_state: Arc<ServiceState>,
     /// The configuration.
@@ -53,12 +57,12 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
                 let Some((health, mut output)) = places.run(&due, probe::run(&due.probe, due.timeout)).await else {
                     return;
                 };
-                if health == Health::Critical {
+                let snapshot = parts.packet_path.shared.snapshot.load();
+                if health == Health::Critical
+                    && let Some(rule) = missing_rule(&snapshot.tables, &due.probe, &due.service)
+                {
                     // First, because lists show the beginning.
-                    output.insert_str(
-                        0,
-                        &refusal(&parts.packet_path.shared.snapshot.load().tables, &due).unwrap_or_default(),
-                    );
+                    output.insert_str(0, &format!("needs `{rule}`, the policy refuses this host: "));
                 }
                 parts.service_state.registry.handle_result(&due, health, output);
             });
@@ -96,26 +100,50 @@ async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut
     }
 }
 
-/// That the policy keeps this host from asking one of its own containers, where it does, and the rule that is missing.
-fn refusal(tables: &Tables, due: &Due) -> Option<String> {
-    let to = probe::target(&due.probe)?;
+/// The rule that would let this host probe one of its own containers, if the policy refuses that.
+fn missing_rule(tables: &Tables, probe: &Probe, service: &str) -> Option<String> {
+    let to = probe::target(probe)?;
     let src = tables.local.host.iter().copied().find(|own| own.is_ipv4() == to.is_ipv4())?;
     let (dst, dst_port) = (to.ip(), to.port());
     let tuple = Tuple { src, dst, protocol: protocol::TCP, src_port: 0, dst_port };
     let ends = direct(tables, &tuple, |_| false)?;
     let is_refused = !tables.policy.decide(&tuple, ends.0, ends.1).allows();
     // A check of the host has no service.
-    let target = if due.service.is_empty() { dst.to_string() } else { format!("service:{}", due.service) };
-    is_refused.then(|| format!("needs `allow tcp/{dst_port} from {src} to {target}`, the policy refuses this host: "))
+    let target = if service.is_empty() { dst.to_string() } else { format!("service:{service}") };
+    is_refused.then(|| format!("allow tcp/{dst_port} from {src} to {target}"))
 }
 
-/// Writes what a restart is to find.
+/// Reports the failing checks that the policy refuses.
+fn denied_checks(parts: &CheckParts) -> Option<Problem> {
+    let snapshot = parts.packet_path.shared.snapshot.load_full();
+    let failing = parts.service_state.registry.checks().into_iter().filter(|check| check.health == Health::Critical);
+    let (ids, rules): (Vec<String>, Vec<String>) = failing
+        .filter_map(|check| Some((check.id, missing_rule(&snapshot.tables, &check.spec.probe, &check.service)?)))
+        .unzip();
+    let rule = rules.first()?;
+    Some(Problem {
+        code: ProblemCode::CheckDenied.into(),
+        what: format!(
+            "the policy blocks these health checks, so their instances get no connections: {}",
+            first_names(ids)
+        ),
+        why: "checks connect from this host, and no rule allows that".to_owned(),
+        next: format!("add `{rule}` to the policy; `overlayctl check list` has the rule for each check"),
+    })
+}
+
+/// Saves what a restart is to find, writes the log of flows, and renews the problems.
 fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
     parts.service_state.registry.find_listeners();
     parts.service_state.registry.settle();
     flows.save(&parts.packet_path.shared.translator, saving);
-    if let Some(path) = &parts.settings.config.load().services.flow_log {
-        flow_log::write(&parts.gossip_view, &parts.packet_path, path);
+    parts.problem_board.set(Reporter::Checks, denied_checks(parts));
+    let path = &parts.settings.config.load().services.flow_log;
+    let failure =
+        path.as_ref().and_then(|path| flow_log::write(&parts.gossip_view, &parts.packet_path, path, SAVE_EVERY).err());
+    let before = parts.problem_board.set(Reporter::FlowLog, failure.clone());
+    if let Some(problem) = failure.filter(|problem| !before.contains(problem)) {
+        tracing::warn!(why = %problem.why, "{}", problem.what);
     }
 }
 
@@ -124,7 +152,6 @@ mod tests {
     use overlay_dataplane::policy::HostResolver;
     use overlay_dataplane::{CompiledPolicy, LocalAddresses};
     use overlay_wire::Prefix;
-    use overlay_wire::service::Probe;
 
     use super::*;
 
@@ -150,21 +177,10 @@ mod tests {
                 ..LocalAddresses::default()
             };
             let policy = CompiledPolicy::compile(&policy.parse().unwrap(), &Names);
-            let (probe, timeout) = (Probe::Http(url.to_owned()), Duration::from_secs(1));
-            let due = Due {
-                check: "web".to_owned(),
-                instance: "web".to_owned(),
-                share: None,
-                wanted: watch::channel(()).1,
-                service: "web".to_owned(),
-                probe,
-                timeout,
-            };
-            super::refusal(&Tables { policy, local, ..Tables::default() }, &due)
+            missing_rule(&Tables { policy, local, ..Tables::default() }, &Probe::Http(url.to_owned()), "web")
         };
         let url = "http://10.42.1.7:8080/healthz";
-        let said = refusal("default deny", url).unwrap();
-        let rule = said.split('`').nth(1).unwrap();
+        let rule = refusal("default deny", url).unwrap();
         assert_eq!(rule, "allow tcp/8080 from 10.42.1.1 to service:web");
         assert_eq!(refusal(&format!("{rule}\ndefault deny"), url), None);
         assert_eq!(refusal("default members", url), None);

@@ -3,10 +3,10 @@
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use overlay_control::Timestamp;
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, Timestamp};
 use overlay_dataplane::service::{EndedFlow, Frontend};
 use overlay_routing::identities::Identities;
 use serde::Serialize;
@@ -35,30 +35,62 @@ struct Line<'a> {
     result: &'static str,
 }
 
-/// Appends what ended since the last call. The file is opened anew each time, so that it can be moved away.
-pub(super) fn write(gossip_view: &GossipView, packet_path: &PacketPath, path: &Path) {
-    let table = packet_path.shared.services.load();
-    let identities = Arc::clone(&gossip_view.view.load().identities);
-    let (mut text, mut left, mut lost) = (Vec::new(), MAX_LINES_PER_SECOND, 0);
+/// Appends the flows that ended in the last `period`. The file is opened anew each time, so that it can be moved away.
+pub(super) fn write(
+    gossip_view: &GossipView,
+    packet_path: &PacketPath,
+    path: &Path,
+    period: Duration,
+) -> Result<(), Problem> {
+    let (table, view) = (packet_path.shared.services.load(), gossip_view.view.load());
+    let mut batch = Batch::new(period);
     for frontend in table.all_frontends() {
         let (ended, dropped) = frontend.state.log.take();
-        lost += dropped + ended.len().saturating_sub(left) as u64;
-        for flow in ended.iter().take(left) {
-            let written = serde_json::to_writer(&mut text, &line(frontend, flow, &identities));
-            text.extend_from_slice(if written.is_ok() { b"\n" } else { b"" });
+        batch.lost += dropped;
+        ended.iter().for_each(|flow| batch.push(|| line(frontend, flow, &view.identities)));
+    }
+    append(path, &batch.finish())
+}
+
+/// The lines of one period.
+struct Batch {
+    text: Vec<u8>,
+    /// How many more lines fit.
+    room: usize,
+    lost: u64,
+}
+
+impl Batch {
+    fn new(period: Duration) -> Self {
+        Self { text: Vec::new(), room: MAX_LINES_PER_SECOND * period.as_secs() as usize, lost: 0 }
+    }
+
+    fn push<T: Serialize>(&mut self, line: impl FnOnce() -> T) {
+        if self.room > 0 && serde_json::to_writer(&mut self.text, &line()).is_ok() {
+            self.text.push(b'\n');
+            self.room -= 1;
+        } else {
+            self.lost += 1;
         }
-        left = left.saturating_sub(ended.len());
     }
-    if lost > 0 {
-        text.extend_from_slice(format!("{{\"lost\":{lost}}}\n").as_bytes());
+
+    fn finish(mut self) -> Vec<u8> {
+        if self.lost > 0 {
+            self.text.extend_from_slice(format!("{{\"lost\":{}}}\n", self.lost).as_bytes());
+        }
+        self.text
     }
-    if text.is_empty() {
-        return;
-    }
+}
+
+/// Opens the file even without text, so that a wrong path is reported before any flow is lost.
+fn append(path: &Path, text: &[u8]) -> Result<(), Problem> {
     let file = std::fs::OpenOptions::new().create(true).append(true).open(path);
-    if let Err(error) = file.and_then(|mut file| file.write_all(&text)) {
-        tracing::warn!(path = %path.display(), cause = %error, "the log of flows is not written");
-    }
+    file.and_then(|mut file| file.write_all(text)).map_err(|error| Problem {
+        code: ProblemCode::FlowLogFailed.into(),
+        what: format!("finished connections are not logged to {}", path.display()),
+        why: error.to_string(),
+        next: "check the disk and services.flow_log; the systemd unit allows only /var/log/overlay".to_owned(),
+    })
 }
 
 fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &Identities) -> Line<'a> {
@@ -80,5 +112,27 @@ fn line<'a>(frontend: &'a Frontend, flow: &EndedFlow, identities: &Identities) -
         bytes_received: flow.bytes[1],
         duration_ms: flow.lasted_ms,
         result: flow.outcome.name(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousand_lines_a_second_are_written_and_the_next_is_counted() {
+        let last_line = |flows: u32| {
+            let mut batch = Batch::new(Duration::from_secs(2));
+            (1..=flows).for_each(|number| batch.push(|| number));
+            String::from_utf8(batch.finish()).unwrap().lines().last().unwrap().to_owned()
+        };
+        assert_eq!([2000, 2001].map(last_line), ["2000", "{\"lost\":1}"]);
+    }
+
+    #[test]
+    fn file_that_cannot_be_opened_is_reported_before_the_first_flow() {
+        let directory = tempfile::tempdir().unwrap();
+        let problem = append(&directory.path().join("absent/flows.json"), b"").unwrap_err();
+        assert!(problem.code == "FLOW_LOG_FAILED" && problem.why.contains("No such file"), "{problem:?}");
     }
 }

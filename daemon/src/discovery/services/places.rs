@@ -50,3 +50,38 @@ impl Places {
         Arc::clone(shares.entry(lease).or_insert_with(|| Arc::new(Semaphore::new(SHARE))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use overlay_wire::service::{Probe, Span};
+    use tokio::sync::watch;
+
+    use super::*;
+
+    async fn never_ending(started: &Cell<usize>) {
+        started.set(started.get() + 1);
+        std::future::pending::<()>().await;
+    }
+
+    /// How many of `count` checks start while none of them ends.
+    fn running(count: usize, share: Option<u64>) -> usize {
+        let (_registry, wanted) = watch::channel(());
+        let (check, instance, service) = Default::default();
+        let probe = Probe::Ttl(Span::from_secs(60));
+        let due = Due { check, instance, share, wanted, service, probe, timeout: Duration::ZERO };
+        let (places, started) = (Places::new(), Cell::new(0));
+        let mut runs: Vec<_> = (0..count).map(|_| Box::pin(places.run(&due, never_ending(&started)))).collect();
+        assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));
+        started.get()
+    }
+
+    #[test]
+    fn check_beyond_256_of_the_host_or_8_of_a_container_waits() {
+        assert_eq!(running(257, None), 256);
+        assert_eq!(running(9, Some(1)), 8);
+    }
+}

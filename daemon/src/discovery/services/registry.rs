@@ -38,7 +38,7 @@ pub(super) use runs::Due;
 
 const FILE: &str = "services";
 const VERSION: u16 = 1;
-/// The most instances of one host: as many as its records have room for with short texts.
+/// The most instances of one host.
 const MAX_INSTANCES: usize = 4096;
 
 /// Why something was not registered.
@@ -665,5 +665,7 @@ fn save(state: &State, now: Instant) -> Saved {
     }
 }
 
+#[cfg(test)]
+mod limit_tests;
 #[cfg(test)]
 mod tests;

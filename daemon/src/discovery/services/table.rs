@@ -1,7 +1,7 @@
 //! Builds the packet path's load-balancing tables from the catalogue. Unchanged entries are reused, with their counters
 //! and tables.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,6 +34,8 @@ pub(crate) struct TableInput<'a> {
     pub(crate) bridged: &'a [Prefix],
     /// The packet path's clock.
     pub(crate) now_ms: u64,
+    /// The hosts that have just announced their stop, and are expected back.
+    pub(crate) restarting: &'a BTreeSet<String>,
     /// Whether other hosts were heard.
     pub(crate) is_settled: bool,
     /// Whether there are connections through virtual addresses.
@@ -185,6 +187,7 @@ impl TableBuilder {
             },
             limits: definition.limits,
             slow_start: definition.slow_start.duration(),
+            awaits_backend: members.iter().any(|(member, ..)| input.restarting.contains(&*member.node)),
             ..FrontendOptions::default()
         };
         // An address may have been another service's.
@@ -238,6 +241,7 @@ mod tests {
         let ranges = ["10.96.0.0/16".parse().expect("a prefix")];
         let (masks, bridged) = (&[], &[]);
         builder.build(&TableInput {
+            restarting: &BTreeSet::new(),
             catalogue,
             own: "h1",
             ranges: &ranges,

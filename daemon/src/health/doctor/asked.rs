@@ -46,6 +46,10 @@ pub enum Cause {
     Nats,
     /// It was never heard, and its addresses are private ones of networks that this host is not connected to.
     Elsewhere,
+    /// The two hosts have no address family in common.
+    Families,
+    /// Other members reach it, so it runs and its port is open to them.
+    Path,
     /// Nothing answers.
     Silence,
 }
@@ -166,8 +170,12 @@ fn udp(asked: &PeerFindings) -> Check {
     let peer = &asked.peer;
     let port = asked.endpoint.map_or(0, |endpoint| endpoint.port());
     // Who refuses is there.
-    let says_all =
-        |no: &&NoPath| no.cause == Cause::Nats || no.cause == Cause::Elsewhere && asked.udp != Some(Udp::Refused);
+    let says_all = |no: &&NoPath| match no.cause {
+        Cause::Nats | Cause::Families => true,
+        Cause::Elsewhere => asked.udp != Some(Udp::Refused),
+        Cause::Path => asked.udp == Some(Udp::Silent { heard: false }),
+        Cause::Silence => false,
+    };
     let known = asked.no_path.as_ref().filter(says_all);
     let tried = asked.no_path.as_ref().map_or_else(String::new, |no| format!(" ({})", no.why));
     match asked.udp {

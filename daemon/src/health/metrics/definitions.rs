@@ -100,12 +100,14 @@ metrics! {
         DaemonReady = Gauge "overlay_daemon_ready" "" []
             "1 once startup is complete and every member has been tried."
             manual: "1 once started and every member has been tried.";
+        DaemonUnpublished = Gauge "overlay_daemon_unpublished_entries" "" ["kind"]
+            "Names, labels, instances and other entries of this host that exceed what one host may publish."
+            manual: "Entries of this host that other hosts do not get.";
         DaemonProblems = Gauge "overlay_daemon_problems" "" []
             "Problems of this host that overlayctl status shows; those of single peers are not counted."
             manual: "Problems in `status`, without those of peers.";
         DaemonFallbacks = Gauge "overlay_daemon_fallbacks" "" []
-            "Faults of the kernel, a network card or a path that the daemon works around; overlayctl status names \
-             them."
+            "Faults that the daemon works around, and things that it leaves out; overlayctl status names them."
             manual: "Active [fallbacks](doctor-checks.md#fallbacks).";
         DaemonReloads = Counter "overlay_daemon_reloads" "" ["outcome"]
             "Reloads of the configuration, applied or refused."

@@ -199,3 +199,8 @@ fn address_in_use_is_a_problem_and_no_end() {
     assert_eq!(problem.code, "METRICS_LISTEN");
     assert!(problem.next.contains("metrics.listen"), "{problem:?}");
 }
+
+#[test]
+fn default_deadlines_are_those_of_the_manual() {
+    assert_eq!(Deadlines::default(), Deadlines { head: Duration::from_secs(3), whole: Duration::from_secs(10) });
+}

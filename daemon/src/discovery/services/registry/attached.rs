@@ -84,6 +84,28 @@ impl Registry {
         })
     }
 
+    /// Puts the instances in a container in maintenance while its engine sees a fault, and returns whether that is a change.
+    /// Maintenance that a person asked for stays.
+    ///
+    /// # Errors
+    /// When it cannot be kept.
+    pub fn set_fitness(&self, endpoint: &str, fault: Option<&str>) -> Result<bool, RegistryError> {
+        const REASON: &str = "its engine says that the container is ";
+        let reason = fault.map(|fault| format!("{REASON}{fault}"));
+        let is_stale = |entry: &Entry| {
+            let is_ours = entry.maintenance.as_ref().is_none_or(|it| it.starts_with(REASON));
+            is_of(entry, endpoint) && is_ours && entry.maintenance != reason
+        };
+        if !self.state.lock().entries.values().any(is_stale) {
+            return Ok(false);
+        }
+        self.change(|state| {
+            let stale = state.entries.values_mut().filter(|entry| is_stale(entry));
+            stale.for_each(|entry| entry.maintenance.clone_from(&reason));
+            Ok(true)
+        })
+    }
+
     /// Whether instances run in a container.
     #[must_use]
     pub fn is_attached(&self, endpoint: &str) -> bool {

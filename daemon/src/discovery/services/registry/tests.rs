@@ -207,7 +207,7 @@ const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 42, 1, 1));
 /// An instance of the host that has no room for one more byte.
 fn full(checks: &[CheckSpec]) -> Registration {
     let with = |bytes| Registration { tags: vec!["x".repeat(bytes)], ..instance("full", OWN, checks) }.complete().ok();
-    (1..=700).rev().find_map(with).unwrap()
+    (1..=overlay_wire::service::MAX_TEXT_BYTES).rev().find_map(with).unwrap()
 }
 
 #[test]

@@ -1,0 +1,45 @@
+//! What the plugins report about containers that did not get what they asked for.
+
+use serde::{Deserialize, Serialize};
+
+/// A report of a container engine's plugin. `status` shows it for as long as it holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EngineReport {
+    /// Something of a container was left out. The report ends with the endpoint.
+    Omitted {
+        /// The endpoint's name.
+        endpoint: String,
+        /// What was left out.
+        omission: Omission,
+        /// Which ones, and why.
+        why: String,
+    },
+    /// The containers that Docker should keep running and could not start. The list replaces the earlier one.
+    Stopped(Vec<StoppedContainer>),
+}
+
+/// What a plugin can leave out of a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Omission {
+    /// All its labels, because they cannot be told from its image's.
+    UnknownLabels,
+    /// Labels that do not fit, or that contradict each other.
+    Labels,
+    /// Names that DNS cannot carry, or that are too many.
+    Names,
+    /// Services that cannot be registered.
+    Services,
+    /// Routes to blocks of its network.
+    Routes,
+}
+
+/// A container whose start the plugin refused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoppedContainer {
+    /// Its name.
+    pub name: String,
+    /// The engine's error.
+    pub why: String,
+}

@@ -1,0 +1,121 @@
+//! Reports what this host cannot tell all members, and what it has not received from them.
+
+use std::time::{Duration, Instant};
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_routing::gossip::{MissingDocument, Shortfalls};
+use overlay_wire::HostId;
+use overlay_wire::gossip::RecordKind;
+
+use crate::problem_board::first_names;
+
+/// How long a document may take to arrive. The largest takes 90 s from a single member.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The kinds of entries that a host publishes: a label for metrics, the words for them, and what follows where they are missing.
+pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 11] = [
+    (RecordKind::POLICY, "policy", "rules of the cluster's policy", "the previous rules stay in force"),
+    (RecordKind::NAMES, "names", "names of containers", "they do not resolve"),
+    (RecordKind::IDENTITIES, "labels", "labelled addresses", "rules about labels deny these containers"),
+    (RecordKind::SERVICES, "instances", "instances", "they get no connections"),
+    (RecordKind::DEFINITIONS, "definitions", "definitions of services", "the services lack their ports and settings"),
+    (RecordKind::REISSUED, "certificates", "reissued certificates", "changed grants and rights do not apply"),
+    (RecordKind::EDGE_STANCES, "edge_stances", "edge addresses", "this host is not known as their announcer"),
+    (
+        RecordKind::EGRESS_SOURCES,
+        "egress_sources",
+        "containers with egress addresses",
+        "their gateway drops their packets",
+    ),
+    (RecordKind::EDGE_DEFINITIONS, "edge_definitions", "definitions of edge addresses", "they do not apply"),
+    (
+        RecordKind::MORE_LABELS,
+        "more_labels",
+        "labels beyond a container's first 16 or 512 bytes",
+        "label rules deny such a container",
+    ),
+    (RecordKind::MORE_TAGS, "more_tags", "tags beyond an instance's first 700 bytes", "clients do not see them"),
+];
+
+/// The problems that follow from what gossip reports.
+pub(super) fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant) -> Vec<Problem> {
+    let full = found.left_out.iter().map(|(kind, count)| {
+        let (subject, effect) = words(*kind);
+        Problem {
+            code: ProblemCode::RecordsFull.into(),
+            what: format!("{count} {subject} do not reach other hosts, so {effect} there"),
+            why: "they exceed what one host may publish".to_owned(),
+            next: "remove or shorten some, or move them to another host; docs/reference/limits.md has the sizes"
+                .to_owned(),
+        }
+    });
+    // The cluster's policy has problems of its own for this.
+    let beyond: Vec<String> = found
+        .in_documents
+        .iter()
+        .filter(|kind| **kind != RecordKind::POLICY)
+        .map(|kind| {
+            let (subject, effect) = words(*kind);
+            format!("{subject} ({effect})")
+        })
+        .collect();
+    let too_old = (!found.too_old.is_empty() && !beyond.is_empty()).then(|| Problem {
+        code: ProblemCode::MemberTooOld.into(),
+        what: format!(
+            "only a part of what this host publishes reaches {}",
+            first_names(found.too_old.iter().map(|host| name_of(*host)))
+        ),
+        why: format!("releases before 0.3.0 have no room for some {}", beyond.join(", some ")),
+        next: "upgrade overlayd there".to_owned(),
+    });
+    let is_overdue = |it: &&MissingDocument| !it.has_room || now.saturating_duration_since(it.since) > PATIENCE;
+    let missing = found.missing.iter().find(is_overdue).map(|first| {
+        let (subject, effect) = words(first.kind);
+        let owners = found.missing.iter().filter(is_overdue).filter(|it| it.kind == first.kind);
+        let (why, next) = if first.has_room {
+            ("no member that answers has them", format!("`overlayctl doctor --peer {}`", name_of(first.owner)))
+        } else {
+            ("the members publish more than one host keeps", "see docs/reference/limits.md".to_owned())
+        };
+        Problem {
+            code: ProblemCode::RecordsMissing.into(),
+            what: format!(
+                "some {subject} of {} have not arrived, so {effect} here",
+                first_names(owners.map(|it| name_of(it.owner)))
+            ),
+            why: why.to_owned(),
+            next,
+        }
+    });
+    full.chain(too_old).chain(missing).collect()
+}
+
+fn words(kind: RecordKind) -> (&'static str, &'static str) {
+    let found = SUBJECTS.iter().find(|(known, ..)| *known == kind);
+    found.map_or(("records", "they are unknown"), |(_, _, subject, effect)| (subject, effect))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_shortfall_is_a_problem_and_a_document_on_its_way_is_none() {
+        let (now, host) = (Instant::now(), HostId([1; 16]));
+        let found = Shortfalls {
+            left_out: [(RecordKind::NAMES, 3)].into(),
+            in_documents: vec![RecordKind::NAMES],
+            too_old: vec![host],
+            missing: vec![MissingDocument { owner: host, kind: RecordKind::SERVICES, since: now, has_room: true }],
+        };
+        let said = |at| problems(&found, |_| "h2".into(), at).into_iter().map(|it| it.what).collect::<Vec<_>>();
+        let expected = [
+            "3 names of containers do not reach other hosts, so they do not resolve there",
+            "only a part of what this host publishes reaches h2",
+            "some instances of h2 have not arrived, so they get no connections here",
+        ];
+        assert_eq!(said(now), expected[..2]);
+        assert_eq!(said(now + PATIENCE * 2), expected);
+    }
+}

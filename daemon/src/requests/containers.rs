@@ -1,0 +1,130 @@
+//! The names of containers in requests and their answers.
+//!
+//! Containers of this host are known from the plumbing, and those of other hosts from the DNS zone.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_control::api::{ContainerEnds, ContainerMatch, EndpointInfo, KubernetesNames, short_id};
+use overlay_dataplane::Tuple;
+use overlay_plumbing::lease::Lease;
+use overlay_plumbing::{PlumbingError, PlumbingHandle};
+
+use crate::discovery::names::NameState;
+use crate::settings::Settings;
+
+/// Looks up containers by name, and their names by address.
+#[derive(Debug)]
+pub(crate) struct ContainerLookup {
+    /// Names.
+    pub(super) name_state: Arc<NameState>,
+    /// The host plumbing.
+    pub(super) plumbing: PlumbingHandle,
+    /// The configuration.
+    pub(super) settings: Arc<Settings>,
+}
+
+/// The name to show for each address of a container.
+#[derive(Debug)]
+pub(super) struct ContainerIndex {
+    /// The serial of the zone that it was built from.
+    serial: u32,
+    names: HashMap<IpAddr, String>,
+}
+
+/// Lists the endpoints of this host with their names.
+pub(super) async fn endpoints(plumbing: &PlumbingHandle) -> Result<Vec<EndpointInfo>, PlumbingError> {
+    let (leases, residents) = plumbing.read(|plumber| (plumber.endpoints(), plumber.residents())).await?;
+    let info = |lease: &Lease| {
+        let names = residents.get(&lease.name).map(|resident| resident.given_names().to_vec()).unwrap_or_default();
+        EndpointInfo { names, ..lease.to_info() }
+    };
+    Ok(leases.iter().map(info).collect())
+}
+
+impl ContainerLookup {
+    /// Finds the containers of this host that a word names.
+    pub(super) async fn local(&self, word: &str) -> ContainerMatch {
+        let endpoints = endpoints(&self.plumbing).await.unwrap_or_default();
+        ContainerMatch::find(&endpoints, word, &self.settings.config.load().dns.domain)
+    }
+
+    /// Returns the addresses of the containers of this host that a word names.
+    pub(super) async fn local_addresses(&self, word: &str) -> Vec<IpAddr> {
+        self.local(word).await.all().into_iter().flat_map(|link| link.addresses).collect()
+    }
+
+    /// Returns the addresses that the cluster has for a container's name or id, or for a DNS name.
+    pub(super) fn cluster_addresses(&self, word: &str) -> Vec<IpAddr> {
+        let zone = self.name_state.zone.load();
+        let found = zone.addresses_of(word);
+        match short_id(word) {
+            Some(id) if found.is_empty() => zone.addresses_of(id),
+            _ => found,
+        }
+    }
+
+    /// Returns the first pair whose addresses are in one network, or else the first pair.
+    pub(super) fn best_pair(&self, pairs: impl Iterator<Item = (IpAddr, IpAddr)>) -> Option<(IpAddr, IpAddr)> {
+        let zone = self.name_state.zone.load();
+        pairs.min_by_key(|(from, to)| zone.network_of(*from) != zone.network_of(*to))
+    }
+
+    /// Indexes the names by address. It takes a pass over all containers of the cluster.
+    pub(super) async fn index(&self) -> ContainerIndex {
+        let zone = self.name_state.zone.load_full();
+        let local = endpoints(&self.plumbing).await.unwrap_or_default();
+        let mut names = best_names(zone.containers().collect());
+        for link in &local {
+            if let Some(name) = link.container().or(link.owner.is_none().then_some(link.name.as_str())) {
+                names.extend(link.addresses.iter().map(|address| (*address, name.to_owned())));
+            }
+        }
+        ContainerIndex { serial: zone.serial(), names }
+    }
+
+    /// Indexes again if the zone has changed.
+    pub(super) async fn refresh(&self, index: &mut ContainerIndex) {
+        let serial = self.name_state.zone.load().serial();
+        if serial != index.serial {
+            *index = self.index().await;
+        }
+    }
+}
+
+impl ContainerIndex {
+    /// Names the ends of a packet or a flow, except for those that are pods.
+    pub(super) fn ends(&self, tuple: &Tuple, pods: &KubernetesNames) -> ContainerEnds {
+        let name = |address: IpAddr, is_pod: bool| self.names.get(&address).filter(|_| !is_pod).cloned();
+        ContainerEnds {
+            source_container: name(tuple.src, pods.source_pod.is_some()),
+            destination_container: name(tuple.dst, pods.destination_pod.is_some()),
+        }
+    }
+}
+
+/// Picks one name for each address.
+///
+/// Gossip does not say which name is the container's own. An id is the last choice. Otherwise the longest name wins, because
+/// Compose builds a container's name from the alias that its replicas share.
+fn best_names(mut containers: Vec<(&str, Vec<IpAddr>)>) -> HashMap<IpAddr, String> {
+    containers.sort_by_key(|(name, _)| (short_id(name).is_none(), name.len()));
+    let mut names = HashMap::new();
+    for (name, addresses) in containers {
+        names.extend(addresses.into_iter().map(|address| (address, name.to_owned())));
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_of_another_host_is_shown_by_its_name_and_not_its_alias_or_id() {
+        let (one, two) = (IpAddr::from([10, 42, 2, 2]), IpAddr::from([10, 42, 2, 3]));
+        let names = best_names(vec![("0123456789ab", vec![one]), ("shop-db-1", vec![one]), ("db", vec![one, two])]);
+        assert_eq!((names[&one].as_str(), names[&two].as_str()), ("shop-db-1", "db"));
+    }
+}
