@@ -15,3 +15,9 @@ networks:
     driver: overlayd
     ipam:
       driver: overlayd
+
+# podman-compose refuses the `ipam` lines, which Docker needs. After `overlayctl plugin podman install`, write this instead:
+#
+# networks:
+#   default:
+#     driver: overlayd

@@ -125,6 +125,7 @@ pub(crate) fn endpoint_of(lease: &EndpointLease) -> EndpointInfo {
         owner: None,
         network: lease.network.clone(),
         labels: Labels::new(),
+        names: Vec::new(),
     }
 }
 

@@ -1,44 +1,51 @@
-//! A client for the daemon that gives up before the engine does.
+//! The plugins' client for the daemon.
+
+pub(crate) mod patience;
 
 use std::net::IpAddr;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use overlay_control::api::{
     AddressBook, AddressHold, CheckInfo, DnsRequest, DnsStatus, EndpointInfo, EndpointLease, EndpointRequest,
-    EndpointServices, HeldAddress, LabelChange, LimitRate, LimitRequest, NatRequest, NetworkCreate, NetworkInfo,
-    NetworkRequest, PortSelector, PublishRequest, PublishedPort, Request, Response, ServiceInfo, ServiceRequest,
-    ServiceResponse,
+    EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, LimitRequest, NatRequest, NetworkCreate,
+    NetworkInfo, NetworkRequest, Omission, PortSelector, PublishRequest, PublishedPort, Request, Response, ServiceInfo,
+    ServiceRequest, ServiceResponse,
 };
 use overlay_control::{Client, Code, ControlError};
 use overlay_wire::gossip::Labels;
 
 use crate::attach::{Namespace, RouteQuery, Sharing};
+use crate::dns_names;
+use patience::{LOOK_INTERVAL, Patience};
 
 /// The control socket unless a network names another.
 pub(crate) const SOCKET: &str = "/run/overlay/overlayd.sock";
-/// The total time for all calls to the daemon, so that an engine learns of a hung daemon within 3 s.
+/// How long the daemon may give no sign of life, so that an engine learns of a hung daemon within 3 s.
 pub(crate) const BUDGET: Duration = Duration::from_millis(2500);
 /// Up to this many ports are published one at a time, because a daemon still running from before an upgrade does not
 /// accept lists.
 const FEW: usize = 4;
 
-/// A connection with a deadline.
+/// A connection with time limits.
 pub(crate) struct Daemon {
     client: Client,
-    deadline: Instant,
+    socket: PathBuf,
+    patience: Patience,
     /// The sockets that the engine has opened on the ports that it asks for.
     engine_sockets: Vec<u64>,
 }
 
 impl Daemon {
     pub(crate) fn connect(socket: &Path) -> Result<Self, ControlError> {
-        Self::connect_until(socket, Instant::now() + BUDGET)
+        Self::connect_with(socket, Patience::new(BUDGET))
     }
 
-    /// Connects. All calls on the connection share the deadline.
-    pub(crate) fn connect_until(socket: &Path, deadline: Instant) -> Result<Self, ControlError> {
-        Ok(Self { client: Client::connect(socket)?, deadline, engine_sockets: Vec::new() })
+    /// Connects. All calls on the connection share the time limits.
+    pub(crate) fn connect_with(socket: &Path, patience: Patience) -> Result<Self, ControlError> {
+        let mut client = Client::connect(socket)?;
+        client.set_timeout(BUDGET)?;
+        Ok(Self { client, socket: socket.to_owned(), patience, engine_sockets: Vec::new() })
     }
 
     /// Allows ports to be published even though these sockets, given by inode, are listening on them.
@@ -47,15 +54,42 @@ impl Daemon {
     }
 
     fn call(&mut self, request: Request) -> Result<Response, ControlError> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(ControlError::Timeout(BUDGET));
+        let interval = self.patience.left().clamp(LOOK_INTERVAL / 5, LOOK_INTERVAL);
+        let answer = self.client.call_while(request, interval, || self.patience.wait_on(&self.socket));
+        match &answer {
+            Ok(_) | Err(ControlError::Api(_)) => self.patience.hear(),
+            // A late answer would be taken for that of the next call.
+            Err(ControlError::Timeout(_)) => _ = rustix::net::shutdown(&self.client, rustix::net::Shutdown::Both),
+            Err(_) => {}
         }
-        self.client.set_timeout(left)?;
-        // The last call had only the rest of the budget.
-        let whole =
-            |error| if matches!(error, ControlError::Timeout(_)) { ControlError::Timeout(BUDGET) } else { error };
-        self.client.call(request).map_err(whole)
+        answer
+    }
+
+    /// Sends a request that older daemons lack. It gets a connection of its own, because they close that.
+    fn offer(&mut self, request: Request) -> Result<(), ControlError> {
+        match Self::connect_with(&self.socket, self.patience.clone())?.call(request) {
+            Err(ControlError::Api(error)) if error.code.as_str() == Code::BadFrame.name() => Ok(()),
+            other => other.map(drop),
+        }
+    }
+
+    /// Has `status` show a report.
+    pub(crate) fn report(&mut self, report: EngineReport) -> Result<(), ControlError> {
+        self.offer(Request::Engine(report))
+    }
+
+    /// Has `status` show what was left out of a container, if anything was.
+    pub(crate) fn omit(&mut self, endpoint: &str, omission: Omission, reasons: &[String]) -> Result<(), ControlError> {
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        self.report(EngineReport::Omitted { endpoint: endpoint.to_owned(), omission, why: reasons.join("; ") })
+    }
+
+    /// Says why a container is not fit for new connections, or that it is.
+    pub(crate) fn set_fitness(&mut self, endpoint: &str, fault: Option<&str>) -> Result<(), ControlError> {
+        let (endpoint, fault) = (endpoint.to_owned(), fault.map(str::to_owned));
+        self.offer(Request::Service(ServiceRequest::EndpointFitness { endpoint, fault }))
     }
 
     pub(crate) fn prepare(&mut self, request: EndpointRequest) -> Result<EndpointLease, ControlError> {
@@ -97,10 +131,11 @@ impl Daemon {
         }
     }
 
-    /// Sets an endpoint's names. They are removed with the endpoint.
-    pub(crate) fn name(&mut self, endpoint: &str, names: Vec<String>) -> Result<(), ControlError> {
-        let endpoint = endpoint.to_owned();
-        self.call(Request::Dns(DnsRequest::SetNames { endpoint, names })).map(drop)
+    /// Gives an endpoint those of the names that DNS can carry, and reports the others. They are removed with the endpoint.
+    pub(crate) fn name(&mut self, endpoint: &str, wanted: &[String]) -> Result<Vec<String>, ControlError> {
+        let (names, left_out) = dns_names::sort_out(wanted.iter().map(String::as_str));
+        self.call(Request::Dns(DnsRequest::SetNames { endpoint: endpoint.to_owned(), names: names.clone() }))?;
+        self.omit(endpoint, Omission::Names, &left_out).map(|()| names)
     }
 
     /// The status of the DNS server.
@@ -152,10 +187,14 @@ impl Daemon {
         self.call(Request::EndpointLabel(change)).map(drop)
     }
 
-    /// Registers the service instances that run in a container. They are removed with its endpoint. The daemon reports
-    /// any that it rejects.
+    /// Registers the service instances that run in a container. They are removed with its endpoint. Those that the
+    /// daemon rejects are reported.
     pub(crate) fn serve(&mut self, services: EndpointServices) -> Result<(), ControlError> {
-        self.call(Request::Service(ServiceRequest::Attach(Box::new(services)))).map(drop)
+        let endpoint = services.endpoint.clone();
+        match self.call(Request::Service(ServiceRequest::Attach(Box::new(services))))? {
+            Response::Done { notes, .. } => self.omit(&endpoint, Omission::Services, &notes),
+            _ => Ok(()),
+        }
     }
 
     /// Every service of the cluster, with its instances.

@@ -13,6 +13,7 @@ pub mod cni;
 pub mod cni_install;
 mod container_labels;
 mod daemon;
+mod dns_names;
 pub mod docker;
 pub mod docker_dns;
 pub mod docker_install;

@@ -11,17 +11,18 @@ pub(crate) mod naming;
 mod recover;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_control::api::{
     DnsStatus, EndpointInfo, EndpointLease, EndpointRequest, EndpointServices, EndpointState, EngineKind, LimitRate,
-    link_alias,
+    Omission, link_alias,
 };
 use overlay_control::{Code, ControlError};
 
 pub(crate) use error::{Cause, LinkError};
 
 use crate::attach::{self, Namespace, NamespaceLock, OtherDefaultRoutes, RouteQuery, Sharing};
+use crate::daemon::patience::Patience;
 use crate::daemon::{BUDGET, Daemon};
 use claims::{ClaimFiles, Claims};
 use handover::ArrivalError;
@@ -40,6 +41,8 @@ pub(crate) struct Wanted {
     pub(crate) mac: Option<String>,
     /// Its names in DNS.
     pub(crate) names: Vec<String>,
+    /// The reasons why some of its labels are not in the request.
+    pub(crate) labels_left_out: Vec<String>,
     /// What the container may send, and what may be sent to it.
     pub(crate) limits: Option<(LimitRate, LimitRate)>,
 }
@@ -63,7 +66,7 @@ pub(crate) struct Control<'a> {
     pub(crate) socket: &'a Path,
     /// The inodes of the sockets that the engine uses to reserve the container's ports.
     pub(crate) engine_sockets: &'a [u64],
-    /// How long all calls to the daemon may take together.
+    /// How long the daemon may give no sign of life.
     pub(crate) budget: Duration,
 }
 
@@ -74,13 +77,13 @@ impl<'a> Control<'a> {
     }
 
     fn connect(self) -> Result<Daemon, ControlError> {
-        Ok(Daemon::connect_until(self.socket, Instant::now() + self.budget)?.beside(self.engine_sockets))
+        Ok(Daemon::connect_with(self.socket, Patience::new(self.budget))?.beside(self.engine_sockets))
     }
 }
 
 /// Creates a link with its ports, services and names. On failure, nothing is left behind.
 pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink, LinkError> {
-    let Wanted { request, claims, mac, names, limits } = wanted;
+    let Wanted { request, claims, mac, names, labels_left_out, limits } = wanted;
     let namespace = Namespace::named(&request.netns);
     let _turn = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
@@ -99,7 +102,8 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
         let sharing = daemon.sharing(route_query, &namespace, &lease)?;
         let (host, inside) = configure(&namespace, &lease, mac.as_deref(), &sharing)?;
         claim(&mut daemon, link.clone(), claims, &known)?;
-        daemon.name(&lease.name, names.clone())?;
+        daemon.name(&lease.name, names)?;
+        daemon.omit(&lease.name, Omission::Labels, labels_left_out)?;
         let dns = daemon.dns()?;
         daemon.commit(lease.lease)?;
         Ok(AttachedLink { lease: lease.clone(), host, inside, dns })
@@ -127,6 +131,7 @@ pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkEr
         return Ok(());
     };
     daemon.label(&link.name, request.labels.clone())?;
+    daemon.omit(&link.name, Omission::Labels, &wanted.labels_left_out)?;
     let refused = claims.instances(&link.addresses).refused;
     if !refused.is_empty() {
         let endpoint = link.name.clone();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use overlay_wire::service::{CheckSpec, Probe, Registration, Span};
+use overlay_wire::service::{CheckSpec, Probe, Registration, Span, UDP_META};
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
@@ -37,9 +37,7 @@ pub(crate) fn read<'w>(
 ) -> DeclaredServices {
     let mut services: BTreeMap<Option<u16>, BTreeMap<&str, &str>> = BTreeMap::new();
     for (key, value) in labels {
-        let Some(word) = key.strip_prefix(PREFIX) else { continue };
-        let numbered = word.split_once('.').and_then(|(number, rest)| Some((number.parse::<u16>().ok()?, rest)));
-        let (number, word) = numbered.map_or((None, word), |(number, rest)| (Some(number), rest));
+        let Some((number, word)) = split(key) else { continue };
         services.entry(number).or_default().insert(word, value);
     }
     let mut asked = DeclaredServices::default();
@@ -62,6 +60,13 @@ pub(crate) fn read<'w>(
     asked
 }
 
+/// The service's number and the word in a key, if it is a key about services.
+pub(crate) fn split(key: &str) -> Option<(Option<u16>, &str)> {
+    let word = key.strip_prefix(PREFIX)?;
+    let numbered = word.split_once('.').and_then(|(number, rest)| Some((number.parse().ok()?, rest)));
+    Some(numbered.map_or((None, word), |(number, rest)| (Some(number), rest)))
+}
+
 fn refusal(number: Option<u16>, why: &str) -> String {
     let number = number.map_or_else(String::new, |number| format!("{number}."));
     format!("{PREFIX}{number}{why}")
@@ -79,6 +84,9 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
         Some(_) => return Err(bad(words, "port", "write it as 8080 or 53/udp")),
     };
     let mut instance = Registration::new(name, address, port);
+    if port != 0 && !is_tcp {
+        instance.meta.insert(UDP_META.0.to_owned(), UDP_META.1.to_owned());
+    }
     if let Some(weight) = words.get("weight") {
         instance.weight = number(words, "weight", weight)?;
     }

@@ -62,6 +62,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     let limits = config.bandwidth()?;
     let socket = config.socket();
     let control = control(config, &socket);
+    let (labels, labels_left_out) = labels::of(config, environment)?;
     let request = EndpointRequest {
         name: naming::endpoint(&config.name, container, interface),
         interface: interface.to_owned(),
@@ -71,7 +72,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         owner: Some(owner(&config.name)),
         engine: None,
         network: config.network()?,
-        labels: labels::of(config, environment)?,
+        labels,
         labels_awaited: false,
         pod_uid: environment.argument("K8S_POD_UID").filter(|uid| !uid.is_empty()).map(str::to_owned),
         // The other half is for attaching.
@@ -84,7 +85,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         services: services::words(config)?,
         recovered: Vec::new(),
     };
-    let wanted = Wanted { request, claims, mac, names: names::of(config, environment), limits };
+    let wanted = Wanted { request, claims, mac, names: names::of(config, environment), labels_left_out, limits };
     let AttachedLink { lease, host, inside, dns } = link::make(control, &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }

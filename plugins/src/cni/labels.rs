@@ -27,16 +27,17 @@ const ENGINE: &str = "K8S_";
 /// The annotation with labels, as `role=web,tier=front`.
 const ANNOTATION: &str = "overlay/labels";
 
-/// The labels of a container.
-pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<Labels, CniError> {
-    let mut labels = Labels::new();
+/// The labels of a container, and the reasons why some of the engine's are not among them.
+pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(Labels, Vec<String>), CniError> {
+    let (mut labels, mut left_out) = (Labels::new(), Vec::new());
     for (key, value) in config.labels.iter().flatten() {
         labels.insert(key.clone(), word("labels", key, value)?);
     }
     let arguments = environment.arguments.iter().filter(|(key, _)| !IGNORED_ARGUMENTS.contains(&key.as_str()));
     for (key, value) in arguments {
         let is_pod_name = key == POD_NAME_LABEL && environment.argument(POD_NAMESPACE_LABEL).is_some();
-        offer(&mut labels, key, &if is_pod_name { pod_name_label(value) } else { value.clone() });
+        left_out
+            .extend(offer(&mut labels, key, &if is_pod_name { pod_name_label(value) } else { value.clone() }).err());
     }
     for (key, value) in listed(config.args.as_ref())?.into_iter().filter(|(key, _)| !key.starts_with(PREFIX)) {
         labels.insert(key.clone(), word("args.cni.labels", &key, &Value::String(value))?);
@@ -52,16 +53,23 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<La
     }
     check_labels(&labels)
         .map_err(|why| CniError::new(error::CONFIG, "the labels are not acceptable", why.to_string()))?;
-    Ok(labels)
+    Ok((labels, left_out))
 }
 
-/// Adds a pair chosen by the engine, if it is a valid label and there is room for it.
-fn offer(labels: &mut Labels, key: &str, value: &str) {
-    let used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
-    let is_room = labels.len() < MAX_LABELS && used + 2 + key.len() + value.len() <= MAX_LABELS_BYTES;
-    if is_label(key) && is_label(value) && is_room {
-        labels.insert(key.to_owned(), value.to_owned());
+/// Adds a pair chosen by the engine. One that is no valid label is skipped, because no rule can name it.
+///
+/// # Errors
+/// When there is no room for it.
+fn offer(labels: &mut Labels, key: &str, value: &str) -> Result<(), String> {
+    if !is_label(key) || !is_label(value) {
+        return Ok(());
     }
+    let used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
+    if labels.len() >= MAX_LABELS || used + 2 + key.len() + value.len() > MAX_LABELS_BYTES {
+        return Err(format!("{key} does not fit into {MAX_LABELS} labels with {MAX_LABELS_BYTES} bytes"));
+    }
+    labels.insert(key.to_owned(), value.to_owned());
+    Ok(())
 }
 
 fn word(place: &str, key: &str, value: &Value) -> Result<String, CniError> {
@@ -123,7 +131,7 @@ mod tests {
 
     fn read(text: &str, arguments: &[(&str, &str)]) -> Result<String, CniError> {
         let arguments = arguments.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        let labels = of(&config(text), &Environment { arguments, ..Environment::default() })?;
+        let (labels, _) = of(&config(text), &Environment { arguments, ..Environment::default() })?;
         Ok(labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
     }
 
@@ -152,9 +160,9 @@ mod tests {
     #[test]
     fn what_an_engine_chose_is_left_out_and_what_a_person_wrote_is_refused() {
         assert_eq!(read("", &[("K8S_POD_NAME", "a b"), ("", "x"), ("ok", "yes")]).unwrap(), "ok=yes");
-        let many: Vec<(String, String)> = (0..40).map(|n| (format!("k{n:02}"), "v".to_owned())).collect();
-        let many: Vec<(&str, &str)> = many.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        assert_eq!(read("", &many).unwrap().split(' ').count(), MAX_LABELS);
+        let arguments = (0..=MAX_LABELS).map(|n| (format!("k{n:03}"), "v".to_owned())).collect();
+        let (kept, left_out) = of(&config(""), &Environment { arguments, ..Environment::default() }).unwrap();
+        assert_eq!((kept.len(), left_out.len()), (MAX_LABELS, 1));
         for bad in [
             r#","labels":{"role":"we b"}"#,
             r#","labels":{"role":["web"]}"#,
@@ -164,7 +172,7 @@ mod tests {
         ] {
             assert_eq!(read(bad, &[]).unwrap_err().code, error::CONFIG, "{bad}");
         }
-        let many: String = (0..20).map(|n| format!(r#""k{n}":"v","#)).collect();
+        let many: String = (0..MAX_LABELS).map(|n| format!(r#""k{n}":"v","#)).collect();
         assert_eq!(read(&format!(r#","labels":{{{many}"z":"v"}}"#), &[]).unwrap_err().code, error::CONFIG);
     }
 }

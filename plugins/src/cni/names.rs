@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::config::NetworkConfig;
 use super::environment::Environment;
-use crate::link::naming;
+use crate::dns_names;
 
 /// The length of a short container id, as engines show it. The short id also serves as a name.
 const SHORT_ID: usize = 12;
@@ -39,7 +39,11 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Vec<Strin
     let container = environment.container.as_str();
     let id = random_id(container).map_or(container, |digits| digits.get(..SHORT_ID).unwrap_or(digits));
     let sorted: BTreeSet<String> = own.chain(aliases).chain([id]).map(str::to_lowercase).collect();
-    naming::dns_names(sorted.iter().map(String::as_str))
+    if config.kubernetes {
+        // The cluster's own DNS names its pods, so nobody misses a name that does not fit.
+        return dns_names::sort_out(sorted.iter().map(String::as_str)).0;
+    }
+    sorted.into_iter().collect()
 }
 
 /// The container's DNS settings: those in the configuration, or else this host's server. Per-container settings
@@ -73,7 +77,7 @@ mod tests {
             ..Environment::default()
         };
         let config = config(r#","runtimeConfig":{"aliases":{"overlay":["db","not a label",7],"other":["x"]}}"#);
-        assert_eq!(of(&config, &environment), ["0123456789ab", "db", "web-1"]);
+        assert_eq!(of(&config, &environment), ["0123456789ab", "db", "not a label", "web-1"]);
         assert_eq!(of(&self::config(r#","runtimeConfig":{"aliases":3}"#), &environment), ["0123456789ab", "web-1"]);
     }
 
@@ -109,7 +113,7 @@ mod tests {
         let environment = Environment { container: "default-webserver".into(), ..Environment::default() };
         assert_eq!(of(&config(""), &environment), ["default-webserver"]);
         let long = Environment { container: "x".repeat(64), ..Environment::default() };
-        assert!(of(&config(""), &long).is_empty());
+        assert_eq!(of(&config(""), &long), [long.container.as_str()], "so that it is reported as left out");
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(super) fn checked(name: &str) -> Result<String, Refusal> {
 
 impl Driver {
     /// Joins and returns the cluster network for a Docker network; `None` means the default one.
-    pub(super) fn bind(&self, network: &str, deadline: Deadline) -> Result<Option<String>, Refusal> {
+    pub(super) fn bind(&self, network: &str, deadline: &Deadline) -> Result<Option<String>, Refusal> {
         let unknown =
             || Refusal::new("overlayd: this network is not known; remove the Docker network and make it again");
         let current = || self.state.lock().network(network).cloned().ok_or_else(unknown);
@@ -106,7 +106,7 @@ impl Driver {
     }
 
     /// Joins the cluster network that `CreateNetwork` names. Returns whether it is new to this host.
-    pub(super) fn join_named(&self, network: &Network, deadline: Deadline) -> Result<bool, Refusal> {
+    pub(super) fn join_named(&self, network: &Network, deadline: &Deadline) -> Result<bool, Refusal> {
         match network.cluster.name() {
             None => Ok(false),
             Some(name) => join(&mut self.daemon(deadline)?, name, network.internal),
@@ -118,7 +118,7 @@ impl Driver {
         &self,
         network: &str,
         mut hold: AddressHold,
-        deadline: Deadline,
+        deadline: &Deadline,
     ) -> Result<IpAddr, Refusal> {
         let name = self.bind(network, deadline)?;
         hold.network = Some(name.clone().unwrap_or_else(|| DEFAULT_NETWORK.to_owned()));
@@ -145,7 +145,7 @@ impl Driver {
         };
         // A refusal is reported to whoever starts the first container.
         let failed = unknown.iter().filter(|(network, cluster)| match cluster {
-            Cluster::OfItsName => self.bind(network, Deadline::for_attempt()).is_err(),
+            Cluster::OfItsName => self.bind(network, &Deadline::for_attempt()).is_err(),
             Cluster::Default | Cluster::Named(_) => self.docker_name(network).is_err(),
         });
         failed.count() == 0

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::Labels;
 use serde_json::Value;
 
-use super::dockerd::{Dockerd, bad, read};
+use super::dockerd::{bad, read};
+use super::driver::Driver;
+use super::images::read_image;
 use super::state::Network;
 use super::store::is_id;
-use crate::container_labels::{for_rules, leave_out_image};
+use crate::container_labels::{counts, for_rules, leave_out_image};
 use crate::service_words;
 
 /// The maximum number of labels read from a container.
@@ -24,13 +26,13 @@ const SHORT_ID: usize = 12;
 pub(super) struct DockerContainer {
     /// Its id.
     pub(super) id: String,
-    /// The labels it was run with.
-    pub(super) labels: BTreeMap<String, String>,
+    /// The labels it was run with; `None` if they cannot be told from its image's.
+    pub(super) labels: Option<BTreeMap<String, String>>,
     /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
     pub(super) networks: BTreeMap<String, i64>,
 }
 
-impl Dockerd {
+impl Driver {
     /// Looks up a container by name; `None` if dockerd has none. This works even while the container is starting.
     pub(super) fn container(&self, name: &str, patience: Duration) -> io::Result<Option<DockerContainer>> {
         let end = Instant::now() + patience;
@@ -39,15 +41,11 @@ impl Dockerd {
         }
         // {"name":["^/NAME$"]}
         let path = format!("/containers/json?all=1&filters=%7B%22name%22%3A%5B%22%5E%2F{name}%24%22%5D%7D");
-        let Some((mut container, image)) = read_list(&self.get(&path, patience)?, name)? else { return Ok(None) };
-        if !container.labels.is_empty() {
-            let left = end.saturating_duration_since(Instant::now());
-            let is_id = !image.is_empty() && image.chars().all(|c| c.is_ascii_alphanumeric() || c == ':');
-            let brought = match is_id {
-                true => read_image(&self.get(&format!("/images/{image}/json"), left)?)?,
-                false => None,
-            };
-            container.leave_out(brought.as_ref());
+        let Some((mut container, image)) = read_list(&self.dockerd.get(&path, patience)?, name)? else {
+            return Ok(None);
+        };
+        if container.labels.iter().flatten().any(|(key, _)| counts(key)) {
+            container.leave_out(self.image_labels(&image, end.saturating_duration_since(Instant::now()))?.as_ref());
         }
         Ok(Some(container))
     }
@@ -60,18 +58,11 @@ impl DockerContainer {
         self.networks.iter().find(|(key, _)| is_it(key)).map(|(_, priority)| *priority)
     }
 
-    /// Removes the labels inherited from the image. If the image is gone they cannot be told apart, so no label counts.
+    /// Removes the labels inherited from the image. Without the image's, the container's own are unknown.
     fn leave_out(&mut self, brought: Option<&BTreeMap<String, String>>) {
-        match brought {
-            Some(brought) => leave_out_image(&mut self.labels, brought),
-            None => {
-                eprintln!(
-                    "the labels of container {} do not count: its image was removed, so they may be the image's own; run it anew, \
-                     or give it labels with driver-opt",
-                    self.id.chars().take(12).collect::<String>()
-                );
-                self.labels.clear();
-            }
+        match (&mut self.labels, brought) {
+            (Some(labels), Some(brought)) => leave_out_image(labels, brought),
+            _ => self.labels = None,
         }
     }
 }
@@ -90,22 +81,17 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_LABELS_READ);
     let networks =
         networks.map(|(key, place)| (key.clone(), place["GwPriority"].as_i64().unwrap_or_default())).collect();
-    Ok(Some((DockerContainer { id: id.to_owned(), labels: pairs(&one["Labels"]), networks }, image)))
+    Ok(Some((DockerContainer { id: id.to_owned(), labels: Some(pairs(&one["Labels"])), networks }, image)))
 }
 
-/// The labels of an image, or `None` if the image no longer exists.
-fn read_image(answer: &[u8]) -> io::Result<Option<BTreeMap<String, String>>> {
-    Ok(read(answer)?.map(|body| pairs(&body["Config"]["Labels"])))
-}
-
-fn pairs(labels: &Value) -> BTreeMap<String, String> {
+pub(super) fn pairs(labels: &Value) -> BTreeMap<String, String> {
     let pair = |(key, value): (&String, &Value)| Some((key.clone(), value.as_str()?.to_owned()));
     labels.as_object().into_iter().flatten().filter_map(pair).take(MAX_LABELS_READ).collect()
 }
 
 /// Parses an answer both as a container list and as an image, and processes the labels as it would a container's.
 pub(super) fn check_parsing(answer: &[u8]) {
-    let listed = read_list(answer, "web").ok().flatten().map(|(container, _)| container.labels);
+    let listed = read_list(answer, "web").ok().flatten().and_then(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {
         let _ = for_rules(&Labels::new(), &labels);
         let _ = service_words::read(&labels, IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
@@ -129,7 +115,7 @@ mod tests {
         );
         let (container, image) = read_list(&list, "web").unwrap().unwrap();
         assert_eq!((container.id.as_str(), image.as_str()), ("c1", "sha256:ab"));
-        assert_eq!(container.labels, map(&[("role", "web")]));
+        assert_eq!(container.labels, Some(map(&[("role", "web")])));
         assert_eq!(read_list(&list, "we").unwrap(), None);
         assert!(read_list(&answer("{}"), "web").is_err());
         assert!(read_list(&answer(r#"[{"Id":"../x","Names":["/web"]}]"#), "web").is_err());
@@ -152,15 +138,15 @@ mod tests {
     }
 
     #[test]
-    fn labels_of_an_image_never_count_not_even_when_it_is_gone() {
+    fn labels_of_an_image_never_count_and_without_them_the_own_are_unknown() {
         let left = |brought: Option<&[(&str, &str)]>| {
-            let labels = map(&[("role", "web"), ("tier", "1")]);
+            let labels = Some(map(&[("role", "web"), ("tier", "1")]));
             let mut container = DockerContainer { id: "c1".to_owned(), labels, ..DockerContainer::default() };
             container.leave_out(brought.map(map).as_ref());
             container.labels
         };
-        assert_eq!(left(Some(&[("role", "web"), ("tier", "2")])), map(&[("tier", "1")]));
-        assert_eq!(left(Some(&[])), map(&[("role", "web"), ("tier", "1")]));
-        assert_eq!(left(None), map(&[]));
+        assert_eq!(left(Some(&[("role", "web"), ("tier", "2")])), Some(map(&[("tier", "1")])));
+        assert_eq!(left(Some(&[])), Some(map(&[("role", "web"), ("tier", "1")])));
+        assert_eq!(left(None), None);
     }
 }

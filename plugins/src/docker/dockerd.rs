@@ -16,6 +16,8 @@ use super::events::number;
 
 /// The timeout for dockerd when no caller is waiting on the result.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a dockerd that has started may take to say so.
+const PING_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longest answer read, in bytes.
 const MAX_ANSWER_BYTES: u64 = 16 << 20;
 /// The maximum number of aliases read from a container.
@@ -57,6 +59,8 @@ pub(super) struct Running {
     pub(super) aliases: Vec<String>,
     /// The number of its stop signal, if it has a custom one.
     pub(super) stop_signal: Option<String>,
+    /// Why it should get no new connections: it is paused, or its `HEALTHCHECK` fails.
+    pub(super) fault: Option<&'static str>,
 }
 
 impl Dockerd {
@@ -91,6 +95,15 @@ impl Dockerd {
         // HTTP/1.0: the answer ends with the connection, in one piece.
         write!(stream, "GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n")?;
         Ok(stream)
+    }
+
+    /// Whether dockerd is starting: it listens then, but does not answer before its containers run.
+    pub(super) fn is_starting(&self) -> bool {
+        if self.is_asleep() {
+            return states().lines().nth(1) == Some("activating");
+        }
+        let is_silent = |error: io::Error| matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock);
+        self.get("/_ping", PING_TIMEOUT).is_err_and(is_silent)
     }
 
     /// Whether systemd holds the socket and would start dockerd on a connection.
@@ -179,7 +192,11 @@ pub(super) fn read_running(answer: &[u8], endpoint: &str) -> io::Result<Option<R
     let Some(place) = networks.values().find(|place| place["EndpointID"] == endpoint) else { return Ok(None) };
     let aliases = place["Aliases"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let aliases = aliases.take(MAX_ALIASES).map(str::to_owned).collect();
-    Ok(Some(Running { aliases, stop_signal: body["Config"]["StopSignal"].as_str().and_then(number) }))
+    let fault = match (body["State"]["Paused"] == true, body["State"]["Health"]["Status"] == "unhealthy") {
+        (true, _) => Some("paused"),
+        (_, is_unhealthy) => is_unhealthy.then_some("unhealthy"),
+    };
+    Ok(Some(Running { aliases, fault, stop_signal: body["Config"]["StopSignal"].as_str().and_then(number) }))
 }
 
 #[cfg(test)]
@@ -222,7 +239,7 @@ mod tests {
         );
         let running = |aliases: &[&str]| {
             let aliases = aliases.iter().map(|&alias| alias.to_owned()).collect();
-            Some(Running { aliases, stop_signal: Some("3".to_owned()) })
+            Some(Running { fault: None, aliases, stop_signal: Some("3".to_owned()) })
         };
         assert_eq!(read_running(&both, "e1").unwrap(), running(&["web", "c0ffee"]));
         assert_eq!(read_running(&both, "e2").unwrap(), running(&[]));

@@ -1,7 +1,10 @@
 //! Dispatches dockerd's calls, and holds the state that their handlers share.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use overlay_control::{Code, ControlError};
@@ -12,42 +15,36 @@ use super::call::Call;
 use super::dockerd::Dockerd;
 use super::refusal::Refusal;
 use super::state::State;
-use crate::daemon::Daemon;
+use crate::daemon::patience::Patience;
+use crate::daemon::{BUDGET, Daemon};
 
 /// The prefix of the owner of everything created for Docker.
 pub(super) const OWNER: &str = "docker/";
 /// The address space of pools that are ours.
 pub(super) const SPACE: &str = "overlayd";
-/// The total time for one call, so that dockerd learns of a hung daemon within 3 s.
-const BUDGET: Duration = Duration::from_millis(2500);
+/// How long after the first silence calls wait for a silent daemon while dockerd is starting.
+pub(super) const BOOT_WAIT: Duration = Duration::from_secs(120);
 /// How long to wait for a daemon that is still starting.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between connection attempts during that wait.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// When a call must be answered.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Deadline {
     startup_end: Instant,
-    end: Instant,
+    patience: Patience,
 }
 
 impl Deadline {
-    pub(super) fn for_call() -> Self {
-        let now = Instant::now();
-        Self { startup_end: now + STARTUP_TIMEOUT, end: now + BUDGET }
-    }
-
-    /// A deadline for work that can be done later: half the usual time, and no waiting for an absent daemon.
+    /// A deadline for work that can be done later: half the usual silence, and no waiting for an absent daemon.
     pub(super) fn for_attempt() -> Self {
-        let now = Instant::now();
-        Self { startup_end: now, end: now + BUDGET / 2 }
+        Self { startup_end: Instant::now(), patience: Patience::new(BUDGET / 2) }
     }
 
     /// A deadline for the first part of a call, which leaves the same amount of time for the rest.
-    pub(super) fn half(self) -> Self {
-        let now = Instant::now();
-        Self { end: now + self.end.saturating_duration_since(now) / 2, ..self }
+    pub(super) fn half(&self) -> Self {
+        Self { patience: self.patience.half(), ..*self }
     }
 }
 
@@ -58,7 +55,13 @@ pub struct Driver {
     pub(super) state: Mutex<State>,
     /// Held while releases from dockerd are passed to the daemon, so that nothing is released twice.
     pub(super) settling: Mutex<()>,
-    pub(super) dockerd: Dockerd,
+    pub(super) dockerd: Arc<Dockerd>,
+    /// Since when calls of a starting dockerd have waited for a silent daemon.
+    boot_wait_began: Arc<Mutex<Option<Instant>>>,
+    /// The endpoints whose container may have become fit or unfit since the daemon was told.
+    pub(super) stale_fitness: Mutex<BTreeSet<String>>,
+    /// Whether a container may be down because a call was refused.
+    pub(super) has_refused: AtomicBool,
     /// Whether a lookup of names has been requested; `name_soon` signals the request.
     pub(super) unnamed: Mutex<bool>,
     pub(super) name_soon: Condvar,
@@ -76,7 +79,10 @@ impl Driver {
             socket: socket.to_owned(),
             state: Mutex::new(State::open(state_dir)?),
             settling: Mutex::new(()),
-            dockerd,
+            dockerd: Arc::new(dockerd),
+            boot_wait_began: Arc::default(),
+            stale_fitness: Mutex::default(),
+            has_refused: AtomicBool::new(true),
             unnamed: Mutex::new(false),
             name_soon: Condvar::new(),
             silent_until: Mutex::new(None),
@@ -84,9 +90,9 @@ impl Driver {
     }
 
     /// Connects to the daemon, waiting briefly if it is not running yet or not yet a member.
-    pub(super) fn daemon(&self, deadline: Deadline) -> Result<Daemon, ControlError> {
+    pub(super) fn daemon(&self, deadline: &Deadline) -> Result<Daemon, ControlError> {
         loop {
-            match Daemon::connect_until(&self.socket, deadline.end) {
+            match Daemon::connect_with(&self.socket, deadline.patience.clone()) {
                 Err(ControlError::NotRunning { .. }) if Instant::now() < deadline.startup_end => {
                     std::thread::sleep(RETRY_INTERVAL);
                 }
@@ -96,14 +102,35 @@ impl Driver {
     }
 
     /// The lock on settling, unless it cannot be had in time.
-    pub(super) fn lock_pending(&self, deadline: Deadline) -> Option<MutexGuard<'_, ()>> {
-        self.settling.try_lock_until(deadline.end)
+    pub(super) fn lock_pending(&self, deadline: &Deadline) -> Option<MutexGuard<'_, ()>> {
+        loop {
+            if let Some(guard) = self.settling.try_lock_for(RETRY_INTERVAL) {
+                return Some(guard);
+            }
+            deadline.patience.wait_on(&self.socket).ok()?;
+        }
+    }
+
+    /// The deadline of a call. dockerd never repeats the starts that fail while it is starting, so those wait much longer.
+    fn deadline(&self) -> Deadline {
+        let (dockerd, began) = (Arc::clone(&self.dockerd), Arc::clone(&self.boot_wait_began));
+        let reprieve = move || {
+            let is_starting = dockerd.is_starting();
+            let mut began = began.lock();
+            began.take_if(|began| !is_starting || began.elapsed() > BOOT_WAIT * 5);
+            is_starting && began.get_or_insert_with(Instant::now).elapsed() < BOOT_WAIT
+        };
+        let patience = Patience::new(BUDGET).with_reprieve(Arc::new(reprieve));
+        Deadline { startup_end: Instant::now() + STARTUP_TIMEOUT, patience }
     }
 
     /// Answers one call.
     pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, Refusal> {
-        let deadline = Deadline::for_call();
-        match Call::read(path, body)? {
+        self.dispatch(Call::read(path, body)?, &self.deadline()).inspect_err(|_| self.has_refused.store(true, Relaxed))
+    }
+
+    fn dispatch(&self, call: Call, deadline: &Deadline) -> Result<Value, Refusal> {
+        match call {
             Call::Activate => Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })),
             // Swarm does not take plugins of this kind, so the scope is the host's; containers reach other hosts all the same.
             Call::NetworkCapabilities => Ok(json!({ "Scope": "local", "ConnectivityScope": "global" })),

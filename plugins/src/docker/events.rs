@@ -1,6 +1,5 @@
-//! Watches dockerd's events for containers being told to stop, so that their services get no new connections.
-//! Everything else follows from the endpoint, which dockerd creates and removes through the driver, so a missed event
-//! matters only until the container exits.
+//! Follows dockerd's events: containers that are created, told to stop, paused or found unhealthy. Everything else follows
+//! from the endpoint, which dockerd creates and removes through the driver. After each gap the state is read anew.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::time::Duration;
@@ -9,6 +8,7 @@ use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad};
 use super::driver::{Deadline, Driver, endpoint_name};
+use super::store::is_id;
 
 /// `SIGTERM`, the stop signal of a container that has no custom one.
 pub(super) const DEFAULT_STOP_SIGNAL: &str = "15";
@@ -25,14 +25,26 @@ const FIRST_REALTIME: u8 = 34;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The longest event read, in bytes.
 const MAX_EVENT_BYTES: u64 = 1 << 20;
-/// {"type":["container"],"event":["kill"]}
-const KILL_EVENTS_PATH: &str =
-    "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22kill%22%5D%7D";
+/// {"type":["container"],"event":["create","kill","pause","unpause","health_status"]}
+const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22kill%22%2C\
+                           %22pause%22%2C%22unpause%22%2C%22health_status%22%5D%7D";
+
+/// What happened.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    /// The stream has begun, and earlier events are lost.
+    Connected,
+    Created(String),
+    /// A container got the signal of this number.
+    Signalled(String, String),
+    /// A container was paused or resumed, or its health has changed.
+    Fitness(String),
+}
 
 impl Dockerd {
-    /// Calls `told` with each signalled container and the signal's number, until dockerd goes away.
-    fn follow_signals(&self, mut on_signal: impl FnMut(&str, &str)) -> io::Result<()> {
-        let mut reader = BufReader::new(self.ask(KILL_EVENTS_PATH)?);
+    /// Calls `on_event` with each event, until dockerd goes away.
+    fn follow(&self, mut on_event: impl FnMut(Event)) -> io::Result<()> {
+        let mut reader = BufReader::new(self.ask(EVENTS_PATH)?);
         let mut line = Vec::new();
         let mut is_head = true;
         loop {
@@ -45,19 +57,26 @@ impl Dockerd {
             }
             if is_head {
                 is_head = line != b"\r\n";
-            } else if let Some((container, signal)) = signalled(&line) {
-                on_signal(&container, &signal);
+                if !is_head {
+                    on_event(Event::Connected);
+                }
+            } else if let Some(event) = parse(&line) {
+                on_event(event);
             }
         }
     }
 }
 
-/// Extracts the signalled container and the signal's number from an event.
-pub(super) fn signalled(event: &[u8]) -> Option<(String, String)> {
+/// Reads one event.
+pub(super) fn parse(event: &[u8]) -> Option<Event> {
     let event: Value = serde_json::from_slice(event).ok()?;
-    let signal = event["Actor"]["Attributes"]["signal"].as_str()?;
-    let container = event["Actor"]["ID"].as_str().filter(|_| event["Action"] == "kill")?;
-    Some((container.to_owned(), signal.to_owned()))
+    let container = event["Actor"]["ID"].as_str().filter(|id| is_id(id))?.to_owned();
+    match event["Action"].as_str()?.split(':').next()? {
+        "create" => Some(Event::Created(container)),
+        "kill" => Some(Event::Signalled(container, event["Actor"]["Attributes"]["signal"].as_str()?.to_owned())),
+        "pause" | "unpause" | "health_status" => Some(Event::Fitness(container)),
+        _ => None,
+    }
 }
 
 /// Converts an image's name for a signal (`SIGQUIT`, `quit`, `3`, `SIGRTMIN+3`) to the number used in events.
@@ -75,13 +94,41 @@ fn ends(signal: &str, own: Option<&str>) -> bool {
 }
 
 impl Driver {
-    /// Drains the services of containers that are told to stop. Runs forever.
-    pub(super) fn drain_on_signals(&self) {
+    /// Acts on dockerd's events. Runs forever.
+    pub(super) fn follow_events(&self) {
         loop {
             // If dockerd is absent or has exited, it will be back.
-            let _ = self.dockerd.follow_signals(|container, signal| self.drain(container, signal));
+            let _ = self.dockerd.follow(|event| {
+                if let Err(error) = self.act_on(event) {
+                    eprintln!("an event of dockerd had no effect: {error}");
+                }
+            });
             std::thread::sleep(RECONNECT_DELAY);
         }
+    }
+
+    fn act_on(&self, event: Event) -> io::Result<()> {
+        match event {
+            Event::Connected => {
+                self.refresh_fitness(|_| true);
+                self.remember_images()?;
+            }
+            Event::Created(container) => self.remember_image_of(&container)?,
+            Event::Signalled(container, signal) => self.drain(&container, &signal),
+            Event::Fitness(container) => self.refresh_fitness(|id| id == container),
+        }
+        Ok(())
+    }
+
+    /// Has the name lookups read these containers again, if they have services. They retry until the daemon knows.
+    fn refresh_fitness(&self, is_meant: impl Fn(&str) -> bool) {
+        let state = self.state.lock();
+        let serving =
+            state.endpoints.iter().filter(|(_, one)| one.serves && one.container.as_deref().is_some_and(&is_meant));
+        let serving: Vec<String> = serving.map(|(id, _)| id.clone()).collect();
+        drop(state);
+        self.stale_fitness.lock().extend(serving);
+        self.request_name_lookup();
     }
 
     fn drain(&self, container: &str, signal: &str) {
@@ -93,7 +140,7 @@ impl Driver {
         };
         for endpoint in serving {
             let drained =
-                self.daemon(Deadline::for_attempt()).and_then(|mut daemon| daemon.drain(&endpoint_name(&endpoint)));
+                self.daemon(&Deadline::for_attempt()).and_then(|mut daemon| daemon.drain(&endpoint_name(&endpoint)));
             if let Err(error) = drained {
                 eprintln!("the services of endpoint {endpoint} end without notice: {error}");
             }
@@ -112,9 +159,10 @@ mod tests {
                 r#"{{"Type":"container","Action":"{action}","Actor":{{"ID":"c1","Attributes":{{"signal":"{signal}"}}}}}}"#
             )
         };
-        assert_eq!(signalled(event("kill", "15").as_bytes()), Some(("c1".to_owned(), "15".to_owned())));
+        assert_eq!(parse(event("kill", "15").as_bytes()), Some(Event::Signalled("c1".to_owned(), "15".to_owned())));
+        assert_eq!(parse(event("health_status: unhealthy", "").as_bytes()), Some(Event::Fitness("c1".to_owned())));
         for other in [event("die", "15"), "{}".to_owned(), "x".to_owned()] {
-            assert_eq!(signalled(other.as_bytes()), None, "{other}");
+            assert_eq!(parse(other.as_bytes()), None, "{other}");
         }
     }
 

@@ -52,7 +52,7 @@ fn check_endpoint(call: &EndpointCall) -> Result<(), Refusal> {
 #[must_use]
 pub fn check_answer(bytes: &[u8]) -> (usize, usize) {
     container::check_parsing(bytes);
-    bytes.split(|byte| *byte == b'\n').for_each(|line| drop(events::signalled(line)));
+    bytes.split(|byte| *byte == b'\n').for_each(|line| drop(events::parse(line)));
     let network = dockerd::read_network(bytes).ok().flatten();
     let first = network.as_ref().and_then(|network| network.endpoints.keys().next().cloned()).unwrap_or_default();
     let running = dockerd::read_running(bytes, &first).ok().flatten();

@@ -38,7 +38,7 @@ fn as_host_prefix(address: IpAddr) -> String {
 }
 
 impl Driver {
-    pub(super) fn request_pool(&self, request: &PoolRequest, deadline: Deadline) -> Result<Value, Refusal> {
+    pub(super) fn request_pool(&self, request: &PoolRequest, deadline: &Deadline) -> Result<Value, Refusal> {
         let cluster = super::cluster::of_options(&request.options)?;
         let book = self.daemon(deadline)?.addresses()?;
         let own: Vec<Prefix> = book.own.into_iter().filter(|prefix| prefix.is_ipv4() != request.v6).collect();
@@ -92,7 +92,7 @@ impl Driver {
         Ok(json!({ "PoolID": id, "Pool": shown, "Data": {} }))
     }
 
-    pub(super) fn request_address(&self, request: &AddressRequest, deadline: Deadline) -> Result<Value, Refusal> {
+    pub(super) fn request_address(&self, request: &AddressRequest, deadline: &Deadline) -> Result<Value, Refusal> {
         let wanted = match request.address.as_str() {
             "" => None,
             text => {
@@ -166,7 +166,7 @@ impl Driver {
 
     /// Makes one attempt; anything that fails is retried later.
     fn flush_soon(&self, pool: &str) {
-        if let Err(error) = self.flush_pool(pool, Deadline::for_attempt()) {
+        if let Err(error) = self.flush_pool(pool, &Deadline::for_attempt()) {
             eprintln!("addresses of pool {pool} are given back later: {error}");
         }
     }

@@ -1,8 +1,8 @@
 //! The Docker plugin: network driver and IPAM driver `overlayd` (Docker's plugin protocol 1.2, over HTTP on a unix socket).
 //!
-//! The plugin never blocks dockerd: systemd holds the socket, and every call is answered within 3 s. A call that
-//! releases something succeeds even when the daemon is down, and is passed on later. Whatever dockerd sends is saved to
-//! disk before the call is answered.
+//! systemd holds the socket. A call waits while the daemon works, and fails within 3 s if the daemon gives no sign of life,
+//! unless dockerd is starting. A call that releases something succeeds even when the daemon is down, and is passed on
+//! later. Whatever dockerd sends is saved to disk before the call is answered.
 
 mod call;
 mod cluster;
@@ -12,6 +12,7 @@ mod driver;
 mod events;
 pub(crate) mod firewall;
 mod hostile;
+mod images;
 mod ipam;
 mod lead;
 mod message;
@@ -22,6 +23,7 @@ mod refusal;
 mod server;
 mod settle;
 mod state;
+mod stopped;
 mod store;
 
 use std::io;
@@ -61,10 +63,10 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     let listener = listener(&paths.listen).map_err(|error| at(&paths.listen, &error))?;
     let driver = Driver::open(&paths.state, &paths.control, Dockerd::at(&paths.docker));
     let driver = Arc::new(driver.map_err(|error| at(&paths.state, &error))?);
-    let (keeper, namer, drainer) = (Arc::clone(&driver), Arc::clone(&driver), Arc::clone(&driver));
+    let (keeper, namer, follower) = (Arc::clone(&driver), Arc::clone(&driver), Arc::clone(&driver));
     std::thread::Builder::new().name("settle".into()).spawn(move || keeper.run_reconciler())?;
     std::thread::Builder::new().name("names".into()).spawn(move || namer.run_name_lookups())?;
-    std::thread::Builder::new().name("drain".into()).spawn(move || drainer.drain_on_signals())?;
+    std::thread::Builder::new().name("events".into()).spawn(move || follower.follow_events())?;
     std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(server::run(listener, driver))

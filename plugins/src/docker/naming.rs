@@ -6,7 +6,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{EndpointServices, EngineKind};
+use overlay_control::ControlError;
+use overlay_control::api::{EndpointServices, EngineKind, Omission};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 
@@ -16,11 +17,11 @@ use super::driver::{Deadline, Driver, endpoint_name};
 use super::events::DEFAULT_STOP_SIGNAL;
 use super::refusal::Refusal;
 use super::state::{Endpoint, State};
-use crate::container_labels::for_rules;
+use crate::container_labels::{for_rules, unnameable};
+use crate::daemon::Daemon;
+use crate::dns_names::sort_out;
 use crate::service_words;
 
-/// The maximum number of names per endpoint, matching the daemon's limit.
-const MAX_NAMES: usize = 16;
 /// The length of the short container id that serves as a name.
 const SHORT_ID: usize = 12;
 /// How long dockerd may take to answer. It does not answer while it is starting a container.
@@ -42,7 +43,8 @@ impl Driver {
         let mut failures = 0;
         loop {
             let networks = self.bind_all();
-            let containers = self.name_all();
+            let (containers, fitness) = (self.name_all(), self.send_stale_fitness());
+            let containers = fitness.and(containers);
             if let (Err(error), MAX_FAST_RETRIES) = (&containers, failures) {
                 eprintln!("{error}");
             }
@@ -97,9 +99,9 @@ impl Driver {
         let Some(endpoint) = self.label(id, endpoint, &known.name)? else { return Ok(false) };
         let mut wanted = vec![known.name];
         wanted.extend(known.container.iter().map(|container| container.chars().take(SHORT_ID).collect()));
-        let names = labels(&wanted);
+        let (names, _) = sort_out(wanted.iter().map(String::as_str));
         if names.iter().any(|name| !endpoint.names.contains(name)) {
-            self.send_names(id, names)?;
+            self.send_names(id, &names)?;
         }
         // dockerd answers for an endpoint with no container yet, but after that not until the container is running.
         let Some(container) = known.container else { return Ok(false) };
@@ -107,8 +109,9 @@ impl Driver {
             return Ok(false);
         };
         wanted.extend(running.aliases);
-        self.send_names(id, labels(&wanted))?;
+        self.send_names(id, &wanted)?;
         self.serve(id, &endpoint)?;
+        self.stale_fitness.lock().insert(id.to_owned());
         let stop_signal = running.stop_signal.unwrap_or_else(|| DEFAULT_STOP_SIGNAL.to_owned());
         self.state.lock().endpoints.change(id, |endpoint| {
             (endpoint.named, endpoint.stop_signal) = (true, Some(stop_signal));
@@ -129,7 +132,7 @@ impl Driver {
             let Some(mut known) = known else { return Ok(None) };
             self.state.lock().set_name(network, &known.name)?;
             let Some(one) = known.endpoints.remove(endpoint) else { return Ok(None) };
-            self.dockerd.container(&one.name, end.saturating_duration_since(Instant::now()))
+            self.container(&one.name, end.saturating_duration_since(Instant::now()))
         });
         known.unwrap_or_else(|error| {
             eprintln!("the labels of endpoint {endpoint} are told later: {error}");
@@ -146,9 +149,12 @@ impl Driver {
             return Ok(Some(endpoint.clone()));
         }
         let unanswered = |error: io::Error| Refusal::new(format!("dockerd does not tell: {error}"));
-        let Some(container) = self.dockerd.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
-        let labels = labels_of(endpoint, &container);
-        self.daemon(Deadline::for_attempt())?.label(&endpoint_name(id), labels)?;
+        let Some(container) = self.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
+        let (mut daemon, labels) = (self.daemon(&Deadline::for_attempt())?, RuleLabels::of(endpoint, &container));
+        if labels.omission != Omission::UnknownLabels {
+            daemon.label(&endpoint_name(id), labels.labels.clone())?;
+        }
+        labels.report(&mut daemon, id)?;
         let mut state = self.state.lock();
         state.set_container(id, container)?;
         Ok(state.endpoints.get(id).cloned())
@@ -179,12 +185,40 @@ impl Driver {
             instances: asked.instances,
             refused: asked.refused,
         };
-        self.daemon(Deadline::for_attempt())?.serve(services)?;
+        self.daemon(&Deadline::for_attempt())?.serve(services)?;
         Ok(self.state.lock().endpoints.change(id, |endpoint| endpoint.serves = true)?)
     }
 
-    fn send_names(&self, id: &str, names: Vec<String>) -> Result<(), Refusal> {
-        self.daemon(Deadline::for_attempt())?.name(&endpoint_name(id), names.clone())?;
+    /// Reads the containers again whose fitness may have changed. One that fails stays on the list.
+    fn send_stale_fitness(&self) -> Result<(), Refusal> {
+        loop {
+            let Some(id) = self.stale_fitness.lock().pop_first() else { return Ok(()) };
+            let known = self.state.lock().endpoints.get(&id).filter(|one| !one.deleted).cloned();
+            let Some((container, endpoint)) = known.and_then(|one| Some((one.container.clone()?, one))) else {
+                continue;
+            };
+            let running = self.dockerd.running(&container, &id, QUERY_TIMEOUT);
+            let running = running.map_err(|error| Refusal::new(format!("dockerd does not tell: {error}")));
+            let sent = running.and_then(|it| it.map_or(Ok(()), |it| self.send_fitness(&id, &endpoint, it.fault)));
+            if sent.is_err() {
+                self.stale_fitness.lock().insert(id);
+                return sent;
+            }
+        }
+    }
+
+    /// Tells the daemon whether a container's services should get new connections, unless it asks for no checks.
+    fn send_fitness(&self, id: &str, endpoint: &Endpoint, fault: Option<&str>) -> Result<(), Refusal> {
+        let is_unchecked =
+            endpoint.services.get(&format!("{}check", service_words::PREFIX)).is_some_and(|it| it == "none");
+        if endpoint.services.is_empty() || is_unchecked {
+            return Ok(());
+        }
+        Ok(self.daemon(&Deadline::for_attempt())?.set_fitness(&endpoint_name(id), fault)?)
+    }
+
+    fn send_names(&self, id: &str, wanted: &[String]) -> Result<(), Refusal> {
+        let names = self.daemon(&Deadline::for_attempt())?.name(&endpoint_name(id), wanted)?;
         self.state.lock().endpoints.change(id, |endpoint| endpoint.names = names)?;
         Ok(())
     }
@@ -204,36 +238,31 @@ impl State {
     }
 }
 
-/// The labels of an endpoint that rules can match. Invalid ones are logged and skipped.
-pub(super) fn labels_of(endpoint: &Endpoint, container: &DockerContainer) -> Labels {
-    let (labels, left_out) = for_rules(&endpoint.labels, &container.labels);
-    if !left_out.is_empty() {
-        let short: String = container.id.chars().take(SHORT_ID).collect();
-        eprintln!("labels of container {short} that rules cannot name, or that are too many: {}", left_out.join(", "));
-    }
-    labels
+/// The labels of an endpoint that rules can match, and what is missing from them.
+#[derive(Debug)]
+pub(super) struct RuleLabels {
+    pub(super) labels: Labels,
+    pub(super) omission: Omission,
+    reasons: Vec<String>,
 }
 
-/// Keeps the valid names, in order and without duplicates.
-fn labels(wanted: &[String]) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
-    for name in wanted.iter().map(|name| name.to_ascii_lowercase()).filter(|name| is_label(name)) {
-        if found.len() < MAX_NAMES && !found.contains(&name) {
-            found.push(name);
+impl RuleLabels {
+    pub(super) fn of(endpoint: &Endpoint, container: &DockerContainer) -> Self {
+        let Some(own) = &container.labels else {
+            let why =
+                "its image was replaced before the plugin saw it, so its own labels cannot be told from the image's";
+            let (labels, reasons) = (endpoint.labels.clone(), vec![why.to_owned()]);
+            return Self { labels, omission: Omission::UnknownLabels, reasons };
+        };
+        if let Some(keys) = unnameable(own) {
+            eprintln!("labels of container {:.SHORT_ID$} that rules cannot name: {keys}", container.id);
         }
+        let (labels, reasons) = for_rules(&endpoint.labels, own);
+        Self { labels, omission: Omission::Labels, reasons }
     }
-    found
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_labels_once_each_and_bounded() {
-        let list = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
-        assert_eq!(labels(&list(&["Shop_web_1", "web", "a.b", "", "WEB", "-x"])), list(&["shop_web_1", "web"]));
-        let many: Vec<String> = (0..100).map(|number| format!("n{number}")).collect();
-        assert_eq!(labels(&many), many[..MAX_NAMES]);
+    /// Has `status` show what is missing.
+    pub(super) fn report(&self, daemon: &mut Daemon, id: &str) -> Result<(), ControlError> {
+        daemon.omit(&endpoint_name(id), self.omission, &self.reasons)
     }
 }

@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 
 use overlay_control::ControlError;
-use overlay_control::api::{AddressBook, EndpointLease, EndpointRequest, EngineNetwork};
+use overlay_control::api::{AddressBook, EndpointLease, EndpointRequest, EngineNetwork, Omission};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::check_labels;
@@ -20,6 +20,7 @@ use super::driver::{Deadline, Driver, OWNER, SPACE, endpoint_name, exists_alread
 use super::firewall;
 use super::lead::elsewhere;
 use super::message::{EndpointCall, InterfaceName, JoinAnswer, NetworkRequest, PoolData, PortBinding, StaticRoute};
+use super::naming::RuleLabels;
 use super::refusal::Refusal;
 use super::state::{Cluster, Endpoint, Network, State, now_unix};
 use super::store::is_id;
@@ -109,7 +110,7 @@ fn labels(options: &Map<String, Value>) -> Result<Labels, Refusal> {
 }
 
 impl Driver {
-    pub(super) fn create_network(&self, request: &NetworkRequest, deadline: Deadline) -> Result<Value, Refusal> {
+    pub(super) fn create_network(&self, request: &NetworkRequest, deadline: &Deadline) -> Result<Value, Refusal> {
         check_ids(&[&request.network])?;
         let mut network = options(&request.options)?;
         let mut pools = Vec::new();
@@ -227,7 +228,7 @@ impl Driver {
         Ok(answer)
     }
 
-    pub(super) fn join(&self, call: &EndpointCall, deadline: Deadline) -> Result<Value, Refusal> {
+    pub(super) fn join(&self, call: &EndpointCall, deadline: &Deadline) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let (endpoint, network) = self.known(call)?;
         self.flush_pending_first(deadline);
@@ -250,10 +251,8 @@ impl Driver {
             })?;
             splits
         };
-        let labels = match &reported {
-            Some(container) => super::naming::labels_of(&endpoint, container),
-            None => endpoint.labels,
-        };
+        let found = reported.as_ref().map(|container| RuleLabels::of(&endpoint, container));
+        let labels = found.as_ref().map_or(endpoint.labels, |found| found.labels.clone());
         let gateways: Vec<IpAddr> = endpoint.addresses.iter().filter_map(|address| network.gateway(*address)).collect();
         let request = EndpointRequest {
             name: endpoint_name(&call.endpoint),
@@ -264,7 +263,7 @@ impl Driver {
             owner: Some(format!("{OWNER}{}", call.network)),
             network: cluster.clone(),
             labels,
-            labels_awaited: reported.is_none(),
+            labels_awaited: found.as_ref().is_none_or(|found| found.omission == Omission::UnknownLabels),
             engine: Some(EngineNetwork { gateways: gateways.clone(), mtu: network.mtu, internal: network.internal }),
             ..EndpointRequest::default()
         };
@@ -272,8 +271,9 @@ impl Driver {
         let book = daemon.addresses()?;
         firewall::set_device(&book.interface);
         let lease = prepare(&mut daemon, &request)?;
-        let answer = routes_of(&mut daemon, cluster.as_deref(), &book, splits)
+        let answer = routes_of(&mut daemon, &request, &book, splits)
             .map(|overlay| join_answer(&lease, &gateways, &overlay))
+            .and_then(|answer| found.iter().try_for_each(|it| it.report(&mut daemon, &call.endpoint)).map(|()| answer))
             .and_then(|answer| daemon.commit(lease.lease).map(|()| answer));
         let answer = answer.inspect_err(|_| {
             // What cannot be undone now expires by itself.
@@ -344,18 +344,24 @@ fn refuse_twice(state: &State, siblings: &[&Endpoint], name: &str) -> Result<(),
 /// blocks, so that the container uses its address in that network, and all other hosts if the endpoint has `splits`.
 fn routes_of(
     daemon: &mut Daemon,
-    cluster: Option<&str>,
+    request: &EndpointRequest,
     book: &AddressBook,
     splits: Option<u8>,
 ) -> Result<Vec<Prefix>, ControlError> {
     let others = splits.map(|splits| elsewhere(&book.pool, &book.own, splits)).unwrap_or_default();
-    let Some(name) = cluster else { return Ok(others) };
+    let Some(name) = &request.network else { return Ok(others) };
     let hosts = daemon.show_network(name)?.map(|network| network.hosts).unwrap_or_default();
     let is_own = |block: &Prefix| book.own.iter().any(|own| own.covers(block));
     let mut blocks: Vec<Prefix> = hosts.into_iter().flat_map(|host| host.blocks).collect();
     blocks.retain(|block| !others.contains(block));
     blocks.sort_by_key(|block| (!is_own(block), *block));
     blocks.dedup();
+    // The link with the routes to all other hosts needs no more.
+    if blocks.len() > MAX_BLOCK_ROUTES && splits.is_none() {
+        let why =
+            format!("network {name} has {} blocks, and a container gets routes to {MAX_BLOCK_ROUTES}", blocks.len());
+        daemon.omit(&request.name, Omission::Routes, &[why])?;
+    }
     blocks.truncate(MAX_BLOCK_ROUTES);
     Ok([others, blocks].concat())
 }

@@ -19,7 +19,7 @@ pub(super) fn owner(endpoint: &str) -> String {
 }
 
 impl Driver {
-    pub(super) fn publish(&self, call: &EndpointCall, deadline: Deadline) -> Result<Value, Refusal> {
+    pub(super) fn publish(&self, call: &EndpointCall, deadline: &Deadline) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         let (mut endpoint, network) = self.known(call)?;
         if let Some(ports) = ports(&call.options)? {

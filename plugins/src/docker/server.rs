@@ -1,7 +1,7 @@
 //! HTTP over a unix socket: one POST per call, bounded in size, number and time.
 //!
-//! Every call is answered within 3 s, however slow the daemon or the disk is. Work that takes longer continues, but its
-//! answer is discarded; the next comparison finds whatever it created.
+//! Calls limit their own wait for the daemon. Work that outlasts even the longest wait continues, but its answer is
+//! discarded; the next comparison finds whatever it created.
 
 use std::convert::Infallible;
 use std::io;
@@ -20,9 +20,10 @@ use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
-use super::driver::Driver;
+use super::driver::{BOOT_WAIT, Driver};
 use super::firewall;
 use super::refusal::Refusal;
+use crate::daemon::patience::LONGEST_WAIT;
 
 /// The media type of dockerd's plugin protocol.
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
@@ -31,7 +32,7 @@ const MAX_CALL_BYTES: usize = 1 << 20;
 /// The limit on concurrent connections. dockerd opens one per call in progress.
 const MAX_CONNECTIONS: usize = 256;
 /// The time limit for answering a call.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(2900);
+const ANSWER_TIMEOUT: Duration = BOOT_WAIT.saturating_add(LONGEST_WAIT);
 /// How long a call may take to arrive.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait after a failed accept, so that the loop never spins.

@@ -6,6 +6,7 @@
 //! no longer has.
 
 use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_control::ControlError;
@@ -27,6 +28,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FULL_COMPARISON_TICKS: u32 = 30;
 /// The number of intervals between attempts to query dockerd.
 const DOCKERD_QUERY_TICKS: u32 = 3;
+/// The number of intervals between two clean-ups of the remembered images.
+const IMAGE_COMPARISON_TICKS: u32 = 3600;
 /// Anything younger than this, in seconds, may belong to a call in progress.
 const GRACE_PERIOD_S: u64 = 30;
 /// dockerd creates a pool's network immediately, so a pool still unused after this many seconds has been forgotten.
@@ -35,7 +38,7 @@ const UNUSED_POOL_TIMEOUT_S: u64 = 120;
 impl Driver {
     /// Keeps sending pending updates to the daemon and comparing state. Runs forever.
     pub(super) fn run_reconciler(&self) {
-        let (mut tick, mut asked) = (0, false);
+        let (mut tick, mut asked, mut is_due) = (0, false, false);
         loop {
             if self.state.lock().is_pending() {
                 self.try_flush_pending();
@@ -50,6 +53,14 @@ impl Driver {
             if !asked && tick % DOCKERD_QUERY_TICKS == 0 {
                 asked = self.compare_with_dockerd();
             }
+            if tick % DOCKERD_QUERY_TICKS == 0 {
+                // dockerd records the error a moment after the refusal, so the look comes one round later.
+                is_due = (is_due && self.report_stopped().unwrap_or(true)) | self.has_refused.swap(false, Relaxed);
+            }
+            if tick % IMAGE_COMPARISON_TICKS == IMAGE_COMPARISON_TICKS - 1 {
+                // It is repeated when dockerd is back.
+                let _ = self.remember_images();
+            }
             tick = tick.wrapping_add(1);
             std::thread::sleep(RETRY_INTERVAL);
         }
@@ -57,21 +68,21 @@ impl Driver {
 
     /// One attempt at everything pending.
     pub(super) fn try_flush_pending(&self) {
-        if let Err(error) = self.settle(Deadline::for_attempt()) {
+        if let Err(error) = self.settle(&Deadline::for_attempt()) {
             eprintln!("the daemon is told later: {error}");
         }
     }
 
     /// Sends pending updates to the daemon before any new request, because a restarted container needs its previous
     /// address and ports.
-    pub(super) fn flush_pending_first(&self, deadline: Deadline) {
+    pub(super) fn flush_pending_first(&self, deadline: &Deadline) {
         let is_pending = self.state.lock().is_pending();
-        if is_pending && let Err(error) = self.settle(deadline.half()) {
+        if is_pending && let Err(error) = self.settle(&deadline.half()) {
             eprintln!("the daemon is told later: {error}");
         }
     }
 
-    fn settle(&self, deadline: Deadline) -> Result<(), Refusal> {
+    fn settle(&self, deadline: &Deadline) -> Result<(), Refusal> {
         let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let (unpublishing, deleted, pools, networks): (Vec<String>, Vec<String>, Vec<String>, Vec<String>) = {
             let state = self.state.lock();
@@ -104,7 +115,7 @@ impl Driver {
     }
 
     /// Releases the addresses in one pool that dockerd has released.
-    pub(super) fn flush_pool(&self, pool: &str, deadline: Deadline) -> Result<(), Refusal> {
+    pub(super) fn flush_pool(&self, pool: &str, deadline: &Deadline) -> Result<(), Refusal> {
         let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let mut daemon = self.daemon(deadline)?;
         self.release_of_pool(&mut daemon, pool)
@@ -131,7 +142,7 @@ impl Driver {
             // Half of what a comparison would find is still in progress.
             return Ok(());
         }
-        let mut daemon = match self.daemon(Deadline::for_call()) {
+        let mut daemon = match self.daemon(&Deadline::for_attempt()) {
             Err(ControlError::NotRunning { .. }) => return Ok(()),
             other => other?,
         };
@@ -295,7 +306,7 @@ mod tests {
         };
         let asked = double::daemon(&socket, removed);
         let call = EndpointCall { network: "net".into(), endpoint: "next".into(), ..EndpointCall::default() };
-        assert!(driver.join(&call, Deadline::for_call()).is_err(), "the daemon refuses all else");
+        assert!(driver.join(&call, &Deadline::for_attempt()).is_err(), "the daemon refuses all else");
         assert_eq!(asked.try_iter().next(), Some(Request::EndpointRemove { name: endpoint_name("former") }));
         assert!(driver.state.lock().endpoints.get("former").is_none());
     }

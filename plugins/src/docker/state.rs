@@ -185,6 +185,7 @@ pub(super) struct State {
     pub(super) pools: Store<Pool>,
     pub(super) networks: Store<Network>,
     pub(super) endpoints: Store<Endpoint>,
+    pub(super) images: Store<super::images::ImageLabels>,
 }
 
 impl State {
@@ -193,6 +194,7 @@ impl State {
             pools: Store::open(directory.join("pools"))?,
             networks: Store::open(directory.join("networks"))?,
             endpoints: Store::open(directory.join("endpoints"))?,
+            images: Store::open(directory.join("images"))?,
         })
     }
 
@@ -209,7 +211,7 @@ impl State {
             endpoint.priority = priority.unwrap_or_default();
             endpoint.accompanied = container.networks.len() > 1;
             endpoint.container = Some(container.id);
-            endpoint.services = container.labels;
+            endpoint.services = container.labels.unwrap_or_default();
             endpoint.services.retain(|key, _| key.starts_with(PREFIX));
         })
     }

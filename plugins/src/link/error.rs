@@ -45,6 +45,7 @@ impl From<ControlError> for LinkError {
         let temporary = [Code::Busy, Code::NotReady, Code::NotMember, Code::Timeout, Code::Io];
         let cause = match &error {
             ControlError::Api(api) if !temporary.iter().any(|code| api.code.as_str() == code.name()) => Cause::Refused,
+            ControlError::TooLarge(_) => Cause::Request,
             _ => Cause::Temporary,
         };
         Self::from_api(cause, &error.to_api())

@@ -1,6 +1,5 @@
-//! Validates the ids and names that an engine chooses for a link, and derives endpoint and DNS names from them.
+//! Validates the ids and names that an engine chooses for a link, and derives endpoint names from them.
 
-use std::collections::BTreeSet;
 use std::hash::Hasher as _;
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
@@ -13,8 +12,6 @@ const SHOWN_ID_CHARS: usize = 24;
 const IFNAME_MAX: usize = 15;
 /// The longest id taken, in bytes.
 pub(crate) const ID_MAX: usize = 1024;
-/// The most names that a container gets.
-const MAX_NAMES: usize = 16;
 
 /// The name of an endpoint. It is stable across calls and unique to the attachment.
 pub(crate) fn endpoint(network: &str, container: &str, interface: &str) -> String {
@@ -79,24 +76,6 @@ pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
     };
     let shown: String = text.chars().take(64).collect();
     Err(LinkError::new(Cause::Request, format!("{shown:?} is no hardware address"), why))
-}
-
-/// Returns the valid DNS names, sorted, keeping the first ones if there are too many. The rest are skipped, because an
-/// engine may give a container any name.
-pub(crate) fn dns_names<'a>(all: impl IntoIterator<Item = &'a str>) -> Vec<String> {
-    let mut names = BTreeSet::new();
-    for name in all.into_iter().map(str::to_lowercase).filter(|name| is_label(name)) {
-        if names.len() < MAX_NAMES {
-            names.insert(name);
-        }
-    }
-    names.into_iter().collect()
-}
-
-fn is_label(name: &str) -> bool {
-    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-    let ends = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    (1..=63).contains(&name.len()) && name.chars().all(inner) && name.starts_with(ends) && name.ends_with(ends)
 }
 
 #[cfg(test)]

@@ -45,7 +45,10 @@ pub(super) struct Container {
     #[serde(rename = "Networks", alias = "networks", deserialize_with = "or_default")]
     networks: BTreeMap<String, IgnoredAny>,
     /// The id of its pod; empty where it has none.
-    pod: String,
+    pub(super) pod: String,
+    /// The keys to which the containers of its pod give different values.
+    #[serde(skip)]
+    pub(super) conflicts: Vec<String>,
     /// Empty where it runs on a directory.
     image: String,
     /// The command line that made it, which ends with `command`.
@@ -60,6 +63,28 @@ pub(super) struct Container {
 pub(super) enum LateSource {
     Container(String),
     Pod(String),
+}
+
+/// The containers of a pod.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct PodMembers {
+    /// The one that holds its namespaces; empty if it has none.
+    pub(super) infra: String,
+    #[serde(deserialize_with = "or_default")]
+    containers: Vec<BTreeMap<String, String>>,
+}
+
+impl PodMembers {
+    /// Asks podman, which answers once no container of the pod is starting.
+    pub(super) fn of(caller: &Caller, pod: &str) -> Result<Self, LinkError> {
+        let format = r#"--format={"infra":{{json .InfraContainerID}},"containers":{{json .Containers}}}"#;
+        ask(caller, &["pod", "inspect", format, "--", pod], START_TIMEOUT).map_err(|error| unanswered(&error))
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = &str> {
+        self.containers.iter().filter_map(|container| container.get("Id")).map(String::as_str).filter(|id| is_id(id))
+    }
 }
 
 impl Container {

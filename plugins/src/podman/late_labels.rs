@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::caller::Caller;
 use super::container::{Container, LateSource};
 use super::message::{self, Call};
-use super::{background_command, setup};
+use super::{background_command, pod, setup};
 use crate::link::LinkError;
 
 /// The verb by which the plugin calls itself.
@@ -21,7 +21,10 @@ pub(super) const VERB: &str = "await-labels";
 /// The background process's task, which it gets along with the input of `setup`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Task {
-    pub(super) source: LateSource,
+    /// Where to get the labels; absent if the link has them.
+    pub(super) source: Option<LateSource>,
+    /// The id of the container's pod; empty where it has none.
+    pub(super) pod: String,
     pub(super) netns: String,
     pub(super) caller: Caller,
 }
@@ -34,8 +37,13 @@ impl Task {
     }
 }
 
-/// Runs the background process: waits for the start, then gives the link its labels and services.
+/// Runs the background process: waits for the start, gives the link its labels and services, and follows its pod.
 pub(super) fn supply(task: &str, call: &Call) -> Result<(), LinkError> {
-    let Task { source, netns, caller } = message::parse(task.as_bytes())?;
-    setup::supply_labels(&netns, call, &Container::after_start(&caller, &source)?, &caller)
+    let Task { source, pod, netns, caller } = message::parse(task.as_bytes())?;
+    let own = LateSource::Container(call.container_id.clone());
+    let container = Container::after_start(&caller, source.as_ref().unwrap_or(&own))?;
+    if source.is_some() {
+        setup::supply_labels(&netns, call, &container, &caller)?;
+    }
+    if pod.is_empty() { Ok(()) } else { pod::follow(&pod, container, &netns, call, &caller) }
 }

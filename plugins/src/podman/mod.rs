@@ -11,6 +11,7 @@ mod late_labels;
 mod membership;
 mod message;
 mod network;
+mod pod;
 mod resolv_conf;
 mod settings;
 mod setup;

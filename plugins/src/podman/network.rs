@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use overlay_control::api::NetworkInfo;
 use overlay_wire::Prefix;
@@ -13,11 +13,12 @@ use serde_json::Value;
 
 use super::membership::Memberships;
 use super::message::{self, Network};
+use crate::daemon::patience::Patience;
 use crate::daemon::{self, Daemon};
 use crate::link::{Cause, LinkError};
 use crate::{container_labels, service_words};
 
-/// How long the daemon may take for its first answer, so that podman has reported a hung one within 3 s.
+/// How long the daemon may give no sign of life before its first answer, so that podman has reported a hung one within 3 s.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The smallest MTU that IPv6 allows, in bytes.
 const MIN_MTU: u16 = 1280;
@@ -86,7 +87,7 @@ impl Options {
     /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
     /// would apply a change later, when it is no longer wanted.
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
-        Ok(Daemon::connect_until(&self.socket, Instant::now() + FIRST_ANSWER_TIMEOUT)?.show_network(&self.cluster)?)
+        Ok(Daemon::connect_with(&self.socket, Patience::new(FIRST_ANSWER_TIMEOUT))?.show_network(&self.cluster)?)
     }
 }
 

@@ -16,7 +16,7 @@ use super::message::{self, Call};
 use super::network::{self, DeclaredOptions, Options};
 use super::resolv_conf::{self, ResolvConf};
 use crate::attach::Namespace;
-use crate::container_labels::for_rules;
+use crate::container_labels::{for_rules, unnameable};
 use crate::daemon::{self, Daemon};
 use crate::docker_dns::Names;
 use crate::link::claims::Claims;
@@ -44,7 +44,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     let known = options.look_up()?;
     let caller = Caller::find();
     let container = Container::of(&caller, &call.container_id)?;
-    let (mut wanted, left_out) = wanted(netns, call, &options, &container)?;
+    let mut wanted = wanted(netns, call, &options, &container)?;
     if options.cluster != DEFAULT_NETWORK && !known.as_ref().is_some_and(|known| known.here) {
         // Someone has taken the host out of the network, or the host has rejoined the cluster.
         let mut daemon = Daemon::connect(&options.socket)?;
@@ -55,15 +55,16 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     }
     let made =
         link::make(Control { engine_sockets: &sockets(&caller, call), ..Control::at(&options.socket) }, &wanted)?;
-    if let Some(source) = container.late.clone() {
-        let task = late_labels::Task { source, netns: netns.to_owned(), caller: caller.clone() };
+    if container.late.is_some() || !container.pod.is_empty() {
+        let (source, pod) = (container.late.clone(), container.pod.clone());
+        let task = late_labels::Task { source, pod, netns: netns.to_owned(), caller: caller.clone() };
         if let Err(error) = task.start(input) {
             teardown(netns, call)?;
             return Err(LinkError::new(Cause::Io, "nobody can wait for the labels", error.to_string()));
         }
     }
-    if !left_out.is_empty() {
-        eprintln!("note: rules of the overlay cannot name these labels: {}", left_out.join(", "));
+    if let Some(keys) = unnameable(&container.labels) {
+        eprintln!("note: rules of the overlay cannot name these labels: {keys}");
     }
     let names = names(call, &container, &made);
     if let (Some(server), [domain, ..]) = (names.servers.first(), names.search.as_slice())
@@ -80,7 +81,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
 /// Gives a link the labels and services that were not known when it was made.
 pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, caller: &Caller) -> Result<(), LinkError> {
     let options = Options::of(&call.network)?;
-    let (wanted, _) = wanted(netns, call, &options, container)?;
+    let wanted = wanted(netns, call, &options, container)?;
     let supply =
         || link::supply(Control { engine_sockets: &sockets(caller, call), ..Control::at(&options.socket) }, &wanted);
     // The daemon may be restarting just now.
@@ -128,19 +129,17 @@ fn endpoint(call: &Call) -> Result<String, LinkError> {
     Ok(naming::endpoint(&call.network.name, &call.container_id, &call.link.interface_name))
 }
 
-/// Returns the requested link and the keys of the labels that rules cannot match. Options for this container in this
+/// Returns the requested link. Options for this container in this
 /// network override the container's labels, which override the network's options.
-fn wanted(
-    netns: &str,
-    call: &Call,
-    options: &Options,
-    container: &Container,
-) -> Result<(Wanted, Vec<String>), LinkError> {
+fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) -> Result<Wanted, LinkError> {
     let own = DeclaredOptions::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
     let mut given = options.words.labels.clone();
     given.retain(|key, _| !container.labels.contains_key(key));
     given.extend(own.labels);
-    let (labels, left_out) = for_rules(&given, &container.labels);
+    let (labels, mut labels_left_out) = for_rules(&given, &container.labels);
+    let conflicts = container.conflicts.iter().filter(|key| labels.contains_key(*key));
+    labels_left_out
+        .extend(conflicts.map(|key| format!("the containers of the pod differ in {key}, and the first value counts")));
     let mut services = options.words.services.clone();
     services.extend(container.labels.clone().into_iter().filter(|(key, _)| key.starts_with(service_words::PREFIX)));
     services.extend(own.services);
@@ -159,11 +158,11 @@ fn wanted(
     };
     let short_id: String = call.container_id.chars().take(SHORT_ID).collect();
     // podman has the short id and the host name among the aliases.
-    let names = naming::dns_names([&call.container_name].into_iter().chain(&call.link.aliases).map(String::as_str));
+    let names = [&call.container_name].into_iter().chain(&call.link.aliases).cloned().collect();
     let claims =
         Claims { netns: netns.to_owned(), container: short_id, ports: call.ports()?, services, recovered: Vec::new() };
     let mac = Some(call.link.static_mac.as_str()).filter(|text| !text.is_empty()).map(naming::mac).transpose()?;
-    Ok((Wanted { request, claims, mac, names, limits: None }, left_out))
+    Ok(Wanted { request, claims, mac, names, labels_left_out, limits: None })
 }
 
 fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
@@ -214,13 +213,13 @@ mod tests {
         let call = call(&[("/network/options", general), ("/network_options/options", particular)]);
         let labels = json!({ "b": "run", "c": "run", "note": "a b", "overlay.service.name": "run" });
         let container = serde_json::from_value(json!({ "labels": labels })).unwrap();
-        let (wanted, left_out) = wanted("", &call, &Options::of(&call.network).unwrap(), &container).unwrap();
+        let wanted = wanted("", &call, &Options::of(&call.network).unwrap(), &container).unwrap();
         assert_eq!(json!(wanted.request.labels), json!({ "a": "net", "b": "run", "c": "link" }));
         assert_eq!(
             json!(wanted.claims.services),
             json!({ "overlay.service.name": "link", "overlay.service.port": "80" })
         );
-        assert_eq!(left_out, ["note"]);
+        assert_eq!(unnameable(&container.labels).as_deref(), Some("note"));
     }
 
     #[test]

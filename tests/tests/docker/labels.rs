@@ -37,7 +37,7 @@ fn first_act(docker: &Docker<'_>, extra: &str, image: &str, address: &str, patie
 }
 
 /// The labels that the daemon has for the one container of Docker's whose endpoint has this address.
-fn labels(overlay: &Overlay, host: &str, address: &str) -> String {
+pub(crate) fn labels(overlay: &Overlay, host: &str, address: &str) -> String {
     let found = endpoints(overlay, host).into_iter().find(|one| one.addresses[0].to_string() == address).unwrap();
     found.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
 }

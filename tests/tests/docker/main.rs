@@ -10,10 +10,12 @@ mod engine;
 mod faults;
 mod labels;
 mod modes;
+mod named;
 mod networks;
 mod ports;
 mod services;
 mod several;
+mod today;
 mod transcripts;
 
 use engine::{DEFAULT, DRIVER, Docker};

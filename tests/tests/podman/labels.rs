@@ -60,6 +60,20 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
 }
 
 #[test]
+fn labels_of_containers_in_a_pod_count_for_the_pod() {
+    let Some(hosts) = start("pmpod", 1) else { return };
+    let h1 = &hosts.machines[0];
+    h1.sh("podman pod create --network front --label tier=1 pod1
+           podman run -d --pod pod1 --label role=billing box sleep 600");
+    h1.until("overlayctl endpoint list | grep role=billing | grep tier=1");
+    h1.sh("podman run -d --pod pod1 --label overlay.service.name=shop --label overlay.service.port=80 box serve");
+    h1.until("overlayctl instance list | grep shop");
+    h1.sh("podman pod rm -f -t 0 pod1");
+    h1.until("! pgrep -f '[a]wait-labels'");
+    h1.is_clean();
+}
+
+#[test]
 fn labels_make_instances_of_a_service_that_end_with_their_container() {
     let Some(hosts) = start("pmsvc", 2) else { return };
     let [h1, h2] = &hosts.machines[..] else { unreachable!() };

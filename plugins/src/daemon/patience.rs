@@ -1,0 +1,144 @@
+//! Decides how long a plugin waits for the daemon: long while it works, briefly when it gives no sign of life.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::Request;
+use overlay_control::{Client, ControlError};
+use parking_lot::Mutex;
+
+/// The longest wait for a daemon that works.
+pub(crate) const LONGEST_WAIT: Duration = Duration::from_secs(60);
+/// The interval between looks for a sign of life.
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Says whether the caller waits on although the daemon is silent.
+pub(crate) type Reprieve = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// The time limits of one piece of work. Clones share the last sign of life, so all its connections count together.
+#[derive(Clone)]
+pub(crate) struct Patience {
+    /// How long the daemon may give no sign of life.
+    silence: Duration,
+    heard: Arc<Mutex<Instant>>,
+    end: Instant,
+    reprieve: Option<Reprieve>,
+}
+
+impl Patience {
+    /// Starts the clock.
+    pub(crate) fn new(silence: Duration) -> Self {
+        let now = Instant::now();
+        Self { silence, heard: Arc::new(Mutex::new(now)), end: now + LONGEST_WAIT, reprieve: None }
+    }
+
+    /// Asks `reprieve` before giving up.
+    pub(crate) fn with_reprieve(self, reprieve: Reprieve) -> Self {
+        Self { reprieve: Some(reprieve), ..self }
+    }
+
+    /// The limits of a first step, which leaves half of the silence for the rest.
+    pub(crate) fn half(&self) -> Self {
+        Self { silence: self.silence / 2, ..self.clone() }
+    }
+
+    /// Notes a sign of life.
+    pub(super) fn hear(&self) {
+        *self.heard.lock() = Instant::now();
+    }
+
+    /// The time until the silence is too long.
+    pub(super) fn left(&self) -> Duration {
+        self.silence.saturating_sub(self.heard.lock().elapsed())
+    }
+
+    /// Looks for a sign of life of the daemon at `socket`.
+    ///
+    /// # Errors
+    /// When it is time to give up.
+    pub(crate) fn wait_on(&self, socket: &Path) -> Result<(), ControlError> {
+        if is_alive(socket, self.left().clamp(Duration::from_millis(1), LOOK_INTERVAL)) {
+            self.hear();
+        }
+        let error = match () {
+            () if self.left().is_zero() => ControlError::Timeout(self.silence),
+            () if Instant::now() >= self.end => ControlError::Timeout(LONGEST_WAIT),
+            () => return Ok(()),
+        };
+        if self.reprieve.as_ref().is_some_and(|reprieve| reprieve()) {
+            self.hear();
+            return Ok(());
+        }
+        Err(error)
+    }
+}
+
+/// Whether the daemon answers a request that costs nothing, or waits for a processor or the disk.
+fn is_alive(socket: &Path, timeout: Duration) -> bool {
+    let Ok(mut client) = Client::connect(socket) else { return false };
+    let process = rustix::net::sockopt::socket_peercred(&client).map(|peer| peer.pid.as_raw_nonzero().get());
+    if process.is_ok_and(|process| process.unsigned_abs() != std::process::id() && is_busy(process)) {
+        return true;
+    }
+    matches!(
+        client.set_timeout(timeout).and_then(|()| client.call(Request::Version)),
+        Ok(_) | Err(ControlError::Api(_))
+    )
+}
+
+fn is_busy(process: i32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let mut states = threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok());
+    // The state follows the thread's name, which may contain anything.
+    states.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'D'])))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    use overlay_control::api::Response;
+    use overlay_control::frame::{self, MAX_REPLY_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
+
+    use super::*;
+    use crate::daemon::Daemon;
+
+    const SILENCE: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn daemon_that_works_longer_than_the_silence_is_waited_for() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("slow.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                std::thread::spawn(move || {
+                    let Ok(Some(body)) = frame::read(&mut stream, MAX_REPLY_BYTES) else { return };
+                    if frame::decode::<RequestFrame>(&body).unwrap().request != Request::Version {
+                        std::thread::sleep(SILENCE * 2);
+                    }
+                    let reply = Reply::Ok(Box::new(Response::Done { changed: true, notes: Vec::new() }));
+                    let _ =
+                        frame::write(&mut stream, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES);
+                });
+            }
+        });
+        Daemon::connect_with(&socket, Patience::new(SILENCE)).unwrap().commit(1).unwrap();
+    }
+
+    #[test]
+    fn silent_daemon_is_waited_for_until_the_reprieve_ends() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("hung.sock");
+        let _listener = UnixListener::bind(&socket).unwrap();
+        let asked = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&asked);
+        let patience = Patience::new(SILENCE / 10).with_reprieve(Arc::new(move || counted.fetch_add(1, Relaxed) < 2));
+        let error = Daemon::connect_with(&socket, patience).unwrap().commit(1).unwrap_err();
+        assert!(matches!(error, ControlError::Timeout(_)), "{error}");
+        assert_eq!(asked.load(Relaxed), 3);
+    }
+}

@@ -1,0 +1,119 @@
+//! Gives a pod's link the labels and services of the pod's containers.
+//!
+//! podman calls no plugin for a container that joins a pod. So the background process of the pod's link watches podman's
+//! run directory, which changes whenever a container is created.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use super::caller::Caller;
+use super::container::{Container, LateSource, PodMembers};
+use super::message::Call;
+use super::{settings, setup};
+use crate::attach::Namespace;
+use crate::link::LinkError;
+use crate::service_words::PREFIX;
+
+/// The interval between looks at the run directory.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// How many looks after a change the pod is read a second time. podman makes the directory before it lists the container.
+const SETTLING_LOOKS: u32 = 8;
+
+/// Follows a pod until its namespace ends. `own` is the container that holds the namespace, with the pod's labels.
+pub(super) fn follow(
+    pod: &str,
+    mut own: Container,
+    netns: &str,
+    call: &Call,
+    caller: &Caller,
+) -> Result<(), LinkError> {
+    let (mut merged, mut seen, mut looks) = (Vec::new(), Vec::new(), 0_u32);
+    while Namespace::named(netns).check().is_ok() {
+        let stamps = stamps(caller, &call.container_id);
+        looks = if stamps == seen { looks.saturating_add(1) } else { 0 };
+        seen = stamps;
+        if looks == 0 || looks == SETTLING_LOOKS {
+            let members = PodMembers::of(caller, pod)?;
+            if members.infra != call.container_id {
+                // The containers of this pod have links of their own.
+                return Ok(());
+            }
+            let before = (own.labels.len(), own.conflicts.len());
+            for id in members.ids().filter(|id| *id != members.infra) {
+                // A container may be gone again already.
+                if !merged.iter().any(|known| known == id)
+                    && let Ok(member) = Container::after_start(caller, &LateSource::Container(id.to_owned()))
+                {
+                    merged.push(id.to_owned());
+                    own.conflicts.extend(merge(&mut own.labels, member.labels));
+                }
+            }
+            if before != (own.labels.len(), own.conflicts.len()) {
+                setup::supply_labels(netns, call, &own, caller)?;
+            }
+        }
+        std::thread::sleep(LOOK_INTERVAL);
+    }
+    Ok(())
+}
+
+/// When the directories that hold this container's run directory last changed.
+fn stamps(caller: &Caller, container: &str) -> Vec<SystemTime> {
+    let run_root = caller.option("--runroot").map_or_else(settings::run_root, PathBuf::from);
+    let stores = fs::read_dir(run_root).into_iter().flatten().flatten().map(|entry| entry.path());
+    stores
+        .filter(|store| store.join(container).is_dir())
+        .filter_map(|store| store.metadata().ok()?.modified().ok())
+        .collect()
+}
+
+/// Adds a container's labels to its pod's, and returns the keys that the pod has with another value. Its services get
+/// numbers that the pod does not use.
+fn merge(pod: &mut BTreeMap<String, String>, member: BTreeMap<String, String>) -> Vec<String> {
+    let mut services: BTreeMap<Option<u16>, Vec<(String, String)>> = BTreeMap::new();
+    let mut conflicts = Vec::new();
+    for (key, value) in member {
+        if let Some((number, word)) = crate::service_words::split(&key) {
+            services.entry(number).or_default().push((word.to_owned(), value));
+        } else if *pod.entry(key.clone()).or_insert_with(|| value.clone()) != value {
+            conflicts.push(key);
+        }
+    }
+    for (number, words) in services {
+        let prefix = |number: Option<u16>| number.map_or(PREFIX.to_owned(), |number| format!("{PREFIX}{number}."));
+        // `podman kube play` copies the pod's labels to its containers.
+        let has =
+            |number| words.iter().all(|(word, value)| pod.get(&format!("{}{word}", prefix(number))) == Some(value));
+        let used: Vec<Option<u16>> = pod.keys().filter_map(|key| Some(crate::service_words::split(key)?.0)).collect();
+        if used.iter().any(|number| has(*number)) {
+            continue;
+        }
+        let free = std::iter::once(number).chain((1..=u16::MAX).map(Some)).find(|number| !used.contains(number));
+        let prefix = prefix(free.flatten());
+        pod.extend(words.into_iter().map(|(word, value)| (format!("{prefix}{word}"), value)));
+    }
+    conflicts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+        pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn containers_add_labels_and_services_and_the_pod_wins() {
+        let mut pod = map(&[("role", "web"), ("overlay.service.name", "web")]);
+        assert!(merge(&mut pod.clone(), pod.clone()).is_empty());
+        let member = map(&[("role", "db"), ("tier", "1"), ("overlay.service.name", "db")]);
+        for _ in 0..2 {
+            assert_eq!(merge(&mut pod, member.clone()), ["role"]);
+            let services = [("overlay.service.name", "web"), ("overlay.service.1.name", "db")];
+            assert_eq!(pod, map(&[services, [("role", "web"), ("tier", "1")]].concat()));
+        }
+    }
+}
