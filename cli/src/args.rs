@@ -341,12 +341,12 @@ pub(crate) enum Endpoint {
     Add(EndpointAdd),
     /// Detach.
     Rm {
-        /// The endpoint's name.
+        /// The endpoint, or a container by its name, id or DNS name.
         name: String,
     },
     /// Give a container labels and take labels from it; in force at once, also for what it talks to already.
     Label {
-        /// The endpoint's name.
+        /// The endpoint, or a container by its name, id or DNS name.
         name: String,
         /// Labels to give (KEY=VALUE) and keys to take away (KEY-).
         #[arg(required = true, value_name = "KEY=VALUE|KEY-")]
@@ -356,7 +356,7 @@ pub(crate) enum Endpoint {
     List,
     /// One container in full.
     Show {
-        /// The endpoint's name.
+        /// The endpoint, or a container by its name, id or DNS name.
         name: String,
     },
 }

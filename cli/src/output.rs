@@ -122,8 +122,9 @@ impl Output {
         Ok(())
     }
 
-    /// Prints text as it is.
+    /// Prints text with its own line breaks and tabs.
     pub(crate) fn text(&mut self, text: &str) -> Result<(), Failure> {
+        let text = text.replace(|c| steers_terminal(c) && !matches!(c, '\n' | '\t'), "?");
         Ok(self.out.write_all(text.as_bytes())?)
     }
 
@@ -151,14 +152,14 @@ impl Output {
     /// Prints an object as JSON with its schema, `overlay.NAME/v1`.
     pub(crate) fn object(&mut self, name: &str, value: &impl Serialize) -> Result<(), Failure> {
         let text = serde_json::to_string_pretty(&with_schema(name, value)?).map_err(io::Error::from)?;
-        self.text(&text)?;
+        self.text(&printable_json(&text))?;
         self.text("\n")
     }
 
     /// Prints an object as one line of JSON at once, for streams.
     pub(crate) fn stream(&mut self, name: &str, value: &impl Serialize) -> Result<(), Failure> {
         let text = with_schema(name, value)?.to_string();
-        self.text(&text)?;
+        self.text(&printable_json(&text))?;
         self.text("\n")?;
         self.flush()
     }
@@ -172,9 +173,29 @@ fn with_schema(name: &str, value: &impl Serialize) -> Result<serde_json::Value, 
     Ok(value)
 }
 
-/// Sanitises control characters. Names come from other hosts and must not be able to control the terminal.
+/// Whether a character is a control character, a line or paragraph separator, or changes the direction of text (the
+/// property `Bidi_Control` of Unicode).
+fn steers_terminal(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Sanitises one line. Names come from other hosts and must not be able to control the terminal.
 fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
+    text.replace(steers_terminal, "?")
+}
+
+/// Like `printable`, for JSON. It uses escapes, so programs read the same values.
+fn printable_json(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c != '\n' && steers_terminal(c) {
+            text.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            text.push(c);
+        }
+    }
+    text
 }
 
 /// Like `printable`, for multi-line text. Errors quote names that anyone can choose, including process names.
@@ -184,7 +205,8 @@ pub(crate) fn printable_lines(text: &str) -> String {
 
 /// An error as one JSON object.
 pub(crate) fn error_json(error: &ApiError) -> String {
-    serde_json::json!({ "code": error.code, "what": error.what, "why": error.why, "next": error.next }).to_string()
+    let object = serde_json::json!({ "code": error.code, "what": error.what, "why": error.why, "next": error.next });
+    printable_json(&object.to_string())
 }
 
 /// A configuration problem as JSON.
@@ -206,5 +228,14 @@ mod tests {
     fn error_steers_no_terminal_and_keeps_its_lines() {
         let error = "error[X]: taken by \u{1b}[2Jevil\u{9b}\nwhy: a\tb\nnext: c";
         assert_eq!(printable_lines(error), "error[X]: taken by ?[2Jevil?\nwhy: a?b\nnext: c");
+    }
+
+    #[test]
+    fn name_neither_reverses_nor_breaks_a_line() {
+        let name = "é\u{202e}b\u{2028}c\u{2066}\u{9b}";
+        assert_eq!(printable(name), "é?b?c??");
+        let json = printable_json(&serde_json::json!(name).to_string());
+        assert!(!json.contains(steers_terminal), "{json:?}");
+        assert_eq!(serde_json::from_str::<String>(&json).expect("JSON"), name);
     }
 }

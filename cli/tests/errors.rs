@@ -166,6 +166,9 @@ fn policy_check_without_a_daemon_finds_all_but_unknown_names() {
     assert_eq!((code(&output), stdout(&output).as_str()), (0, shadowed));
     assert!(stderr(&output).starts_with("note: names of hosts, networks and services were not checked"));
     assert_eq!(code(&check("permit all\n")), 2);
+    let output = check("deny 22 from any to any\n");
+    assert_eq!(code(&output), 0);
+    assert!(stdout(&output).contains("rule 1: `22` is read as an IP protocol"), "{}", stdout(&output));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::duration;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Trace {
-    /// Who sends: an address, a container of this host, a host, or a pod or Service as NAMESPACE/NAME.
+    /// Who sends: an address, a container by its name, id or DNS name, a host, or a pod or Service as NAMESPACE/NAME.
     pub(crate) from: String,
     /// Who gets it.
     pub(crate) to: String,
@@ -54,7 +54,7 @@ pub(crate) struct Capture {
     /// Packets to and from this peer only.
     #[arg(long, value_name = "NAME")]
     pub(crate) peer: Option<String>,
-    /// Packets of this container only, or of this pod or Service as NAMESPACE/NAME.
+    /// Packets of this container only (its name, id or DNS name), or of this pod or Service as NAMESPACE/NAME.
     #[arg(long, value_name = "NAME")]
     pub(crate) container: Option<String>,
     /// Packets with this verdict only.

@@ -9,7 +9,7 @@ pub(crate) enum Dns {
     Status,
     /// Give an endpoint of this host names, instead of those it was given before.
     Name {
-        /// The endpoint.
+        /// The endpoint, or a container by its name, id or DNS name.
         endpoint: String,
         /// Its names; none takes them back.
         names: Vec<String>,

@@ -16,7 +16,7 @@ pub(crate) enum LimitDirection {
 pub(crate) enum Limit {
     /// Limit a container, addresses or a peer.
     Set {
-        /// A container of this host, an address or prefix, or `peer:NAME`.
+        /// A container of this host (its name, id or DNS name), an address or prefix, or `peer:NAME`.
         selector: String,
         /// Bits per second, as `100mbit`, `1.5gbit`, `64kbit` or `100Mbps`.
         #[arg(long, value_parser = bit_rate, required_unless_present = "pps")]
@@ -35,12 +35,12 @@ pub(crate) enum Limit {
     List,
     /// One limit in full.
     Show {
-        /// As it was set.
+        /// As it was set, or any name of the container.
         selector: String,
     },
     /// Take a limit away.
     Rm {
-        /// As it was set.
+        /// As it was set, or any name of the container.
         selector: String,
     },
 }

@@ -13,7 +13,7 @@ pub(crate) enum Nat {
         /// The host's side; without an address: every address of the target's family. Port 0: one that is free.
         #[arg(value_name = "[ADDRESS:]PORT[/tcp|udp]")]
         port: HostPort,
-        /// An address of the overlay, or an endpoint of this host by its name.
+        /// An address of the overlay, or a container of this host by its name, id or DNS name.
         #[arg(value_name = "TARGET:PORT")]
         target: Target,
         /// Who asks: by this the port can be found again.

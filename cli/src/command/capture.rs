@@ -121,6 +121,13 @@ pub(super) fn describe(packet: &CapturedPacket) -> String {
     if let Some(names) = describe_names(&packet.names) {
         words.push_str(&format!("; {names}"));
     }
+    for (role, name) in
+        [("from", &packet.containers.source_container), ("to", &packet.containers.destination_container)]
+    {
+        if let Some(name) = name {
+            words.push_str(&format!("; {role} container {name}"));
+        }
+    }
     words
 }
 
@@ -143,5 +150,7 @@ mod tests {
         assert_eq!(comment(&packet), "delivered");
         (packet["source_pod"], packet["service"]) = ("shop/web".into(), "shop/db".into());
         assert_eq!(comment(&packet), "delivered; from pod shop/web, Service shop/db");
+        packet["destination_container"] = "shop-db-1".into();
+        assert!(comment(&packet).ends_with("; to container shop-db-1"));
     }
 }

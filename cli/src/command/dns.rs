@@ -7,6 +7,7 @@ use overlay_control::api::{ApiError, DnsRequest, DnsStatus, Request, Response};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
+use super::endpoint::containers::{Containers, change_links};
 use crate::args::Dns;
 use crate::output::{Failure, Outcome, unexpected};
 use crate::units;
@@ -46,7 +47,10 @@ pub(super) fn run(context: &mut Context<'_>, verb: Dns) -> Outcome {
         Dns::Name { endpoint, names } => {
             let done =
                 format!("{endpoint} is named {}", if names.is_empty() { "-".to_owned() } else { names.join(", ") });
-            context.change(Request::Dns(DnsRequest::SetNames { endpoint, names }), &done)
+            let links = Containers::known(context).links(context, &endpoint)?;
+            change_links(context, links, &done, |context, endpoint| {
+                context.call(Request::Dns(DnsRequest::SetNames { endpoint, names: names.clone() }))
+            })
         }
         Dns::Host { undo } => host(context, undo),
     }

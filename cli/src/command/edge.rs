@@ -64,13 +64,19 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
             if context.output.json {
                 context.output.object("egress", rule)?;
             } else {
+                let containers = endpoint::containers::Containers::known(context);
+                let named = |address: &std::net::IpAddr| match containers.at(*address) {
+                    Some(name) => format!("{address} ({name})"),
+                    None => address.to_string(),
+                };
+                let chosen: Vec<String> = rule.chosen.iter().map(named).collect();
                 let lines = [
                     ("chooses", chooses(rule)),
                     ("to", destinations(&rule.exit)),
                     ("address", units::list(&rule.exit.addresses)),
                     ("gateway", gateway(rule, &report)),
                     ("via", units::list(&rule.exit.gateways)),
-                    ("chosen here", units::list(&rule.chosen)),
+                    ("chosen here", units::list(&chosen)),
                 ];
                 context.output.text(&fields(&format!("egress rule {name}"), &lines))?;
             }

@@ -1,5 +1,7 @@
 //! `overlayctl endpoint`: attach and detach network namespaces.
 
+pub(super) mod containers;
+
 use overlay_control::api::{
     ApiError, EndpointInfo, EndpointLease, EndpointRequest, EndpointState, LabelChange, Request, Response,
 };
@@ -9,6 +11,7 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
+use self::containers::{COLUMN, Containers, WithContainer, change_links};
 use super::{Context, not_listed};
 use crate::args::{Endpoint, EndpointAdd};
 use crate::output::{Failure, Outcome, unexpected};
@@ -18,54 +21,67 @@ use crate::units;
 pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
     match verb {
         Endpoint::Add(add) => attach(context, add),
-        Endpoint::Rm { name } => {
-            let done = format!("endpoint {name} detached");
-            let known = match context.call(Request::EndpointList) {
-                Ok(Response::Endpoints(known)) => known,
-                _ => Vec::new(),
-            };
-            let link = known.iter().find(|one| one.name == name);
-            let _turn = link.map(|link| NamespaceLock::take(&Namespace::named(&link.netns)));
-            let outcome = context.change(Request::EndpointRemove { name }, &done)?;
-            if let Some(link) = link {
-                netns_attach::clean(link, &known);
-            }
-            Ok(outcome)
-        }
+        Endpoint::Rm { name } => detach(context, &name),
         Endpoint::Label { name, labels } => {
             let change = change(name, labels)?;
             let done = format!("the labels of {} are as asked", change.endpoint);
-            context.change(Request::EndpointLabel(change), &done)
+            let links = Containers::known(context).links(context, &change.endpoint)?;
+            change_links(context, links, &done, |context, endpoint| {
+                context.call(Request::EndpointLabel(LabelChange { endpoint, ..change.clone() }))
+            })
         }
         Endpoint::List => {
-            let endpoints = endpoints(context)?;
+            let containers = Containers::ask(context)?;
             if context.output.json {
+                let endpoints: Vec<_> = containers.endpoints.iter().map(with_container).collect();
                 context.output.object("endpoint-list", &serde_json::json!({ "endpoints": endpoints }))?;
             } else {
-                context.output.table(&table(&endpoints), "no endpoints")?;
+                context.output.table(&containers.trim(table(&containers.endpoints)), "no endpoints")?;
             }
             Ok(exit::OK)
         }
-        Endpoint::Show { name } => show(context, &name),
+        Endpoint::Show { name } => {
+            let links = Containers::ask(context)?.find(context, &name).all();
+            if links.is_empty() {
+                return Err(not_listed("endpoint", &name));
+            }
+            links.into_iter().try_for_each(|link| show(context, link))?;
+            Ok(exit::OK)
+        }
     }
 }
 
-fn endpoints(context: &mut Context<'_>) -> Result<Vec<EndpointInfo>, Failure> {
-    match context.call(Request::EndpointList)? {
-        Response::Endpoints(endpoints) => Ok(endpoints),
-        other => Err(unexpected(&other)),
-    }
+fn detach(context: &mut Context<'_>, word: &str) -> Outcome {
+    let containers = Containers::known(context);
+    let links = containers.links(context, word)?;
+    let mut known = containers.endpoints;
+    change_links(context, links, &format!("endpoint {word} detached"), |context, name| {
+        let link = known.iter().find(|one| one.name == name).cloned();
+        let _turn = link.as_ref().map(|link| NamespaceLock::take(&Namespace::named(&link.netns)));
+        let answer = context.call(Request::EndpointRemove { name })?;
+        if let Some(link) = &link {
+            netns_attach::clean(link, &known);
+            known.retain(|one| one.name != link.name);
+        }
+        Ok(answer)
+    })
 }
 
-fn show(context: &mut Context<'_>, name: &str) -> Outcome {
-    let endpoint = endpoints(context)?.into_iter().find(|endpoint| endpoint.name == name);
-    let endpoint = endpoint.ok_or_else(|| not_listed("endpoint", name))?;
+fn with_container(endpoint: &EndpointInfo) -> WithContainer<'_, EndpointInfo> {
+    WithContainer { item: endpoint, container: endpoint.container().map(str::to_owned) }
+}
+
+fn show(context: &mut Context<'_>, endpoint: EndpointInfo) -> Result<(), Failure> {
     if context.output.json {
         // The schema `endpoint` is the lease that `endpoint add` prints.
-        context.output.object("endpoint-show", &endpoint)?;
-        return Ok(exit::OK);
+        return context.output.object("endpoint-show", &with_container(&endpoint));
     }
-    let fields = [
+    let mut fields = Vec::new();
+    fields.extend(endpoint.container().map(|name| ("container", name.to_owned())));
+    if !endpoint.names.is_empty() {
+        fields.push(("names", units::list(&endpoint.names)));
+    }
+    fields.extend([
         ("network", endpoint.network.unwrap_or_else(|| DEFAULT_NETWORK.to_owned())),
         ("addresses", units::list(&endpoint.addresses)),
         ("link", endpoint.host_interface),
@@ -73,9 +89,8 @@ fn show(context: &mut Context<'_>, name: &str) -> Outcome {
         ("namespace", endpoint.netns),
         ("owner", units::or_dash(endpoint.owner)),
         ("labels", units::pairs(&endpoint.labels)),
-    ];
-    context.output.fields(&format!("endpoint {name}: {}", state(endpoint.state)), &fields)?;
-    Ok(exit::OK)
+    ]);
+    context.output.fields(&format!("endpoint {}: {}", endpoint.name, state(endpoint.state)), &fields)
 }
 
 fn state(state: EndpointState) -> &'static str {
@@ -87,10 +102,12 @@ fn state(state: EndpointState) -> &'static str {
 }
 
 fn table(endpoints: &[EndpointInfo]) -> Table {
-    let mut table = Table::new(&["ENDPOINT", "STATE", "NETWORK", "ADDRESSES", "LINK", "INSIDE", "NAMESPACE", "LABELS"]);
+    let mut table =
+        Table::new(&["ENDPOINT", COLUMN, "STATE", "NETWORK", "ADDRESSES", "LINK", "INSIDE", "NAMESPACE", "LABELS"]);
     for endpoint in endpoints {
         table.row(vec![
             endpoint.name.clone(),
+            endpoint.container().unwrap_or_default().to_owned(),
             state(endpoint.state).to_owned(),
             endpoint.network.clone().unwrap_or_else(|| DEFAULT_NETWORK.to_owned()),
             units::list(&endpoint.addresses),

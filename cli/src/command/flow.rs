@@ -1,6 +1,6 @@
 //! `overlayctl flow`.
 
-use overlay_control::api::{ApiError, Flow, FlowSelector, KubernetesNames, Request, Response};
+use overlay_control::api::{ApiError, ContainerEnds, Flow, FlowSelector, KubernetesNames, Request, Response};
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
@@ -8,6 +8,9 @@ use crate::args::{self, FlowSelect};
 use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
 use crate::units;
+
+const POD_COLUMNS: [&str; 3] = ["FROM-POD", "TO-POD", "SERVICE"];
+const CONTAINER_COLUMNS: [&str; 2] = ["FROM-CONTAINER", "TO-CONTAINER"];
 
 pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
     match verb {
@@ -49,12 +52,10 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
 
 fn table(flows: &[Flow]) -> Table {
     let mut header = vec!["PROTOCOL", "SOURCE", "DESTINATION", "STATE", "PEER", "SENT", "RECEIVED", "IDLE", "PATH"];
-    if flows.iter().any(|flow| flow.names != KubernetesNames::default()) {
-        header.extend(["FROM-POD", "TO-POD", "SERVICE"]);
-    }
+    header.extend(POD_COLUMNS.into_iter().chain(CONTAINER_COLUMNS));
     let mut table = Table::new(&header);
     for flow in flows {
-        let cells = [
+        let cells = vec![
             flow.protocol.clone(),
             flow.source.clone(),
             flow.destination.clone(),
@@ -67,8 +68,16 @@ fn table(flows: &[Flow]) -> Table {
             flow.names.source_pod.clone().unwrap_or_default(),
             flow.names.destination_pod.clone().unwrap_or_default(),
             flow.names.service.clone().unwrap_or_default(),
+            flow.containers.source_container.clone().unwrap_or_default(),
+            flow.containers.destination_container.clone().unwrap_or_default(),
         ];
-        table.row(cells.into_iter().take(header.len()).collect());
+        table.row(cells);
+    }
+    if flows.iter().all(|flow| flow.names == KubernetesNames::default()) {
+        POD_COLUMNS.into_iter().for_each(|column| table.remove_column(column));
+    }
+    if flows.iter().all(|flow| flow.containers == ContainerEnds::default()) {
+        CONTAINER_COLUMNS.into_iter().for_each(|column| table.remove_column(column));
     }
     table
 }

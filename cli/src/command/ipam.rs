@@ -4,6 +4,7 @@ use overlay_control::api::{AddressState, IpamAddress, IpamRequest, IpamResponse,
 use overlay_control::codes::exit;
 
 use super::Context;
+use super::endpoint::containers::{COLUMN, Containers, WithContainer};
 use crate::args::Ipam;
 use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
@@ -31,8 +32,17 @@ pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
             Ok(exit::OK)
         }
         IpamResponse::Addresses(list) => {
-            let object = serde_json::json!({ "addresses": list });
-            print(context, "ipam-list", &object, &addresses(&list), "no address is held")?;
+            let containers = Containers::known(context);
+            let named: Vec<_> =
+                list.iter().map(|item| WithContainer { item, container: containers.at(item.address) }).collect();
+            let object = serde_json::json!({ "addresses": named });
+            print(
+                context,
+                "ipam-list",
+                &object,
+                &containers.trim(addresses(&list, &containers)),
+                "no address is held",
+            )?;
             Ok(exit::OK)
         }
         IpamResponse::Findings(findings) => {
@@ -82,8 +92,8 @@ fn usage(blocks: &[IpamUsage]) -> Table {
     table
 }
 
-fn addresses(list: &[IpamAddress]) -> Table {
-    let mut table = Table::new(&["ADDRESS", "NETWORK", "STATE", "ENDPOINT", "OWNER"]);
+fn addresses(list: &[IpamAddress], containers: &Containers) -> Table {
+    let mut table = Table::new(&["ADDRESS", "NETWORK", "STATE", COLUMN, "ENDPOINT", "OWNER"]);
     for address in list {
         let state = match (address.state, address.seconds) {
             (AddressState::Used, _) => "used".to_owned(),
@@ -95,6 +105,7 @@ fn addresses(list: &[IpamAddress]) -> Table {
             address.address.to_string(),
             address.network.clone(),
             state,
+            containers.at(address.address).unwrap_or_default(),
             address.endpoint.clone().unwrap_or_default(),
             address.owner.clone().unwrap_or_default(),
         ]);

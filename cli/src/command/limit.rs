@@ -3,6 +3,7 @@
 use overlay_control::api::{LimitInfo, LimitRate, LimitRequest, Request, Response};
 use overlay_control::codes::exit;
 
+use super::endpoint::containers::{COLUMN, Containers, WithContainer};
 use super::{Context, not_listed};
 use crate::args::{Limit, LimitDirection};
 use crate::output::{Failure, Outcome, unexpected};
@@ -27,10 +28,12 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
         }
         Limit::List => {
             let limits = limits(context)?;
+            let containers = Containers::known(context);
             if context.output.json {
+                let limits: Vec<_> = limits.iter().map(|limit| with_container(limit, &containers)).collect();
                 context.output.object("limit-list", &serde_json::json!({ "limits": limits }))?;
             } else {
-                context.output.table(&table(&limits), "no limits")?;
+                context.output.table(&table(&limits, &containers), "no limits")?;
             }
             Ok(exit::OK)
         }
@@ -45,31 +48,51 @@ fn limits(context: &mut Context<'_>) -> Result<Vec<LimitInfo>, Failure> {
     }
 }
 
+fn with_container<'a>(limit: &'a LimitInfo, containers: &Containers) -> WithContainer<'a, LimitInfo> {
+    WithContainer { item: limit, container: containers.of(&limit.selector) }
+}
+
+/// Shows the limit with this selector, or else those of the container with this name.
 fn show(context: &mut Context<'_>, selector: &str) -> Outcome {
-    let limit = limits(context)?.into_iter().find(|limit| limit.selector == selector);
-    let limit = limit.ok_or_else(|| not_listed("limit", selector))?;
+    let mut limits = limits(context)?;
+    let containers = Containers::known(context);
+    if limits.iter().any(|limit| limit.selector == selector) {
+        limits.retain(|limit| limit.selector == selector);
+    } else {
+        let links = containers.find(context, selector).all();
+        limits.retain(|limit| links.iter().any(|link| link.name == limit.selector));
+    }
+    if limits.is_empty() {
+        return Err(not_listed("limit", selector));
+    }
+    limits.iter().try_for_each(|limit| show_one(context, limit, &containers))?;
+    Ok(exit::OK)
+}
+
+fn show_one(context: &mut Context<'_>, limit: &LimitInfo, containers: &Containers) -> Result<(), Failure> {
     if context.output.json {
-        context.output.object("limit", &limit)?;
-        return Ok(exit::OK);
+        return context.output.object("limit", &with_container(limit, containers));
     }
     let direction = |rate: LimitRate, dropped: u64| match words(rate).as_str() {
         "" => "not limited".to_owned(),
         words => format!("{words}; {dropped} packets dropped"),
     };
-    let fields = [
+    let mut fields = Vec::new();
+    fields.extend(containers.of(&limit.selector).map(|name| ("container", name)));
+    fields.extend([
         ("addresses", units::list(&limit.prefixes)),
         ("sends", direction(limit.from, limit.dropped_from)),
         ("gets", direction(limit.to, limit.dropped_to)),
-    ];
-    context.output.fields(&format!("limit {selector} ({})", limit.kind), &fields)?;
-    Ok(exit::OK)
+    ]);
+    context.output.fields(&format!("limit {} ({})", limit.selector, limit.kind), &fields)
 }
 
-fn table(limits: &[LimitInfo]) -> Table {
-    let mut table = Table::new(&["LIMIT", "KIND", "ADDRESSES", "SENDS", "DROPPED", "GETS", "DROPPED"]);
+fn table(limits: &[LimitInfo], containers: &Containers) -> Table {
+    let mut table = Table::new(&["LIMIT", COLUMN, "KIND", "ADDRESSES", "SENDS", "DROPPED", "GETS", "DROPPED"]);
     for limit in limits {
         table.row(vec![
             limit.selector.clone(),
+            containers.of(&limit.selector).unwrap_or_default(),
             limit.kind.clone(),
             units::list(&limit.prefixes),
             words(limit.from),
@@ -78,7 +101,7 @@ fn table(limits: &[LimitInfo]) -> Table {
             limit.dropped_to.to_string(),
         ]);
     }
-    table
+    containers.trim(table)
 }
 
 fn words(rate: LimitRate) -> String {

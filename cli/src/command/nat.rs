@@ -3,11 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{
-    ApiError, NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, Request, Response,
+    ApiError, EndpointInfo, NatRequest, NetworkRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort,
+    Request, Response,
 };
 use overlay_control::codes::{Code, exit};
 
 use super::Context;
+use super::endpoint::containers::{COLUMN, Containers, WithContainer};
 use crate::args::{HostPort, Nat, Target};
 use crate::output::{Failure, Outcome, unexpected};
 use crate::table::Table;
@@ -17,12 +19,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Nat) -> Outcome {
         Nat::Publish { port, target, owner } => publish(context, port, &target, &owner),
         Nat::List => {
             let ports = ports(context, NatRequest::List)?;
-            if context.output.json {
-                context.output.object("nat-list", &serde_json::json!({ "ports": ports }))?;
-            } else {
-                context.output.table(&table(&ports), "no published ports")?;
-            }
-            Ok(exit::OK)
+            print(context, "nat-list", &ports, "no published ports")
         }
         Nat::Show { port } => show(context, port),
         Nat::Unpublish { port, owner } => unpublish(context, port, owner),
@@ -39,10 +36,17 @@ fn show(context: &mut Context<'_>, port: HostPort) -> Outcome {
         let why = "no published port of this host has this number, address and protocol";
         return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl nat list`").into());
     }
+    print(context, "nat-show", &ports, "")
+}
+
+fn print(context: &mut Context<'_>, schema: &str, ports: &[PublishedPort], nothing: &str) -> Outcome {
+    let containers = Containers::known(context);
     if context.output.json {
-        context.output.object("nat-show", &serde_json::json!({ "ports": ports }))?;
+        let ports: Vec<_> =
+            ports.iter().map(|item| WithContainer { item, container: containers.at(item.target.ip()) }).collect();
+        context.output.object(schema, &serde_json::json!({ "ports": ports }))?;
     } else {
-        context.output.table(&table(&ports), "")?;
+        context.output.table(&table(ports, &containers), nothing)?;
     }
     Ok(exit::OK)
 }
@@ -95,12 +99,10 @@ fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &Target) -> 
         Target::Address(address) => return Ok(vec![*address]),
         Target::Endpoint(name, port) => (name, *port),
     };
-    let endpoints = match context.call(Request::EndpointList)? {
-        Response::Endpoints(endpoints) => endpoints,
-        other => return Err(unexpected(&other)),
-    };
-    let addresses = endpoints.into_iter().find(|one| one.name == *name).map(|one| one.addresses).unwrap_or_default();
+    let mut links = Containers::ask(context)?.find(context, name).one()?;
     let fits = |address: &IpAddr| host.is_none_or(|host| host.is_ipv4() == address.is_ipv4());
+    links.retain(|link| link.addresses.iter().any(fits));
+    let addresses = best_link(context, links)?.map(|link| link.addresses).unwrap_or_default();
     let found: Vec<SocketAddr> = addresses.into_iter().filter(fits).map(|ip| SocketAddr::new(ip, port)).collect();
     if found.is_empty() {
         let why = "no endpoint of this host has this name and an address of the wanted family";
@@ -108,6 +110,21 @@ fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &Target) -> 
         return Err(ApiError::new(Code::NotFound, format!("a port cannot lead to {name}"), why, next).into());
     }
     Ok(found)
+}
+
+/// Picks the link of a container that its ports lead to: the first one that is not in an internal network.
+fn best_link(context: &mut Context<'_>, mut links: Vec<EndpointInfo>) -> Result<Option<EndpointInfo>, Failure> {
+    if links.len() < 2 {
+        return Ok(links.pop());
+    }
+    let networks = match context.call(Request::Network(NetworkRequest::List))? {
+        Response::Networks(networks) => networks,
+        other => return Err(unexpected(&other)),
+    };
+    let is_internal = |link: &EndpointInfo| {
+        networks.iter().any(|network| network.internal && link.network.as_ref() == Some(&network.name))
+    };
+    Ok(links.into_iter().min_by_key(is_internal))
 }
 
 fn exactly(port: &PublishedPort) -> PortSelector {
@@ -141,17 +158,18 @@ fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<St
     context.change(Request::Nat(NatRequest::Unpublish(selector)), "taken back")
 }
 
-fn table(ports: &[PublishedPort]) -> Table {
-    let mut table = Table::new(&["PORT", "TARGET", "ENDPOINT", "OWNER"]);
+fn table(ports: &[PublishedPort], containers: &Containers) -> Table {
+    let mut table = Table::new(&["PORT", "TARGET", COLUMN, "ENDPOINT", "OWNER"]);
     for port in ports {
         let any = if port.target.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
         let host = SocketAddr::new(port.host_ip.unwrap_or(any), port.host_port);
         table.row(vec![
             format!("{host}/{}", port.protocol),
             port.target.to_string(),
+            containers.at(port.target.ip()).unwrap_or_default(),
             port.endpoint.clone().unwrap_or_else(|| "-".to_owned()),
             port.owner.clone(),
         ]);
     }
-    table
+    containers.trim(table)
 }

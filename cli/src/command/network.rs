@@ -4,6 +4,7 @@ use overlay_control::api::{NetworkCreate, NetworkInfo, NetworkRequest, Request, 
 use overlay_control::codes::exit;
 
 use super::Context;
+use super::endpoint::containers::Containers;
 use crate::args::Network;
 use crate::output::{Outcome, unexpected};
 use crate::table::Table;
@@ -94,7 +95,10 @@ fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), crate::o
     if !network.pool.is_empty() {
         text.push_str(&format!("  pool       {}\n", units::list(&network.pool)));
     }
-    text.push_str(&format!("  endpoints  {}\n", units::list(&network.endpoints)));
+    let containers = Containers::known(context);
+    let names: Vec<String> =
+        network.endpoints.iter().map(|name| containers.of(name).unwrap_or_else(|| name.clone())).collect();
+    text.push_str(&format!("  endpoints  {}\n", units::list(&names)));
     network.notes.iter().for_each(|note| text.push_str(&format!("  note       {note}\n")));
     context.output.text(&text)?;
     if !network.hosts.is_empty() {

@@ -14,6 +14,13 @@ use super::Context;
 use crate::args::{Cni, CniPlaces, Docker, DockerParts, Plugin, Podman, PodmanPlaces};
 use crate::output::{Failure, Outcome};
 
+const RESTART_AFTER_INSTALL: &str =
+    "next: `systemctl restart docker`; until then, Docker's containers cannot resolve the overlay's names";
+const RESTART_AFTER_REMOVAL: &str =
+    "next: `systemctl restart docker`; until then, all of Docker's containers still ask the overlay's DNS server";
+const NETWORKS_FIRST: &str = "remove Docker's overlay networks before dockerd restarts, or it waits minutes for the \
+                              plugin: `docker network ls --filter driver=overlayd` lists them";
+
 pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
     // These are printed every time, whether or not anything changed.
     let mut remarks = Vec::new();
@@ -81,6 +88,7 @@ fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<S
             changes.extend(doubt);
         }
     }
+    let needs_restart = !changes.is_empty();
     if !parts.no_units {
         match docker_plan().and_then(|plan| plan.install()) {
             Ok(more) => changes.extend(more),
@@ -92,6 +100,7 @@ fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<S
             }
         }
     }
+    changes.extend(needs_restart.then(|| RESTART_AFTER_INSTALL.to_owned()));
     Ok(changes)
 }
 
@@ -100,9 +109,15 @@ fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
     if !parts.no_dns {
         changes = DockerDns { file: parts.file }.remove()?;
     }
+    // dockerd reads its DNS settings only when it starts.
+    let needs_restart = !changes.is_empty();
     if !parts.no_units {
         changes.extend(docker_plan()?.remove()?);
+        if !changes.is_empty() {
+            changes.push(NETWORKS_FIRST.to_owned());
+        }
     }
+    changes.extend(needs_restart.then(|| RESTART_AFTER_REMOVAL.to_owned()));
     Ok(changes)
 }
 
@@ -134,4 +149,20 @@ fn plan(context: &Context<'_>, places: CniPlaces) -> Result<CniInstall, ApiError
         conf_dir: places.conf_dir,
         socket,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_that_changes_dockers_file_asks_for_a_restart() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("daemon.json");
+        let names = Names::new(vec![[10, 42, 1, 1].into()], "ctr.overlay.internal".to_owned(), "");
+        DockerDns { file: file.clone() }.install(&names).expect("installed");
+        let remove = || docker_remove(DockerParts { file: file.clone(), no_dns: false, no_units: true });
+        assert_eq!(remove().expect("removed").last().map(String::as_str), Some(RESTART_AFTER_REMOVAL));
+        assert_eq!(remove().expect("nothing to remove"), [""; 0]);
+    }
 }

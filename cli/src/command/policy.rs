@@ -1,5 +1,6 @@
 //! `overlayctl policy`.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
@@ -7,14 +8,13 @@ use std::path::Path;
 use overlay_control::api::{ApiError, PolicyTest, PolicyView, Request, Response, TestVerdict, Verdict};
 use overlay_control::codes::{Code, exit};
 use overlay_dataplane::{CompiledPolicy, Warning};
+use overlay_wire::membership::MAX_POLICY_BYTES;
+use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet};
 
 use super::{Context, cluster_policy, flow};
 use crate::args::Policy;
 use crate::output::{Failure, Outcome, Output, unexpected};
-
-/// The largest file of rules read, in bytes.
-const MAX_RULES_BYTES: u64 = 512 << 10;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
     match verb {
@@ -30,7 +30,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
             }
             Ok(exit::OK)
         }
-        Policy::Check { file } => check(context, &read(&file)?.policy),
+        Policy::Check { file } => check(context, &read(&file)?),
         Policy::Apply { file, confirm, local: false, reset: _ } => {
             let text = file.as_deref().map(read).transpose()?.map(|file| file.text).unwrap_or_default();
             cluster_policy::apply(context, text, confirm)
@@ -50,16 +50,18 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
 }
 
 /// Prints the warnings about a policy. Only a member's daemon knows which hosts, networks and services exist.
-fn check(context: &mut Context<'_>, policy: &PolicySet) -> Outcome {
+fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile) -> Outcome {
     let is_absent = |error: &ApiError| {
         matches!(Code::from_name(&error.code), Some(Code::NotRunning | Code::NotMember | Code::Permission))
     };
-    let (notes, absence) = match context.call(Request::PolicyCheck { policy: policy.clone() }) {
+    let (mut notes, absence) = match context.call(Request::PolicyCheck { policy: policy.clone() }) {
         Ok(Response::Done { notes, .. }) => (notes, None),
         Ok(other) => return Err(unexpected(&other)),
         Err(Failure::Api(error)) if is_absent(&error) => (warnings_without_names(policy), Some(error.what)),
         Err(failure) => return Err(failure),
     };
+    add_doubts(&mut notes, policy);
+    notes.extend(size_warning(text));
     let (output, rules) = (&mut *context.output, policy.rules.len());
     if output.json {
         let checked = serde_json::json!({ "rules": rules, "notes": notes, "names_checked": absence.is_none() });
@@ -73,6 +75,22 @@ fn check(context: &mut Context<'_>, policy: &PolicySet) -> Outcome {
         output.remark(&format!("names of hosts, networks and services were not checked: {absence}"));
     }
     Ok(exit::OK)
+}
+
+/// Warns of a file that hosts of older releases cannot load.
+fn size_warning(text: &str) -> Option<String> {
+    (text.len() > MAX_POLICY_BYTES).then(|| {
+        format!(
+            "the file is over {} KiB, so hosts older than 0.3.0 cannot load it and would keep their current rules",
+            MAX_POLICY_BYTES / 1024
+        )
+    })
+}
+
+/// Adds the warnings about misread words, unless the daemon gave them already. Older daemons do not.
+fn add_doubts(notes: &mut Vec<String>, policy: &PolicySet) {
+    let given: BTreeSet<String> = notes.iter().cloned().collect();
+    notes.extend(policy.doubts().iter().map(ToString::to_string).filter(|doubt| !given.contains(doubt)));
 }
 
 /// The warnings that hold in every cluster. The compiler sets a rule with an unknown name aside, so it causes no others.
@@ -90,17 +108,18 @@ fn apply_local(context: &mut Context<'_>, file: Option<&Path>) -> Outcome {
         Some(policy) => format!("policy applied, rules: {}", policy.rules.len()),
         None => "policy as in the configuration file".to_owned(),
     };
-    let notes = match context.call(Request::PolicyApply { policy })? {
-        Response::Done { changed, notes } if context.output.json => {
-            context.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
-            return Ok(exit::OK);
-        }
-        Response::Done { changed, notes } => {
-            context.output.note(if changed { &done } else { "unchanged" })?;
-            notes
-        }
+    let (changed, mut notes) = match context.call(Request::PolicyApply { policy: policy.clone() })? {
+        Response::Done { changed, notes } => (changed, notes),
         other => return Err(unexpected(&other)),
     };
+    if let Some(policy) = &policy {
+        add_doubts(&mut notes, policy);
+    }
+    if context.output.json {
+        context.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
+        return Ok(exit::OK);
+    }
+    context.output.note(if changed { &done } else { "unchanged" })?;
     // For example, warnings about rules that can never match.
     notes.iter().try_for_each(|note| context.output.note(&format!("  {note}")))?;
     Ok(exit::OK)
@@ -127,7 +146,7 @@ fn read_file(path: &Path) -> Result<String, Failure> {
     let refused =
         |why: String, next: &str| ApiError::new(Code::Io, format!("cannot read {}", path.display()), why, next);
     // Read one extra byte to detect a file that is too long. Truncating is unsafe: it may end with `default deny`.
-    let most = MAX_RULES_BYTES + 1;
+    let most = MAX_RULES_BYTES as u64 + 1;
     let mut bytes = Vec::new();
     let read = if path == Path::new("-") {
         std::io::stdin().take(most).read_to_end(&mut bytes)
@@ -135,8 +154,9 @@ fn read_file(path: &Path) -> Result<String, Failure> {
         std::fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes))
     };
     let length = read.map_err(|error| refused(error.to_string(), "check the path"))?;
-    if length as u64 > MAX_RULES_BYTES {
-        let why = format!("a policy has at most {} KiB of text", MAX_RULES_BYTES >> 10);
+    if length > MAX_RULES_BYTES {
+        let why =
+            format!("it is too large: a policy has at most {} KiB of text, comments included", MAX_RULES_BYTES >> 10);
         let next = "say the same with fewer rules: prefixes, labels and networks stand for many addresses";
         return Err(refused(why, next).into());
     }
@@ -241,11 +261,16 @@ mod tests {
     }
 
     #[test]
+    fn file_too_large_for_older_hosts_gets_a_warning() {
+        assert_eq!([30 * 1024, 30 * 1024 + 1].map(|bytes| size_warning(&"#".repeat(bytes)).is_some()), [false, true]);
+    }
+
+    #[test]
     fn policy_too_long_to_be_read_whole_is_refused() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("rules.txt");
         let end = "default deny\n";
-        let text = format!("{}\n{end}", "#".repeat(MAX_RULES_BYTES as usize - end.len() - 1));
+        let text = format!("{}\n{end}", "#".repeat(MAX_RULES_BYTES - end.len() - 1));
         std::fs::write(&file, &text).expect("a file");
         assert_eq!(read_file(&file).expect("it just fits"), text);
         std::fs::write(&file, format!("#{text}")).expect("a file");

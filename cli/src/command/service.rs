@@ -1,9 +1,11 @@
 //! `overlayctl service`, `instance`, `check` and `lb`.
 
 use overlay_control::api::{
-    ApiError, CheckInfo, Choice, InstanceInfo, Request, Response, ServiceInfo, ServiceRequest, ServiceResponse,
+    ApiError, CheckInfo, Choice, EdgeRequest, InstanceInfo, Request, Response, ServiceInfo, ServiceRequest,
+    ServiceResponse,
 };
 use overlay_control::codes::{Code, exit};
+use overlay_wire::edge::EdgeDefinition;
 use overlay_wire::service::{CheckSpec, Probe, Registration, ServiceMode, ServicePort};
 
 use super::{Context, not_listed};
@@ -98,11 +100,55 @@ fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<Service
     let is_same = before.as_ref() == Some(&definition);
     let define = Request::Service(ServiceRequest::Define { name: name.clone(), definition: Box::new(definition) });
     let Some(public) = public else { return context.change(define, &done) };
+    let done = format!("service {name} has no public address any more");
     // A service that has only instances stays undefined, so that it keeps following their ports.
-    if !is_same {
-        context.call(define)?;
+    if is_same {
+        return context.change(public, &done);
     }
-    context.change(public, &format!("service {name} has no public address any more"))
+    let undo = requests_to_restore(context, &name)?;
+    context.call(define)?;
+    match context.change(public, &done) {
+        Err(Failure::Api(refusal)) => Err(restore(context, &name, undo, refusal).into()),
+        outcome => outcome,
+    }
+}
+
+/// Returns the requests that bring a service back to its present state after a new definition.
+fn requests_to_restore(context: &mut Context<'_>, name: &str) -> Result<Vec<Request>, Failure> {
+    let present = match services(context, ServiceRequest::Show { name: name.to_owned() }) {
+        Ok(known) => known.into_iter().next(),
+        Err(Failure::Api(error)) if error.code == Code::NotFound.name() => None,
+        Err(failure) => return Err(failure),
+    };
+    let name = name.to_owned();
+    let public = match present {
+        Some(ServiceInfo { defined_by: Some(_), definition, .. }) => {
+            return Ok(vec![Request::Service(ServiceRequest::Define { name, definition: Box::new(definition) })]);
+        }
+        undefined => undefined.and_then(|service| service.public),
+    };
+    let mut requests = vec![Request::Service(ServiceRequest::Remove { name: name.clone() })];
+    // Removing a service removes its public address too.
+    if let Some(public) = public {
+        let definition = Box::new(EdgeDefinition::Public(public));
+        requests.push(Request::Edge(EdgeRequest::Define { name, definition }));
+    }
+    Ok(requests)
+}
+
+/// Takes a definition back after its public address was refused, and returns the error to report.
+fn restore(context: &mut Context<'_>, name: &str, undo: Vec<Request>, refusal: ApiError) -> ApiError {
+    // The connection itself may have been what failed.
+    context.disconnect();
+    match undo.into_iter().try_for_each(|request| context.call(request).map(drop)) {
+        Err(Failure::Api(error)) => ApiError {
+            code: refusal.code,
+            what: format!("service {name} was changed only in part"),
+            why: format!("{}; restoring the service failed too: {}", refusal.why, error.why),
+            next: format!("see its state with `overlayctl service show {name}`, and set it again"),
+        },
+        _ => refusal,
+    }
 }
 
 fn table(services: &[ServiceInfo]) -> Table {

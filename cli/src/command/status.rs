@@ -8,7 +8,7 @@ use overlay_control::codes::exit;
 use super::Context;
 use crate::output::{Failure, Outcome, Output, unexpected};
 use crate::table::Table;
-use crate::terminal::Style;
+use crate::terminal::{self, Style};
 use crate::units;
 
 /// The columns of the peers' table that only `peer list` shows.
@@ -83,7 +83,7 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
         field(output, name, &value)?;
     }
     if let Some(fast_path) = &status.fast_path {
-        field(output, "fast path", &fast_path_summary(fast_path))?;
+        fast_path_lines(fast_path, output.width()).iter().try_for_each(|line| output.line(line))?;
     }
     if let Some(traffic) = &status.service_traffic {
         field(output, "services", &super::kubernetes::traffic_summary(traffic))?;
@@ -104,6 +104,14 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
 
 fn field(output: &mut Output, name: &str, value: &str) -> Result<(), Failure> {
     output.paragraph((Style::Plain, &format!("  {name:<11} ")), value, VALUES_AT)
+}
+
+/// The field `fast path`. Its reason is a whole sentence, so it is broken into lines in a pipe too.
+fn fast_path_lines(fast_path: &FastPathStatus, width: usize) -> Vec<String> {
+    let room = width.saturating_sub(VALUES_AT);
+    let labels = std::iter::once("  fast path").chain(std::iter::repeat(""));
+    let lines = terminal::wrap(&fast_path_summary(fast_path), room, room);
+    labels.zip(lines).map(|(label, line)| format!("{label:<VALUES_AT$}{line}")).collect()
 }
 
 fn fast_path_summary(fast_path: &FastPathStatus) -> String {
@@ -224,7 +232,8 @@ fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Fail
 
 /// One problem, shared with `peer show`.
 pub(super) fn problem(output: &mut Output, peer: Option<&str>, problem: &Problem) -> Result<(), Failure> {
-    let whose = peer.map(|name| format!("{name}: ")).unwrap_or_default();
+    let is_named = |name: &&str| problem.what.split([' ', ',']).any(|word| word == *name);
+    let whose = peer.filter(|name| !is_named(name)).map(|name| format!("{name}: ")).unwrap_or_default();
     explain(output, (Style::Bad, &format!("problem[{}]: {whose}", problem.code)), problem)
 }
 
@@ -233,4 +242,19 @@ fn explain(output: &mut Output, label: (Style, &str), problem: &Problem) -> Resu
     output.paragraph((Style::Heading, "  why: "), &problem.why, CONTINUED_AT)?;
     // This line is often a command to copy, so it is never broken.
     output.styled(&[(Style::Heading, "  next: "), (Style::Plain, &problem.next)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_reason_of_the_fast_path_fits_the_width() {
+        let reason = Some(["word"; 30].join(" "));
+        let fast_path = FastPathStatus { enabled: true, reason, flows: 3, limit: 10, packets: 0 };
+        let lines = fast_path_lines(&fast_path, terminal::WIDTH);
+        assert!(lines[0].starts_with("  fast path   3 flows in the kernel; word"), "{lines:?}");
+        assert!(lines.iter().all(|line| line.len() <= terminal::WIDTH), "{lines:?}");
+        assert_eq!(lines.concat().matches("word").count(), 30);
+    }
 }

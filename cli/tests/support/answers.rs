@@ -340,6 +340,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
         }),
         Request::FlowList { .. } => Response::Flows {
             flows: vec![Flow {
+                containers: Default::default(),
                 protocol: "tcp".into(),
                 source: "10.42.1.5:40000".into(),
                 destination: "10.42.2.7:443".into(),
@@ -376,6 +377,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             owner: None,
             network: Some("shop".into()),
             labels: [("role".into(), "web".into()), ("tier".into(), "1".into())].into(),
+            names: Vec::new(),
         }]),
         Request::Nat(NatRequest::Unpublish(_)) => Response::Done {
             changed: true,
