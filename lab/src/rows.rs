@@ -38,6 +38,7 @@ pub(crate) const CONTAINERS: Set = Set {
     name: "containers",
     rows: &[
         "add",
+        "full",
         "absent",
         "kills",
         "faults",
@@ -50,7 +51,7 @@ pub(crate) const CONTAINERS: Set = Set {
         "shares",
         "dns",
     ],
-    open: &[],
+    open: &["full"],
     program: "overlay-containers-soak",
 };
 

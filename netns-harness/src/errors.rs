@@ -45,6 +45,11 @@ impl ErrorWatch {
         self.state().expected.push(text.to_owned());
     }
 
+    /// Whether a line is allowed.
+    pub(crate) fn is_expected(&self, line: &str) -> bool {
+        self.state().expected.iter().any(|text| line.contains(text))
+    }
+
     /// Adds errors of a daemon that logs elsewhere, such as to a journal; one on each line.
     pub(crate) fn report(&self, host: &str, errors: &str) {
         self.state().reported.extend(errors.lines().map(|line| (host.to_owned(), line.to_owned())));
@@ -61,7 +66,8 @@ impl ErrorWatch {
         let unexpected = reported.drain(..).filter(|(_, line)| !expected.iter().any(|text| line.contains(text)));
         let found: String = unexpected.map(|(host, line)| format!("\n{host}: {line}")).collect();
         (!found.is_empty()).then(|| {
-            format!("a daemon logged an ERROR; a test that provokes one says so with `Lab::expect_error`:{found}")
+            format!("a daemon logged an ERROR or ends with a problem; a test that provokes one says so with `Lab::expect_error` or \
+                 `Lab::expect_problems`:{found}")
         })
     }
 

@@ -422,7 +422,7 @@ impl Lab {
         self.errors.expect(text);
     }
 
-    /// A guard for the length of one test. It fails the test if a daemon has logged an unexpected ERROR, and prints the ends of
+    /// A guard for the length of one test. It fails the test if a daemon has logged an unexpected ERROR or ends with an unexpected problem, and prints the ends of
     /// the daemons' logs if the test fails for another reason.
     pub fn logs_on_failure(&self) -> LogsOnFailure<'_> {
         LogsOnFailure(self)
@@ -452,6 +452,7 @@ impl Drop for Lab {
         if std::thread::panicking() {
             self.print_logs();
         }
+        self.report_problems();
         let daemons =
             self.hosts.iter().filter_map(|host| host.daemon.lock().unwrap_or_else(PoisonError::into_inner).take());
         let others = std::mem::take(&mut *self.children.lock().unwrap_or_else(PoisonError::into_inner));
@@ -477,6 +478,7 @@ impl Drop for LogsOnFailure<'_> {
         if std::thread::panicking() {
             self.0.print_logs();
         }
+        self.0.report_problems();
         errors::fail_on(self.0.errors.take_unexpected());
     }
 }

@@ -5,7 +5,8 @@
 //! its prefix `ovl-<lab>-`, is written to a journal before it is used, and is removed when the lab is dropped, when the
 //! process exits, or later by [`clean`].
 //!
-//! An ERROR line in the log of a daemon fails the test, unless the test names it with [`Lab::expect_error`].
+//! An ERROR line in the log of a daemon fails the test, unless the test names it with [`Lab::expect_error`]. So does a problem
+//! or fallback that a host has at the end, unless the test names it with [`Lab::expect_problems`].
 
 mod binaries;
 mod cgroup;
@@ -33,6 +34,7 @@ pub mod packages;
 mod ping;
 mod plain;
 pub mod platform;
+mod problems;
 mod process;
 pub mod qemu;
 mod spec;

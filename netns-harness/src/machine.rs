@@ -1,10 +1,11 @@
-//! A host of a lab that boots Debian 13: its systemd, its podman 5, and overlayd as the service that users run.
+//! A host of a lab that boots Debian 13: its systemd, its podman 5 or the newest Docker, and overlayd as the service that users run.
 //!
 //! debootstrap makes the tree once, below the build directory. Each machine has a writable layer over it that outlives a reboot, and
 //! namespaces of its own for everything but the network, which is the lab host's. `/sys` and the kernel's settings outside
 //! `net` are read-only, so that booting changes nothing on the real host.
 
 use anyhow::{Context as _, Result, bail};
+use overlay_control::api::Problem;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -32,14 +33,40 @@ unshare --mount debootstrap --variant=minbase --keyring=/usr/share/keyrings/debi
 rm -f root/var/cache/apt/archives/*.deb
 "#;
 
+/// The suite that Docker comes from. Debian 13 itself has Docker 26.
+const DOCKER_SUITE: &str = "forky";
+/// Makes a copy of the tree that has Docker with the containerd image store. Arguments: TREE SUITE MIRROR.
+const ADD_DOCKER: &str = r#"
+rm -rf root
+cp -a "$1" root
+printf '#!/bin/sh\nexit 101\n' >root/usr/sbin/policy-rc.d
+chmod +x root/usr/sbin/policy-rc.d
+mkdir -p root/etc/docker
+echo '{ "features": { "containerd-snapshotter": true } }' >root/etc/docker/daemon.json
+# The index of this suite is valid for a week, and a mirror may be older. Its signature is still checked.
+echo "deb [check-valid-until=no] $3 $2 main" >root/etc/apt/sources.list.d/docker.list
+cp /etc/resolv.conf /etc/hosts root/etc
+apt-config dump | grep -i '^Acquire::https\?::Proxy' >root/etc/apt/apt.conf.d/proxy || true
+cat >root/add-docker <<END
+mount -t proc proc /proc
+export DEBIAN_FRONTEND=noninteractive
+apt-get -qq -o Acquire::Retries=3 update
+apt-get -qq -y -o Acquire::Retries=3 -o Dpkg::Options::=--force-unsafe-io -o APT::Default-Release=trixie --no-install-recommends \\
+    install docker.io/$2 docker-cli/$2 docker-compose/$2 docker-buildx/$2 containerd/$2 runc/$2 iptables
+apt-get clean
+END
+unshare --mount chroot root sh -e /add-docker
+rm -r root/add-docker root/usr/sbin/policy-rc.d root/var/lib/apt/lists/*
+"#;
+
 /// Writes the machine's own files into its layer. Arguments: DIRECTORY DIST.
 const PREPARE: &str = r#"
 cd "$1"
-mkdir -p work root cgroup storage upper/etc/systemd/system/multi-user.target.wants upper/etc/containers upper/usr/bin
+mkdir -p work root cgroup storage docker containerd upper/etc/systemd/system/multi-user.target.wants upper/etc/containers upper/usr/bin
 cp -r "$2/sysctl.d" "$2/sysusers.d" upper/etc
-cp "$2/overlayd.service" upper/etc/systemd/system
+cp "$2/overlayd.service" "$2"/overlay-docker.* upper/etc/systemd/system
 ln -s ../overlayd.service upper/etc/systemd/system/multi-user.target.wants
-ln -s /opt/overlay/overlayd /opt/overlay/overlayctl upper/usr/bin
+ln -s /opt/overlay/overlayd /opt/overlay/overlayctl /opt/overlay/overlay-docker upper/usr/bin
 for unit in timers.target getty.target systemd-binfmt.service systemd-modules-load.service systemd-random-seed.service \
     proc-sys-fs-binfmt_misc.automount systemd-logind.service; do
     ln -s /dev/null "upper/etc/systemd/system/$unit"
@@ -66,9 +93,10 @@ cd "$1"
 mount --make-rprivate /
 mount -t overlay overlay -o "lowerdir=$2,upperdir=$1/upper,workdir=$1/work" root
 cd root
-mkdir -p opt/overlay var/lib/containers old
+mkdir -p opt/overlay var/lib/containers var/lib/docker var/lib/containerd old
 mount --bind -o ro "$3" opt/overlay
 mount --bind ../storage var/lib/containers
+for engine in docker containerd; do mount --bind ../$engine var/lib/$engine; done
 mount -t proc proc proc
 mount --bind proc/sys/net proc/sys/net
 mount --rbind proc/sys proc/sys
@@ -121,6 +149,15 @@ pub struct Machine {
 impl Machine {
     /// Boots a host of a lab, and makes the tree where that has not been done yet. overlayd runs, and is no member of a cluster.
     pub fn boot(lab: &Lab, host: &str) -> Result<Machine> {
+        Self::boot_from(tree()?, lab, host)
+    }
+
+    /// The same with Docker, which runs too.
+    pub fn boot_with_docker(lab: &Lab, host: &str) -> Result<Machine> {
+        Self::boot_from(docker_tree()?, lab, host)
+    }
+
+    fn boot_from(tree: PathBuf, lab: &Lab, host: &str) -> Result<Machine> {
         // This prefix lets the lab be cleaned up even if this process is interrupted.
         let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
         run(Command::new("sh").args(["-ec", PREPARE, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
@@ -128,7 +165,7 @@ impl Machine {
         let mut machine = Machine {
             name: host.to_owned(),
             view: lab.view(host)?,
-            tree: tree()?,
+            tree,
             programs,
             directory,
             errors: Arc::clone(&lab.errors),
@@ -212,6 +249,14 @@ impl Machine {
         }
     }
 
+    /// The problems and fallbacks in `status`, each with the machine's name.
+    fn problems(&self) -> Option<Vec<(String, Problem)>> {
+        let status: serde_json::Value =
+            serde_json::from_slice(&self.output("overlayctl --json status").ok()?.stdout).ok()?;
+        let all = ["problems", "fallbacks"].into_iter().filter_map(|list| status[list].as_array()).flatten();
+        Some(all.filter_map(|it| Some((self.name.clone(), serde_json::from_value(it.clone()).ok()?))).collect())
+    }
+
     fn cut_power(&mut self) {
         self.report_errors();
         if let Some((mut shell, first)) = self.running.take()
@@ -229,6 +274,9 @@ impl Drop for Machine {
         if std::thread::panicking() && self.running.is_some() {
             let journal = "journalctl -b | grep -v -e 'container exec' -e conmon | tail -n 30 | cut -c -300";
             eprintln!("the journal of {}:\n{}", self.name, self.sh(journal).unwrap_or_default());
+        }
+        if self.running.is_some() {
+            self.errors.report_lasting(|| self.problems().unwrap_or_default());
         }
         self.cut_power();
     }
@@ -254,6 +302,26 @@ pub(crate) fn tree() -> Result<PathBuf> {
         println!("making a tree of Debian {SUITE} with {PACKAGES} (once)");
         let arguments = ["-ec", BOOTSTRAP, "sh", SUITE, PACKAGES, &packages::mirror()?];
         run(Command::new("sh").args(arguments).current_dir(&directory))?;
+        fs::write(&done, recipe)?;
+    }
+    Ok(directory.join("root"))
+}
+
+/// The root of the machines with Docker, which is made once.
+pub(crate) fn docker_tree() -> Result<PathBuf> {
+    let (base, directory) = (tree()?, target_directory()?.join("tools").join(format!("{SUITE}-docker")));
+    fs::create_dir_all(&directory)?;
+    let turn = File::create(directory.join("turn"))?;
+    turn.lock()?;
+    let (done, recipe) = (directory.join("made"), [PACKAGES, BOOTSTRAP, DOCKER_SUITE, ADD_DOCKER].concat());
+    if fs::read_to_string(&done).ok().as_ref() != Some(&recipe) {
+        println!("adding Docker of Debian {DOCKER_SUITE} to a tree of Debian {SUITE} (once)");
+        let mut command = Command::new("sh");
+        command
+            .args(["-ec", ADD_DOCKER, "sh"])
+            .arg(std::path::absolute(base)?)
+            .args([DOCKER_SUITE, &packages::mirror()?]);
+        run(command.current_dir(&directory))?;
         fs::write(&done, recipe)?;
     }
     Ok(directory.join("root"))

@@ -25,7 +25,7 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 10] = [
+pub const DOWNLOADS: [Download; 11] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
@@ -38,6 +38,7 @@ pub const DOWNLOADS: [Download; 10] = [
         fetch: || kubernetes::provide().and_then(|_| kubernetes::who_program()).map(drop),
     },
     Download { name: "a Debian host with podman", users: &["podman"], fetch: || machine::tree().map(drop) },
+    Download { name: "a Debian host with Docker", users: &["server"], fetch: || machine::docker_tree().map(drop) },
     Download { name: "Debian's firewall managers", users: &["coexistence"], fetch: || newest::unpacked().map(drop) },
     Download { name: "Python clients", users: &["discovery"], fetch: || py_consul().and(py_eureka()).map(drop) },
     Download { name: "Nomad", users: &["discovery"], fetch: || nomad().map(drop) },

@@ -179,7 +179,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     assert!(diff.contains("- reject tcp/7100") && diff.contains("+ deny any from any to any"), "{diff}");
     lab.lab.ctl_ok("h3", &["policy", "apply", "--local", "--reset"]).unwrap();
 
-    // The largest that fits: 30 records, and a kernel table of as many rules.
+    // The largest that older hosts take: 30 records, and a kernel table of as many rules.
     let many: String = (0..560)
         .map(|number| format!("deny tcp/{} from 10.42.0.0/16 to any name r{number}\n", 20_000 + number))
         .collect();
@@ -190,10 +190,10 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     check_closed(&lab, "h2c1", "h3c1", 20_559).unwrap();
     assert_eq!(connect(&lab, "h2c1", "h3c1", 7100, PATIENCE), Ok(()), "what it does not name is open again");
     let (code, text) = {
-        let output = apply(&lab, "h1", &many.repeat(2), &[]);
+        let output = apply(&lab, "h1", &many.repeat(20), &[]);
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    assert!(code == Some(2) && text.contains("too long"), "{code:?} {text}");
+    assert!(code == Some(1) && text.contains("too large"), "{code:?} {text}");
     let output = apply(&lab, "h1", "permit everything\n", &[]);
     assert_eq!(output.status.code(), Some(2), "it is read before anything is published");
 }

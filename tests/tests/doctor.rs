@@ -180,6 +180,7 @@ fn swallowing(subject: &str, encapsulation: &str, largest: u32) {
     let binaries = Binaries::for_tests().unwrap();
     let lab = Lab::create(&lab_name(subject), overlay_netns_harness::Topology::Routed, &hosts, binaries).unwrap();
     let _logs = lab.logs_on_failure();
+    lab.expect_problems(&["PATH_MTU"]);
     // The router says nothing about what it cannot pass on.
     nft(
         lab.switch().namespace(),

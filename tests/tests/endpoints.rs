@@ -277,7 +277,9 @@ fn host_that_changes_its_address_is_followed_and_sessions_go_on() {
         if before + elapsed < 110_000 {
             assert!(handshake(at).unwrap() >= elapsed, "{at}: the session ended with the move");
         }
-        assert_eq!(overlay.peer(at, "h1").unwrap().control, ControlState::Up);
+        // A probe that was on its way to the old address makes it suspect for a moment.
+        let is_up = || (overlay.peer(at, "h1").unwrap().control == ControlState::Up).then_some(());
+        wait_for(&format!("{at} to have h1 up"), PATIENCE, is_up).unwrap();
     }
 }
 

@@ -92,6 +92,7 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     let certified = Certified::cluster(&lab_name("netsname"), Binaries::for_tests().unwrap(), 2).unwrap();
     let lab = &certified.lab;
     let _logs = lab.logs_on_failure();
+    lab.expect_problems(&["POLICY_RULE"]);
     let (h1c1, h2c1) = (lab.container("h1c1").unwrap(), lab.container("h2c1").unwrap());
     let (code, said) =
         refused(lab, "h2", &["endpoint", "add", "x", "--netns", h2c1.view.namespace(), "--network", "web"]);

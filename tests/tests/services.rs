@@ -207,6 +207,22 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
 }
 
 #[test]
+fn ninth_port_of_a_service_without_a_definition_is_reported_until_it_is_gone() {
+    let Some(overlay) = overlay() else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    let is_reported = || Some(overlay.status("h2").ok()?.fallbacks.iter().any(|it| it.code == "PORTS_LEFT_OUT"));
+    let ids: Vec<String> = (1..=9).map(|n| format!("spread{n}")).collect();
+    for (port, id) in (9001..).zip(&ids) {
+        add(&overlay, "h1", &["spread", &format!("{}:{port}", overlay.container("h1c1").v4), "--id", id]);
+    }
+    wait_for("the report", PATIENCE, || is_reported()?.then_some(())).unwrap();
+    let remove = |id: &String| drop(overlay.lab.ctl_ok("h1", &["instance", "rm", id]).unwrap());
+    remove(&ids[0]);
+    wait_for("the report to end", PATIENCE, || (!is_reported()?).then_some(())).unwrap();
+    ids[1..].iter().for_each(remove);
+}
+
+#[test]
 fn requests_that_cannot_be_are_refused_with_the_field_and_change_nothing() {
     let Some(overlay) = overlay() else { return };
     for (words, says) in [
@@ -289,6 +305,13 @@ fn rule_about_a_service_lets_its_clients_in_and_nobody_else() {
     assert_ne!(fate("h1c2", to), Fate::Open, "another client gets through");
     // The neighbour of the instance is no instance.
     assert_ne!(fate("h1c1", SocketAddr::new(overlay.container("h2c2").v4.into(), PORT)), Fate::Open);
+    // The policy has no rule for the host's own checks.
+    register(&overlay.lab, "h2", overlay.container("h2c2")).unwrap();
+    let denied = || overlay.status("h2").unwrap().problems.into_iter().find(|it| it.code == "CHECK_DENIED");
+    let (problem, _) = wait_for("the denied check to be reported", PATIENCE, denied).unwrap();
+    assert!(problem.next.contains("`allow tcp/8080 from 10.42.2.1 to service:web`"), "{problem:?}");
+    overlay.lab.ctl_ok("h2", &["instance", "rm", "h2c2"]).unwrap();
+    wait_for("the report to end", PATIENCE, || denied().is_none().then_some(())).unwrap();
     // It moves with the service.
     overlay.lab.ctl_ok("h2", &["instance", "rm", "web"]).unwrap();
     wait_for("the rule to hold no longer", PATIENCE, || {

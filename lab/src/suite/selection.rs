@@ -67,7 +67,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("netns-harness/", "tests/harness"),
     ("netns-harness/src/kubernetes/", "tests/kubernetes"),
     ("plugins/", "tests/cni"),
-    ("plugins/src/docker", "tests/docker"),
+    ("plugins/src/docker", "tests/docker tests/server"),
     ("plugins/src/podman/", "tests/podman"),
     ("plumbing/", "tests/endpoints tests/networks"),
     ("plumbing/src/edge", "tests/edge"),

@@ -7,6 +7,7 @@ mod dns;
 mod dockerd;
 mod engine;
 mod faults;
+mod full;
 mod hostile;
 mod kills;
 mod limits;
@@ -28,6 +29,7 @@ use crate::{Overlay, lab_name};
 /// Every row, in the order of the soak.
 pub const ROWS: &[Row] = &[
     Row { name: "add", about: "a container is attached by the CNI plugin in time, ten at once too", run: add::run },
+    Row { name: "full", about: "an attachment costs about the same on a full host", run: full::run },
     Row { name: "absent", about: "plugins answer in time when the daemon is down or hangs", run: absent::run },
     Row { name: "kills", about: "plugin and daemon killed during ADD and DEL leave nothing", run: kills::run },
     Row { name: "faults", about: "faults get an answer in time and leave nothing", run: faults::run },

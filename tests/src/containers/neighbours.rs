@@ -21,6 +21,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         std::fs::write(&file, RULE)?;
         lab.ctl_ok(host, &["policy", "apply", "/run/overlay/rules", "--local"])?;
     }
+    lab.expect_problems(&["BRIDGE_UNFILTERED"]);
     lab.ctl_ok("h1", &["network", "create", "wide", "--mode", "bridge"])?;
     let bridged = [attach(lab, "b1")?, attach(lab, "b2")?];
     let (one, two, far) = (overlay.container("h1c1"), overlay.container("h1c2"), overlay.container("h2c1"));

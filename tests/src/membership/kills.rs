@@ -36,6 +36,8 @@ struct Confirmed {
 
 pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let certified = Certified::cluster(&lab_name("kills"), run.binaries.clone(), 2)?;
+    // Announcing a prefix is one of the changes, and no host has a grant for it.
+    certified.lab.expect_problems(&["ROUTE_NOT_GRANTED", "CLAIM_REFUSED"]);
     let stations = ["h1c1", "h2c1"].map(|name| certified.lab.container(name));
     let stations = stations.into_iter().map(|container| Ok(Station::of(&container?))).collect::<Result<Vec<_>>>()?;
     let mesh = Mesh::start(&stations, b"kills", Duration::from_millis(5))?;

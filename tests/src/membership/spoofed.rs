@@ -38,6 +38,7 @@ fn start(run: &Run, encapsulation: &str) -> Result<Overlay> {
             cluster.grants.insert(format!("h{number}"), grant);
         }
     })?;
+    overlay.lab.expect_problems(&["CLAIM_REFUSED"]);
     let liar = overlay.lab.host("h3")?;
     let mut cluster = overlay.cluster.clone();
     cluster.policy = "open".to_owned();

@@ -77,7 +77,9 @@ pub(super) fn silent(run: &Run) -> Result<Vec<Figure>> {
         let crowd = Crowd::start(&client, to, 4, 50);
         crowd.wait_for_more(100)?;
         run_in(&mute, &["nft", "add", "table", "inet", "mute"])?;
-        run_in(&mute, &["nft", "add chain inet mute in { type filter hook input priority 0; policy drop; }"])?;
+        // A connection whose handshake is cut in half would be reset, which no balancer can prevent.
+        let drop_all = "add chain inet mute in { type filter hook input priority 0; policy drop; }";
+        crowd.between_questions(|| run_in(&mute, &["nft", drop_all]))?;
         let since = Instant::now();
         for host in ["h1", "h2"] {
             wait_for("the instance to be critical", LIMIT, || is_critical(lab, host, id))?;

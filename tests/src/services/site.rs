@@ -173,9 +173,9 @@ impl Crowd {
     }
 
     /// Does something while no question is open.
-    pub(super) fn between_questions(&self, act: impl FnOnce()) {
+    pub(super) fn between_questions<T>(&self, act: impl FnOnce() -> T) -> T {
         let _paused = self.asking.write().unwrap_or_else(PoisonError::into_inner);
-        act();
+        act()
     }
 
     /// Ends, and tells what they met.

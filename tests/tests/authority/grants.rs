@@ -20,6 +20,7 @@ fn network_behind_a_member_is_granted_and_revoked_with_one_command() {
     }
     let lab = Certified::standby(&lab_name("grant"), Binaries::for_tests().unwrap(), 3).unwrap();
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_problems(&["CLAIM_REFUSED", "ROUTE_NOT_GRANTED"]);
     lab.init("h1").unwrap();
     lab.join("h2", "h1").unwrap();
     let token = lab.invite("h1", &["--allow-policy"]).unwrap();
@@ -73,6 +74,7 @@ fn network_behind_a_member_is_granted_and_revoked_with_one_command() {
 fn entry_in_the_file_that_hides_a_certificate_is_reported() {
     let Some(lab) = cluster("hidden", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_problems(&["CERTIFICATE_HIDDEN", "CLAIM_REFUSED"]);
     let identity = &lab.certificate("h2").unwrap()["identity"];
     let entry = format!("[[member]]\nname = \"h2\"\nidentity = {identity}\nallow = [\"192.168.7.0/24\"]\n");
     std::fs::write(lab.lab.host("h1").unwrap().path(CONFIG_PATH), entry).unwrap();

@@ -17,6 +17,7 @@ fn host_that_admits_answers_only_joins_and_names_its_firewall_when_a_member_is_s
         return;
     }
     let cluster = Certified::standby(&lab_name("cxufw"), Binaries::for_tests().unwrap(), 2).unwrap();
+    cluster.lab.expect_problems(&["INPUT_DROPPED"]);
     let h2 = cluster.lab.view("h2").unwrap();
     nft(h2.namespace(), UFW).unwrap();
     cluster.init("h1").unwrap();
@@ -44,6 +45,7 @@ const RULES: [&str; 5] = [
 fn saved_ruleset_loads_without_our_devices_and_a_daemon_starts_over_it() {
     let Some(overlay) = start("cxsave", |cluster| cluster.rules = RULES.map(str::to_owned).to_vec()) else { return };
     let (lab, h1) = (&overlay.lab, overlay.lab.view("h1").unwrap());
+    lab.expect_problems(&["BRIDGE_UNFILTERED"]);
     let (first, bridged) = (overlay.container("h1c1"), lab.add_namespace("bridged").unwrap());
     sh(
         &h1,

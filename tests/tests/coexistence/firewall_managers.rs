@@ -24,6 +24,7 @@ impl Scene {
         can_use(subject, &[("command -v dig", "bind9-dnsutils")]).then_some(())?;
         let overlay = start(subject, |cluster| cluster.rules = vec!["allow tcp/7000 from any to any".to_owned()])?;
         let lab = &overlay.lab;
+        lab.expect_problems(&["BRIDGE_UNFILTERED"]);
         let newest = can_have(subject, Newest::on(lab.host("h1").unwrap()))?;
         lab.stop_daemon("h1").unwrap();
         lab.start_daemon_under("h1", &Newest::WITH_NFT).unwrap();
@@ -94,7 +95,9 @@ impl Scene {
     fn mend(&self, what: &str) {
         let find = || self.named().into_iter().find(|problem| problem.what.contains(what));
         let problem = wait_for(&format!("status to say {what:?}"), SLOW, find).unwrap().0;
-        self.newest.sh(problem.next.trim_start_matches("overlayctl doctor --fix, or: ")).unwrap();
+        self.newest
+            .sh(problem.next.trim_start_matches("overlayctl doctor --fix, or: ").trim_start_matches("as root: "))
+            .unwrap();
         until(&format!("{what:?} to go"), || find().is_none());
     }
 
@@ -130,6 +133,7 @@ fn connects(from: &View, to: SocketAddr, limit: Duration) -> bool {
 fn shortcut_carries_packets_with_the_newer_nft_and_status_says_what_rules_it_out() {
     let Some(overlay) = start("cxshort", |_| {}) else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    lab.expect_problems(&["FORWARD_DROPPED"]);
     let Some(newest) = can_have("cxshort", Newest::on(lab.host("h1").unwrap())) else { return };
     lab.stop_daemon("h1").unwrap();
     newest.sh("nft flush ruleset").unwrap();
@@ -206,6 +210,8 @@ fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloade
     scene.newest.sh("ufw --force enable").unwrap();
     scene.follow_guide("ufw allow");
     assert!(scene.newest.sh("iptables -S ufw-user-input").unwrap().contains("udp --dport 51821 -j ACCEPT"));
+    let advises = |start: &str| scene.named().iter().any(|problem| problem.next.starts_with(start));
+    until("advice that does not need the daemon to run ufw", || advises("as root: ufw route allow"));
     scene.mend("drops forwarded packets");
     assert!(scene.lacks_names());
     scene.mend("containers ask 10.42.1.1");
@@ -222,6 +228,7 @@ fn old_iptables_that_drops_forwarded_packets_is_named_fixed_and_put_back() {
         return;
     }
     let Some(overlay) = start("cxlegacy", |_| {}) else { return };
+    overlay.lab.expect_problems(&["FORWARD_DROPPED"]);
     let (h1, far) = (overlay.lab.view("h1").unwrap(), overlay.container("h2c1"));
     let rules = || sh(&h1, "iptables-legacy -w -S; ip6tables-legacy -w -S");
     sh(&h1, "iptables-legacy -w -P FORWARD DROP; ip6tables-legacy -w -P FORWARD DROP");

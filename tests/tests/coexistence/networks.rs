@@ -10,13 +10,15 @@ fn is_led(host: &View, to: &str) -> bool {
     sh(host, &format!("ip route get {to}")).contains("dev overlay0")
 }
 
+/// The reports of h2 about prefixes of peers that give way to its own networks.
+fn overlaps(overlay: &Overlay) -> Vec<Problem> {
+    overlay.status("h2").unwrap().fallbacks.into_iter().filter(|it| it.code == "HOST_NETWORK_KEPT").collect()
+}
+
 #[track_caller]
 fn wait_overlap(overlay: &Overlay, prefix: &str) {
-    let is_named = || {
-        problems(overlay, "h2", "HOST_NETWORK")
-            .iter()
-            .any(|problem| problem.what.contains(&format!("prefix {prefix} ")))
-    };
+    overlay.lab.expect_problems(&["HOST_NETWORK_KEPT"]);
+    let is_named = || overlaps(overlay).iter().any(|it| it.what.contains(&format!("prefix {prefix} ")));
     until(&format!("status to name {prefix}"), is_named);
 }
 
@@ -60,7 +62,7 @@ fn route_of_the_host_wins_from_when_it_comes_until_it_goes() {
         sh(&h2, &format!("ip route del {route}"));
         wait_reaches(&h2, machine);
     }
-    until("the problem to go", || problems(&overlay, "h2", "HOST_NETWORK").is_empty());
+    until("the note to go", || overlaps(&overlay).is_empty());
 }
 
 #[test]

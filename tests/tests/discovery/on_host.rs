@@ -161,6 +161,7 @@ fn instances_of_the_host_move_with_its_prefixes_and_others_are_stranded() {
     let start = |name: &str, binaries| Overlay::start(name, binaries, &HostSpec::numbered(1), 0, "wireguard", |_| {});
     let Some(overlay) = ALONE.lease("moving", start, |overlay| &overlay.lab) else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    lab.expect_problems(&["INSTANCE_UNREACHABLE"]);
     let _server = Server::start(lab, "0.0.0.0:7004");
     register(lab, r#"{"Name":"own","Port":7004,"Check":{"HTTP":"http://10.42.1.1:7004/","Interval":"200ms"}}"#);
     register(lab, r#"{"Name":"left","Port":80,"Address":"10.42.1.9"}"#);

@@ -59,6 +59,7 @@ fn neighbour_cannot_send_into_the_flow_of_another_container() {
 fn flow_between_bridges_arrives_through_the_kernel_and_its_source_stays_bound() {
     let Some(site) = site::gre() else { return };
     let _logs = site.lab.logs_on_failure();
+    site.lab.expect_problems(&["BRIDGE_UNFILTERED"]);
     BOTH.iter().for_each(|host| drop(site.ctl(host, "network create wide --mode bridge")));
     let [owner, neighbour, far] =
         [("h1", "b1"), ("h1", "b2"), ("h2", "b3")].map(|(host, name)| site.attach(host, name, "wide"));

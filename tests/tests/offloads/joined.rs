@@ -79,6 +79,7 @@ fn datagrams_joined_in_gre_over_ipv6_arrive_as_they_were_sent() {
 fn without_ebpf_joined_datagrams_are_counted_and_the_setting_is_named() {
     let Some(overlay) = start_joining("joinno", "ipip", Family::V4) else { return };
     let _logs = overlay.lab.logs_on_failure();
+    overlay.lab.expect_problems(&["UDP_JOINED"]);
     restart_with_fault(&overlay, "no-ebpf", "ipip");
     let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
     set(&overlay, "rx-udp-gro-forwarding", "on");

@@ -24,6 +24,7 @@ fn await_mtu(overlay: &Overlay, mtu: u16) {
 fn found(subject: &str, encapsulation: &str, underlay: Family, inner: u16) -> Option<Overlay> {
     let overlay = start(subject, encapsulation, |cluster| cluster.underlay = underlay)?;
     let logs = overlay.lab.logs_on_failure();
+    overlay.lab.expect_problems(&["PATH_MTU"]);
     narrow(&overlay.lab, "h2", 1403);
     // A probe that is answered late can make a check end too low. The next check corrects that.
     await_mtu(&overlay, inner);

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+mod restarts;
+
 use overlay_control::api::{DnsRequest, DnsStatus, Request, Response};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{self, PATIENCE};
@@ -753,36 +755,4 @@ fn host_is_told_what_to_add_and_nothing_is_written() {
     let view = overlay.lab.host("h1").unwrap().view();
     assert!(dig(view, "@10.42.1.1 none.ctr.overlay.internal").contains("NXDOMAIN"));
     assert_eq!(capture.finish().matches, 0, "a name of ours left the host in clear");
-}
-
-#[test]
-fn client_that_keeps_its_port_is_answered_after_a_restart() {
-    let Some(overlay) = overlay() else { return };
-    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
-    let (h1, inside) = (lab.host("h1").unwrap(), overlay.container("h1c1"));
-    let ends: [(IpAddr, IpAddr); 2] =
-        [(inside.v4.into(), h1.overlay_v4().into()), (inside.v6.into(), h1.overlay_v6().into())];
-    let clients = ends.map(|(own, server)| {
-        let socket = udp_socket(inside.view.namespace(), (own, 0).into()).unwrap();
-        socket.connect((server, 53)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-        socket
-    });
-    let expect_answers = |id: u8| {
-        let name: &[u8] = b"\x02h1\x04node\x07overlay\x08internal\x00\x00\x01\x00\x01";
-        let question = [&[0, id, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], name].concat();
-        for client in &clients {
-            let is_answered = || {
-                let mut answer = [0; 512];
-                client.send(&question).ok()?;
-                std::iter::from_fn(|| client.recv(&mut answer).ok().map(|_| answer[1])).find(|got| *got == id)
-            };
-            wait_for(&format!("an answer to {client:?}"), PATIENCE, is_answered).unwrap();
-        }
-    };
-    expect_answers(1);
-    lab.stop_daemon("h1").unwrap();
-    lab.start_daemon("h1").unwrap();
-    expect_answers(2);
-    lab.wait_ready(PATIENCE).unwrap();
 }
