@@ -77,10 +77,13 @@ fn remove_kube_proxy(shared: &Fixture) -> Result<()> {
     let mut template = pod_template("kube-proxy");
     template["spec"]["nodeSelector"] = json!({ "no": "node" });
     cluster.api().create(daemon_sets, &workload(&template))?;
-    let [delete, clean_up] = block(KUBERNETES, "kubectl -n kube-system delete daemonset kube-proxy")?;
+    let [delete, flush, clean_up] = block(KUBERNETES, "kubectl -n kube-system delete daemonset kube-proxy")?;
     delete.run(cluster)?;
     ensure!(cluster.api().get(&format!("{daemon_sets}/kube-proxy")).is_err(), "the DaemonSet is still there");
     cluster.spec().node_names().iter().try_for_each(|node| cluster.node(node)?.stop_kube_proxy())?;
+    flush.run(cluster)?;
+    let rules = cluster.host("n1").run(&["nft", "list", "table", "ip", "kube-proxy"]).unwrap_or_default();
+    ensure!(!rules.contains("@cluster-ips reject"), "kube-proxy's check of ClusterIPs is still there");
     clean_up.run(cluster).map(drop)
 }
 
