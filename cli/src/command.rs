@@ -73,7 +73,13 @@ impl Context<'_> {
 
     /// Requests a change and prints what changed.
     pub(crate) fn change(&mut self, request: Request, done: &str) -> Outcome {
-        let (changed, notes) = match self.call(request)? {
+        let answer = self.call(request)?;
+        self.print_change(answer, done)
+    }
+
+    /// Prints the answer to a change.
+    pub(crate) fn print_change(&mut self, answer: Response, done: &str) -> Outcome {
+        let (changed, notes) = match answer {
             Response::Done { changed, notes } => (changed, notes),
             other => return Err(unexpected(&other)),
         };
@@ -88,6 +94,22 @@ impl Context<'_> {
             }
         }
         Ok(exit::OK)
+    }
+
+    /// Takes back the first change of a command whose second change was refused. Returns the error to report.
+    pub(crate) fn take_back(&mut self, (noun, name): (&str, &str), undo: Vec<Request>, failure: Failure) -> Failure {
+        let Failure::Api(refusal) = &failure else { return failure };
+        // The connection itself may have been what failed.
+        self.disconnect();
+        let Err(Failure::Api(error)) = undo.into_iter().try_for_each(|request| self.call(request).map(drop)) else {
+            return failure;
+        };
+        Failure::Api(ApiError {
+            code: refusal.code.clone(),
+            what: format!("{noun} {name} was changed only in part"),
+            why: format!("{}; restoring the {noun} failed too: {}", refusal.why, error.why),
+            next: format!("see its state with `overlayctl {noun} show {name}`, and set it again"),
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use overlay_config::{Endpoint, ForeignKind, ForeignPeer};
+use overlay_config::{Endpoint, ForeignKind, ForeignPeer, OriginLayer};
 use overlay_control::api::{ApiError, EncapsulationSetting, PeerKind, PeerStatus, Request, Response};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::Encapsulation;
@@ -54,29 +54,53 @@ pub(super) fn run(context: &mut Context<'_>, verb: Peer) -> Outcome {
             }
             let endpoint = take_endpoint(&mut settings)?;
             if let (Some(endpoint), None, []) = (&endpoint, &encapsulation, settings.as_slice()) {
-                return set_endpoint(context, name, endpoint);
+                return set_endpoint(context, name, endpoint, None);
             }
             let setting = encapsulation_setting(encapsulation, &settings)?;
-            if let Some(endpoint) = endpoint {
-                set_endpoint(context, name.clone(), &endpoint)?;
-            }
             let whose = name.as_deref().map_or("the default".to_owned(), |name| format!("peer {name}"));
             let done = match setting {
                 EncapsulationSetting::Config => format!("{whose}: encapsulation as in the configuration file"),
                 EncapsulationSetting::Use(kind) => format!("{whose}: encapsulation {kind}"),
             };
-            context.change(Request::PeerSet { name, encapsulation: setting }, &done)
+            let request = Request::PeerSet { name: name.clone(), encapsulation: setting };
+            match endpoint {
+                Some(endpoint) => set_endpoint(context, name, &endpoint, Some((request, &done))),
+                None => context.change(request, &done),
+            }
         }
     }
 }
 
-fn set_endpoint(context: &mut Context<'_>, name: Option<String>, endpoint: &str) -> Outcome {
+/// Sets a member's endpoint. With a second change and its message, it applies both or neither.
+fn set_endpoint(
+    context: &mut Context<'_>,
+    name: Option<String>,
+    endpoint: &str,
+    second: Option<(Request, &str)>,
+) -> Outcome {
     let Some(name) = name else {
         let next = "write `overlayctl peer set NAME endpoint=ADDRESS`";
         return Err(ApiError::new(Code::Usage, "an endpoint for all members", "each has its own", next).into());
     };
     let endpoint = Some(endpoint.to_owned()).filter(|endpoint| endpoint != "config");
-    context.change(Request::PeerEndpoint { name: name.clone(), endpoint }, &format!("peer {name}: no endpoint by hand"))
+    let request = |endpoint| Request::PeerEndpoint { name: name.clone(), endpoint };
+    let done = format!("peer {name}: no endpoint by hand");
+    let Some((second, second_done)) = second else { return context.change(request(endpoint), &done) };
+    let undo = vec![request(endpoint_by_hand(context, &name)?)];
+    let first = context.call(request(endpoint))?;
+    let second = context.call(second).map_err(|failure| context.take_back(("peer", &name), undo, failure))?;
+    context.print_change(first, &done)?;
+    context.print_change(second, second_done)
+}
+
+fn endpoint_by_hand(context: &mut Context<'_>, name: &str) -> Result<Option<String>, Failure> {
+    let key = format!("member[{name}].endpoint");
+    match context.call(Request::ConfigShow)? {
+        Response::Settings(all) => {
+            Ok(all.into_iter().find(|it| it.key == key && it.origin.layer == OriginLayer::Cli).map(|it| it.value))
+        }
+        other => Err(unexpected(&other)),
+    }
 }
 
 /// Takes `endpoint=…` out of the settings.

@@ -107,10 +107,7 @@ fn define(context: &mut Context<'_>, words: ServiceWords, before: Option<Service
     }
     let undo = requests_to_restore(context, &name)?;
     context.call(define)?;
-    match context.change(public, &done) {
-        Err(Failure::Api(refusal)) => Err(restore(context, &name, undo, refusal).into()),
-        outcome => outcome,
-    }
+    context.change(public, &done).map_err(|failure| context.take_back(("service", &name), undo, failure))
 }
 
 /// Returns the requests that bring a service back to its present state after a new definition.
@@ -134,21 +131,6 @@ fn requests_to_restore(context: &mut Context<'_>, name: &str) -> Result<Vec<Requ
         requests.push(Request::Edge(EdgeRequest::Define { name, definition }));
     }
     Ok(requests)
-}
-
-/// Takes a definition back after its public address was refused, and returns the error to report.
-fn restore(context: &mut Context<'_>, name: &str, undo: Vec<Request>, refusal: ApiError) -> ApiError {
-    // The connection itself may have been what failed.
-    context.disconnect();
-    match undo.into_iter().try_for_each(|request| context.call(request).map(drop)) {
-        Err(Failure::Api(error)) => ApiError {
-            code: refusal.code,
-            what: format!("service {name} was changed only in part"),
-            why: format!("{}; restoring the service failed too: {}", refusal.why, error.why),
-            next: format!("see its state with `overlayctl service show {name}`, and set it again"),
-        },
-        _ => refusal,
-    }
 }
 
 fn table(services: &[ServiceInfo]) -> Table {

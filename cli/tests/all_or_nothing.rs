@@ -1,4 +1,4 @@
-//! `service add` and `service set` with a public address apply all or nothing.
+//! Commands that make two changes apply both or neither.
 
 #[path = "support/answers.rs"]
 mod answers;
@@ -6,6 +6,7 @@ mod support;
 
 use std::sync::mpsc;
 
+use overlay_config::{Origin, OriginLayer, Setting};
 use overlay_control::api::{ApiError, EdgeRequest, Request, Response, SaidBy, ServiceRequest, ServiceResponse};
 use overlay_control::codes::Code;
 use support::{Answer, Daemon, stderr};
@@ -76,4 +77,29 @@ fn refused_public_address_takes_the_definition_back() {
 fn definition_that_cannot_be_taken_back_is_reported() {
     let (_, error) = run("set", Before::Defined, &[2, 3]);
     assert!(error.lines().next().is_some_and(|line| line.ends_with("service web was changed only in part")), "{error}");
+}
+
+#[test]
+fn refused_encapsulation_takes_the_endpoint_back() {
+    for (member, before) in [("h2", Some("192.0.2.2:51821")), ("h3", None)] {
+        let (sender, endpoints) = mpsc::channel();
+        let daemon = Daemon::current(move |request| match request {
+            Request::ConfigShow => Ok(vec![Response::Settings(vec![Setting {
+                key: "member[h2].endpoint".to_owned(),
+                value: "192.0.2.2:51821".to_owned(),
+                origin: Origin { layer: OriginLayer::Cli, file: None, line: None },
+            }])]),
+            Request::PeerEndpoint { endpoint, .. } => {
+                sender.send(endpoint.clone()).expect("the test listens");
+                Ok(vec![Response::Done { changed: true, notes: Vec::new() }])
+            }
+            _ => refused(Code::KernelTunnel),
+        });
+        let output = daemon.ctl(&["--json", "peer", "set", member, "endpoint=192.0.2.9", "encapsulation=gre"]);
+        assert_eq!(Vec::from_iter(endpoints.try_iter()), [Some("192.0.2.9"), before].map(|it| it.map(str::to_owned)));
+        assert!(
+            !output.status.success() && !String::from_utf8_lossy(&output.stdout).contains("\"changed\""),
+            "{output:?}"
+        );
+    }
 }
