@@ -324,6 +324,9 @@ problem_codes! {
     UdpJoiningOff "UDP_JOINING_OFF" Fallback
         "Yes, UDP more slowly."
         "Update the kernel.";
+    WorkersLate "WORKERS_LATE" Fallback
+        "Yes, with delays. This status lacks the filter's drop counters."
+        "Ask again. If it lasts, check the host's load.";
 }
 
 impl ProblemCode {

@@ -2,12 +2,13 @@
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use overlay_control::Client;
+use overlay_control::ProblemCode;
 use overlay_control::api::{Request, Response, Status};
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, ExitStatus, Output, Stdio};
 use std::sync::PoisonError;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::lab::{Host, Lab, tail};
 use crate::switches::with_switches;
@@ -18,8 +19,6 @@ use crate::{netns, wait_for};
 pub const CONFIG_PATH: &str = "/run/overlay/overlayd.toml";
 /// The control socket of a host's daemon.
 pub const SOCKET_PATH: &str = "/run/overlay/overlayd.sock";
-/// A status that took less than this has the counters of all workers. It is `ANSWER_WITHIN` in the forwarder.
-const WORKERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Lab {
     /// Starts the daemon of a host; its output is appended to the host's log.
@@ -150,12 +149,13 @@ impl Lab {
         Client::connect(&path).with_context(|| format!("connecting to the daemon of {host}"))
     }
 
-    /// The status of a host. A daemon whose workers are late reports all counters as zero, so a slow answer is asked for again.
+    /// The status of a host. One that lacks the workers' counters is asked for again.
     pub fn status(&self, host: &str) -> Result<Status> {
         let (answer, _) = wait_for(&format!("the workers of {host} to answer"), PATIENCE, || {
-            let start = Instant::now();
             let answer = self.control(host).and_then(|mut daemon| Ok(daemon.call(Request::Status)?));
-            (answer.is_err() || start.elapsed() < WORKERS_TIMEOUT).then_some(answer)
+            let is_late =
+                |status: &Status| status.fallbacks.iter().any(|it| it.code == ProblemCode::WorkersLate.name());
+            (!matches!(&answer, Ok(Response::Status(status)) if is_late(status))).then_some(answer)
         })?;
         match answer? {
             Response::Status(status) => Ok(*status),

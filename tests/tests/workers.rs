@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use overlay_control::api::{Request, Response};
 use overlay_netns_harness::timing::{PATIENCE, late};
 use overlay_netns_harness::{Binaries, HostSpec, ip, netns, ping, wait_for};
 use overlay_tests::{Overlay, can_make_namespaces, lab_name, udp_socket};
@@ -117,4 +118,34 @@ fn flows_are_spread_over_all_workers_also_after_the_device_was_deleted() {
     })
     .unwrap();
     all_workers_carry(&overlay);
+}
+
+#[test]
+fn status_says_so_when_a_worker_does_not_answer() {
+    if !can_make_namespaces("late worker") {
+        return;
+    }
+    let (binaries, hosts) = (Binaries::for_tests().unwrap(), HostSpec::numbered(2));
+    let overlay = Overlay::start(&lab_name("late"), binaries, &hosts, 1, "wireguard", |_| {}).unwrap();
+    let mut tasks = fs::read_dir(format!("/proc/{}/task", overlay.lab.daemon_pid("h1").unwrap())).unwrap().flatten();
+    let worker =
+        tasks.find(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|it| it.starts_with("worker-")));
+    let worker: libc::pid_t = worker.unwrap().file_name().to_str().unwrap().parse().unwrap();
+    let is_reported = || {
+        let mut daemon = overlay.lab.control("h1").ok()?;
+        daemon.set_timeout(LIMIT / 6).ok()?;
+        let Response::Status(status) = daemon.call(Request::Status).ok()? else { return None };
+        Some(status.fallbacks.iter().any(|it| it.code == "WORKERS_LATE"))
+    };
+    // The worker goes on when the thread that traces it ends.
+    let while_stopped = || {
+        for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+            // SAFETY: these requests touch no memory.
+            (unsafe { libc::ptrace(request, worker, 0_usize, 0_usize) } == 0).then_some(())?;
+        }
+        is_reported().filter(|it| *it)
+    };
+    // A worker that is stopped while it holds a lock blocks the status, so it may take another attempt.
+    wait_for("the fallback", LIMIT, || std::thread::scope(|scope| scope.spawn(while_stopped).join().unwrap())).unwrap();
+    wait_for("the fallback to end", LIMIT, || is_reported().filter(|it| !it)).unwrap();
 }

@@ -15,6 +15,16 @@ use crate::problem_board::first_names as list;
 
 const PATH_MTU: &str = ProblemCode::PathMtu.name();
 
+/// The fallback of a status that had to do without the workers' counters.
+pub(super) fn workers_late() -> Problem {
+    Problem {
+        code: ProblemCode::WorkersLate.into(),
+        what: "this status lacks the filter's drop counters".to_owned(),
+        why: "a thread that carries packets did not answer within a second".to_owned(),
+        next: "ask again; if it lasts, check the host's load and the daemon's CPU limit".to_owned(),
+    }
+}
+
 /// Every fault that is worked around right now.
 pub(super) fn all(packet_path: &PacketPath) -> Vec<Problem> {
     let snapshot = packet_path.shared.snapshot.load();

@@ -213,10 +213,12 @@ impl StatusReport {
 
     pub(super) async fn status(&self) -> Status {
         let config = self.settings.config.load();
-        let counters = self.packet_path.workers.report().await.unwrap_or_default().engine;
+        let report = self.packet_path.workers.report().await;
         let in_kernel = self.packet_path.offloader.refresh();
         let peers = self.peer_report.peers();
-        let (problems, fallbacks) = self.problems_and_fallbacks();
+        let (problems, mut fallbacks) = self.problems_and_fallbacks();
+        fallbacks.extend(report.is_none().then(fallbacks::workers_late));
+        let counters = report.unwrap_or_default().engine;
         let down = peers.iter().filter(|peer| peer.data == DataState::Down).count();
         let health = if !peers.is_empty() && down == peers.len() {
             Health::Unhealthy
