@@ -1,7 +1,10 @@
 //! The processor time of the daemon and its `nft` runs for one more container, on a full host and on an almost empty one.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, ensure};
 use overlay_netns_harness::netns::View;
+use std::fs::File;
+use std::io::Read as _;
+use std::os::fd::FromRawFd as _;
 use std::time::Duration;
 
 use super::{Bound, Figure, Run, wide};
@@ -74,26 +77,34 @@ impl Host {
 
     fn measure(&self) -> Result<f64> {
         std::thread::sleep(AFTERMATH * 2);
-        let before = self.processor_ms()?;
+        let clocks = start_clocks(self.overlay.lab.daemon_pid("h1")?)?;
         self.attach("new", &self.newcomer, 0)?;
         std::thread::sleep(AFTERMATH);
-        let cost = self.processor_ms()? - before;
+        let cost = clocks.iter().map(milliseconds).sum::<Result<f64>>()?;
         self.overlay.lab.ctl_ok("h1", &["endpoint", "rm", "new"]).map(|_| cost)
     }
+}
 
-    /// How long the daemon's threads and its ended children have run.
-    fn processor_ms(&self) -> Result<f64> {
-        let process = format!("/proc/{}", self.overlay.lab.daemon_pid("h1")?);
-        let stat = std::fs::read_to_string(format!("{process}/stat"))?;
-        // `cutime` and `cstime` of proc_pid_stat(5), in hundredths of a second.
-        let children = stat.rsplit_once(") ").context("no status")?.1.split(' ').skip(13).take(2);
-        let mut total = children.map(|ticks| Ok(ticks.parse::<f64>()? * 10.0)).sum::<Result<f64>>()?;
-        for thread in std::fs::read_dir(format!("{process}/task"))? {
-            let text = std::fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
-            total += text.split(' ').next().and_then(|nanoseconds| nanoseconds.parse().ok()).unwrap_or(0.0) / 1e6;
-        }
-        Ok(total)
+/// Starts counting the processor time of each thread and of its future children. `/proc` has that of children only in steps of 10 ms.
+fn start_clocks(process: impl std::fmt::Display) -> Result<Vec<File>> {
+    // The first 64 bytes of `perf_event_attr` in perf_event_open(2), little-endian: a software event, the task clock, inherited.
+    const TASK_CLOCK: [u64; 8] = [64 << 32 | 1, 1, 0, 0, 0, 2, 0, 0];
+    let mut clocks = Vec::new();
+    for thread in std::fs::read_dir(format!("/proc/{process}/task"))? {
+        let thread: libc::pid_t = thread?.file_name().to_string_lossy().parse()?;
+        // SAFETY: the kernel reads as many bytes as the array says that it has.
+        let clock = unsafe { libc::syscall(libc::SYS_perf_event_open, TASK_CLOCK.as_ptr(), thread, -1, -1, 0_usize) };
+        ensure!(clock >= 0, "perf_event_open: {}", std::io::Error::last_os_error());
+        // SAFETY: the descriptor is new, and nothing else owns it.
+        clocks.push(unsafe { File::from_raw_fd(clock.try_into()?) });
     }
+    Ok(clocks)
+}
+
+fn milliseconds(mut clock: &File) -> Result<f64> {
+    let mut nanoseconds = [0; 8];
+    clock.read_exact(&mut nanoseconds)?;
+    Ok(u64::from_ne_bytes(nanoseconds) as f64 / 1e6)
 }
 
 /// The mean of the middle half. It leaves out the rounds that the daemon's regular check of the host fell into.
