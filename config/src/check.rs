@@ -272,7 +272,7 @@ impl Checker {
             given,
             named: self.named,
             peers,
-            policy,
+            policy: policy.into(),
             limits,
             paths,
             log,

@@ -79,7 +79,7 @@ impl Config {
                 ForeignKind::Ipip { endpoint } => out.put(&key("endpoint"), endpoint),
             }
         }
-        out.section(&self.policy);
+        out.section(&*self.policy);
         out.section(&self.limits);
         out.section(&self.paths);
         out.section(&self.log);

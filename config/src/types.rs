@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 pub use overlay_wire::gossip::Grant;
 use overlay_wire::policy::PolicySet;
@@ -51,7 +52,7 @@ pub struct Config {
     /// Peers that do not run this daemon, in configuration order (file first, then the CLI layer).
     pub peers: Vec<ForeignPeer>,
     /// The packet filter.
-    pub policy: PolicySet,
+    pub policy: Arc<PolicySet>,
     /// Limits on the sizes of tables.
     pub limits: Limits,
     /// Where files are.

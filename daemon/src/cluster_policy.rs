@@ -99,6 +99,6 @@ impl ClusterPolicy {
     #[must_use]
     pub(crate) fn in_force(&self, settings: &Settings) -> Arc<PolicySet> {
         let cluster = self.state.load().rules.clone();
-        cluster.unwrap_or_else(|| Arc::new(settings.config.load().policy.clone()))
+        cluster.unwrap_or_else(|| Arc::clone(&settings.config.load().policy))
     }
 }

@@ -492,8 +492,12 @@ impl Director {
         for (host, status) in &rebuilt.plain {
             self.gossip.set_plain_status(*host, *status, now);
         }
+        let has_same_rules =
+            parts.packet_path.shared.snapshot.load().tables.policy.shares_source_with(&rebuilt.snapshot.tables.policy);
         parts.packet_path.apply(rebuilt.snapshot);
-        self.publish_rules();
+        if !has_same_rules {
+            self.publish_rules();
+        }
         let announced = announced_in_use(&rib);
         parts.gossip_view.view.store(Arc::new(View {
             verdicts: self.gossip.announced_verdicts(),

@@ -352,7 +352,7 @@ fn identities() -> Vec<u8> {
         (address("10.42.1.6"), Labels::new()),
         (address("fd42:0:0:1::4"), labels("web")),
     ]);
-    place(&[], &identities).pieces[0].encode().expect("a seed body fits")
+    place(Vec::new(), &identities).pieces[0].encode().expect("a seed body fits")
 }
 
 fn networks() -> NetworksBody {

@@ -16,7 +16,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::identities::Identities;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde::{Deserialize, Serialize};
@@ -186,11 +185,25 @@ pub fn unix(now: SystemTime) -> u64 {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnLabels {
     /// By address; those without labels too.
-    pub known: Identities,
+    pub known: BTreeMap<IpAddr, Arc<Labels>>,
     /// Addresses whose labels are still pending.
     pub awaited: BTreeSet<IpAddr>,
     /// The leases that belong to Kubernetes pods, by their numbers, with their addresses.
     pub pods: BTreeMap<u64, (PodClaim, Vec<IpAddr>)>,
+}
+
+impl OwnLabels {
+    fn insert(&mut self, lease: &Lease) {
+        if let Some(claim) = PodClaim::of(lease.pod_uid.as_deref(), lease.owner.as_deref(), &lease.labels) {
+            self.pods.insert(lease.id, (claim, lease.addresses.clone()));
+        }
+        if lease.labels_awaited {
+            self.awaited.extend(&lease.addresses);
+        } else {
+            let labels = Arc::new(lease.labels.clone());
+            self.known.extend(lease.addresses.iter().map(|address| (*address, Arc::clone(&labels))));
+        }
+    }
 }
 
 /// The Kubernetes pod that an endpoint is for, as the container engine has named it.
@@ -235,7 +248,7 @@ pub struct Journal {
     live: BTreeMap<String, Lease>,
     /// Cooling ones, by number.
     cooling: BTreeMap<u64, Lease>,
-    /// The result of [`Self::labels`], until a lease changes more than its state.
+    /// The result of [`Self::labels`], until a lease ends or changes more than its state.
     labels: OnceLock<Arc<OwnLabels>>,
 }
 
@@ -300,16 +313,7 @@ impl Journal {
 
     fn collect_labels(&self) -> OwnLabels {
         let mut labels = OwnLabels::default();
-        for lease in self.all_live() {
-            if let Some(claim) = PodClaim::of(lease.pod_uid.as_deref(), lease.owner.as_deref(), &lease.labels) {
-                labels.pods.insert(lease.id, (claim, lease.addresses.clone()));
-            }
-            if lease.labels_awaited {
-                labels.awaited.extend(&lease.addresses);
-            } else {
-                labels.known.extend(lease.addresses.iter().map(|address| (*address, lease.labels.clone())));
-            }
-        }
+        self.all_live().for_each(|lease| labels.insert(lease));
         labels
     }
 
@@ -355,7 +359,11 @@ impl Journal {
         write_durably(&self.path(&lease), &bytes)?;
         if lease.state != LeaseState::Cooling {
             let before = self.live.insert(lease.name.clone(), lease.clone());
-            if before.map(|it| Lease { state: lease.state, changed_unix: lease.changed_unix, ..it }) != Some(lease) {
+            if let (None, Some(labels)) = (&before, self.labels.get_mut()) {
+                Arc::make_mut(labels).insert(&lease);
+            } else if before.map(|it| Lease { state: lease.state, changed_unix: lease.changed_unix, ..it })
+                != Some(lease)
+            {
                 self.labels.take();
             }
             return Ok(());

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::desired::Attachment;
 use super::netfilter::{ACK, REQUEST, ask, connect, find, message};
+use super::nft_script::Script;
 use super::{PlumbingError, nft_elements, nft_parts};
 
 /// What arrived from a container of another engine on this host, as from those on Docker's own networks.
@@ -108,7 +109,7 @@ pub struct Installation {
 /// What was last put in force.
 #[derive(Debug)]
 struct Installed {
-    script: String,
+    script: Script,
     /// The tables as the kernel listed them then; `None` until [`Installation::cache_listing`].
     listing: Option<String>,
     /// The latest [`generation`] at which the kernel's tables were known to equal `listing`.
@@ -159,13 +160,13 @@ impl Installation {
     ///
     /// # Errors
     /// When `nft` cannot be run or refuses the script; then nothing has changed.
-    pub fn ensure(&mut self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
-        let outcome = self.install(script, verification);
+    pub fn ensure(&mut self, script: impl Into<Script>, verification: Verification) -> Result<bool, PlumbingError> {
+        let outcome = self.install(script.into(), verification);
         self.is_outdated = outcome.is_err();
         outcome
     }
 
-    fn install(&mut self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
+    fn install(&mut self, script: Script, verification: Verification) -> Result<bool, PlumbingError> {
         let known = self.installed.as_ref().filter(|known| known.script == script);
         let is_unsure = match (known, verification) {
             (Some(_), Verification::Skip) => return Ok(false),
@@ -179,14 +180,14 @@ impl Installation {
             (Some(Installed { listing: None, .. }), Verification::Compare) => true,
             (None, _) => false,
         };
-        let is_patched = self.patch(script, verification)?;
+        let is_patched = self.patch(&script, verification)?;
         if !is_patched {
-            let output = run(&["-f", "-"], script)?;
+            let output = run(&["-f", "-"], &script.text())?;
             if !output.status.success() {
                 return Err(refused(self.what, &output));
             }
         }
-        self.installed = Some(Installed { script: script.to_owned(), listing: None, generation: None, is_patched });
+        self.installed = Some(Installed { script, listing: None, generation: None, is_patched });
         Ok(!is_unsure)
     }
 
@@ -203,10 +204,11 @@ impl Installation {
     }
 
     /// Puts only the difference to another script in force, where the tables are taken to be as installed; whether that was possible.
-    fn patch(&self, script: &str, verification: Verification) -> Result<bool, PlumbingError> {
+    fn patch(&self, script: &Script, verification: Verification) -> Result<bool, PlumbingError> {
         let before = self.installed.as_ref().filter(|_| verification == Verification::Skip);
         let difference = if self.changes_parts { nft_parts::difference } else { nft_elements::difference };
-        let Some(changes) = before.and_then(|before| difference(&before.script, script)) else {
+        let excerpts = before.map(|before| before.script.excerpts(script));
+        let Some(changes) = excerpts.and_then(|[old, new]| difference(&old, &new)) else {
             return Ok(false);
         };
         // Refused where somebody changed the tables: then they are replaced.
@@ -222,7 +224,7 @@ impl Installation {
         let generation = generation();
         // Another program may have emptied or deleted them since. In that case, or if listing fails, the next reconcile installs
         // them again.
-        let listed = self.list().map(|listing| listing.filter(|listing| marks(listing) == marks(script)));
+        let listed = self.list().map(|listing| listing.filter(|listing| marks(listing) == marks(&script.text())));
         let (listing, outcome) = match listed {
             Ok(listing) => (listing, Ok(())),
             Err(error) => (None, Err(error)),
@@ -355,8 +357,7 @@ mod tests {
     fn tables_are_behind_from_a_refused_script_to_the_next_that_is_in_force() {
         let mut tables = Installation::new("test", Vec::new());
         assert!(!tables.is_up_to_date());
-        tables.installed =
-            Some(Installed { script: "old".to_owned(), listing: None, generation: None, is_patched: false });
+        tables.installed = Some(Installed { script: "old".into(), listing: None, generation: None, is_patched: false });
         assert!(tables.ensure("old", Verification::Skip).is_ok() && tables.is_up_to_date());
         assert!(tables.ensure("no words of nft", Verification::Skip).is_err());
         assert!(tables.is_installed() && !tables.is_up_to_date());

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use crate::nft_script::common_ends;
+
 /// The commands that turn the tables of one script into those of another; `None` where more than elements differ.
 pub(super) fn difference(old: &str, new: &str) -> Option<String> {
     let mut text = String::new();
@@ -43,8 +45,7 @@ pub(super) fn change_set(text: &mut String, table: &str, before: &str, after: &s
 
 /// The elements that only one list has, and those that only the other has. It is quick where both begin and end alike.
 fn exclusive<'a>(one: &[&'a str], other: &[&'a str]) -> [Vec<&'a str>; 2] {
-    let start = one.iter().zip(other).take_while(|(a, b)| a == b).count();
-    let end = one[start..].iter().rev().zip(other[start..].iter().rev()).take_while(|(a, b)| a == b).count();
+    let (start, end) = common_ends(one, other);
     [(one, other), (other, one)].map(|(list, without)| {
         let mut found: BTreeSet<&str> = list[start..list.len() - end].iter().copied().collect();
         // An element may be listed twice, so the common ends count too.

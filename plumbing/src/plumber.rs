@@ -57,7 +57,7 @@ use crate::lease::{Lease, OwnLabels};
 use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
-use crate::resident::Resident;
+use crate::resident::Residents;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
 /// The host plumbing of one daemon, in the network namespace of the thread that made it.
@@ -162,8 +162,7 @@ impl Plumber {
     ) -> Reconciled {
         let mut outcome = Reconciled::default();
         let (is_full, looks) = (scope == Scope::Everything, scope != Scope::Changes);
-        // The links that need no second look.
-        let settled: BTreeSet<String> = listed.iter().flatten().filter(|_| !looks).map(|it| it.name.clone()).collect();
+        let listed_count = listed.as_ref().map_or(0, Vec::len);
         self.footprints.register(&self.config);
         let mut links = match self.links.complete(listed, self.endpoints.journal()).await {
             Ok(links) => links,
@@ -186,7 +185,10 @@ impl Plumber {
         outcome.problems.extend(self.foreign_bridges.problem());
         self.external.set_outward(self.foreign_bridges.dns_blocked());
         self.edge.set_links(&links);
-        self.settings.reconcile_ipv6(self.endpoints.journal(), &settled, &mut outcome);
+        // Links that the listing lacked stand at its end.
+        let unchecked = if looks { &links[..] } else { &links[listed_count..] };
+        let unchecked: BTreeSet<&str> = unchecked.iter().map(|link| link.name.as_str()).collect();
+        self.settings.reconcile_ipv6(self.endpoints.journal(), &unchecked, &mut outcome);
         let attachments = self.endpoints.attachments(&links, &self.settings);
         if is_full {
             self.full_scope_problems = self.firewalls.scan(&mut self.shortcut);
@@ -198,7 +200,7 @@ impl Plumber {
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
         }
-        self.reconcile_veths(&links, &settled, &mut outcome).await;
+        self.reconcile_veths(&links, &unchecked, &mut outcome).await;
         self.reconcile_forwarding(scope, &links, &attachments, &mut outcome).await;
         if is_full && self.guards.are_in_force() && !self.links.has_unguarded() {
             self.remove_former(&mut outcome).await;
@@ -219,7 +221,7 @@ impl Plumber {
     }
 
     /// Installs the nft tables that filter and translate.
-    fn reconcile_tables(&mut self, scope: Scope, attachments: &[Attachment], outcome: &mut Reconciled) {
+    fn reconcile_tables(&mut self, scope: Scope, attachments: &Arc<[Attachment]>, outcome: &mut Reconciled) {
         self.guards.reconcile_bridge_guard(scope, attachments, outcome);
         self.guards.reconcile_host_policy(scope, outcome);
         self.endpoints.prune_names(outcome);
@@ -238,9 +240,9 @@ impl Plumber {
         self.external.reconcile(scope, self.routing.host_addresses(), outcome);
     }
 
-    /// Sets up the veths that are not `settled`.
-    async fn reconcile_veths(&mut self, links: &[Link], settled: &BTreeSet<String>, outcome: &mut Reconciled) {
-        let leases = self.endpoints.journal().all_live().filter(|lease| !settled.contains(&lease.host_ifname));
+    /// Sets up the `unchecked` veths.
+    async fn reconcile_veths(&mut self, links: &[Link], unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
+        let leases = self.endpoints.journal().all_live().filter(|lease| unchecked.contains(lease.host_ifname.as_str()));
         let veths: Vec<_> = leases.map(|lease| Veth::of(lease, &self.settings, &self.guards)).collect();
         self.links.reconcile_veths(&veths, links, &self.settings, outcome).await;
     }
@@ -250,7 +252,7 @@ impl Plumber {
         &mut self,
         scope: Scope,
         links: &[Link],
-        attachments: &[Attachment],
+        attachments: &Arc<[Attachment]>,
         outcome: &mut Reconciled,
     ) {
         let journal = self.endpoints.journal();
@@ -542,8 +544,15 @@ impl Plumber {
 
     /// Describes every endpoint for names and services.
     #[must_use]
-    pub fn residents(&self) -> BTreeMap<String, Resident> {
-        self.endpoints.residents()
+    pub fn residents(&self) -> Residents {
+        let mut residents = Residents::default();
+        self.update_residents(&mut residents);
+        residents
+    }
+
+    /// Brings an earlier result of [`Self::residents`] up to date. Returns whether it has changed.
+    pub(crate) fn update_residents(&self, residents: &mut Residents) -> bool {
+        self.endpoints.update_residents(residents)
     }
 
     /// Returns the addresses of containers that their engine confines to the overlay.
@@ -566,10 +575,10 @@ impl Plumber {
         self.endpoints.change_labels(change)
     }
 
-    /// Returns the names of this host's containers: those that callers set, and the endpoint's own if a person chose it.
-    #[must_use]
-    pub fn names(&self) -> ContainerNames {
-        self.endpoints.names(&self.settings)
+    /// Brings the names of this host's containers up to date: those that callers set, and the endpoint's own if a person chose it.
+    /// Returns whether they have changed.
+    pub(crate) fn update_names(&self, names: &mut ContainerNames) -> bool {
+        self.endpoints.update_names(names, &self.settings)
     }
 
     /// Sets and saves the names of an endpoint. Returns whether anything changed.

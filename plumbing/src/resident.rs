@@ -32,10 +32,14 @@ pub type Residents = Arc<BTreeMap<String, Resident>>;
 
 /// The addresses of each container that has several links.
 pub fn linked(residents: &BTreeMap<String, Resident>) -> impl Iterator<Item = Vec<IpAddr>> + '_ {
-    let mut containers: BTreeMap<&str, Vec<&Resident>> = BTreeMap::new();
-    for resident in residents.values().filter(|resident| !resident.netns.is_empty()) {
-        containers.entry(&resident.netns).or_default().push(resident);
-    }
-    let several = containers.into_values().filter(|links| links.len() > 1);
+    let several = shared_namespaces(residents.values().map(|it| (it.netns.as_str(), it))).into_values();
     several.map(|links| links.into_iter().flat_map(|link| link.addresses.iter().copied()).collect())
+}
+
+/// Groups the links that share their namespace with another.
+pub(crate) fn shared_namespaces<'a, T: Copy>(links: impl Iterator<Item = (&'a str, T)>) -> BTreeMap<&'a str, Vec<T>> {
+    let mut links: Vec<_> = links.filter(|(netns, _)| !netns.is_empty()).collect();
+    links.sort_by_key(|(netns, _)| *netns);
+    let shared = links.chunk_by(|one, other| one.0 == other.0).filter(|links| links.len() > 1);
+    shared.map(|links| (links[0].0, links.iter().map(|(_, link)| *link).collect())).collect()
 }

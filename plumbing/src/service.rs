@@ -517,8 +517,8 @@ impl Outputs {
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
         send_if_changed(&self.edge_rules, Arc::clone(plumber.edge_rules()));
         send_if_changed(&self.labels, plumber.labels());
-        send_if_changed(&self.residents, Arc::new(plumber.residents()));
-        send_if_changed(&self.names, plumber.names());
+        self.residents.send_if_modified(|residents| plumber.update_residents(residents));
+        self.names.send_if_modified(|names| plumber.update_names(names));
     }
 }
 

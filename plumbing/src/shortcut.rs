@@ -48,22 +48,14 @@ fn device(index: u32) -> String {
     format!("device jhash meta length mod 1 seed 0x0 offset {index}")
 }
 
-/// The script that installs the table; `None` without any container's link.
+/// The script that installs the table.
 #[must_use]
-pub fn script(
-    config: &PlumbingConfig,
-    learned: &LearnedRoutes,
-    attachments: &[Attachment],
-    host: &Host,
-) -> Option<String> {
+pub fn script(config: &PlumbingConfig, learned: &LearnedRoutes, attachments: &[Attachment], host: &Host) -> String {
     let Host { addresses: ref here, mtu, tun_index } = *host;
     let (name, tun, port) = (table(config), &config.interface, config.listen_port);
     let attachments: Vec<Attachment> = attachments.iter().filter(|link| link.index.is_some()).cloned().collect();
     let links: BTreeMap<u32, &str> =
         attachments.iter().filter_map(|link| Some((link.index?, link.interface()))).collect();
-    if links.is_empty() {
-        return None;
-    }
     let mut text = String::with_capacity(4096);
     line(&mut text, 0, format_args!("table netdev {name}"));
     line(&mut text, 0, format_args!("delete table netdev {name}"));
@@ -128,7 +120,7 @@ pub fn script(
         line(&mut text, 1, format_args!("{content}"));
     }
     line(&mut text, 0, format_args!("}}"));
-    Some(text)
+    text
 }
 
 fn link_chains(text: &mut String, index: u32, name: &str) {
@@ -159,7 +151,7 @@ mod tests {
         }
     }
 
-    fn text(attachments: &[Attachment]) -> Option<String> {
+    fn text(attachments: &[Attachment]) -> String {
         let config = config(std::path::Path::new("/nowhere"));
         script(
             &config,
@@ -171,7 +163,7 @@ mod tests {
 
     #[test]
     fn frames_of_containers_with_a_vlan_tag_go_the_long_way() {
-        let whole = text(&[attachment(1)]).unwrap();
+        let whole = text(&[attachment(1)]);
         let into_tun = |line: &&str| line.contains(" fwd ") && line.contains(" @bound");
         let forwards: Vec<&str> = whole.lines().map(str::trim).filter(into_tun).collect();
         assert_eq!(forwards.len(), 2, "{whole}");
@@ -182,12 +174,12 @@ mod tests {
     fn one_more_link_changes_as_much_beside_many_as_beside_few() {
         let attachments: Vec<Attachment> = (0..600).map(attachment).collect();
         let changes = |beside: usize| {
-            let [before, after] = [beside, beside + 1].map(|count| text(&attachments[..count]).unwrap());
+            let [before, after] = [beside, beside + 1].map(|count| text(&attachments[..count]));
             crate::nft_parts::difference(&before, &after).unwrap().lines().count()
         };
         assert_eq!(changes(400), changes(1));
-        let whole = text(&attachments).unwrap();
+        let whole = text(&attachments);
         assert!(!whole.contains("\"ov500\""), "a link that is gone");
-        assert_eq!(text(&attachments[500..]), None);
+        assert_eq!(text(&attachments[500..]), text(&[]));
     }
 }

@@ -187,7 +187,7 @@ impl Draft<'_> {
             }
             Found::Service(record) => self.service(zone, labels, name, kind, &record, turn),
             Found::Pointer(target) if kind == Rtype::PTR => {
-                self.write(|answers| answers.push((name, Class::IN, TTL, Ptr::new(target))).is_ok(), |_| true)
+                self.write(|answers| answers.push((name, Class::IN, TTL, Ptr::new(&target))).is_ok(), |_| true)
             }
             Found::Apex if kind == Rtype::SOA => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, soa(zone))).is_ok(), |_| true)

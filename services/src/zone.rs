@@ -29,6 +29,8 @@ use crate::service_names::{Lookup, Record, ServiceNames};
 /// A name in wire form.
 pub(crate) type Wire = Name<Vec<u8>>;
 
+type Label = Arc<[u8]>;
+
 /// Why a zone cannot be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ZoneError {
@@ -47,11 +49,12 @@ pub struct Zone {
     pub(crate) mailbox: Wire,
     /// Changes whenever the content does.
     pub(crate) serial: u32,
-    hosts: BTreeMap<Vec<u8>, Addresses>,
-    containers: BTreeMap<Vec<u8>, Addresses>,
+    hosts: BTreeMap<Label, Addresses>,
+    containers: BTreeMap<Label, Addresses>,
     networks: Networks,
     own: Addresses,
-    names: BTreeMap<IpAddr, Wire>,
+    /// The first two labels of each address's name.
+    names: BTreeMap<IpAddr, (Label, &'static str)>,
     prefixes: Vec<(Prefix, Wire)>,
     /// Addresses of instances outside the overlay.
     outside: BTreeSet<IpAddr>,
@@ -70,7 +73,7 @@ pub enum Found<'a> {
     /// One address, named by its digits.
     Address(IpAddr),
     /// The name of an address.
-    Pointer(&'a Name<Vec<u8>>),
+    Pointer(Name<Vec<u8>>),
     /// The domain itself.
     Apex,
     /// The name has no records, but there are names below it.
@@ -120,12 +123,12 @@ impl Zone {
 
     /// Adds a host, unless its name is not a valid label.
     pub fn add_host(&mut self, name: &str, addresses: &[IpAddr]) {
-        Self::add(&mut self.hosts, &mut self.names, &self.apex, "node", name, addresses);
+        Self::add(&mut self.hosts, &mut self.names, "node", name, addresses);
     }
 
     /// Adds addresses of a container; several hosts may have one of the same name.
     pub fn add_container(&mut self, name: &str, addresses: &[IpAddr]) {
-        Self::add(&mut self.containers, &mut self.names, &self.apex, "ctr", name, addresses);
+        Self::add(&mut self.containers, &mut self.names, "ctr", name, addresses);
     }
 
     /// Adds a block of a network; what is in none belongs to the default one.
@@ -139,10 +142,9 @@ impl Zone {
     }
 
     fn add(
-        to: &mut BTreeMap<Vec<u8>, Addresses>,
-        names: &mut BTreeMap<IpAddr, Wire>,
-        apex: &Wire,
-        kind: &str,
+        to: &mut BTreeMap<Label, Addresses>,
+        names: &mut BTreeMap<IpAddr, (Label, &'static str)>,
+        kind: &'static str,
         name: &str,
         addresses: &[IpAddr],
     ) {
@@ -150,13 +152,11 @@ impl Zone {
         if !is_label(&label) {
             return;
         }
-        let is_unnamed = addresses.iter().any(|ip| !names.contains_key(ip));
-        if is_unnamed && let Ok(wire) = Wire::from_str(&format!("{label}.{kind}.{apex}.")) {
-            for ip in addresses {
-                names.entry(*ip).or_insert_with(|| wire.clone());
-            }
+        let label = Label::from(label.as_bytes());
+        for ip in addresses {
+            names.entry(*ip).or_insert_with(|| (Arc::clone(&label), kind));
         }
-        let entry = to.entry(label.into_bytes()).or_default();
+        let entry = to.entry(label).or_default();
         addresses.iter().for_each(|ip| entry.add(*ip));
     }
 
@@ -164,9 +164,7 @@ impl Zone {
     /// below `consul` are for others.
     pub fn set_services(&mut self, catalogue: Arc<Catalogue>, own: &str, datacenter: Option<String>) {
         for service in catalogue.services.values() {
-            if let Ok(wire) = Wire::from_str(&format!("{}.svc.{}.", service.name, self.apex)) {
-                service.vips.iter().for_each(|vip| drop(self.names.insert(*vip, wire.clone())));
-            }
+            self.names.extend(service.vips.iter().map(|vip| (*vip, (service.name.as_bytes().into(), "svc"))));
         }
         let members = catalogue.services.values().flat_map(|service| &service.members);
         let addresses = members.map(|member| member.instance.address);
@@ -192,7 +190,7 @@ impl Zone {
         let name = name.strip_suffix('.').unwrap_or(name);
         let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
         let found = match labels[..] {
-            [label] => self.containers.get(&label.to_ascii_lowercase()).map_or(Found::Nothing, whole),
+            [label] => self.containers.get(&*label.to_ascii_lowercase()).map_or(Found::Nothing, whole),
             _ => self.find(&labels, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         };
         match found {
@@ -233,7 +231,7 @@ impl Zone {
     fn found(&self, lookup: Lookup) -> Found<'_> {
         match lookup {
             Lookup::Service(record) => Found::Service(record),
-            Lookup::Node(name) => self.hosts.get(&name).map_or(Found::Nothing, whole),
+            Lookup::Node(name) => self.hosts.get(&*name).map_or(Found::Nothing, whole),
             Lookup::Address(digits) => self.find_address(&digits).map_or(Found::Nothing, Found::Address),
             Lookup::Empty => Found::Empty,
             Lookup::Nothing => Found::Nothing,
@@ -256,8 +254,8 @@ impl Zone {
             (Some(_), _) => return Found::Nothing,
         };
         let found = match kind {
-            Kind::Node => self.hosts.get(&label).map(whole),
-            Kind::Container => self.containers.get(&label).map(|all| self.find_container(all, asker)),
+            Kind::Node => self.hosts.get(&*label).map(whole),
+            Kind::Container => self.containers.get(&*label).map(|all| self.find_container(all, asker)),
             Kind::Server => (label == b"ns").then(|| whole(&self.own)),
             // Dealt with above.
             Kind::Service | Kind::Instance | Kind::Network => None,
@@ -281,7 +279,7 @@ impl Zone {
     fn find_in_network(&self, rest: &[&[u8]]) -> Found<'_> {
         let [label, network @ ..] = rest else { return Found::Empty };
         let network = network.join(&b'.').to_ascii_lowercase();
-        let all = self.containers.get(&label.to_ascii_lowercase()).filter(|_| !network.is_empty());
+        let all = self.containers.get(&*label.to_ascii_lowercase()).filter(|_| !network.is_empty());
         let of = all.map(|all| all.only(|ip| self.networks.of(ip).as_bytes().eq_ignore_ascii_case(&network)));
         of.filter(|of| !of.is_empty()).map_or(Found::Nothing, |of| Found::Addresses(Cow::Owned(of)))
     }
@@ -296,7 +294,9 @@ impl Zone {
         if usize::from(asked.len()) < if ipv4 { 32 } else { 128 } {
             return Found::Empty;
         }
-        self.names.get(&asked.addr()).map_or(Found::Nothing, Found::Pointer)
+        let Some((label, kind)) = self.names.get(&asked.addr()) else { return Found::Nothing };
+        let name = format!("{}.{kind}.{}.", String::from_utf8_lossy(label), self.apex);
+        Wire::from_str(&name).map_or(Found::Nothing, Found::Pointer)
     }
 
     /// The address that the digits spell, if we answer for it.

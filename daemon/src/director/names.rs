@@ -30,7 +30,7 @@ impl Director {
     /// Publishes the names of this host's containers.
     pub(super) fn publish_names(&mut self) {
         let names = self.parts.plumbing.names().borrow().clone();
-        self.gossip.publish_names(&names, Instant::now());
+        self.gossip.publish_names(names, Instant::now());
         self.stale.outdated.zone = true;
     }
 

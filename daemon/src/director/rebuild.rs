@@ -7,7 +7,7 @@ use std::sync::Arc;
 use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::policy::{HostResolver, Node};
 use overlay_dataplane::probing::{ProbedPath, Runs};
-use overlay_dataplane::{CompiledPolicy, HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
+use overlay_dataplane::{HostPolicy, LocalAddresses, PeerInfo, Route, Served, Tables};
 use overlay_forwarder::netlink::has_ipsec_policies;
 use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings};
 use overlay_forwarder::probe::ProbeState;
@@ -377,8 +377,11 @@ impl Builder<'_> {
         let served = Served::new(self.parts.service_state.catalogue.served(), &in_force, &names);
         let host_policy = host_policy_of(self.config, &in_force, &names, &served);
         let node = (kind == HostKind::Node).then(|| Node { pods: self.config.node.prefixes.clone(), addresses });
-        let policy = CompiledPolicy::compile(&in_force, &names)
-            .with_hits_of(&self.parts.packet_path.shared.snapshot.load().tables.policy)
+        let before = self.parts.packet_path.shared.snapshot.load();
+        let policy = before
+            .tables
+            .policy
+            .recompile(&in_force, &names)
             .with_published(published)
             .with_served(served)
             .with_node(node)
@@ -523,7 +526,7 @@ pub fn first_host_policy(config: &Config, policy: &PolicySet, own: Remembered) -
         LocalClaims { name: config.node.name.clone(), prefixes: config.node.prefixes.clone(), announced: Vec::new() };
     let rib = Rib::build(&RibInput { local, ..RibInput::default() });
     let networks = Networks::new(&[announcement], &rib, Vec::new());
-    let addresses = labels.known.into_iter().map(|(address, labels)| (address, Arc::new(labels))).collect();
+    let addresses = labels.known.into_iter().collect();
     let hosts = BTreeMap::from([(None, Arc::new(HostLabels { addresses }))]);
     let identities = Identities::new(hosts, labels.awaited.into_iter().map(Prefix::host).collect());
     host_policy(

@@ -120,7 +120,7 @@ impl ClusterPolicyRequests {
                 Ok(Response::PolicyTexts(Box::new(PolicyTexts {
                     revision: state.tracker.newest().map_or(0, |newest| newest.revision),
                     cluster: state.tracker.document().and_then(|document| document.rules.clone()),
-                    local: self.settings.config.load().policy.clone(),
+                    local: self.settings.config.load().policy.as_ref().clone(),
                 })))
             }
         }

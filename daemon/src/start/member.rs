@@ -394,7 +394,9 @@ fn remembered_host_policy(
     drop(journal);
     if let Some(own) = membership.and_then(SavedMembership::certificate) {
         labels.known.extend(
-            host_addresses(&config.node.prefixes).into_iter().map(|address| (address, own.certificate.labels.clone())),
+            host_addresses(&config.node.prefixes)
+                .into_iter()
+                .map(|address| (address, own.certificate.labels.clone().into())),
         );
     }
     let (services, served) = saved_services(process, config, membership);

@@ -567,9 +567,13 @@ fn rules_count_what_they_decide_and_log_where_asked() {
     assert_eq!(events.len(), 64);
     let again = policy(&world.tables.policy.rules().iter().map(|rule| format!("{rule}\n")).collect::<String>());
     assert_eq!(again.hits(), [0, 0]);
-    let (again, before) = (again.with_hits_of(&world.tables.policy), world.tables.policy.list());
+    let recompile = |next: CompiledPolicy| {
+        let set = overlay_wire::policy::PolicySet { rules: next.rules().to_vec(), default: next.default_policy() };
+        world.tables.policy.recompile(&set.into(), &|_: &str| None)
+    };
+    let (again, before) = (recompile(again), world.tables.policy.list());
     assert_eq!((again.hits(), again.list()), (vec![1, 103], before), "the same rules count on, and events name them");
-    let other = policy("deny any from any to any").with_hits_of(&world.tables.policy);
+    let other = recompile(policy("deny any from any to any"));
     assert_eq!(other.hits(), [0]);
     assert_ne!(other.list(), before);
     let tuple = events[0].tuple;

@@ -78,9 +78,9 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
         }
     }
     let matcher = Matcher {
-        sources: addresses(live.iter().filter_map(|r| Some((r.number, r.from.as_ref()?)))),
-        destinations: addresses(live.iter().filter_map(|r| Some((r.number, r.to.as_ref()?)))),
-        traffic: traffic(&live),
+        sources: addresses(live.iter().filter_map(|r| Some((r.number, r.from.as_ref()?)))).into(),
+        destinations: addresses(live.iter().filter_map(|r| Some((r.number, r.to.as_ref()?)))).into(),
+        traffic: traffic(&live).into(),
         labels: LabelIndex::new(rules, hosts.identities()),
     };
     (matcher, warnings)

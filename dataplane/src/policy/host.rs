@@ -4,6 +4,7 @@
 //! It says the same as [`CompiledPolicy::decide`](super::CompiledPolicy::decide) with this host at one end and one of
 //! its containers at the other: same rules, same order, same gates, same default.
 
+use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -99,12 +100,10 @@ impl HostPolicy {
         let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
         let awaited: Vec<Prefix> =
             uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
-        let carriers = carriers(set, hosts, containers);
-        let own: Vec<Prefix> = containers.iter().map(|prefix| Prefix::host(prefix.host_address())).collect();
+        let carriers = LazyCell::new(|| carriers(set, hosts, containers));
+        let own: Vec<_> = containers.iter().filter_map(|it| hosts.identities()?.labels(it.host_address())).collect();
         let may_be_host = |selector: &Selector| match selector {
-            Selector::Label { key, value } if !self.is_node => {
-                carriers.get(&(key.as_str(), value.as_str())).is_some_and(|all| own.iter().any(|it| all.contains(it)))
-            }
+            Selector::Label { key, value } if !self.is_node => own.iter().any(|labels| labels.get(key) == Some(value)),
             _ => true,
         };
         for (number, (place, rule)) in (0u32..).zip(set.rules.iter().enumerate()) {

@@ -3,8 +3,9 @@
 //! An address whose labels are unknown is a *possible* match for every label rule. If no rule uses labels, the index is
 //! empty and costs nothing.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 use overlay_routing::identities::Identities;
@@ -26,9 +27,18 @@ pub enum LabelUse {
 /// Which labels addresses carry, in the terms of one policy.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LabelIndex {
-    /// The class of an address; one without a class carries no label that a rule names.
-    class_of: Fib<u32>,
-    classes: Vec<LabelClass>,
+    /// `None` if no rule uses labels.
+    rules: Option<Arc<LabelRules>>,
+    /// The class of an address, and its labels if they are known. An address without a class has no labels.
+    class_of: Fib<(Arc<LabelClass>, Option<Arc<Labels>>)>,
+}
+
+/// The part of the index that follows from the rules alone.
+#[derive(Debug)]
+struct LabelRules {
+    from: Named,
+    to: Named,
+    unknown: Arc<LabelClass>,
 }
 
 /// Addresses whose labels match the same rules.
@@ -46,18 +56,18 @@ pub(super) struct LabelClass {
 pub(super) static WITHOUT: LabelClass = LabelClass { from: RuleBits::EMPTY, to: RuleBits::EMPTY, is_known: true };
 
 /// The rules that name a label at one end, ascending.
-#[derive(Default)]
-struct Named<'a>(HashMap<(&'a str, &'a str), Vec<u32>>);
+#[derive(Debug, Default)]
+struct Named(HashMap<String, HashMap<String, Vec<u32>>>);
 
-impl Named<'_> {
+impl Named {
     /// The rules that name any of these labels.
     fn met(&self, labels: &Labels) -> RuleBits {
-        let named = labels.iter().filter_map(|(key, value)| self.0.get(&(key.as_str(), value.as_str())));
+        let named = labels.iter().filter_map(|(key, value)| self.0.get(key)?.get(value));
         RuleBits::from_unsorted(named.flatten().copied().collect())
     }
 
     fn every(&self) -> RuleBits {
-        RuleBits::from_unsorted(self.0.values().flatten().copied().collect())
+        RuleBits::from_unsorted(self.0.values().flat_map(HashMap::values).flatten().copied().collect())
     }
 }
 
@@ -68,39 +78,47 @@ impl LabelIndex {
         for (number, rule) in (0u32..).zip(rules) {
             for (selector, list) in [(&rule.from, &mut from), (&rule.to, &mut to)] {
                 if let Selector::Label { key, value } = selector {
-                    list.0.entry((key, value)).or_default().push(number);
+                    list.0.entry(key.clone()).or_default().entry(value.clone()).or_default().push(number);
                 }
             }
         }
         let Some(identities) = identities.filter(|_| !from.0.is_empty() || !to.0.is_empty()) else {
             return Self::default();
         };
-        let mut classes = vec![LabelClass { from: from.every(), to: to.every(), is_known: false }];
-        let mut numbers: HashMap<LabelClass, u32> = HashMap::new();
-        let mut places: Vec<(Prefix, u32)> = identities.uncertain().iter().map(|prefix| (*prefix, 0)).collect();
-        let mut by_labels: BTreeMap<&Labels, u32> = BTreeMap::new();
+        let unknown = Arc::new(LabelClass { from: from.every(), to: to.every(), is_known: false });
+        Self { rules: Some(Arc::new(LabelRules { from, to, unknown })), ..Self::default() }.with_identities(identities)
+    }
+
+    /// The index of the same rules for other addresses. Those with unchanged labels keep their classes.
+    pub(super) fn with_identities(&self, identities: &Identities) -> Self {
+        let Some(rules) = &self.rules else { return Self::default() };
+        let unknown = |prefix: &Prefix| (*prefix, (Arc::clone(&rules.unknown), None));
+        let mut places: Vec<_> = identities.uncertain().iter().map(unknown).collect();
+        let mut by_labels: BTreeMap<&Labels, Arc<LabelClass>> = BTreeMap::new();
+        let mut classes: HashSet<Arc<LabelClass>> = HashSet::new();
         for (address, labels) in identities.known() {
-            let class = *by_labels.entry(labels).or_insert_with(|| {
-                let class = LabelClass { from: from.met(labels), to: to.met(labels), is_known: true };
-                *numbers.entry(class).or_insert_with_key(|class| {
-                    classes.push(class.clone());
-                    u32::try_from(classes.len() - 1).expect("there are fewer classes than addresses of one overlay")
-                })
-            });
-            places.push((Prefix::host(address), class));
+            let class = match self.class_of.lookup(address) {
+                Some((class, Some(before))) if before == labels => class,
+                _ => by_labels.entry(labels).or_insert_with(|| {
+                    let class = LabelClass { from: rules.from.met(labels), to: rules.to.met(labels), is_known: true };
+                    let class = classes.get(&class).cloned().unwrap_or_else(|| Arc::new(class));
+                    classes.insert(Arc::clone(&class));
+                    class
+                }),
+            };
+            places.push((Prefix::host(address), (Arc::clone(class), Some(Arc::clone(labels)))));
         }
-        Self { class_of: Fib::build(places), classes }
+        Self { rules: self.rules.clone(), class_of: Fib::build(places) }
     }
 
     /// Whether no rule uses labels.
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.classes.is_empty()
+        self.rules.is_none()
     }
 
     #[inline]
     pub(super) fn class(&self, address: IpAddr) -> &LabelClass {
-        let class = self.class_of.lookup(address).and_then(|class| self.classes.get(*class as usize));
-        class.unwrap_or(&WITHOUT)
+        self.class_of.lookup(address).map_or(&WITHOUT, |(class, _)| class)
     }
 }

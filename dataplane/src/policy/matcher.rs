@@ -1,6 +1,7 @@
 //! The three indexes of a compiled filter and the lookup over them.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 
@@ -11,9 +12,9 @@ use super::{FlowEnd, Tuple};
 /// The indexes of a compiled filter.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Matcher {
-    pub(super) sources: AddressIndex,
-    pub(super) destinations: AddressIndex,
-    pub(super) traffic: TrafficIndex,
+    pub(super) sources: Arc<AddressIndex>,
+    pub(super) destinations: Arc<AddressIndex>,
+    pub(super) traffic: Arc<TrafficIndex>,
     pub(super) labels: LabelIndex,
 }
 
@@ -58,6 +59,17 @@ pub(super) struct PortIndex {
 static NONE: RuleBits = RuleBits::EMPTY;
 
 impl Matcher {
+    /// The same indexes with other labels.
+    pub(super) fn with_labels(&self, labels: LabelIndex) -> Self {
+        let Self { sources, destinations, traffic, .. } = self;
+        Self {
+            sources: Arc::clone(sources),
+            destinations: Arc::clone(destinations),
+            traffic: Arc::clone(traffic),
+            labels,
+        }
+    }
+
     /// Looks a flow up.
     #[inline]
     pub(super) fn lookup(&self, tuple: &Tuple, labels: LabelUse) -> Matches<'_> {

@@ -49,6 +49,7 @@ use matcher::Matcher;
 use networks::NetworkIndex;
 pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
+use selector::{ResolvedNames, is_name};
 
 /// The most possible matches that are examined for one flow.
 const MAX_OPEN_RULES: usize = 64;
@@ -240,7 +241,9 @@ impl<F: Fn(&str) -> Option<Vec<Prefix>>> HostResolver for F {
 /// A [`PolicySet`] made ready for the packet path.
 #[derive(Clone, Debug, Default)]
 pub struct CompiledPolicy {
-    set: PolicySet,
+    set: Arc<PolicySet>,
+    /// The prefixes that each name in the rules stood for; `None` if the policy was compiled without labels.
+    names: Option<Arc<ResolvedNames>>,
     matcher: Matcher,
     networks: NetworkIndex,
     warnings: Vec<Warning>,
@@ -258,23 +261,34 @@ impl CompiledPolicy {
     /// Compiles a policy; `hosts` resolves `host:NAME` and `net:NAME`. Rules that can match nothing give a warning.
     #[must_use]
     pub fn compile(set: &PolicySet, hosts: &impl HostResolver) -> Self {
-        let (matcher, warnings) = compile::compile(&set.rules, hosts);
-        let (networks, hits) = (NetworkIndex::default(), record::Hits::new(set.rules.len()));
+        Self::default().recompile(&Arc::new(set.clone()), hosts)
+    }
+
+    /// Compiles the policy that replaces this one. The same rules keep their hit counts, and also their indexes if only labels have
+    /// changed. Nothing that the `with_` methods have added is kept.
+    #[must_use]
+    pub fn recompile(&self, set: &Arc<PolicySet>, hosts: &impl HostResolver) -> Self {
+        let is_same = Arc::ptr_eq(&self.set, set) || self.set.rules == set.rules;
+        let hits = if is_same { self.hits.clone() } else { record::Hits::new(set.rules.len()) };
         let is_named_allow = |rule: &Rule| rule.action == Action::Allow && has_name(rule);
-        let named_allows = (0u32..).zip(&set.rules).filter(|(_, rule)| is_named_allow(rule));
-        Self {
-            set: set.clone(),
-            matcher,
-            networks,
-            warnings,
-            hits,
-            published: Published::default(),
-            served: Served::default(),
-            hosts: HashSet::new(),
-            node: None,
-            gates: None,
-            named_allows: named_allows.map(|(number, _)| number).collect(),
-        }
+        let named_allows = (0u32..).zip(&set.rules).filter(|(_, rule)| is_named_allow(rule)).map(|it| it.0).collect();
+        let (names, (matcher, warnings)) = match (&self.names, hosts.identities()) {
+            (Some(names), Some(identities)) if is_same && names.are_current(hosts) => {
+                let matcher = self.matcher.with_labels(self.matcher.labels.with_identities(identities));
+                (Some(Arc::clone(names)), (matcher, self.warnings.clone()))
+            }
+            (_, identities) => {
+                let names = identities.map(|_| Arc::new(ResolvedNames::of(&set.rules, hosts)));
+                (names, compile::compile(&set.rules, hosts))
+            }
+        };
+        Self { set: Arc::clone(set), names, matcher, warnings, hits, named_allows, ..Self::default() }
+    }
+
+    /// Whether both were compiled from the very same value, not just from equal ones.
+    #[must_use]
+    pub fn shares_source_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.set, &other.set)
     }
 
     /// Keeps these networks apart.
@@ -314,20 +328,10 @@ impl CompiledPolicy {
         self.hits.read()
     }
 
-    /// Which list of rules this is. A policy with the hits of another one has its list.
+    /// Which list of rules this is. It stays when the same rules are recompiled.
     #[must_use]
     pub fn list(&self) -> u64 {
         self.hits.list
-    }
-
-    /// Continues the hit counts of `previous` if the rules are the same, because a policy is recompiled when addresses
-    /// move.
-    #[must_use]
-    pub fn with_hits_of(mut self, previous: &Self) -> Self {
-        if self.set.rules == previous.set.rules {
-            self.hits = previous.hits.clone();
-        }
-        self
     }
 
     /// The policy with the ports that this host publishes.
@@ -525,7 +529,6 @@ impl CompiledPolicy {
 
 /// Whether a rule names a host, a network or a service.
 fn has_name(rule: &Rule) -> bool {
-    let is_name = |end: &Selector| matches!(end, Selector::Host(_) | Selector::Network(_) | Selector::Service(_));
     is_name(&rule.from) || is_name(&rule.to)
 }
 

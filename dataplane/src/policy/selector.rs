@@ -1,7 +1,9 @@
 //! From a rule's selectors to the addresses they stand for.
 
+use std::collections::HashMap;
+
 use overlay_wire::Prefix;
-use overlay_wire::policy::Selector;
+use overlay_wire::policy::{Rule, Selector};
 
 use super::{HostResolver, Warning};
 
@@ -45,6 +47,36 @@ impl Addresses {
             }
         }
         Self::Prefixes(kept)
+    }
+}
+
+/// The prefixes of the hosts, networks and services that some rules name; `None` for an unknown name.
+#[derive(Debug)]
+pub(super) struct ResolvedNames(HashMap<Selector, Option<Vec<Prefix>>>);
+
+impl ResolvedNames {
+    pub(super) fn of(rules: &[Rule], hosts: &impl HostResolver) -> Self {
+        let names = rules.iter().flat_map(|rule| [&rule.from, &rule.to]).filter(|end| is_name(end));
+        Self(names.map(|name| (name.clone(), look_up(name, hosts))).collect())
+    }
+
+    /// Whether every name still stands for the same prefixes.
+    pub(super) fn are_current(&self, hosts: &impl HostResolver) -> bool {
+        self.0.iter().all(|(name, prefixes)| look_up(name, hosts) == *prefixes)
+    }
+}
+
+/// Whether a selector names a host, a network or a service.
+pub(super) fn is_name(selector: &Selector) -> bool {
+    matches!(selector, Selector::Host(_) | Selector::Network(_) | Selector::Service(_))
+}
+
+fn look_up(selector: &Selector, hosts: &impl HostResolver) -> Option<Vec<Prefix>> {
+    match selector {
+        Selector::Host(name) => hosts.prefixes(name),
+        Selector::Network(name) => hosts.network(name),
+        Selector::Service(name) => hosts.service(name),
+        Selector::Any | Selector::Prefix(_) | Selector::Label { .. } => None,
     }
 }
 

@@ -101,6 +101,40 @@ fn ten_thousand_rules_find_the_last() {
     assert_eq!(decision.by, DecidedBy::Rule(9999));
 }
 
+/// Resolves every name to the same prefix.
+struct Everything(Option<&'static str>, Identities);
+
+impl HostResolver for Everything {
+    fn prefixes(&self, _: &str) -> Option<Vec<Prefix>> {
+        self.0.map(|text| vec![prefix(text)])
+    }
+
+    fn network(&self, name: &str) -> Option<Vec<Prefix>> {
+        self.prefixes(name)
+    }
+
+    fn service(&self, name: &str) -> Option<Vec<Prefix>> {
+        self.prefixes(name)
+    }
+
+    fn identities(&self) -> Option<&Identities> {
+        Some(&self.1)
+    }
+}
+
+#[test]
+fn recompiled_rule_follows_a_name_that_moves() {
+    for name in ["host:a", "net:a", "service:a"] {
+        let mut compiled = policy(&format!("default open\ndeny any from any to {name}"));
+        for place in [None, Some("10.42.2.0/24"), Some("10.42.3.0/24"), Some("10.42.2.0/24"), None, None] {
+            compiled = compiled.recompile(&compiled.set, &Everything(place, Identities::default()));
+            let decision = compiled.decide(&tuple("10.42.1.5", "10.42.2.5", 6, 80), End::Member, End::Member);
+            assert_eq!(decision.allows(), place != Some("10.42.2.0/24"), "{name} at {place:?}");
+            assert_eq!(compiled.warnings().is_empty(), place.is_some());
+        }
+    }
+}
+
 fn any_ip() -> impl Strategy<Value = IpAddr> {
     prop_oneof![
         (0u32..2048).prop_map(|bits| IpAddr::V4(Ipv4Addr::from(0x0a2a_0000 + bits))),
@@ -199,13 +233,19 @@ proptest! {
         rules in proptest::collection::vec((any_rule(), any_end(), any_end()), 0..60),
         ends in proptest::collection::vec((0..LABELLED.len(), 0..LABELLED.len()), 1..20),
         default in prop_oneof![Just(DefaultPolicy::Deny), Just(DefaultPolicy::Open)],
+        earlier in proptest::collection::btree_map(0..LABELLED.len(), 0..LABELS.len(), 0..5),
     ) {
         let rules = rules.into_iter().map(|(rule, from, to)| Rule { from, to, ..rule }).collect();
         let set = PolicySet { default, rules };
         let compiled = CompiledPolicy::compile(&set, &FixedIdentities(identities(&LABELS)));
+        let earlier: Vec<_> = earlier.into_iter().map(|(address, labels)| (LABELLED[address], LABELS[labels].1)).collect();
+        let earlier = CompiledPolicy::compile(&set, &FixedIdentities(identities(&earlier)));
+        let recompiled = earlier.recompile(&earlier.set, &FixedIdentities(identities(&LABELS)));
+        prop_assert!(Arc::ptr_eq(&earlier.matcher.traffic, &recompiled.matcher.traffic));
         for (src, dst) in ends {
             let tuple = Tuple { src: ip(LABELLED[src]), dst: ip(LABELLED[dst]), protocol: 6, src_port: 0, dst_port: 50 };
             let decision = compiled.decide(&tuple, End::Member, End::Member);
+            prop_assert_eq!(decision, recompiled.decide(&tuple, End::Member, End::Member));
             prop_assert_eq!(decision.action, perhaps(&set, &tuple).0, "{:?}", decision);
             prop_assert_eq!(decision.missing().is_some(), perhaps(&set, &tuple).1, "{:?}", decision);
         }

@@ -2,6 +2,7 @@
 //!
 //! A lease is saved before its veth is made and ends only after the veth is gone, so the journal names everything that may exist.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,10 +18,11 @@ use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::desired::Attachment;
 use crate::lease::{COOLDOWN, Journal, Lease, LeaseState, PREPARE_TIMEOUT, VERSION, unix};
+use crate::map_changes::MapChanges;
 use crate::names::GivenNames;
 use crate::netlink::{Kernel, Link};
 use crate::reservations::PluginReservations;
-use crate::resident::Resident;
+use crate::resident::{Resident, Residents, shared_namespaces};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
 /// The minimum MTU of IPv6, in bytes.
@@ -246,23 +248,28 @@ impl Endpoints {
         }
     }
 
-    /// Returns the names of this host's containers, each with its working addresses.
-    pub(super) fn names(&self, settings: &Settings) -> ContainerNames {
-        let mut found = ContainerNames::new();
-        for lease in self.journal.iter().filter(|lease| lease.state == LeaseState::Committed) {
-            for name in self.names.of(lease.id).iter().cloned().chain(own_name(lease)) {
-                let addresses = found.entry(name).or_default();
-                addresses.extend(settings.working_addresses(lease));
-                addresses.sort_unstable();
-                addresses.dedup();
+    /// Updates the names of this host's containers, each with its working addresses. Returns whether they have changed.
+    pub(super) fn update_names(&self, names: &mut ContainerNames, settings: &Settings) -> bool {
+        let mut pairs: Vec<(Cow<'_, str>, IpAddr)> = Vec::new();
+        for lease in self.journal.all_live().filter(|lease| lease.state == LeaseState::Committed) {
+            for name in self.names.of(lease.id).iter().map(Cow::from).chain(own_name(lease)) {
+                pairs.extend(settings.working_addresses(lease).map(|address| (name.clone(), address)));
             }
         }
-        found.retain(|_, addresses| !addresses.is_empty());
-        found
+        pairs.sort_unstable();
+        pairs.dedup();
+        let wanted = pairs.chunk_by(|one, other| one.0 == other.0).map(|all| (&*all[0].0, all.iter().map(|it| it.1)));
+        let changes = MapChanges::find(names, wanted, |known, addresses| addresses.clone().eq(known.iter().copied()));
+        changes.map(|changes| changes.apply(names, Iterator::collect)).is_some()
     }
 
-    /// Describes every endpoint, by name.
-    pub(super) fn residents(&self) -> BTreeMap<String, Resident> {
+    /// Updates the descriptions of the endpoints. Returns whether they have changed.
+    pub(super) fn update_residents(&self, residents: &mut Residents) -> bool {
+        let describes = |known: &Resident, lease: &&Lease| {
+            (known.lease, &known.addresses, &known.netns) == (lease.id, &lease.addresses, &lease.netns)
+                && known.network == lease.network_name()
+                && known.given_names() == self.names.of(lease.id)
+        };
         let resident = |lease: &Lease| Resident {
             lease: lease.id,
             addresses: lease.addresses.clone(),
@@ -270,7 +277,9 @@ impl Endpoints {
             netns: lease.netns.clone(),
             names: std::iter::once(&lease.name).chain(self.names.of(lease.id)).cloned().collect(),
         };
-        self.journal.all_live().map(|lease| (lease.name.clone(), resident(lease))).collect()
+        let wanted = self.journal.all_live().map(|lease| (lease.name.as_str(), lease));
+        let changes = MapChanges::find(residents, wanted, describes);
+        changes.map(|changes| changes.apply(Arc::make_mut(residents), resident)).is_some()
     }
 
     /// Returns the addresses of containers that their engine confines to the overlay.
@@ -283,12 +292,9 @@ impl Endpoints {
     }
 
     /// Describes every endpoint as routes and nft tables need it.
-    pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Vec<Attachment> {
+    pub(super) fn attachments(&self, links: &[Link], settings: &Settings) -> Arc<[Attachment]> {
         let indices: BTreeMap<&str, u32> = links.iter().map(|link| (link.name.as_str(), link.index)).collect();
-        let mut by_namespace: BTreeMap<&str, Vec<&Lease>> = BTreeMap::new();
-        for lease in self.journal.all_live().filter(|lease| !lease.netns.is_empty()) {
-            by_namespace.entry(&lease.netns).or_default().push(lease);
-        }
+        let by_namespace = shared_namespaces(self.journal.all_live().map(|lease| (lease.netns.as_str(), lease)));
         // A container with several links may answer on any of them, whichever one the packet arrived on.
         let siblings = |lease: &Lease| -> Vec<IpAddr> {
             let same = by_namespace.get(lease.netns.as_str()).into_iter().flatten();
@@ -298,7 +304,7 @@ impl Endpoints {
             host_ifname: lease.host_ifname.clone(),
             bridge: lease.bridge.clone(),
             index: indices.get(lease.interface_on_host()).copied(),
-            addresses: settings.working_addresses(lease),
+            addresses: settings.working_addresses(lease).collect(),
             siblings: siblings(lease),
             internal: lease.internal,
         };
@@ -318,7 +324,10 @@ impl Endpoints {
 }
 
 /// Returns the endpoint's name as a DNS name if a person chose it. Engines generate theirs.
-fn own_name(lease: &Lease) -> Option<String> {
-    let name = lease.name.to_ascii_lowercase();
-    (lease.owner.is_none() && is_label(&name)).then_some(name)
+fn own_name(lease: &Lease) -> Option<Cow<'_, str>> {
+    let name = lease.owner.is_none().then_some(&lease.name)?;
+    if is_label(name) {
+        return Some(name.into());
+    }
+    Some(name.to_ascii_lowercase()).filter(|name| is_label(name)).map(Cow::from)
 }

@@ -13,6 +13,7 @@ use super::outcome::{Reconciled, Scope};
 use crate::desired::Attachment;
 use crate::lease::Lease;
 use crate::nft::{Installation, Verification};
+use crate::nft_script::Script;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking, bridge_guard, guard, host_policy};
 
 /// The guard, the bridge guard and the host policy.
@@ -35,7 +36,7 @@ pub(super) struct GuardInputs<'a> {
     pub(super) learned: &'a LearnedRoutes,
     /// All ranges of virtual addresses.
     pub(super) virtuals: &'a [Prefix],
-    pub(super) attachments: &'a [Attachment],
+    pub(super) attachments: &'a Arc<[Attachment]>,
     /// The bridges whose DNS queries are not answered.
     pub(super) dns_blocked: &'a BTreeSet<String>,
     /// Replaces the configured value, because another firewall may need tracking.
@@ -148,8 +149,10 @@ impl Guards {
     /// Installs the guard.
     pub(super) fn reconcile_guard(&mut self, scope: Scope, inputs: GuardInputs<'_>, outcome: &mut Reconciled) {
         let config = PlumbingConfig { underlay_tracking: inputs.tracking, ..PlumbingConfig::clone(&self.config) };
-        let script = guard::script(&config, inputs.learned, inputs.virtuals, inputs.attachments, inputs.dns_blocked);
-        let result = self.guard.ensure(&script, scope.verification());
-        outcome.note_if_changed(result, || format!("installed the nft tables {}", config.nft_table));
+        let (learned, virtuals, blocked) =
+            (inputs.learned.clone(), inputs.virtuals.to_vec(), inputs.dns_blocked.clone());
+        let write = move |links: &[Attachment]| guard::script(&config, &learned, &virtuals, links, &blocked);
+        let result = self.guard.ensure(Script::per_link(inputs.attachments, write), scope.verification());
+        outcome.note_if_changed(result, || format!("installed the nft tables {}", self.config.nft_table));
     }
 }

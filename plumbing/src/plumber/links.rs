@@ -40,7 +40,7 @@ impl<'a> Veth<'a> {
     pub(super) fn of(lease: &'a Lease, settings: &Settings, guards: &Guards) -> Self {
         let mut gateways: Vec<_> =
             lease.link_gateways.iter().map(|address| (*address, host_length(*address))).collect();
-        if settings.working_addresses(lease).iter().any(IpAddr::is_ipv6) {
+        if settings.working_addresses(lease).any(|address| address.is_ipv6()) {
             gateways.push((GATEWAY_V6, 64));
         }
         Self { lease, is_guarded: guards.cover(lease), gateways }

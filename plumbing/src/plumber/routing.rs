@@ -135,8 +135,10 @@ impl Routing {
     ) {
         let before = std::mem::replace(&mut self.installed, wanted);
         let wanted = &self.installed;
-        let missing = if scope == Scope::Changes && before.iter().all(|(key, spec)| wanted.get(key) == Some(spec)) {
-            wanted.iter().filter(|(key, _)| !before.contains_key(key)).map(|(key, spec)| (*key, spec.clone())).collect()
+        let mut kept = before.iter().peekable();
+        let added: Vec<_> = wanted.iter().filter(|route| kept.next_if_eq(route).is_none()).collect();
+        let missing = if scope == Scope::Changes && kept.next().is_none() {
+            added.into_iter().map(|(key, spec)| (*key, spec.clone())).collect()
         } else {
             self.remove_other_routes(wanted.clone(), outcome).await
         };

@@ -46,15 +46,15 @@ impl Settings {
         self.sysctl.restore()
     }
 
-    /// Switches IPv6 on where our interfaces need it, and notes where that fails. It has worked on the `settled` ones.
-    pub(super) fn reconcile_ipv6(&mut self, journal: &Journal, settled: &BTreeSet<String>, outcome: &mut Reconciled) {
+    /// Switches IPv6 on where our interfaces need it, and notes where that fails. It looks at the `unchecked` ones and at earlier failures.
+    pub(super) fn reconcile_ipv6(&mut self, journal: &Journal, unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
         if !desired::uses(&self.config, Family::V6) {
             return;
         }
         let failed = std::mem::take(&mut self.without_ipv6);
         let leases = journal.all_live().filter(|lease| lease.addresses.iter().any(IpAddr::is_ipv6));
         let interfaces = leases.map(Lease::interface_on_host).chain([self.config.interface.as_str()]);
-        let interfaces = interfaces.filter(|interface| failed.contains(*interface) || !settled.contains(*interface));
+        let interfaces = interfaces.filter(|interface| failed.contains(*interface) || unchecked.contains(interface));
         for interface in interfaces.filter(|interface| self.sysctl.is_ipv6_off(interface)) {
             if self.sysctl.switch_ipv6_on(interface).is_ok() {
                 outcome.changes.push(format!("switched IPv6 on for {interface}"));
@@ -86,9 +86,9 @@ impl Settings {
     }
 
     /// Returns the addresses at which a container can be reached.
-    pub(super) fn working_addresses(&self, lease: &Lease) -> Vec<IpAddr> {
+    pub(super) fn working_addresses(&self, lease: &Lease) -> impl Iterator<Item = IpAddr> {
         let on_the_way = [lease.interface_on_host(), &self.config.interface];
         let has_ipv6 = !on_the_way.into_iter().any(|interface| self.without_ipv6.contains(interface));
-        lease.addresses.iter().copied().filter(|address| has_ipv6 || address.is_ipv4()).collect()
+        lease.addresses.iter().copied().filter(move |address| has_ipv6 || address.is_ipv4())
     }
 }

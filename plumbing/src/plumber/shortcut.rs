@@ -14,6 +14,7 @@ use crate::error::problem;
 use crate::lease::Journal;
 use crate::netlink::Kernel;
 use crate::nft::{Installation, Verification};
+use crate::nft_script::Script;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall, shortcut};
 
 /// How long after a restart the last run's table stays. Replacing it sends some packets to the workers, which are not ready for
@@ -37,7 +38,7 @@ pub(super) struct Shortcut {
     is_adopted: bool,
     /// Until when such a table is left as it is, and the containers' links that it was found with.
     kept: Option<(Instant, Option<Vec<Attachment>>)>,
-    wanted: Option<String>,
+    wanted: Option<Script>,
     /// The addresses of this host when they were last listed.
     addresses: BTreeSet<IpAddr>,
     /// How the table is applied next; `None` once that has been tried.
@@ -139,10 +140,10 @@ impl Shortcut {
         &mut self,
         scope: Scope,
         learned: &LearnedRoutes,
-        attachments: &[Attachment],
+        attachments: &Arc<[Attachment]>,
         journal: &Journal,
         tun: Option<u32>,
-    ) -> Result<Option<String>, PlumbingError> {
+    ) -> Result<Option<Script>, PlumbingError> {
         let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };
         if scope != Scope::Changes {
             self.addresses = self.kernel.all_addresses().await?.iter().map(|address| address.ip).collect();
@@ -150,11 +151,14 @@ impl Shortcut {
         let gateways = journal.all_live().flat_map(|lease| &lease.link_gateways);
         let addresses = self.addresses.iter().chain(gateways).copied().collect();
         let mtu = journal.all_live().map(|lease| lease.mtu).min().unwrap_or(self.config.mtu);
-        Ok(shortcut::script(&self.config, learned, attachments, &shortcut::Host { addresses, mtu, tun_index }))
+        let (config, learned) = (Arc::clone(&self.config), learned.clone());
+        let host = shortcut::Host { addresses, mtu, tun_index };
+        let script = Script::per_link(attachments, move |links| shortcut::script(&config, &learned, links, &host));
+        Ok(attachments.iter().any(|link| link.index.is_some()).then_some(script))
     }
 
     /// Sets the script that the next [`Self::apply`] installs.
-    pub(super) fn set(&mut self, script: Option<String>, scope: Scope) {
+    pub(super) fn set(&mut self, script: Option<Script>, scope: Scope) {
         if scope == Scope::Everything && (script.is_some() || self.failure.is_some()) {
             self.due = Some(Verification::Compare);
         } else if script != self.wanted {
@@ -198,11 +202,11 @@ impl Shortcut {
         self.failure = failure;
     }
 
-    fn ensure(table: &mut Installation, script: &str, verification: Verification) -> Result<(), PlumbingError> {
+    fn ensure(table: &mut Installation, script: &Script, verification: Verification) -> Result<(), PlumbingError> {
         if verification == Verification::Compare {
             table.cache_listing()?;
         }
-        table.ensure(script, verification)?;
+        table.ensure(script.clone(), verification)?;
         if table.needs_listing() { table.cache_listing() } else { Ok(()) }
     }
 

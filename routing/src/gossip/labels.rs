@@ -46,6 +46,9 @@ pub(super) const MAX_RECEIVED: usize = 2048;
 /// certificate.
 type Stamp = (Vec<(u16, u64, [u8; 8])>, Option<Serial>);
 
+/// The labels of this host's containers. Those that the driver gives again unchanged are compared by pointer.
+type Given = BTreeMap<IpAddr, Arc<Labels>>;
+
 /// The labels of all addresses in the overlay, with a cache per member.
 #[derive(Debug, Default)]
 pub(super) struct LabelTable {
@@ -53,9 +56,11 @@ pub(super) struct LabelTable {
     members: BTreeMap<HostId, (Stamp, Arc<HostLabels>)>,
     own: Arc<HostLabels>,
     /// The labels of this host's containers, as the driver gave them.
-    given: Published,
+    given: Given,
     /// The same, shortened to fit records and messages.
     published: Published,
+    /// The labels that the shortened ones lack.
+    remainders: BTreeMap<IpAddr, Remainders>,
     /// The keys that shortened labels keep first.
     preferred: BTreeSet<String>,
     /// The labels that members have sent by subscription.
@@ -97,30 +102,34 @@ impl LabelTable {
 
     /// Replaces the labels of this host's containers, with effect from the next rebuild. Returns the addresses that have changed, and
     /// the labels that [`Self::own`] lacks.
-    pub(super) fn set_own(&mut self, given: &Published) -> (Vec<IpAddr>, Remainders) {
-        let mut changed: Vec<IpAddr> = self.given.keys().filter(|it| !given.contains_key(it)).copied().collect();
-        for address in &changed {
-            self.given.remove(address);
-            self.published.remove(address);
-        }
-        let mut remainders = Remainders::new();
-        for (address, labels) in given {
-            if self.given.get(address) != Some(labels) {
-                self.given.insert(*address, labels.clone());
+    pub(super) fn set_own(&mut self, given: Given) -> (Vec<IpAddr>, Remainders) {
+        let before = std::mem::replace(&mut self.given, given);
+        let (mut before, mut gone, mut changed) = (before.iter().peekable(), Vec::new(), Vec::new());
+        for (address, labels) in &self.given {
+            gone.extend(std::iter::from_fn(|| before.next_if(|it| it.0 < address)).map(|it| *it.0));
+            if before.next_if(|it| it.0 == address).is_some_and(|it| it.1 == labels) {
+                continue;
             }
-            let short = shorten_labels(labels, &self.preferred, &mut remainders);
+            let mut remainder = Remainders::new();
+            let short = shorten_labels(labels, &self.preferred, &mut remainder);
+            self.remainders.insert(*address, remainder);
             if self.published.get(address) != Some(&short) {
                 self.published.insert(*address, short.into_owned());
                 changed.push(*address);
             }
         }
-        (changed, remainders)
+        gone.extend(before.map(|it| *it.0));
+        for address in &gone {
+            self.published.remove(address);
+            self.remainders.remove(address);
+        }
+        ([gone, changed].concat(), self.remainders.values().flat_map(Remainders::clone).collect())
     }
 
-    /// Sets the keys that shortened labels keep first. Returns this host's labels if they have to be published again.
-    pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<Published> {
+    /// Sets the keys that shortened labels keep first. If that matters, it hands back this host's labels for [`Self::set_own`].
+    pub(super) fn prefer(&mut self, keys: BTreeSet<String>) -> Option<Given> {
         let is_new = std::mem::replace(&mut self.preferred, keys) != self.preferred;
-        (is_new && self.published.values().any(are_shortened)).then(|| self.given.clone())
+        (is_new && self.published.values().any(are_shortened)).then(|| std::mem::take(&mut self.given))
     }
 
     /// Puts the labels of this host's containers in force without a rebuild, which takes a pass over all members.
@@ -227,15 +236,11 @@ impl LabelTable {
     }
 
     fn own_labels(&self, own_host: &OwnHost, trust: &Trust) -> HostLabels {
-        let shared = |address: IpAddr, labels: &Labels| {
-            let unchanged = self.own.get(address).filter(|before| ***before == *labels);
-            unchanged.cloned().unwrap_or_else(|| Arc::new(labels.clone()))
-        };
         let mut found: BTreeMap<IpAddr, Arc<Labels>> = self
             .given
             .iter()
             .filter(|(address, _)| own_host.prefixes.iter().any(|prefix| prefix.contains(**address)))
-            .map(|(address, labels)| (*address, shared(*address, labels)))
+            .map(|(address, labels)| (*address, Arc::clone(labels)))
             .collect();
         let certificate = trust.certificate();
         let of_host = Arc::new(certificate.map(|own| own.certificate.labels.clone()).unwrap_or_default());

@@ -1,9 +1,9 @@
 //! Decides whether this host publishes the labels and names of its containers in records, or tells labels only on request.
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::body::FEATURE_LABEL_REQUESTS;
 use overlay_wire::gossip::names::ContainerNames;
+use overlay_wire::gossip::{IdentitiesBody, NamesBody, RecordKind};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::SignedCertificate;
 
@@ -37,6 +37,9 @@ pub(super) struct Sharer {
     pub(super) is_stale: bool,
     /// The names of this host's containers, as the driver gave them.
     pub(super) names: ContainerNames,
+    /// The published shards of names and labels. They change with every container, so they are kept decoded.
+    pub(super) name_pieces: Vec<NamesBody>,
+    pub(super) label_pieces: Vec<IdentitiesBody>,
 }
 
 impl Sharer {

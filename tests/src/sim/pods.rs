@@ -98,7 +98,7 @@ impl Pods {
         let own = &self.nodes[node];
         with_engine(world, node, |engine, now| {
             assert_eq!(engine.publish_labels(&own.labels, now), 0, "a node's pods have room");
-            engine.publish_names(&own.names, now);
+            engine.publish_names(own.names.clone(), now);
             assert!(engine.publish_pods(&own.occupants, now).is_empty(), "every pod fits a record");
         })
     }

@@ -125,7 +125,7 @@ impl IdentitiesBody {
         if out.len() > MAX_BODY_BYTES {
             return Err(BodyError::TooLarge { bytes: out.len(), max: MAX_BODY_BYTES });
         }
-        Self::decode(&out)?;
+        self.groups.keys().try_for_each(check_group)?;
         Ok(out)
     }
 
@@ -205,10 +205,13 @@ pub(super) fn labels(reader: &mut Reader<'_>) -> Result<Labels, DecodeError> {
         }
         labels.insert(key, value);
     }
-    if check_labels(&labels).is_err() || !fits_record(&labels) {
-        return Err(DecodeError::Value { field: "labels of a group" });
-    }
+    check_group(&labels)?;
     Ok(labels)
+}
+
+fn check_group(labels: &Labels) -> Result<(), DecodeError> {
+    let is_valid = check_labels(labels).is_ok() && fits_record(labels);
+    is_valid.then_some(()).ok_or(DecodeError::Value { field: "labels of a group" })
 }
 
 pub(super) fn address_len(address: &IpAddr) -> usize {
@@ -217,25 +220,29 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
 
 /// Splits a host's container labels into pieces. Unchanged entries stay in their piece, so a change affects few
 /// records, unless they are in the document and a record has room again. All labels must [fit a record](fits_record).
-pub fn place(previous: &[IdentitiesBody], wanted: &Identities) -> Placed<IdentitiesBody> {
-    let mut left: BTreeMap<IpAddr, &Labels> = wanted.iter().map(|(address, labels)| (*address, labels)).collect();
+pub fn place(previous: Vec<IdentitiesBody>, wanted: &Identities) -> Placed<IdentitiesBody> {
+    let mut left: Vec<_> = wanted.iter().map(|(address, labels)| (*address, Some(labels))).collect();
     let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut pieces: Vec<IdentitiesBody> = Vec::with_capacity(previous.len());
-    for (at, piece) in previous.iter().take(SHARDS.in_all).enumerate() {
-        let mut kept = IdentitiesBody::default();
-        for (address, labels) in piece.iter() {
-            homes.entry(address).or_insert(at);
-            if left.get(&address) == Some(&labels) {
-                left.remove(&address);
-                let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
-                let record = records.iter_mut().find(|record| record.has_room_for(&address, labels));
-                record.unwrap_or(&mut kept).insert(address, labels);
+    for (at, mut piece) in previous.into_iter().take(SHARDS.in_all).enumerate() {
+        let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
+        let mut stays = |address: &IpAddr, labels: &Labels| {
+            let Ok(entry) = left.binary_search_by_key(address, |(address, _)| *address) else { return false };
+            if left[entry].1.take_if(|wanted| *wanted == labels).is_none() {
+                homes.entry(*address).or_insert(at);
+                return false;
             }
-        }
-        pieces.push(kept);
+            let record = records.iter_mut().find(|record| record.has_room_for(address, labels));
+            record.map(|record| record.insert(*address, labels)).is_none()
+        };
+        piece.groups.retain(|labels, addresses| {
+            addresses.retain(|address| stays(address, labels));
+            !addresses.is_empty()
+        });
+        pieces.push(piece);
     }
     let mut left_out = 0;
-    for (address, labels) in left {
+    for (address, labels) in left.into_iter().filter_map(|(address, labels)| Some((address, labels?))) {
         // Prefer its previous piece, then one that already has its labels, then any with room.
         let home = homes.get(&address).copied();
         let alike = pieces.iter().position(|piece| piece.groups.contains_key(labels));
@@ -308,7 +315,7 @@ mod tests {
     #[test]
     fn containers_without_labels_are_listed_and_take_little() {
         let wanted: Identities = (0..200).map(|n| (ip(n), Labels::new())).collect();
-        let Placed { pieces, left_out } = place(&[], &wanted);
+        let Placed { pieces, left_out } = place(Vec::new(), &wanted);
         assert_eq!((pieces.len(), left_out), (1, 0));
         assert_eq!(pieces[0].encode().unwrap().len(), pieces[0].len());
         assert_eq!(all(&pieces), wanted);
@@ -317,22 +324,22 @@ mod tests {
 
     #[test]
     fn one_change_touches_one_piece_and_pieces_fit_their_records() {
-        let Placed { pieces: before, .. } = place(&[], &own(150));
+        let Placed { pieces: before, .. } = place(Vec::new(), &own(150));
         assert!(before.len() > 1 && all(&before) == own(150));
         assert!(before.iter().all(|piece| piece.encode().is_ok()));
         let mut wanted = own(150);
         wanted.insert(ip(77), labels(&[("role", "db")]));
-        let Placed { pieces: after, .. } = place(&before, &wanted);
+        let Placed { pieces: after, .. } = place(before.clone(), &wanted);
         assert_eq!(all(&after), wanted);
         let changed = before.iter().zip(&after).filter(|(old, new)| old != new).count();
         assert_eq!((changed, before.len()), (1, after.len()));
-        assert!(all(&place(&after, &Identities::new()).pieces).is_empty());
+        assert!(all(&place(after.clone(), &Identities::new()).pieces).is_empty());
     }
 
     #[test]
     fn too_many_fill_the_pieces_and_the_rest_is_counted() {
         let large = |n: u16| (0..8).map(|at| (format!("{n:030}-{at}"), "v".repeat(30))).collect();
-        let Placed { pieces, left_out } = place(&[], &(0..1025).map(|n| (ip(n), large(n))).collect());
+        let Placed { pieces, left_out } = place(Vec::new(), &(0..1025).map(|n| (ip(n), large(n))).collect());
         assert_eq!((pieces.len(), left_out), (SHARDS.in_all, 1));
         assert!(pieces.iter().all(|piece| piece.encode().is_ok()));
     }
@@ -376,7 +383,7 @@ mod tests {
             if six {
                 wanted.insert("fd42::9".parse().unwrap(), Labels::new());
             }
-            let Placed { pieces, .. } = place(&[], &wanted);
+            let Placed { pieces, .. } = place(Vec::new(), &wanted);
             for piece in &pieces {
                 let bytes = piece.encode().unwrap();
                 prop_assert_eq!(bytes.len(), piece.len());

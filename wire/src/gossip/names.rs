@@ -3,6 +3,7 @@
 //! A name is a single lower-case DNS label. The reader must check that the record's signer owns an address before
 //! accepting it.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -46,7 +47,7 @@ impl NamesBody {
         if out.len() > MAX_BODY_BYTES {
             return Err(BodyError::TooLarge { bytes: out.len(), max: MAX_BODY_BYTES });
         }
-        Self::decode(&out)?;
+        self.names.iter().try_for_each(|(name, addresses)| check_entry(name, addresses))?;
         Ok(out)
     }
 
@@ -67,9 +68,8 @@ impl NamesBody {
             let addresses = reader.count("addresses of a name", MAX_NAME_ADDRESSES)?;
             let addresses: Vec<IpAddr> =
                 (0..addresses).map(|_| reader.ip("address of a name")).collect::<Result<_, _>>()?;
-            let ascending = addresses.windows(2).all(|pair| pair[0] < pair[1]);
-            let in_order = names.last_key_value().is_none_or(|(last, _)| *last < name);
-            if !is_label(&name) || addresses.is_empty() || !ascending || !in_order {
+            check_entry(&name, &addresses)?;
+            if names.last_key_value().is_some_and(|(last, _)| *last >= name) {
                 return Err(DecodeError::Value { field: "container name" });
             }
             names.insert(name, addresses);
@@ -79,36 +79,42 @@ impl NamesBody {
     }
 }
 
+fn check_entry(name: &str, addresses: &[IpAddr]) -> Result<(), DecodeError> {
+    let are_valid = (1..=MAX_NAME_ADDRESSES).contains(&addresses.len()) && addresses.is_sorted_by(|a, b| a < b);
+    (is_label(name) && are_valid).then_some(()).ok_or(DecodeError::Value { field: "container name" })
+}
+
 fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
     let address = |ip: &IpAddr| if ip.is_ipv4() { 5 } else { 17 };
     2 + name.len() + addresses.iter().map(address).sum::<usize>()
 }
 
 /// Splits a host's container names into pieces.
-pub fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Placed<NamesBody> {
+pub fn place(mut previous: Vec<NamesBody>, wanted: &ContainerNames) -> Placed<NamesBody> {
     let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
-    let part = |name: &String, part: &[IpAddr]| (name.clone(), part.to_vec());
-    let parts =
-        |(name, all): (&String, &Vec<IpAddr>)| all.chunks(MAX_NAME_ADDRESSES).map(|it| part(name, it)).collect();
-    let parts: Vec<Vec<(String, Vec<IpAddr>)>> = wanted.iter().map(parts).collect();
-    let first = parts.iter().filter_map(|parts| parts.first().cloned()).collect();
-    let further: Vec<&(String, Vec<IpAddr>)> = parts.iter().flat_map(|parts| parts.iter().skip(1)).collect();
-    // Do not mistake a name's continuation parts for a changed first part.
-    let is_further =
-        |name: &String, addresses: &Vec<IpAddr>| further.iter().any(|it| (&it.0, &it.1) == (name, addresses));
-    let before = previous.iter().map(|piece| {
-        let names = piece.names.iter().filter(|(name, addresses)| !is_further(name, addresses));
-        names.map(|(name, addresses)| (name.clone(), addresses.clone())).collect()
-    });
+    let (mut first, mut further) = (Cow::Borrowed(wanted), Vec::new());
+    for (name, addresses) in wanted.iter().filter(|(_, all)| !(1..=MAX_NAME_ADDRESSES).contains(&all.len())) {
+        let mut parts = addresses.chunks(MAX_NAME_ADDRESSES).map(<[IpAddr]>::to_vec);
+        first.to_mut().remove(name);
+        first.to_mut().extend(parts.next().map(|part| (name.clone(), part)));
+        for part in parts {
+            // Taken out, so that it is not mistaken for a changed first part.
+            let stood = previous.iter().position(|piece| piece.names.get(name) == Some(&part));
+            if let Some(at) = stood {
+                previous[at].names.remove(name);
+            }
+            further.push((name, part, stood));
+        }
+    }
+    let before = previous.into_iter().map(|piece| piece.names);
     let Placed { mut pieces, mut left_out } =
         pieces::place(before, &first, room, |name, addresses| entry_len(name, addresses));
-    for (name, addresses) in &further {
+    for &(name, ref addresses, stood) in &further {
         let fits = |piece: &ContainerNames| {
             let used: usize = piece.iter().map(|(name, addresses)| entry_len(name, addresses)).sum();
             let has_room = used + entry_len(name, addresses) <= room.bytes && piece.len() < room.entries;
             has_room && !piece.contains_key(name)
         };
-        let stood = previous.iter().position(|piece| piece.names.get(name) == Some(addresses));
         let stood = stood.filter(|at| pieces.get(*at).is_some_and(fits));
         let at = stood.or_else(|| pieces.iter().position(fits)).unwrap_or(pieces.len());
         if at == pieces.len() && at < SHARDS.in_all {
@@ -127,7 +133,7 @@ mod tests {
     use super::*;
 
     fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> {
-        super::place(previous, wanted).pieces
+        super::place(previous.to_vec(), wanted).pieces
     }
     use proptest::prelude::*;
 

@@ -26,6 +26,11 @@ pub struct Placed<P> {
 }
 
 impl<P> Placed<P> {
+    /// Borrows every piece.
+    pub fn each_ref(&self) -> Placed<&P> {
+        Placed { pieces: self.pieces.iter().collect(), left_out: self.left_out }
+    }
+
     /// Converts every piece.
     pub fn map<Q>(self, convert: impl FnMut(P) -> Q) -> Placed<Q> {
         Placed { pieces: self.pieces.into_iter().map(convert).collect(), left_out: self.left_out }
@@ -45,11 +50,16 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
     let mut pieces: Vec<(BTreeMap<K, V>, usize)> = Vec::new();
     let fits = |piece: &BTreeMap<K, V>, used: usize, len: usize| used + len <= room.bytes && piece.len() < room.entries;
     for mut piece in previous.take(room.pieces.in_all) {
-        let has_changed = |key: &K, value: &V| wanted.get(key).is_some_and(|now| now != value);
-        let changed = piece.iter().filter(|(key, value)| has_changed(key, value));
-        let changed: Vec<K> = changed.map(|(key, _)| key.clone()).collect();
+        let mut changed = Vec::new();
         // An entry that appears in two pieces stays in the first.
-        piece.retain(|key, value| wanted.get(key) == Some(value) && left.remove(key).is_some());
+        piece.retain(|key, value| {
+            let found = left.remove_entry::<K>(key);
+            if let Some((key, now)) = found.filter(|(_, now)| *now != value) {
+                changed.push((key, now));
+                return false;
+            }
+            found.is_some()
+        });
         let (mut used, is_in_document) = (0, pieces.len() >= room.pieces.in_records);
         piece.retain(|key, value| {
             let len = len(key, value);
@@ -62,13 +72,13 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
             *taken += len;
             false
         });
-        for key in changed {
-            let Some(value) = left.get(&key).copied() else { continue };
-            let len = len(&key, value);
+        for (key, value) in changed {
+            let len = len(key, value);
             if fits(&piece, used, len) {
-                left.remove(&key);
-                piece.insert(key, value.clone());
+                piece.insert(key.clone(), value.clone());
                 used += len;
+            } else {
+                left.insert(key, value);
             }
         }
         pieces.push((piece, used));

@@ -9,7 +9,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::identities::Identities as Published;
 use overlay_wire::gossip::label_message::MAX_ADDRESSES;
 use overlay_wire::gossip::names::ContainerNames;
-use overlay_wire::gossip::{IdentitiesBody, LabelMessage, Labels, Message, NamesBody, RecordKind};
+use overlay_wire::gossip::{LabelMessage, Labels, Message, RecordKind};
 
 use crate::gossip::remainders::MoreLabels;
 use crate::gossip::sharing::{self, Sharing};
@@ -30,9 +30,14 @@ impl Gossip {
 
     /// Publishes the labels of this host's containers, including those that have none. Returns how many addresses did
     /// not fit.
-    pub fn publish_labels(&mut self, identities: &Published, now: Instant) -> usize {
+    pub fn publish_labels<L: Clone + Into<Arc<Labels>>>(
+        &mut self,
+        identities: &BTreeMap<IpAddr, L>,
+        now: Instant,
+    ) -> usize {
         self.settle_sharing(now);
-        let (changed, remainders) = self.tables.labels.set_own(identities);
+        let given = identities.iter().map(|(address, labels)| (*address, labels.clone().into()));
+        let (changed, remainders) = self.tables.labels.set_own(given.collect());
         self.publish_table::<MoreLabels>(&remainders, &[], now);
         self.subscriptions.notify(&mut self.transport, self.tables.labels.own(), &changed, now);
         let left_out = if self.sharer.current == Sharing::OnRequest {
@@ -53,12 +58,12 @@ impl Gossip {
     }
 
     /// Publishes the names of this host's containers.
-    pub fn publish_names(&mut self, names: &ContainerNames, now: Instant) {
+    pub fn publish_names(&mut self, names: ContainerNames, now: Instant) {
         self.settle_sharing(now);
-        self.sharer.names.clone_from(names);
         if self.sharer.current != Sharing::OnRequest {
-            self.publish_name_records(names, now);
+            self.publish_name_records(&names, now);
         }
+        self.sharer.names = names;
         self.settle_routes();
     }
 
@@ -180,21 +185,27 @@ impl Gossip {
     fn publish_label_records(&mut self, now: Instant) -> usize {
         let none = Published::new();
         let identities = if self.sharer.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };
-        let published = self.own_shards(RecordKind::IDENTITIES, IdentitiesBody::decode);
-        let placed = overlay_wire::gossip::identities::place(&published, identities);
+        let published = std::mem::take(&mut self.sharer.label_pieces);
+        let placed = overlay_wire::gossip::identities::place(published, identities);
         let left_out = placed.left_out;
         // Encoding cannot fail: the labels are valid and the piece is within its size limit.
-        let bodies = placed.map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        let bodies = placed
+            .each_ref()
+            .map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        self.sharer.label_pieces = placed.pieces;
         self.push_shards(RecordKind::IDENTITIES, bodies, now);
         self.tables.invalidate();
         left_out
     }
 
     fn publish_name_records(&mut self, names: &ContainerNames, now: Instant) {
-        let published = self.own_shards(RecordKind::NAMES, NamesBody::decode);
+        let published = std::mem::take(&mut self.sharer.name_pieces);
+        let placed = overlay_wire::gossip::names::place(published, names);
         // Encoding cannot fail: the names are valid and the piece is within its size limit.
-        let bodies = overlay_wire::gossip::names::place(&published, names)
+        let bodies = placed
+            .each_ref()
             .map(|piece| if piece.names.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        self.sharer.name_pieces = placed.pieces;
         self.publish_shards(RecordKind::NAMES, bodies, now);
     }
 

@@ -317,7 +317,7 @@ fn names_have_nobody_asked_about_prefixes_and_stand_for_no_routes() {
     let publish = |sim: &mut Sim, name: &str| {
         let names = ContainerNames::from([(name.to_owned(), vec!["10.42.1.9".parse().expect("an address")])]);
         let now = sim.now;
-        sim.nodes[0].gossip.publish_names(&names, now);
+        sim.nodes[0].gossip.publish_names(names.clone(), now);
     };
     publish(&mut sim, "web");
     assert!(is_judged(&sim));

@@ -85,7 +85,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     // These come first and have the highest keys, so later records displace them.
     owner.publish_table::<EgressSources>(&sources, &[], now);
     owner.publish_table::<Stances>(&stances, &[], now);
-    owner.publish_names(&names(1004), now);
+    owner.publish_names(names(1004), now);
     owner.publish_labels(&labels, now);
     owner.publish_services(&instances, now);
     owner.publish_definitions(&Place::default(), &definitions(2000), &BTreeSet::new(), now);
@@ -119,7 +119,7 @@ fn one_more_entry_costs_a_few_datagrams_and_a_shrunk_document_is_withdrawn() {
     let host = sim.id(0);
     let publish = |sim: &mut Sim, names: ContainerNames| {
         let (now, sent) = (sim.now, sim.sent.len());
-        sim.nodes[0].gossip.publish_names(&names, now);
+        sim.nodes[0].gossip.publish_names(names.clone(), now);
         settle(sim);
         assert_eq!(sim.nodes[1].gossip.names()[&host], names);
         sim.sent.len() - sent
@@ -136,7 +136,7 @@ fn member_that_cannot_reach_the_owner_fetches_from_another() {
     let mut sim = started(3);
     sim.partition(&[0], &[2]);
     let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[0].gossip.publish_names(&names(3000), now);
+    sim.nodes[0].gossip.publish_names(names(3000), now);
     settle(&mut sim);
     assert_eq!(sim.nodes[2].gossip.names()[&host], names(3000));
 }
@@ -145,7 +145,7 @@ fn member_that_cannot_reach_the_owner_fetches_from_another() {
 fn document_that_nobody_supplies_is_reported_and_forged_pieces_are_ignored() {
     let mut sim = started(2);
     let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[0].gossip.publish_names(&names(3000), now);
+    sim.nodes[0].gossip.publish_names(names(3000), now);
     sim.nodes[0].gossip.documents.forget(host);
     sim.run_for(SECOND * 5);
     let (key, member) = (document_key(host, RecordKind::NAMES), sim.id(1));
@@ -162,7 +162,7 @@ fn older_member_is_named_and_its_records_hold_the_labels_that_rules_name() {
     upgrade(&mut sim, &[0, 1]);
     sim.run_until(SECOND * 10, |sim| sim.all_up() && sim.converged());
     let (now, host) = (sim.now, sim.id(0));
-    sim.nodes[0].gossip.publish_names(&names(100), now);
+    sim.nodes[0].gossip.publish_names(names(100), now);
     assert_eq!(sim.nodes[0].gossip.shortfalls(), Shortfalls::default());
     sim.nodes[0].gossip.publish_labels(&[(ip(0), routed(0))].into(), now);
     assert_eq!(sim.nodes[0].gossip.shortfalls().too_old, [sim.id(2)]);
@@ -209,9 +209,9 @@ fn entries_beyond_a_full_document_are_counted() {
     let mut sim = Sim::new(1, 7);
     let long = |n: usize| (format!("{n:063}"), vec![ip(n)]);
     let (now, owner) = (sim.now, &mut sim.nodes[0].gossip);
-    owner.publish_names(&(0..512 * 14).map(long).collect(), now);
+    owner.publish_names((0..512 * 14).map(long).collect(), now);
     assert!(owner.shortfalls().left_out.is_empty());
-    owner.publish_names(&(0..512 * 14 + 1).map(long).collect(), now);
+    owner.publish_names((0..512 * 14 + 1).map(long).collect(), now);
     assert_eq!(owner.shortfalls().left_out, [(RecordKind::NAMES, 1)].into());
 }
 

@@ -2,6 +2,7 @@
 //! which may come back at the same address. Until then the instance is not published, because the address may go to a
 //! different container.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -44,8 +45,8 @@ pub(crate) struct Homeless {
 
 /// Looks where the container of each instance is; whether that changes what others are told, and what is to be kept.
 pub(super) fn settle(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap<String, Resident>) -> (bool, bool) {
-    let at: BTreeMap<IpAddr, &Resident> =
-        residents.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one))).collect();
+    let addresses = residents.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
+    let at = LazyCell::new(|| addresses.collect::<BTreeMap<IpAddr, &Resident>>());
     let (mut is_news, mut is_unsaved) = (false, false);
     for entry in entries.values_mut().filter(|entry| entry.attachment.is_none()) {
         let there = at.get(&entry.registration.address).copied();
