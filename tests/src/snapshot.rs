@@ -46,7 +46,16 @@ impl Snapshot {
 
 /// Memory a process holds in RAM.
 pub fn resident_kib(pid: i32) -> Option<u64> {
+    status_kib(pid, "VmRSS:")
+}
+
+/// The same without pages of files. The kernel maps a program's code in and out as it likes.
+pub fn allocated_kib(pid: i32) -> Option<u64> {
+    Some(status_kib(pid, "RssAnon:")? + status_kib(pid, "RssShmem:")?)
+}
+
+fn status_kib(pid: i32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;
+    let line = status.lines().find(|line| line.starts_with(field))?;
     line.split_whitespace().nth(1)?.parse().ok()
 }

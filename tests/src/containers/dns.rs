@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::{Bound, Figure, LIMIT, Run, pair, percentile, stream};
 use crate::processors::pin;
-use crate::{Overlay, resident_kib, udp_socket};
+use crate::{Overlay, allocated_kib, udp_socket};
 
 /// Answers per second that one processor must give.
 const MIN_RATE: f64 = 30_000.0;
@@ -275,7 +275,7 @@ fn flood(overlay: &Overlay, server: SocketAddr, run: &Run) -> Result<Vec<Figure>
 }
 
 fn memory(pid: i32) -> Result<u64> {
-    resident_kib(pid).context("the daemon is gone")
+    allocated_kib(pid).context("the daemon is gone")
 }
 
 /// As [`paced`], sleeping between questions: another thread needs the processor.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::{Bound, Figure, Run};
 use crate::forge::ipv4;
-use crate::{Overlay, lab_name, raw_sender, resident_kib, udp_socket};
+use crate::{Overlay, allocated_kib, lab_name, raw_sender, udp_socket};
 
 const PORT: u16 = 51821;
 const STRANGER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 99);
@@ -134,7 +134,7 @@ impl Rig {
     }
 
     fn memory(&self) -> Result<u64> {
-        resident_kib(self.pid).ok_or_else(|| anyhow!("the daemon is gone"))
+        allocated_kib(self.pid).ok_or_else(|| anyhow!("the daemon is gone"))
     }
 
     fn is_alive(&self) -> bool {
