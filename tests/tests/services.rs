@@ -8,7 +8,8 @@ use overlay_netns_harness::timing::{self, PATIENCE};
 use overlay_netns_harness::{Binaries, HostSpec, netns, run_in, wait_for};
 use overlay_tests::refusal::{Attempt, Denial, Fate, POLICY_DROPS};
 use overlay_tests::services::{FRONT, Named, PORT, address, ask, register, service, usable};
-use overlay_tests::{Conversation, Echo, Overlay, SharedLab, can_make_namespaces, lab_name, udp_socket};
+use overlay_tests::{Conversation, Echo, Overlay, RESTART_TIME, SharedLab, can_make_namespaces, lab_name, udp_socket};
+use socket2::{Domain, Socket, Type};
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::MutexGuard;
@@ -204,6 +205,32 @@ fn two_words_about_one_service_have_one_winner_and_the_loser_is_named() {
         (gone("h1") && gone("h2")).then_some(())
     })
     .unwrap();
+}
+
+#[test]
+fn connection_waits_while_the_host_of_the_only_instance_restarts() {
+    if !can_make_namespaces("restart") {
+        return;
+    }
+    let (binaries, hosts) = (Binaries::for_tests().unwrap(), HostSpec::numbered(2));
+    let overlay = Overlay::start(&lab_name("lone"), binaries, &hosts, 1, "wireguard", |_| {}).unwrap();
+    let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
+    let _server = Named::start(overlay.container("h2c1")).unwrap();
+    lab.ctl_ok("h1", &["service", "add", "lone", "-p", "80:8080"]).unwrap();
+    add(&overlay, "h2", &["lone", &overlay.container("h2c1").v4.to_string()]);
+    let front = SocketAddr::new(vips(&overlay, "h1", "lone", 1)[0], FRONT);
+    let stopped = Instant::now();
+    lab.stop_daemon("h2").unwrap();
+    vips(&overlay, "h1", "lone", 0);
+    let open = || Ok(Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?);
+    let client = netns::within(overlay.container("h1c1").view.namespace(), open).unwrap();
+    assert_eq!(client.connect(&front.into()).unwrap_err().raw_os_error(), Some(libc::EINPROGRESS));
+    lab.start_daemon("h2").unwrap();
+    vips(&overlay, "h1", "lone", 1);
+    if timing::within("the restart", RESTART_TIME, stopped.elapsed()) {
+        let outcome = || client.take_error().unwrap().map(Err).or_else(|| client.peer_addr().ok().map(Ok));
+        wait_for("the connection", PATIENCE, outcome).unwrap().0.unwrap();
+    }
 }
 
 #[test]

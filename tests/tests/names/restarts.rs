@@ -1,12 +1,10 @@
 //! Names while a daemon restarts.
 
 use overlay_control::api::ControlState;
+use overlay_tests::RESTART_TIME;
 use std::io::ErrorKind;
 
 use super::*;
-
-/// How long other hosts keep the names of a member that has announced its stop: the daemon's `RESTART_TIME`.
-const RESTART_TIME: Duration = Duration::from_secs(15);
 
 /// A query for the address of h1.
 fn question(id: u8) -> Vec<u8> {
