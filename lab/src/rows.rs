@@ -51,7 +51,7 @@ pub(crate) const CONTAINERS: Set = Set {
         "shares",
         "dns",
     ],
-    open: &["full"],
+    open: &[],
     program: "overlay-containers-soak",
 };
 
