@@ -1,9 +1,9 @@
 //! Starts, stops and queries the daemons of a lab.
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use overlay_control::Client;
-use overlay_control::ProblemCode;
 use overlay_control::api::{Request, Response, Status};
+use overlay_control::codes::Code;
+use overlay_control::{Client, ControlError, ProblemCode};
 use std::fs;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, ExitStatus, Output, Stdio};
@@ -149,13 +149,18 @@ impl Lab {
         Client::connect(&path).with_context(|| format!("connecting to the daemon of {host}"))
     }
 
-    /// The status of a host. One that lacks the workers' counters is asked for again.
+    /// The status of a host. A daemon that is busy, or lacks its workers' counters, is asked again.
     pub fn status(&self, host: &str) -> Result<Status> {
-        let (answer, _) = wait_for(&format!("the workers of {host} to answer"), PATIENCE, || {
+        let (answer, _) = wait_for(&format!("the whole status of {host}"), PATIENCE, || {
             let answer = self.control(host).and_then(|mut daemon| Ok(daemon.call(Request::Status)?));
-            let is_late =
-                |status: &Status| status.fallbacks.iter().any(|it| it.code == ProblemCode::WorkersLate.name());
-            (!matches!(&answer, Ok(Response::Status(status)) if is_late(status))).then_some(answer)
+            let is_late = match answer.as_ref().map_err(anyhow::Error::downcast_ref) {
+                Ok(Response::Status(status)) => {
+                    status.fallbacks.iter().any(|it| it.code == ProblemCode::WorkersLate.name())
+                }
+                Err(Some(ControlError::Api(error))) => error.code == Code::Timeout.name(),
+                _ => false,
+            };
+            (!is_late).then_some(answer)
         })?;
         match answer? {
             Response::Status(status) => Ok(*status),

@@ -63,10 +63,7 @@ impl<'a> Denial<'a> {
     /// The sum of the counters.
     pub fn count(&self) -> Result<u64> {
         match self.0 {
-            // A status shows no drops if a worker is too slow to report, so it is read twice.
-            Counters::Daemons { lab, hosts, reasons } => {
-                hosts.iter().map(|host| Ok(drops(lab, host, reasons)?.max(drops(lab, host, reasons)?))).sum()
-            }
+            Counters::Daemons { lab, hosts, reasons } => hosts.iter().map(|host| drops(lab, host, reasons)).sum(),
             Counters::Kernel { view, table, parts } => {
                 let listing = run_in(view, &["nft", &format!("list table {table}")])?;
                 let rules = listing.lines().filter(|line| parts.iter().any(|part| line.contains(part)));
