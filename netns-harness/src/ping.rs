@@ -19,6 +19,8 @@ pub struct PingReport {
     pub sent: u32,
     /// Those of them that were answered, each counted once.
     pub received: u32,
+    /// The sequence numbers of the others.
+    pub lost: Vec<u32>,
     /// Everything ping printed, errors from routers included.
     pub text: String,
 }
@@ -227,7 +229,8 @@ impl Replies {
 
     fn report(&self, count: u32) -> PingReport {
         let received = self.answered.iter().filter(|number| **number <= count).count();
-        PingReport { sent: count, received: u32::try_from(received).unwrap_or(u32::MAX), text: self.text.clone() }
+        let lost = (1..=count).filter(|number| !self.answered.contains(number)).collect();
+        PingReport { sent: count, received: u32::try_from(received).unwrap_or(u32::MAX), lost, text: self.text.clone() }
     }
 }
 
@@ -252,6 +255,7 @@ mod tests {
         assert!(!replies.are_decided(3), "the second is open");
         assert_eq!((replies.report(3).sent, replies.report(3).received), (3, 2));
         assert!(!replies.report(3).is_lossless());
+        assert_eq!(replies.report(3).lost, [2]);
         assert_eq!(replies.report(4).received, 3);
     }
 

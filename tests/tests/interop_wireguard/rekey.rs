@@ -73,7 +73,10 @@ fn start() -> Result<Rekey> {
     foreign.reload(&sections)?;
     let started = Instant::now();
     let mut sessions = Vec::new();
-    for Planned { name, device, we_start, .. } in devices {
+    for Planned { name, device, we_start, peer_words, .. } in devices {
+        // Not before the guest has booted: `boringtun-cli` dates the first session with a peer of unknown address from the moment
+        // that the peer was added, and would end it before our rekey.
+        device.set_peer(&foreign.public_key, &peer_words)?;
         let pings = if we_start {
             Pings::start(&foreign.container.view, PINGS, &device.inner_v4())?
         } else {
@@ -97,6 +100,8 @@ struct Planned {
     device: WireguardDevice,
     we_start: bool,
     section: String,
+    /// The arguments of `wg set` for our daemon.
+    peer_words: String,
 }
 
 fn devices(foreign: &Foreign) -> Result<Vec<Planned>> {
@@ -121,9 +126,8 @@ fn devices(foreign: &Foreign) -> Result<Vec<Planned>> {
             ours += &format!("preshared_key_file = \"{our_file}\"\n");
             theirs += &format!(" preshared-key {their_file}");
         }
-        device.set_peer(&foreign.public_key, &theirs)?;
         let section = device.section(&name, &ours);
-        devices.push(Planned { name, device, we_start, section });
+        devices.push(Planned { name, device, we_start, section, peer_words: theirs });
     }
     Ok(devices)
 }
@@ -141,7 +145,7 @@ fn sessions_outlive_their_rekey_without_a_lost_packet() {
         let Session { name, device, we_start, .. } = session;
         let what = format!("{name}: {}, {}", device.program.name(), if we_start { "we start" } else { "they start" });
         assert_eq!(report.sent, 1300, "{what}: {}", report.text);
-        assert!(report.is_lossless(), "{what}: {}", report.text);
+        assert!(report.is_lossless(), "{what}: echoes {:?} were lost", report.lost);
         let theirs = device.handshake_age().unwrap();
         let ours = Duration::from_millis(foreign.peer(&name).unwrap().handshake_age_ms.unwrap());
         for age in [theirs, ours] {
