@@ -273,8 +273,13 @@ impl Plumber {
         }
         let script =
             self.shortcut.script(scope, self.routing.learned(), attachments, journal, tun.map(|tun| tun.index)).await;
-        self.shortcut.note_attachments(attachments);
+        self.shortcut.note_devices(attachments, tun.map(|tun| tun.index));
         self.shortcut.set(script.inspect_err(|error| outcome.report(error)).unwrap_or(None), scope);
+        if self.shortcut.may_misroute() {
+            // Notices about other firewalls are only collected before idle work.
+            self.shortcut.note_firewall_change();
+            self.shortcut.apply();
+        }
     }
 
     /// Removes what an earlier configuration left under other names. The tables of this one must be in force.

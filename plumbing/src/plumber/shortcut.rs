@@ -1,6 +1,8 @@
 //! Maintains the [`shortcut`] table. Each reconcile decides what it should be, and it is installed when the thread is idle.
+//!
+//! A table that lacks a link only costs speed. One that forwards to a deleted link loses packets, so it is replaced at once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,6 +28,21 @@ const MUST_SEE: &str = "another firewall must see their packets";
 const LEGACY: &str = "iptables-legacy may filter their packets";
 const SAVED: &str = "on this kernel, nftables.service could not load a ruleset saved with the shortcut";
 
+/// The devices that a table forwards to, by interface index.
+#[derive(Debug, Clone, Default)]
+struct Targets {
+    tun: Option<u32>,
+    links: BTreeMap<IpAddr, u32>,
+}
+
+impl Targets {
+    /// Whether a destination that both have lies behind different devices.
+    fn contradict(&self, other: &Self) -> bool {
+        self.tun.zip(other.tun).is_some_and(|(one, other)| one != other)
+            || self.links.iter().any(|(address, index)| other.links.get(address).is_some_and(|other| other != index))
+    }
+}
+
 /// The shortcut table and its desired state.
 #[derive(Debug)]
 pub(super) struct Shortcut {
@@ -39,6 +56,8 @@ pub(super) struct Shortcut {
     /// Until when such a table is left as it is, and the containers' links that it was found with.
     kept: Option<(Instant, Option<Vec<Attachment>>)>,
     wanted: Option<Script>,
+    wanted_targets: Targets,
+    installed_targets: Targets,
     /// The addresses of this host when they were last listed.
     addresses: BTreeSet<IpAddr>,
     /// How the table is applied next; `None` once that has been tried.
@@ -63,6 +82,8 @@ impl Shortcut {
             is_adopted: false,
             kept: None,
             wanted: None,
+            wanted_targets: Targets::default(),
+            installed_targets: Targets::default(),
             addresses: BTreeSet::new(),
             due: Some(Verification::Skip),
             blocked: None,
@@ -118,9 +139,16 @@ impl Shortcut {
         self.kept.as_ref().filter(|_| self.wanted.is_some()).map(|(until, _)| *until)
     }
 
-    /// Stops keeping the last run's table once the containers have changed.
-    pub(super) fn note_attachments(&mut self, attachments: &[Attachment]) {
+    /// Stops keeping the last run's table once the containers have changed. `tun` is the index of the TUN device.
+    pub(super) fn note_devices(&mut self, attachments: &[Attachment], tun: Option<u32>) {
+        let links = attachments.iter().flat_map(|link| link.addresses.iter().filter_map(|ip| Some((*ip, link.index?))));
+        self.wanted_targets = Targets { tun, links: links.collect() };
         self.kept.take_if(|(_, found)| found.get_or_insert_with(|| attachments.to_vec()) != attachments);
+    }
+
+    /// Whether the kernel's table may send packets to a device that is gone. The targets of the last run's table are unknown.
+    pub(super) fn may_misroute(&self) -> bool {
+        (self.is_adopted && self.kept.is_none()) || self.installed_targets.contradict(&self.wanted_targets)
     }
 
     /// Removes a shortcut table that this process did not install. It may come from a saved ruleset, whose interface indexes belong to
@@ -184,6 +212,7 @@ impl Shortcut {
     }
 
     fn install(&mut self, verification: Verification) {
+        self.installed_targets = self.wanted_targets.clone();
         let mut result = match self.wanted.as_ref().filter(|_| self.blocked.is_none()) {
             Some(script) => {
                 self.may_exist = true;

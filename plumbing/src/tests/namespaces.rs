@@ -127,7 +127,11 @@ fn request(name: &str) -> EndpointRequest {
 
 /// Attaches a namespace as `overlayctl endpoint add` does.
 pub(super) async fn attach(plumber: &mut Plumber, namespace: &Namespace, name: &str) -> Lease {
-    let lease = plumber.prepare(&request(name)).await.unwrap();
+    attach_as(plumber, namespace, &request(name)).await
+}
+
+async fn attach_as(plumber: &mut Plumber, namespace: &Namespace, request: &EndpointRequest) -> Lease {
+    let lease = plumber.prepare(request).await.unwrap();
     sh(&format!("ip link set {} netns {}", lease.peer_ifname, namespace.0));
     namespace.sh(&format!("ip link set {} name eth0", lease.peer_ifname));
     namespace.sh("ip link set lo up");
@@ -434,6 +438,10 @@ fn containers_packets_skip_the_stack_where_they_need_nothing_of_it() {
         assert!(!plumber.has_idle_work());
         assert_eq!(outcome(""), (true, 0, 2));
         one.sh("ping -c 1 -W 30 fd42:0:0:1::5");
+        // A container that is made again with its address is reached before the thread is idle.
+        let addresses = plumber.remove("two").await.unwrap().addresses;
+        attach_as(&mut plumber, &two, &EndpointRequest { addresses, ..request("two") }).await;
+        assert_eq!(outcome(""), (true, 0, 2));
         // What the stack has to answer or to put together, and what it has to drop.
         let (_, seen, _, said) = ping("-t 1");
         assert!(seen == 1 && said.contains("Time to live exceeded"), "{said}");
