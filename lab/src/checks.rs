@@ -37,6 +37,7 @@ const PURE: &[(&str, &[&str])] = &[
             "rand_chacha",
         ],
     ),
+    ("formats", &["overlay-wire", "serde", "thiserror"]),
     ("dataplane", &["overlay-wire", "overlay-routing", "domain", "thiserror", "siphasher", "parking_lot"]),
     (
         "services",

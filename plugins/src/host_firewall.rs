@@ -10,8 +10,8 @@ use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
 
 use overlay_control::{ApiError, Code};
+use overlay_formats::ruleset::{Destination, Link, Packet, Tracking, network, tables};
 use overlay_wire::Prefix;
-use overlay_wire::ruleset::{Destination, Link, Packet, Tracking, network, tables};
 
 /// The kernel's default range of ephemeral ports.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;

@@ -11,7 +11,7 @@ pub mod sources;
 
 use std::fmt;
 
-use overlay_wire::ruleset::{self, Chain, Table};
+use overlay_formats::ruleset::{self, Chain, Table};
 
 use super::error::problem;
 use super::{PlumbingError, nft};

@@ -4,7 +4,6 @@
 //! Objects are keyed `NAMESPACE/NAME`. The types are JSON on the control socket and in the state directory, so fields are
 //! only ever added, with a default.
 
-pub mod objects;
 pub mod policy;
 
 use std::collections::BTreeMap;

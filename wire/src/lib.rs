@@ -32,7 +32,6 @@ pub mod packet;
 pub mod policy;
 pub mod prefix;
 pub mod rewrite;
-pub mod ruleset;
 pub mod service;
 pub mod ttl;
 

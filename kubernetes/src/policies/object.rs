@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::objects::{ClusterPolicyObject, NetworkPolicyObject, NodeObject, Reduced};
+use overlay_formats::objects::{ClusterPolicyObject, NetworkPolicyObject, NodeObject, Reduced};
 use overlay_wire::kubernetes::policy::{
     LabelSelector, NamedPort, Namespaces, ObjectLabels, Pod, Policy, PolicyProtocol, PolicyRule, RuleAction,
     SelectableNode, Tier,

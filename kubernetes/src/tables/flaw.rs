@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
-use overlay_wire::kubernetes::objects;
+use overlay_formats::objects;
 
 use super::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_POOLS, MAX_RULE_PORTS};
 

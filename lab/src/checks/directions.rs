@@ -6,7 +6,7 @@ use serde::Deserialize;
 use std::path::{Path, PathBuf};
 
 /// The crates without input and output of their own, and the formats that all programs share.
-const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "config", "control"];
+const BASE: &[&str] = &["wire", "routing", "dataplane", "services", "formats", "config", "control"];
 /// The crates that any program may use, and that know no other.
 const STANDALONE: &[&str] = &["resolver", "commit"];
 /// The crates that make up overlayd. Other programs talk to it over the control socket only.
@@ -20,6 +20,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("routing", &[&["wire"]]),
     ("dataplane", &[&["wire", "routing"]]),
     ("services", &[&["wire"]]),
+    ("formats", &[&["wire"]]),
     ("config", &[&["wire"]]),
     ("control", &[&["wire", "config"]]),
     ("resolver", &[]),

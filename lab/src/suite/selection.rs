@@ -51,6 +51,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("docs/", "tests/guides config/manual control/lib::manual daemon/lib::manual forwarder/lib::manual"),
     ("docs/results/", ""),
     ("examples/", "config/examples tests/guides"),
+    ("formats/", "tests/coexistence tests/policy_model"),
     ("forwarder/", "tests/connectivity tests/encapsulator tests/workers"),
     ("forwarder/src/device/", "tests/offloads"),
     ("forwarder/src/ebpf/", "tests/fast_path"),

@@ -1,7 +1,7 @@
 //! Other people's forward chains that drop what they do not know, and the commands that make room for the overlay in them.
 
 use overlay_control::api::Problem;
-use overlay_wire::ruleset::{Destination, Link, Packet, Table, Tracking};
+use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
 
 use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
 

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use overlay_control::api::Problem;
-use overlay_wire::ruleset::{Destination, Link, Packet, Table, Tracking};
+use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
 
 use super::forward::{ALLOW_TRANSLATED, CONTAINER};
 use super::{COMMENT, FIREWALL, Foreign, Manager, chains_at, problem};
@@ -127,7 +127,7 @@ mod tests {
             let [family, table, chain] = place;
             let hook = "type filter hook input priority 0; policy drop;";
             let listing = format!("table {family} {table} {{\nchain {chain} {{\n{hook}\n}}\n{text}");
-            let next = port_problems(&overlay_wire::ruleset::tables(&listing), "overlay", 7).remove(0).next;
+            let next = port_problems(&overlay_formats::ruleset::tables(&listing), "overlay", 7).remove(0).next;
             assert!(next.starts_with(command), "{next}");
         }
     }

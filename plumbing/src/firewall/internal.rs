@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_wire::ruleset::{self, Table, only_drops};
+use overlay_formats::ruleset::{self, Table, only_drops};
 
 use super::{chains, legacy, list};
 

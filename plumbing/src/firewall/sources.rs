@@ -4,7 +4,7 @@
 //! container's link. Such a rule drops it. The daemon's own tables have checked that source already.
 
 use overlay_control::api::Problem;
-use overlay_wire::ruleset::{Chain, Table};
+use overlay_formats::ruleset::{Chain, Table};
 
 use super::{COMMENT, FIREWALL, Manager, chains_at, problem};
 
@@ -79,7 +79,8 @@ mod tests {
         ] {
             let text =
                 format!("table inet t {{\nchain c {{\ntype filter hook prerouting priority 0;\n{rules}\n}}\n}}\n");
-            let found = problems(&overlay_wire::ruleset::tables(&text), "overlay", "overlay0", |ipv4| ipv4 || has_ipv6);
+            let found =
+                problems(&overlay_formats::ruleset::tables(&text), "overlay", "overlay0", |ipv4| ipv4 || has_ipv6);
             assert_eq!(!found.is_empty(), is_found, "{rules}");
         }
     }

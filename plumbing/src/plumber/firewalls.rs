@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_control::api::{PortProtocol, Problem};
-use overlay_wire::ruleset;
+use overlay_formats::ruleset;
 
 use super::publish::Publisher;
 use super::shortcut::Shortcut;

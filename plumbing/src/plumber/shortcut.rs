@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Problem;
-use overlay_wire::ruleset::tables;
+use overlay_formats::ruleset::tables;
 
 use super::outcome::Scope;
 use crate::desired::Attachment;

@@ -189,6 +189,14 @@ pub struct PolicyRule {
     pub ports: Vec<Ports>,
 }
 
+impl PolicyRule {
+    /// The rule that stands in for a `Deny` or a `Pass` that cannot be enforced as it was written.
+    #[must_use]
+    pub fn denying_all(name: String) -> Self {
+        Self { name, action: RuleAction::Deny, parties: vec![Party::Anyone], ports: vec![Ports::All] }
+    }
+}
+
 /// When a policy is asked. The order of the values is the order of evaluation; ties go by the policies' keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -1,11 +1,11 @@
 //! The checks: pure functions from [`Facts`] to a verdict with its reason, fix and undo.
 
 use overlay_control::api::{FindingStatus, Problem};
+use overlay_formats::ruleset::tables;
 use overlay_plumbing::PlumbingConfig;
 use overlay_plumbing::desired::{Family, uses};
 use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
 use overlay_plumbing::interfaces::tunnels_in_the_way;
-use overlay_wire::ruleset::tables;
 
 use super::asked;
 use super::facts::{Facts, Inputs, Machine};

@@ -1,6 +1,6 @@
-//! The reduction in `overlay_wire::kubernetes::objects`, which has no JSON parser of its own to be tested with.
+//! The reduction in `overlay_formats::objects`, which has no JSON parser of its own to be tested with.
 
-use overlay_wire::kubernetes::objects::{NodeObject, PolicyObject, Reduced};
+use overlay_formats::objects::{NodeObject, PolicyObject, Reduced};
 use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, PolicyRule, RuleAction, Tier};
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Forward chains as Docker and firewalld write them.
 
-use overlay_wire::ruleset::tables;
+use overlay_formats::ruleset::tables;
 
 use super::*;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_control::api::{ApiError, TrialRequest};
 use overlay_control::codes::Code;
 use overlay_control::frame::MAX_REQUEST_BYTES;
-use overlay_wire::kubernetes::objects::{NodeObject, PolicyObject};
+use overlay_formats::objects::{NodeObject, PolicyObject};
 use overlay_wire::kubernetes::policy::{LabelSelector, Party};
 use serde::Deserialize as _;
 use serde_json::Value;

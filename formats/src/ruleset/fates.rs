@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::{Table, is_drop};
-use crate::Prefix;
+use overlay_wire::Prefix;
 
 /// The ports that clients send from.
 const CLIENT_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;

@@ -1,4 +1,4 @@
-//! NetworkPolicies, ClusterNetworkPolicies and Nodes as the API writes them, and their reduction to the types of [`super::policy`].
+//! NetworkPolicies, ClusterNetworkPolicies and Nodes as the API writes them, and their reduction to the types of [`overlay_wire::kubernetes::policy`].
 //!
 //! Only the fields that matter are read. A part that cannot be understood never fails the object. It becomes a [`Flaw`], and the
 //! policy then allows less than it may have meant to, never more. The formats must describe themselves, as JSON does.
@@ -16,7 +16,7 @@ pub use flaw::{Fallback, Fault, Flaw, Part};
 pub use network_policy::NetworkPolicyObject;
 pub use node::NodeObject;
 
-use super::policy::Policy;
+use overlay_wire::kubernetes::policy::Policy;
 use values::Lenient;
 
 /// A policy of either kind, told apart by its field `kind`.

@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 
 use super::values::{Lenient, Selector, all_ports, items, port_range, range};
 use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
-use crate::kubernetes::policy::{
+use overlay_wire::kubernetes::policy::{
     Gate, LabelSelector, Namespaces, Party, PodSet, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier,
 };
 
@@ -99,14 +99,6 @@ impl ClusterPolicyObject {
             }
         };
         Reduced { key: self.metadata.name.clone(), policy: Policy { audit, ..policy }, flaws }
-    }
-}
-
-impl PolicyRule {
-    /// The rule that stands in for a `Deny` or a `Pass` that cannot be enforced as it was written.
-    #[must_use]
-    pub fn denying_all(name: String) -> Self {
-        Self { name, action: RuleAction::Deny, parties: vec![Party::Anyone], ports: vec![Ports::All] }
     }
 }
 

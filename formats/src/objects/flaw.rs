@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::kubernetes::policy::{AUDIT_ANNOTATION, Gate};
+use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, Gate};
 
 /// How much of a wrong value is quoted. The longest valid one is a domain name, and its start is enough to find it.
 const QUOTED_CHARACTERS: usize = 64;

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::Fault;
-use crate::Prefix;
-use crate::kubernetes::policy::{LabelSelector, ObjectLabels, Operator, PolicyProtocol, Ports, Requirement};
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::policy::{LabelSelector, ObjectLabels, Operator, PolicyProtocol, Ports, Requirement};
 
 /// A value that may have another shape than expected, without failing what contains it.
 #[derive(Debug, Clone, Deserialize)]

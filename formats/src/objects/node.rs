@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::Deserialize;
 
 use super::values::{items, range};
-use crate::kubernetes::policy::{ObjectLabels, SelectableNode};
+use overlay_wire::kubernetes::policy::{ObjectLabels, SelectableNode};
 
 /// A Node.
 #[derive(Debug, Clone, Default, Deserialize)]

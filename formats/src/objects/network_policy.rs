@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::values::{Lenient, Selector, all_ports, items, port_range, range};
 use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
-use crate::kubernetes::policy::{
+use overlay_wire::kubernetes::policy::{
     Gate, LabelSelector, Namespaces, Party, PodSet, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier,
 };
 
