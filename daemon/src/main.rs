@@ -23,7 +23,7 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Some(commit) = overlay_commit::commit!() {
-        overlay_daemon::release::set_commit(commit);
+        overlay_daemon::process::release::set_commit(commit);
     }
     if arguments.remove_plumbing {
         let outcome = overlay_daemon::start::remove_plumbing(&arguments.config);

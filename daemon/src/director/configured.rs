@@ -12,7 +12,7 @@ use overlay_wire::gossip::body::{
     FEATURE_PATHS, FEATURE_PODS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_UNFINISHED_UDP,
 };
 
-use crate::host_facts::HostFacts;
+use crate::state::host_facts::HostFacts;
 
 /// The members as gossip wants them; an identity that does not parse was refused with the configuration already.
 #[must_use]
@@ -70,7 +70,7 @@ pub fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr
             | FEATURE_DOCUMENTS
             | FEATURE_SHARING
             | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
-        software: crate::release::software(),
+        software: crate::process::release::software(),
         prefixes: config.node.prefixes.clone(),
     }
 }

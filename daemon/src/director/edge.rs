@@ -26,13 +26,13 @@ use overlay_wire::{HostId, Prefix};
 use tokio::sync::watch;
 
 use super::Director;
-use crate::clock::unix_ms;
 use crate::edge::{
     self, Choice, Neighbours, Order, Orders, Outcome, Outcomes, PublicPorts, Reporting, Rule, Sources, Surroundings,
     WantedAddresses,
 };
-use crate::gossip_view::{HostKind, View};
-use crate::problem_board::Reporter;
+use crate::health::problem_board::Reporter;
+use crate::process::clock::unix_ms;
+use crate::state::gossip_view::{HostKind, View};
 
 /// Records that arrive within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use super::sources::Sources;
 use super::{ANYWHERE, Director};
 use crate::director::DirectorParts;
-use crate::host_facts::plumbing_config;
+use crate::state::host_facts::plumbing_config;
 use lookup::Lookups;
 
 /// Addresses of this host that are published at most: room is left for one of each family seen from outside.

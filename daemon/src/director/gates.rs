@@ -20,8 +20,8 @@ use overlay_wire::kubernetes::policy::{Gate, Occupant};
 use tokio::sync::oneshot;
 
 use super::Director;
-use crate::gossip_view::HostKind;
 use crate::kubernetes::{KubernetesState, OwnPods, Roster, local_pods};
+use crate::state::gossip_view::HostKind;
 
 /// How long news of other nodes' pods is gathered while no policy needs it. The flow history and `trace` still read it.
 const GATHER: Duration = Duration::from_millis(250);

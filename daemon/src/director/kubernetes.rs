@@ -15,8 +15,8 @@ use overlay_wire::{HostId, Prefix};
 
 use super::Director;
 use crate::discovery::names::ClusterDns;
-use crate::gossip_view::{Gateways, HostKind};
 use crate::kubernetes::{Frontends, ThisNode};
+use crate::state::gossip_view::{Gateways, HostKind};
 
 /// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,9 +17,9 @@ use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
 
 use super::Director;
-use crate::clock::unix_now;
-use crate::director_handle::MembershipChange;
+use crate::changes::director_handle::MembershipChange;
 use crate::membership::{Bytes, MembershipState, SavedMembership, Work};
+use crate::process::clock::unix_now;
 
 /// The kinds of records that an issuer goes by.
 const FOR_ISSUERS: [RecordKind; 4] =

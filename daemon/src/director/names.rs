@@ -10,7 +10,7 @@ use overlay_wire::gossip::RecordKind;
 
 use super::Director;
 use super::services::is_restarting;
-use crate::host_facts::host_addresses;
+use crate::state::host_facts::host_addresses;
 
 /// Whether an event may change what is known by name.
 pub(super) fn concerns(event: &GossipEvent) -> bool {

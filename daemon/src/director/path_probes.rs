@@ -13,8 +13,8 @@ use overlay_wire::Prefix;
 
 use crate::director::DirectorParts;
 use crate::health::events::EventLog;
-use crate::host_facts::HostFacts;
-use crate::packet_path::PacketPath;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
 
 /// The shortest pause between two checks of one path.
 const CHECK_EVERY: Duration = Duration::from_secs(10);

@@ -11,12 +11,12 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::{PolicyDocument, PolicyMade};
 
 use super::Director;
-use crate::clock::unix_now;
-use crate::cluster_policy::{PolicyChange, PolicyState, PolicyStatuses};
+use crate::changes::director_handle::Change;
 use crate::director::DirectorParts;
 use crate::director::rebuild::{Known, host_policy};
-use crate::director_handle::Change;
-use crate::gossip_view::HostKind;
+use crate::process::clock::unix_now;
+use crate::state::cluster_policy::{PolicyChange, PolicyState, PolicyStatuses};
+use crate::state::gossip_view::HostKind;
 
 /// The director's part that knows of the cluster's policy.
 #[derive(Debug)]

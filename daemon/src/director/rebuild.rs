@@ -33,8 +33,8 @@ use overlay_wire::policy::{Action, PolicySet, Protocol, Selector};
 use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use crate::director::{DirectorParts, flannel};
-use crate::gossip_view::{Gateways, HostKind, announced_in_use};
-use crate::peer_table::PeerTable;
+use crate::state::gossip_view::{Gateways, HostKind, announced_in_use};
+use crate::state::peer_table::PeerTable;
 
 /// MTU assumed while a peer's address is not known.
 const ASSUMED_MTU: u16 = 1500;

@@ -23,10 +23,10 @@ use overlay_wire::policy::{PolicySet, Selector};
 use overlay_wire::service::{Definition, Instance, MAX_PORTS};
 
 use super::Director;
-use crate::clock::unix_ms;
 use crate::discovery::services::{Homeless, TableBuilder, TableInput, Unreachable};
-use crate::host_facts::host_addresses;
-use crate::problem_board::{Reporter, first_names};
+use crate::health::problem_board::{Reporter, first_names};
+use crate::process::clock::unix_ms;
+use crate::state::host_facts::host_addresses;
 
 /// Changes within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);

@@ -8,7 +8,7 @@ use overlay_routing::gossip::{MissingDocument, Shortfalls};
 use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 
-use crate::problem_board::first_names;
+use crate::health::problem_board::first_names;
 
 /// How long a document may take to arrive. The largest takes 90 s from a single member.
 const PATIENCE: Duration = Duration::from_secs(120);

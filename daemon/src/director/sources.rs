@@ -8,7 +8,7 @@ use overlay_forwarder::underlay::{Destination, OuterFragments, SendBatch};
 use overlay_routing::gossip::Transmit;
 use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 
-use crate::gossip_sockets::GossipSockets;
+use crate::net::gossip_sockets::GossipSockets;
 
 /// Room for one datagram with an address of choice.
 pub(super) struct Sources(SendBatch);

@@ -9,7 +9,7 @@ use overlay_wire::gossip::{TraceAnswer, TracedPacket};
 use tokio::sync::oneshot;
 
 use super::Director;
-use crate::director_handle::Change;
+use crate::changes::director_handle::Change;
 
 /// Questions of members worked on at once, and of one of them; more are not answered, and asked again.
 const AT_ONCE: usize = 8;

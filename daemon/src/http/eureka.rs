@@ -21,7 +21,7 @@ use super::consul::text;
 use super::guest::By;
 use super::refusal::{Refusal, json as answer};
 use super::rendered::Key;
-use crate::director_handle::Change;
+use crate::changes::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
 
 type Answer = Result<Response, Refusal>;

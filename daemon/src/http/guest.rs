@@ -14,7 +14,7 @@ use overlay_wire::service::{CheckSpec, Probe, Registration};
 use super::HttpState;
 use super::caller::Client;
 use super::refusal::Refusal;
-use crate::director_handle::Change;
+use crate::changes::director_handle::Change;
 use crate::discovery::services::{Actor, Attachment, Origin, UnnamedChecks};
 
 /// Where containers may read: what services there are, and nothing of this host, its flows and its events.

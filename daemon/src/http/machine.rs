@@ -17,10 +17,10 @@ use tokio::runtime::Handle;
 use super::HttpState;
 use super::guest::By;
 use super::refusal::Refusal;
-use crate::director_handle::Change;
+use crate::changes::director_handle::Change;
 use crate::discovery::services::UnnamedChecks;
-use crate::host_names;
 use crate::http::HttpParts;
+use crate::net::host_names;
 
 /// How long the resolver may take for one name. Clients give up on a registration after 10 s or so.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);

@@ -30,7 +30,7 @@ use super::timely::Timely;
 use super::{MAX_WAITING, guest};
 use crate::discovery::names::Share;
 use crate::health::metrics::HttpFigures;
-use crate::host_header::{RequestedHost, who_is_asked};
+use crate::net::host_header::{RequestedHost, who_is_asked};
 
 /// The largest body of a request.
 const MAX_BODY_BYTES: usize = 512 * 1024;

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::events::EventLog;
-use crate::packet_path::PacketPath;
+use crate::state::packet_path::PacketPath;
 
 /// The longest time between two steps.
 const TICK: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::health::events::EventLog;
-use crate::packet_path::PacketPath;
+use crate::state::packet_path::PacketPath;
 use crate::storage::flows::BootTime;
 use crate::storage::{StateDir, StateError};
 

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use super::kube_proxy::{Observer, Process, RuleFinder};
 use super::state::silent;
 use super::{KubernetesState, TableFile};
+use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::membership::MembershipState;
-use crate::problem_board::{ProblemBoard, Reporter};
 
 /// The shortest pause between two saves.
 const MIN_PAUSE: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use overlay_wire::membership::{ClusterSettings, Labels, Rights};
 use rand_core::OsRng;
 
 use super::saved::SavedMembership;
-use crate::clock::unix_now;
+use crate::process::clock::unix_now;
 
 /// The length of a host's IPv4 subnet.
 pub(super) const SUBNET_V4: u8 = 24;

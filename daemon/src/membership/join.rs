@@ -13,7 +13,7 @@ use rand_core::{OsRng, RngCore};
 use tokio::net::UdpSocket;
 
 use super::saved::{Bytes, SavedMembership, SavedPeer};
-use crate::errors::{internal, socket_error};
+use crate::process::errors::{internal, socket_error};
 use overlay_forwarder::underlay::route::are_private_elsewhere;
 use overlay_forwarder::underlay::{Family, Port, SocketError, open_udp};
 

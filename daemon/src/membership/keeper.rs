@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use super::saved::SavedMembership;
 use super::store::Store;
 use crate::health::events::EventLog;
-use crate::problem_board::{ProblemBoard, Reporter};
-use crate::settings::Settings;
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::state::settings::Settings;
 use crate::storage::{BootEpoch, save_boot_epoch};
 
 /// How long to wait before a write that failed is tried again.

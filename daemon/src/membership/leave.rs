@@ -3,8 +3,8 @@
 use overlay_config::{Config, Layer};
 use overlay_control::{ApiError, Code};
 
-use crate::errors::config_error;
 use crate::membership::Store;
+use crate::process::errors::config_error;
 
 /// Removes what is kept of a membership, and settings that only it gave a meaning.
 ///

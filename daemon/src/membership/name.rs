@@ -7,7 +7,7 @@ use overlay_control::{ApiError, Code};
 use overlay_routing::identity::IdentityKey;
 use rand_core::OsRng;
 
-use crate::errors::key_remedy;
+use crate::process::errors::key_remedy;
 
 /// The longest name of a host.
 const MAX_NAME: usize = 63;

@@ -12,7 +12,7 @@ use overlay_wire::{HostId, Prefix};
 use tokio::sync::{mpsc, watch};
 
 use super::{IssuerView, Store, Work, custody};
-use crate::gossip_view::GossipView;
+use crate::state::gossip_view::GossipView;
 
 /// What this host holds and believes as a member.
 #[derive(Debug)]

@@ -16,15 +16,15 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::no_path;
 use super::no_path::OwnSide;
-use crate::asking::{MemberAnswer, Question};
-use crate::director_handle::{Change, DirectorHandle};
-use crate::gossip_view::GossipView;
+use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
-use crate::host_facts::HostFacts;
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
 use crate::requests::peers::PeerReport;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// How long asking takes at most, whatever the peer does. The waits below add up to a third of it, and a slow round trip may
 /// add to each round of sizes.

@@ -19,10 +19,10 @@ use overlay_wire::packet::Headers;
 use super::containers::{ContainerIndex, ContainerLookup};
 use super::pod_names::{Directory, NameIndex, Named};
 use super::{label_lookup, not_found};
+use crate::changes::director_handle::DirectorHandle;
 use crate::control_socket::Batches;
-use crate::director_handle::DirectorHandle;
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
 
 /// Bytes of packets in one batch: with base64 and words around them below the 1 MiB of a frame.
 const BATCH_BYTES: usize = 384 << 10;

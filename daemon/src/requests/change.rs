@@ -12,13 +12,13 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_wire::policy::PolicySet;
 
 use super::{done, not_found};
-use crate::cluster_policy::ClusterPolicy;
-use crate::director_handle::{Change, DirectorHandle};
-use crate::gossip_view::GossipView;
-use crate::host_facts::HostFacts;
-use crate::layer_editor::{LayerEditor, config_error};
-use crate::packet_path::PacketPath;
-use crate::settings::Settings;
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::changes::layer_editor::{LayerEditor, config_error};
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 
 /// How long a change waits for the kernel's rules; less than a request may take.
 const PLUMBING_WAIT: Duration = Duration::from_secs(3);

@@ -19,16 +19,16 @@ use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet};
 use tokio::sync::oneshot;
 
-use crate::cluster_policy::{ClusterPolicy, PolicyChange, Written};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::director::policy_made;
-use crate::director_handle::{Change, DirectorHandle};
-use crate::errors::ended;
-use crate::gossip_view::GossipView;
-use crate::host_facts::HostFacts;
 use crate::membership::MembershipState;
-use crate::peer_table::PeerTable;
+use crate::process::errors::ended;
 use crate::requests::policy::PolicyRequests;
-use crate::settings::Settings;
+use crate::state::cluster_policy::{ClusterPolicy, PolicyChange, Written};
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// The shortest trial: a confirmation must have the time to be typed and to arrive.
 const MIN_TRIAL_SECS: u32 = 5;

@@ -12,7 +12,7 @@ use overlay_plumbing::lease::Lease;
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 
 use crate::discovery::names::NameState;
-use crate::settings::Settings;
+use crate::state::settings::Settings;
 
 /// Looks up containers by name, and their names by address.
 #[derive(Debug)]

@@ -9,9 +9,9 @@ use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
 
-use crate::director_handle::{Change, MembershipChange};
-use crate::errors::ended;
+use crate::changes::director_handle::{Change, MembershipChange};
 use crate::membership::{IssuerRequest, custody};
+use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
 
 impl MembershipRequests {

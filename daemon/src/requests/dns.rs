@@ -11,9 +11,9 @@ use overlay_plumbing::PlumbingHandle;
 
 use super::done;
 use crate::discovery::names::NameState;
-use crate::host_facts::HostFacts;
-use crate::problem_board::{ProblemBoard, Reporter};
-use crate::settings::Settings;
+use crate::health::problem_board::{ProblemBoard, Reporter};
+use crate::state::host_facts::HostFacts;
+use crate::state::settings::Settings;
 
 /// Answers requests about names.
 #[derive(Debug)]

@@ -17,16 +17,16 @@ use overlay_wire::Encapsulation;
 use super::status::PRESHARED_KEY;
 use super::{ask, fallbacks, not_found};
 use crate::director::rebuild::foreign_address;
-use crate::gossip_view::GossipView;
 use crate::health::doctor::{self, Reach};
-use crate::host_facts::{HostFacts, plumbing_config};
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
-use crate::problem_board::ProblemBoard;
+use crate::health::problem_board::ProblemBoard;
 use crate::requests::ask::Prober;
 use crate::requests::peers::PeerReport;
 use crate::requests::status::StatusReport;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::{HostFacts, plumbing_config};
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// Problems in `status` that `doctor` has checks of its own for, or that are as somebody wants them.
 const ASKED_FOR: [&str; 10] = [

@@ -14,13 +14,13 @@ use overlay_wire::gossip::body::FEATURE_SHARING;
 use super::ask::Prober;
 use super::services::check_clocks;
 use super::{done, not_found};
-use crate::clock::unix_ms;
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
 use crate::edge::{EdgeState, common_hosts};
-use crate::errors::ended;
-use crate::gossip_view::GossipView;
-use crate::settings::Settings;
+use crate::process::clock::unix_ms;
+use crate::process::errors::ended;
+use crate::state::gossip_view::GossipView;
+use crate::state::settings::Settings;
 
 /// How long a command waits for the election of a new address, and how often it looks.
 const ELECTION: Duration = Duration::from_secs(4);

@@ -10,15 +10,15 @@ use overlay_plumbing::{PlumbingError, PlumbingHandle};
 use overlay_wire::gossip::NetworkEntry;
 
 use super::{containers, done};
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
-use crate::gossip_view::{GossipView, HostKind};
 use crate::health::events::EventLog;
 use crate::requests::in_force::{InForce, Kernel};
 use crate::requests::limits::LimitRequests;
 use crate::requests::networks::NetworkRequests;
 use crate::requests::pod_admission::PodAdmission;
-use crate::settings::Settings;
+use crate::state::gossip_view::{GossipView, HostKind};
+use crate::state::settings::Settings;
 
 pub(super) fn refused(error: &PlumbingError) -> ApiError {
     let code = match error {

@@ -10,8 +10,8 @@ use overlay_plumbing::lease::write_durably;
 use parking_lot::Mutex;
 
 use super::{done, not_found};
-use crate::problem_board::first_names;
-use crate::settings::Settings;
+use crate::health::problem_board::first_names;
+use crate::state::settings::Settings;
 
 /// The file of omissions. The plugins of podman and CNI exit, so they cannot repeat a report after a restart.
 const FILE: &str = "omissions.json";

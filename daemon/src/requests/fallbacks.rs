@@ -10,8 +10,8 @@ use overlay_forwarder::kernel::Release;
 use overlay_forwarder::snapshot::{PathPeer, Sending, Snapshot};
 use overlay_wire::Encapsulation;
 
-use crate::packet_path::PacketPath;
-use crate::problem_board::first_names as list;
+use crate::health::problem_board::first_names as list;
+use crate::state::packet_path::PacketPath;
 
 const PATH_MTU: &str = ProblemCode::PathMtu.name();
 

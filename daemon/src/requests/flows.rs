@@ -12,9 +12,9 @@ use overlay_wire::packet::protocol;
 use super::containers::{ContainerIndex, ContainerLookup};
 use super::label_lookup;
 use super::pod_names::{Directory, NameIndex};
-use crate::director_handle::DirectorHandle;
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
+use crate::changes::director_handle::DirectorHandle;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
 
 /// Answers requests about flows.
 #[derive(Debug)]

@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{done, not_found};
-use crate::director_handle::{Change, MembershipChange};
-use crate::errors::ended;
+use crate::changes::director_handle::{Change, MembershipChange};
 use crate::membership::IssuerRequest;
+use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
 
 /// How often an issuer is asked, and how long each answer may take.

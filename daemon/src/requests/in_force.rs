@@ -8,9 +8,9 @@ use overlay_control::{ApiError, Code};
 use overlay_plumbing::PlumbingHandle;
 use tokio::sync::oneshot;
 
-use crate::director_handle::{Change, DirectorHandle};
-use crate::errors::ended;
-use crate::packet_path::PacketPath;
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::process::errors::ended;
+use crate::state::packet_path::PacketPath;
 
 /// How often a plumbing that is behind is asked again.
 const PLUMBING_TRIES: u32 = 5;

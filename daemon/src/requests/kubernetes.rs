@@ -11,12 +11,12 @@ use overlay_wire::kubernetes::TableChanges;
 
 use super::done;
 use super::in_force::InForce;
-use crate::director_handle::{Change, DirectorHandle};
-use crate::errors::ended;
-use crate::gossip_view::{GossipView, HostKind};
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::{HistoryKeeper, KubernetesState};
-use crate::problem_board::{ProblemBoard, Reporter};
-use crate::settings::Settings;
+use crate::process::errors::ended;
+use crate::state::gossip_view::{GossipView, HostKind};
+use crate::state::settings::Settings;
 
 /// The most Service ranges of a cluster; every packet is compared with each. A cluster that does not publish its ranges has one for each
 /// ClusterIP.

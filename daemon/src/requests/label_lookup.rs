@@ -8,9 +8,9 @@ use std::time::Duration;
 use overlay_wire::gossip::Labels;
 use tokio::time::{Instant, sleep};
 
-use crate::director_handle::{Change, DirectorHandle};
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
 
 /// How long answers are waited for. It allows for one lost datagram and a deferred rebuild.
 const TIMEOUT: Duration = Duration::from_millis(800);

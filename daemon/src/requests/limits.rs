@@ -10,9 +10,9 @@ use overlay_wire::Prefix;
 
 use super::containers::ContainerLookup;
 use super::{done, not_found};
-use crate::director_handle::{Change, DirectorHandle};
-use crate::limits::{Limits, MAX_LIMITS, Target};
-use crate::packet_path::PacketPath;
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::state::limits::{Limits, MAX_LIMITS, Target};
+use crate::state::packet_path::PacketPath;
 use crate::storage::StateError;
 
 /// The most packets per second that make sense to write.

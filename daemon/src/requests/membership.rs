@@ -16,14 +16,14 @@ use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, Tok
 use tokio::sync::oneshot;
 
 use super::{done, not_found};
-use crate::clock::unix_now;
-use crate::director_handle::{Change, DirectorHandle, MembershipChange};
-use crate::errors::ended;
-use crate::gossip_view::GossipView;
-use crate::host_facts::HostFacts;
+use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody};
-use crate::peer_table::PeerTable;
-use crate::settings::Settings;
+use crate::process::clock::unix_now;
+use crate::process::errors::ended;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// How long an issuer may take to renew a certificate that was asked for by hand.
 const RENEW_WITHIN: Duration = Duration::from_secs(10);

@@ -20,19 +20,19 @@ use overlay_wire::policy::PolicySet;
 
 use super::pod_names::is_kubernetes;
 use super::status::{control_state, data_state, foreign_state};
-use crate::cluster_policy::ClusterPolicy;
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
-use crate::gossip_view::GossipView;
 use crate::health::metrics::{HttpFigures, Metric, Page, Source};
-use crate::host_facts::HostFacts;
 use crate::kubernetes::{FlowHistory, KubernetesState};
 use crate::membership::MembershipState;
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
 use crate::requests::status::StatusReport;
-use crate::settings::Settings;
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 use crate::storage::flows::SaveFigures;
 
 /// The most Services of Kubernetes that have series, and the most endpoints of each.
@@ -83,7 +83,7 @@ impl Source for MetricsPage {
         let in_kernel = self.packet_path.offloader.refresh();
         report.engine.merge(&in_kernel.counters);
         let mut page = Page::default();
-        let fast_path = crate::fast_path::status(&in_kernel, &self.packet_path.shared);
+        let fast_path = crate::state::fast_path::status(&in_kernel, &self.packet_path.shared);
         page.count(Metric::FastPathEnabled, &[], fast_path.enabled.into());
         page.count(Metric::FastPathFlows, &[], fast_path.flows);
         page.count(Metric::FastPathLimit, &[], fast_path.limit);

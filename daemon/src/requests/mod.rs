@@ -50,10 +50,9 @@ use overlay_control::{ApiError, Code};
 use overlay_wire::PeerIndex;
 use tokio::sync::broadcast;
 
+use crate::changes::layer_editor::LayerEditor;
 use crate::control_socket::{Backend, Caller};
 use crate::health::events::EventLog;
-use crate::layer_editor::LayerEditor;
-use crate::packet_path::PacketPath;
 use crate::requests::capture::CaptureRequests;
 use crate::requests::change::ConfigRequests;
 use crate::requests::cluster_policy::ClusterPolicyRequests;
@@ -74,7 +73,8 @@ use crate::requests::ports::PortRequests;
 use crate::requests::routes::RouteRequests;
 use crate::requests::status::StatusReport;
 use crate::requests::trace::Tracer;
-use crate::settings::Settings;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 use capture::Reading;
 
 pub(crate) use {metrics::MetricsPage, services::ServiceRequests, wiring::Parts};

@@ -14,12 +14,12 @@ use overlay_wire::gossip::{NetworkMode, NetworkOptions};
 use tokio::time::Instant;
 
 use super::{done, not_found};
-use crate::clock::unix_now;
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::NameState;
-use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
-use crate::settings::Settings;
+use crate::process::clock::unix_now;
+use crate::state::gossip_view::GossipView;
+use crate::state::settings::Settings;
 
 /// How long an endpoint waits until the members that answer know of a new block.
 const AWARE_WITHIN: Duration = Duration::from_millis(1500);

@@ -5,8 +5,8 @@ use overlay_config::{Config, Role, secret};
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 
-use crate::errors::{config_error, on_one_line};
-use crate::settings::{Settings, load_text};
+use crate::process::errors::{config_error, on_one_line};
+use crate::state::settings::{Settings, load_text};
 
 /// What would keep this host out of the overlay after a restart.
 pub(super) fn problem(settings: &Settings) -> Option<Problem> {

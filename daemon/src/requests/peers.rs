@@ -16,11 +16,11 @@ use super::no_path::OwnSide;
 use super::problems;
 use super::problems::Here;
 use super::status::{control_state, data_state, foreign_state, preshared_problem};
-use crate::gossip_view::GossipView;
-use crate::host_facts::HostFacts;
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// Says how peers are.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl PeerReport {
             status.public_key = Some(PublicKey(*member.identity.as_bytes()));
             status.subnets = subnets(Owner::Member(member.host));
             if let Some(record) = &member.host_record {
-                let (version, commit) = crate::release::parse(&record.software);
+                let (version, commit) = crate::process::release::parse(&record.software);
                 (status.version, status.commit) = (Some(version.to_owned()), commit.map(str::to_owned));
             }
             status.control = control_state(member.state);

@@ -11,11 +11,11 @@ use overlay_routing::ownership::Owner;
 use rand_core::RngCore;
 
 use super::not_found;
-use crate::gossip_view::GossipView;
-use crate::host_facts::{HostFacts, host_addresses};
-use crate::packet_path::PacketPath;
 use crate::requests::peers::PeerReport;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::{HostFacts, host_addresses};
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 
 /// How long the last echo is waited for.
 const LAST_ANSWER: Duration = Duration::from_secs(1);

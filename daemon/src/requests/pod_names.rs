@@ -18,8 +18,8 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{check_labels, fits_record};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
 
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
 
 /// An index is kept at least this many times as long as it took to build. In a large cluster something changes all the time.
 const INDEX_PAUSE_FACTOR: u32 = 20;

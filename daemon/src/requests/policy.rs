@@ -9,13 +9,13 @@ use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
 use super::{done, label_lookup};
-use crate::cluster_policy::ClusterPolicy;
+use crate::changes::director_handle::DirectorHandle;
 use crate::director::rebuild::{Known, Names};
-use crate::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
-use crate::settings::Settings;
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 
 /// Answers requests about the policy in force.
 #[derive(Debug)]

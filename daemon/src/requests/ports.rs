@@ -7,7 +7,7 @@ use overlay_control::api::{NatRequest, PublishRequest, Response};
 use overlay_plumbing::PlumbingHandle;
 
 use super::done;
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::events::EventLog;
 
 /// Answers requests about published ports.

@@ -12,8 +12,8 @@ use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use super::no_path::{self, OwnSide};
 use crate::health::doctor::NoPath;
-use crate::host_facts::HostFacts;
-use crate::settings::Settings;
+use crate::state::host_facts::HostFacts;
+use crate::state::settings::Settings;
 
 /// What this host knows beside gossip.
 #[derive(Debug, Clone, Copy)]

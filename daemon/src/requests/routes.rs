@@ -13,10 +13,10 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteVerdict;
 
 use super::done;
-use crate::gossip_view::{GossipView, View};
-use crate::layer_editor::LayerEditor;
+use crate::changes::layer_editor::LayerEditor;
 use crate::requests::membership::MembershipRequests;
-use crate::settings::Settings;
+use crate::state::gossip_view::{GossipView, View};
+use crate::state::settings::Settings;
 
 /// How long `route add` waits for members to say what they make of the announcement.
 const VERDICTS_WITHIN: Duration = Duration::from_secs(3);

@@ -17,15 +17,15 @@ use overlay_wire::gossip::services::{MAX_SKEW, next_definition_time};
 use overlay_wire::service::{Definition, Registration};
 
 use super::{done, not_found};
-use crate::clock::unix_ms;
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::{Actor, Attachment, Origin, Registry, RegistryError, ServiceState, UnnamedChecks};
-use crate::errors::ended;
 use crate::health::events::EventLog;
-use crate::packet_path::PacketPath;
+use crate::process::clock::unix_ms;
+use crate::process::errors::ended;
 use crate::requests::ask::Prober;
 use crate::requests::edge::EdgeRequests;
-use crate::settings::Settings;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 
 /// The most instances of one container, and reasons told about one.
 const MAX_ATTACHED: usize = 16;

@@ -23,20 +23,20 @@ use overlay_routing::gossip::MemberState;
 use overlay_wire::Mtu;
 
 use super::{fallbacks, networks, no_path};
-use crate::clock::{EARLIEST_UNIX, unix_ms};
 use crate::discovery::names::NameState;
 use crate::edge::EdgeState;
-use crate::gossip_view::GossipView;
-use crate::host_facts::HostFacts;
+use crate::health::problem_board::ProblemBoard;
 use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
-use crate::problem_board::ProblemBoard;
+use crate::process::clock::{EARLIEST_UNIX, unix_ms};
 use crate::requests::cluster_policy::ClusterPolicyRequests;
 use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// A foreign peer that sent nothing for this long is no longer known to be up: two keepalives of the longest usual kind
 /// and a rekey.
@@ -172,7 +172,7 @@ impl StatusReport {
     pub(super) fn version(&self) -> VersionInfo {
         VersionInfo {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            commit: crate::release::commit(),
+            commit: crate::process::release::commit(),
             protocol: PROTOCOL_VERSION,
             pid: std::process::id(),
             started: self.host_facts.started.into(),
@@ -231,7 +231,7 @@ impl StatusReport {
             Health::Healthy
         };
         let endpoints = self.plumbing.read(|plumber| plumber.endpoints()).await.map_or(0, |leases| leases.len() as u32);
-        let mut fast_path = crate::fast_path::status(&in_kernel, &self.packet_path.shared);
+        let mut fast_path = crate::state::fast_path::status(&in_kernel, &self.packet_path.shared);
         if fast_path.reason.is_none() {
             let obstacle = self.plumbing.read(|plumber| plumber.shortcut_obstacle()).await.ok().flatten();
             fast_path.reason = obstacle.map(|why| format!("the daemon carries what containers send: {why}"));

@@ -26,16 +26,16 @@ use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 use super::containers::ContainerLookup;
 use super::pod_names::{Directory, Named, pod_of};
 use super::{label_lookup, not_found, trace_answer, trace_edge, trace_gates};
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::edge::EdgeState;
-use crate::gossip_view::GossipView;
-use crate::host_facts::HostFacts;
 use crate::kubernetes::KubernetesState;
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
 use crate::requests::ServiceRequests;
 use crate::requests::peers::PeerReport;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// How long the other host's answer is waited for, and how often it is asked: a datagram may be lost.
 const ANSWER: Duration = Duration::from_millis(700);

@@ -9,8 +9,8 @@ use overlay_control::{ApiError, Code};
 use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, traffic_words, try_policies};
 use overlay_wire::kubernetes::policy::PolicyTables;
 
-use crate::errors::internal;
 use crate::kubernetes::{HistoryKeeper, KubernetesState};
+use crate::process::errors::internal;
 
 /// The most flows of an answer, which keeps it near 300 KiB. The command holds the answers of a thousand nodes.
 const MAX_FLOWS: usize = 1000;

@@ -37,28 +37,28 @@ use super::sockets::{Sockets, open_sockets};
 use super::tasks::{Starting, Tasks};
 use super::threads::{STOP_WITHIN, ThreadInputs, Threads, WorkerInbox};
 use super::{Next, Process};
-use crate::asking::Listeners;
-use crate::clock::unix_ms;
-use crate::cluster_policy::PolicyState;
+use crate::changes::asking::Listeners;
+use crate::changes::director_handle::Change;
 use crate::director::rebuild::{Remembered, first_host_policy};
 use crate::director::{
     ANYWHERE, Director, DirectorParts, PolicyDriver, Underlay, announcements, enter, foreign_prefixes, own_endpoints,
     own_host, publish, static_members,
 };
 use crate::director::{GateDriver, WaysIn, behind_gates, first_gates};
-use crate::director_handle::Change;
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::edge::EdgeState;
-use crate::errors::{device_error, internal, key_remedy, plumbing_error};
-use crate::fast_path::{self, Offloader};
 use crate::health::events::EventLog;
-use crate::host_facts::{host_addresses, plumbing_config};
 use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
-use crate::limits::Limits;
 use crate::membership::{IssuerTask, SavedMembership, Work};
-use crate::packet_path::PacketPath;
+use crate::process::clock::unix_ms;
+use crate::process::errors::{device_error, internal, key_remedy, plumbing_error};
 use crate::requests::{Api, Parts};
-use crate::settings::check_identities;
+use crate::state::cluster_policy::PolicyState;
+use crate::state::fast_path::{self, Offloader};
+use crate::state::host_facts::{host_addresses, plumbing_config};
+use crate::state::limits::Limits;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::check_identities;
 use crate::storage;
 use crate::storage::flows::FlowStore;
 use overlay_wire::HostId;
@@ -215,7 +215,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     let tasks =
         Tasks::start(process, &parts, &backend, Starting { director, issuer, boot_epoch, membership, service_flows })
             .await;
-    parts.events.info("started", None, format!("overlayd {} is up", crate::release::software()));
+    parts.events.info("started", None, format!("overlayd {} is up", crate::process::release::software()));
     notify(&[sd_notify::NotifyState::Ready]);
 
     let end = supervise(&mut process.signals, &parts, &change, left, &threads).await;
@@ -401,9 +401,9 @@ fn remembered_host_policy(
     }
     let (services, served) = saved_services(process, config, membership);
     let own = membership.and_then(SavedMembership::certificate);
-    let kind = crate::gossip_view::HostKind::of(own.as_ref().map(|own| &own.certificate));
+    let kind = crate::state::gossip_view::HostKind::of(own.as_ref().map(|own| &own.certificate));
     let gates =
-        (kind == crate::gossip_view::HostKind::Node).then(|| first_gates(config, &labels, kubernetes)).flatten();
+        (kind == crate::state::gossip_view::HostKind::Node).then(|| first_gates(config, &labels, kubernetes)).flatten();
     let remembered = Remembered { networks: ledger.networks(), labels, services, served, kind };
     let policy = first_host_policy(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered);
     // The plumbing finds the other ways, which stay closed to restricted pods until the director begins.

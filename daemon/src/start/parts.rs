@@ -16,21 +16,21 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::Process;
-use crate::clock::unix_now;
-use crate::cluster_policy::{ClusterPolicy, PolicyState};
-use crate::director_handle::{Change, DirectorHandle};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::{NameState, Upstreams};
 use crate::discovery::services::{self, Registry, ServiceState};
 use crate::edge::EdgeState;
-use crate::gossip_view::GossipView;
 use crate::health::events::EventLog;
-use crate::host_facts::{HostFacts, host_addresses};
 use crate::kubernetes::KubernetesState;
-use crate::limits::Limits;
 use crate::membership::{MembershipState, Work};
-use crate::packet_path::PacketPath;
+use crate::process::clock::unix_now;
 use crate::requests::Parts;
-use crate::settings::Settings;
+use crate::state::cluster_policy::{ClusterPolicy, PolicyState};
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::{HostFacts, host_addresses};
+use crate::state::limits::Limits;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 
 /// What has been opened or started before the parts are made.
 pub(super) struct Ingredients {

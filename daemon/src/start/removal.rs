@@ -10,9 +10,9 @@ use overlay_plumbing::{Plumber, PlumbingConfig};
 use overlay_wire::Mtu;
 
 use super::peek_layer;
-use crate::errors::internal;
-use crate::host_facts::plumbing_config;
-use crate::settings::load_text;
+use crate::process::errors::internal;
+use crate::state::host_facts::plumbing_config;
+use crate::state::settings::load_text;
 
 /// Removes links, routes, rules, tables and the device; whether there was anything. A configuration that cannot be used is in nobody's
 /// way: what is on the host is written down in the state directory.

@@ -3,7 +3,7 @@
 use overlay_control::ApiError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::errors::internal;
+use crate::process::errors::internal;
 
 /// The signals that mean something to the daemon, for its whole life.
 pub(crate) struct Signals {

@@ -11,8 +11,8 @@ use overlay_forwarder::underlay::{
 };
 use overlay_forwarder::worker::{RawSocket, ReceiveSockets, SendSockets};
 
-use crate::errors::{internal, socket_error};
-use crate::gossip_sockets::GossipSockets;
+use crate::net::gossip_sockets::GossipSockets;
+use crate::process::errors::{internal, socket_error};
 
 /// The underlay's sockets.
 pub(super) struct Sockets {

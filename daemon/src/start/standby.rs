@@ -23,12 +23,12 @@ use overlay_wire::Prefix;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{Backend, Caller, NoBatches};
-use crate::errors::{config_error, on_one_line};
 use crate::health::events::EventLog;
 use crate::membership::{SavedMembership, Store, found, host_name, identity_or_new, join, leave};
-use crate::settings::load_text;
+use crate::process::errors::{config_error, on_one_line};
 use crate::start::signals::{SignalAction, notify};
 use crate::start::{Next, Process};
+use crate::state::settings::load_text;
 
 /// How often the watchdog is fed.
 const WATCHDOG_EVERY: Duration = Duration::from_secs(1);
@@ -160,7 +160,7 @@ impl Standby {
         }
         *text = now;
         // The log is that of the whole process: who starts as a member sets no level.
-        crate::logging::set_level(new.log.level);
+        crate::process::logging::set_level(new.log.level);
         Ok((old, new))
     }
 
@@ -202,7 +202,7 @@ impl Standby {
     fn version(&self) -> VersionInfo {
         VersionInfo {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            commit: crate::release::commit(),
+            commit: crate::process::release::commit(),
             protocol: PROTOCOL_VERSION,
             pid: std::process::id(),
             started: self.started.into(),

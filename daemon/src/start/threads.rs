@@ -15,9 +15,9 @@ use overlay_forwarder::wireguard::Keys;
 use overlay_forwarder::worker::{Worker, WorkerParts};
 
 use super::sockets::Sockets;
-use crate::errors::internal;
-use crate::packet_path::PacketPath;
+use crate::process::errors::internal;
 use crate::requests::Parts;
+use crate::state::packet_path::PacketPath;
 use crate::storage::flows::{FlowSaver, FlowStore, SaverParts};
 
 /// How long stopping waits for the handshake thread to accept the message, and for the plumbing to settle.

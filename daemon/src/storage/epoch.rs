@@ -5,7 +5,7 @@ use std::path::Path;
 use overlay_control::{ApiError, Code};
 
 use super::directory::{StateDir, StateError};
-use crate::clock::EARLIEST_UNIX;
+use crate::process::clock::EARLIEST_UNIX;
 
 /// The state file's name and the version of its one line.
 const FILE: &str = "boot-epoch";

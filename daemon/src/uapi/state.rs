@@ -19,12 +19,12 @@ use zeroize::Zeroizing;
 use super::plan::{Fixed, Plan, Present, Refusal, plan};
 use super::request::{Secret, Set};
 use super::show::{Device, Preshared, Shown};
-use crate::gossip_view::GossipView;
+use crate::changes::layer_editor::LayerEditor;
 use crate::health::events::EventLog;
-use crate::host_facts::HostFacts;
-use crate::layer_editor::LayerEditor;
-use crate::peer_table::PeerTable;
-use crate::settings::Settings;
+use crate::state::gossip_view::GossipView;
+use crate::state::host_facts::HostFacts;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::Settings;
 
 /// Where preshared keys are kept, below the state directory.
 const SECRETS: &str = "uapi";

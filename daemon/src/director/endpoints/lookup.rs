@@ -13,9 +13,9 @@ use overlay_forwarder::peers::PeerKind;
 use tokio::sync::{Notify, mpsc};
 
 use crate::director::{Director, static_members};
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
 
 /// Questions under way at most.
 const AT_ONCE: usize = 8;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use overlay_forwarder::shared::Shared;
 use overlay_plumbing::PlumbingHandle;
 
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
 
 /// The containers of internal networks.
 #[derive(Debug, Clone)]

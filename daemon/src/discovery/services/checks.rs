@@ -16,10 +16,10 @@ use super::flow_file::Saving;
 use super::places::Places;
 use super::{ServiceFlowFile, flow_log, probe};
 use crate::discovery::services::ServiceState;
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
-use crate::problem_board::{ProblemBoard, Reporter, first_names};
-use crate::settings::Settings;
+use crate::health::problem_board::{ProblemBoard, Reporter, first_names};
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
+use crate::state::settings::Settings;
 
 /// How often results are kept on disk.
 const SAVE_EVERY: Duration = Duration::from_secs(2);

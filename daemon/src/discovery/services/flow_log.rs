@@ -11,8 +11,8 @@ use overlay_dataplane::service::{EndedFlow, Frontend};
 use overlay_routing::identities::Identities;
 use serde::Serialize;
 
-use crate::gossip_view::GossipView;
-use crate::packet_path::PacketPath;
+use crate::state::gossip_view::GossipView;
+use crate::state::packet_path::PacketPath;
 
 /// The most lines in a second; how many more there were is told in a line of its own.
 const MAX_LINES_PER_SECOND: usize = 1000;

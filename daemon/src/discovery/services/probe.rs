@@ -50,7 +50,7 @@ async fn get(url: &str) -> Result<(Health, String), String> {
     let (host, port) = (url.host().unwrap_or_default(), url.port_u16().unwrap_or(80));
     let name = host.trim_matches(['[', ']']).to_owned();
     let failed = |error: std::io::Error| format!("{name}:{port}: {error}");
-    let addresses = crate::host_names::lookup(&name, port).await.map_err(failed)?;
+    let addresses = crate::net::host_names::lookup(&name, port).await.map_err(failed)?;
     let stream = TcpStream::connect(addresses.as_slice()).await.map_err(failed)?;
     let opened = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = opened.map_err(|error| error.to_string())?;

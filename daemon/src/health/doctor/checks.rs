@@ -10,7 +10,7 @@ use overlay_plumbing::interfaces::tunnels_in_the_way;
 use super::asked;
 use super::facts::{Facts, Inputs, Machine};
 use super::remedy::Action;
-use crate::clock::EARLIEST_UNIX;
+use crate::process::clock::EARLIEST_UNIX;
 
 /// Clocks further apart than this make certificates and logs hard to judge, in seconds.
 const CLOCK_TOLERANCE: i64 = 60;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::asked::{PeerFindings, Sizes};
 use super::networkd::Networkd;
-use crate::clock::unix_now;
+use crate::process::clock::unix_now;
 
 /// What the daemon knows and a look at the host cannot tell.
 #[derive(Debug, Clone, Default)]

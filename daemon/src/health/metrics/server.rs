@@ -1,6 +1,6 @@
 //! The HTTP server of the page: one path, one method, one request per connection, bounded in size, number and time.
 //!
-//! Only requests that name this host by an address or as `localhost` are served ([`crate::host_header`]). The connection is driven by `hyper` itself, because the server that comes with `axum` lets
+//! Only requests that name this host by an address or as `localhost` are served ([`crate::net::host_header`]). The connection is driven by `hyper` itself, because the server that comes with `axum` lets
 //! nobody bound a request's head or its time.
 
 use std::future::Future;
@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::page::CONTENT_TYPE;
-use crate::host_header::{RequestedHost, who_is_asked};
+use crate::net::host_header::{RequestedHost, who_is_asked};
 
 /// Where the page is.
 const PATH: &str = "/metrics";

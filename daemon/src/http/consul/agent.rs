@@ -21,7 +21,7 @@ use super::super::HttpState;
 use super::super::asked::{Pairs, Question};
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
-use crate::director_handle::Change;
+use crate::changes::director_handle::Change;
 use crate::discovery::services::{RegistryError, UnnamedChecks};
 
 type Answer = Result<Response, Refusal>;

@@ -14,7 +14,7 @@ use super::super::HttpState;
 use super::super::asked::Pairs;
 use super::super::guest::By;
 use super::super::refusal::Refusal;
-use crate::director_handle::Change;
+use crate::changes::director_handle::Change;
 use crate::discovery::services::RegistryError;
 
 type Answer = Result<Response, Refusal>;

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::IssuerTask;
 use super::refusals::{refused, retired};
-use crate::director_handle::MembershipChange;
+use crate::changes::director_handle::MembershipChange;
 
 impl IssuerTask {
     /// Asks gossip what members hold. Everything that the director was told before is in force by then.

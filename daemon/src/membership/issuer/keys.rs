@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 
 use super::refusals::{export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused};
 use super::{IssuerTask, Unrenewed, done, not_committed};
-use crate::asking::{MemberAnswer, Question};
-use crate::clock::unix_now;
-use crate::director_handle::{Change, MembershipChange};
+use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::director_handle::{Change, MembershipChange};
+use crate::process::clock::unix_now;
 
 /// How often another issuer is asked whether it is there, and how long each answer may take.
 const ROLL_CALL: (u32, Duration) = (3, Duration::from_secs(1));

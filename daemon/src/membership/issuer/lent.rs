@@ -18,10 +18,10 @@ use rand_core::{OsRng, RngCore};
 
 use super::IssuerTask;
 use super::refusals::refused;
-use crate::clock::unix_now;
-use crate::director_handle::MembershipChange;
+use crate::changes::director_handle::MembershipChange;
 use crate::membership::custody::{self, node_refused, not_lent};
 use crate::membership::loan::Loan;
+use crate::process::clock::unix_now;
 
 /// How often a Node may get a new identity, and in how many seconds. Each time costs a revocation, which is kept for ever.
 const REPLACEMENTS: (usize, u64) = (5, 24 * 3600);

@@ -16,8 +16,8 @@ use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
 use super::{Standby, authority_in_the_way, clear_host, leaves_services, refuse_overlap};
-use crate::clock::unix_now;
 use crate::membership::{Bytes, SavedMembership, SavedPeer, custody, identity_or_new, is_refusal, join, leave};
+use crate::process::clock::unix_now;
 
 /// The name in a node's JOIN. Its token decides the real one.
 const ANY_NAME: &str = "node";
@@ -144,7 +144,7 @@ impl Standby {
     }
 
     fn check_alone(&self, text: &str) -> Result<Config, ApiError> {
-        crate::settings::load_text(text, &self.config_path, None)
+        crate::state::settings::load_text(text, &self.config_path, None)
     }
 }
 

@@ -13,7 +13,7 @@ use overlay_dataplane::{Conntrack, SavedWhile};
 
 use super::FlowStore;
 use crate::health::events::EventLog;
-use crate::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_board::{ProblemBoard, Reporter};
 
 /// How often flows are saved. Those opened since are lost by a kill, so it is short; a table of usual size takes a few
 /// milliseconds.

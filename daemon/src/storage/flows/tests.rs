@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::health::events::EventLog;
-use crate::problem_board::{ProblemBoard, Reporter};
+use crate::health::problem_board::{ProblemBoard, Reporter};
 
 const HOST: HostId = HostId([7; 16]);
 

@@ -11,9 +11,9 @@ use overlay_wire::gossip::{Labels, Record, TraceAnswer, TracedPacket};
 use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::asking::{MemberAnswer, Question};
-use crate::cluster_policy::PolicyChange;
-use crate::errors::ended;
+use crate::changes::asking::{MemberAnswer, Question};
+use crate::process::errors::ended;
+use crate::state::cluster_policy::PolicyChange;
 
 /// What the API asks of the director, the one task that may change things.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use overlay_routing::gossip::GossipEvent;
 use overlay_wire::HostId;
 use tokio::sync::mpsc;
 
-use crate::clock::unix_ms;
+use crate::process::clock::unix_ms;
 
 /// What members are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use overlay_wire::membership::PolicyStatus;
 use overlay_wire::policy::PolicySet;
 use tokio::sync::oneshot;
 
-use crate::clock::unix_now;
-use crate::settings::Settings;
+use crate::process::clock::unix_now;
+use crate::state::settings::Settings;
 
 /// What each host made of the newest policies, and when that was heard first.
 pub(crate) type PolicyStatuses = BTreeMap<HostId, (PolicyStatus, Instant)>;

@@ -21,10 +21,10 @@ use overlay_control::client::last_failure;
 use overlay_control::{ApiError, Code};
 
 use crate::control_socket::{Access, Server};
-use crate::errors::{config_error, internal};
 use crate::health::events::EventLog;
 use crate::membership::Store;
-use crate::settings::{check_identities, load_text};
+use crate::process::errors::{config_error, internal};
+use crate::state::settings::{check_identities, load_text};
 use crate::storage::StateDir;
 use signals::Signals;
 
@@ -82,7 +82,7 @@ pub fn run(config_path: &Path) -> Result<(), ApiError> {
         // The failure of a second daemon says nothing about the one that listens there.
         if UnixStream::connect(&socket).is_err() {
             // The journal has the error in any case.
-            let _ = last_failure::store(&socket, &crate::errors::on_one_line(error));
+            let _ = last_failure::store(&socket, &crate::process::errors::on_one_line(error));
         }
     })
 }
@@ -93,7 +93,7 @@ fn load_and_serve(config_path: &Path) -> Result<(), ApiError> {
     // Before anything is made: a broken configuration leaves no directory behind.
     let layer = if state_dir.exists() { peek_layer(&state_dir)? } else { None };
     let config = load_text(&text, config_path, layer.as_ref())?;
-    crate::logging::start(config.log.level);
+    crate::process::logging::start(config.log.level);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

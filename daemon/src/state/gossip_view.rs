@@ -16,7 +16,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
 
-use crate::peer_table::PeerTable;
+use crate::state::peer_table::PeerTable;
 
 /// What gossip last reported.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use overlay_config::{Config, MembershipLayer};
 use overlay_control::{ApiError, Code};
 use parking_lot::Mutex;
 
-use crate::errors::config_error;
+use crate::process::errors::config_error;
 
 /// Checks a configuration text over a membership.
 ///

@@ -42,25 +42,25 @@ use overlay_routing::identity::IdentityPublic;
 use overlay_wire::HostId;
 use tokio::sync::mpsc;
 
-use crate::asking::{Listeners, MemberAnswer, Question};
-use crate::clock::unix_ms;
-use crate::cluster_policy::ClusterPolicy;
+use crate::changes::asking::{Listeners, MemberAnswer, Question};
+use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::director::rebuild::{Known, MemberInput, rebuild};
-use crate::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
-use crate::gossip_sockets::GossipSockets;
-use crate::gossip_view::{GossipView, HostKind, View, announced_in_use};
 use crate::health::events::EventLog;
-use crate::host_facts::HostFacts;
+use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::kubernetes::KubernetesState;
-use crate::limits::Limits;
 use crate::membership::{MembershipState, SavedMembership, Work};
-use crate::packet_path::PacketPath;
-use crate::peer_table::PeerTable;
-use crate::problem_board::{ProblemBoard, Reporter};
-use crate::settings::{Settings, check_identities};
+use crate::net::gossip_sockets::GossipSockets;
+use crate::process::clock::unix_ms;
+use crate::state::cluster_policy::ClusterPolicy;
+use crate::state::gossip_view::{GossipView, HostKind, View, announced_in_use};
+use crate::state::host_facts::HostFacts;
+use crate::state::limits::Limits;
+use crate::state::packet_path::PacketPath;
+use crate::state::peer_table::PeerTable;
+use crate::state::settings::{Settings, check_identities};
 use path_mtus::PathMtus;
 use path_probes::PathProbes;
 
@@ -672,7 +672,7 @@ impl Director {
         self.endpoints = endpoints;
         self.parts.gossip_view.own_endpoints.store(Arc::new(self.endpoints.clone()));
         if next.log.level != old.log.level {
-            crate::logging::set_level(next.log.level);
+            crate::process::logging::set_level(next.log.level);
         }
         if let Err(error) = self.parts.service_state.registry.apply(
             &next.services,

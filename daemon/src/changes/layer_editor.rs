@@ -6,9 +6,9 @@ use overlay_config::{Config, Layer, Problems};
 use overlay_control::{ApiError, Code};
 use tokio::sync::oneshot;
 
-use crate::director_handle::{Change, DirectorHandle};
-use crate::errors::ended;
-use crate::settings::Settings;
+use crate::changes::director_handle::{Change, DirectorHandle};
+use crate::process::errors::ended;
+use crate::state::settings::Settings;
 
 /// Edits the command line's layer.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::worker::Workers;
 
-use crate::fast_path::Offloader;
+use crate::state::fast_path::Offloader;
 
 /// The handles to the threads that carry packets, and to their tables.
 #[derive(Debug)]

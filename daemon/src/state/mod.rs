@@ -1,0 +1,10 @@
+//! The state that the tasks of a member share.
+
+pub(crate) mod cluster_policy;
+pub(crate) mod fast_path;
+pub mod gossip_view;
+pub mod host_facts;
+pub mod limits;
+pub mod packet_path;
+pub mod peer_table;
+pub mod settings;
