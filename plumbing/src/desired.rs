@@ -9,8 +9,8 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::protected::ProtectedNetworks;
-use super::{LearnedRoutes, PlumbingConfig};
+use crate::protected::ProtectedNetworks;
+use crate::{LearnedRoutes, PlumbingConfig};
 
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,7 +10,7 @@ use overlay_control::api::EndpointRequest;
 use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use super::PlumbingError;
+use crate::PlumbingError;
 
 /// The IPv6 gateway of every container: an address of the host end of its own veth.
 pub const GATEWAY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));

@@ -13,8 +13,8 @@ use std::fmt;
 
 use overlay_formats::ruleset::{self, Chain, Table};
 
-use super::error::problem;
-use super::{PlumbingError, nft};
+use crate::error::problem;
+use crate::{PlumbingError, nft};
 
 /// Comment of the rules that `doctor --fix` adds.
 pub const COMMENT: &str = "overlayd";

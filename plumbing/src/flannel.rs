@@ -50,9 +50,10 @@ mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
 
+    use crate::LearnedRoutes;
     use crate::desired::{self, Target};
+    use crate::tables::guard;
     use crate::tests::config;
-    use crate::{LearnedRoutes, guard};
 
     fn moving(unmoved: &[&str]) -> LearnedRoutes {
         let unmoved = unmoved.iter().map(|text| text.parse().unwrap()).collect();

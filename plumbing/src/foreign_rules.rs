@@ -8,10 +8,10 @@ use overlay_wire::Prefix;
 use rtnetlink::packet_route::route::{RouteHeader, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags};
 
-use super::desired::{Family, Mark, uses};
-use super::error::problem;
-use super::netlink::{Kernel, KernelRule, LOCAL_TABLE};
-use super::{PlumbingConfig, PlumbingError};
+use crate::desired::{Family, Mark, uses};
+use crate::error::problem;
+use crate::netlink::{Kernel, KernelRule, LOCAL_TABLE};
+use crate::{PlumbingConfig, PlumbingError};
 
 /// The code of the problems.
 pub const RULE_CONFLICT: &str = "RULE_CONFLICT";

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::netlink::{Kernel, KernelAddress, Link, Reached};
-use super::{PlumbingError, flannel};
+use crate::netlink::{Kernel, KernelAddress, Link, Reached};
+use crate::{PlumbingError, flannel};
 
 /// A network, or one address, of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 
 use rtnetlink::packet_route::link::InfoKind;
 
-use super::PlumbingError;
-use super::netlink::{Kernel, Link};
+use crate::PlumbingError;
+use crate::netlink::{Kernel, Link};
 
 /// A tunnel protocol of the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

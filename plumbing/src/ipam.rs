@@ -17,8 +17,8 @@ use overlay_control::api::IpamUsage;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 
-use super::PlumbingError;
-pub use super::holder::{Counts, Holder, Shortage};
+use crate::PlumbingError;
+pub use crate::holder::{Counts, Holder, Shortage};
 
 /// Addresses at the start of every prefix that containers never get: network, host, service, spare.
 pub const RESERVED: u128 = 4;

@@ -20,8 +20,8 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde::{Deserialize, Serialize};
 
-use super::PlumbingError;
-use super::ipam::Holder;
+use crate::PlumbingError;
+use crate::ipam::Holder;
 
 /// Version of the lease files.
 pub const VERSION: u32 = 1;

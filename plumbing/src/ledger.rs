@@ -13,8 +13,8 @@ use overlay_wire::gossip::networks::{MAX_NETWORKS, is_network_name};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions, NetworksBody};
 use serde::{Deserialize, Serialize};
 
-use super::PlumbingError;
-use super::lease::write_durably;
+use crate::PlumbingError;
+use crate::lease::write_durably;
 
 /// Version of the file.
 const VERSION: u32 = 1;

@@ -7,19 +7,14 @@
 
 #![deny(unsafe_code)]
 
-pub mod bridge_guard;
 pub mod desired;
-pub mod edge;
 pub mod endpoint;
 mod error;
-pub mod external_ports;
 pub mod firewall;
 mod flannel;
 pub mod foreign_rules;
-pub mod guard;
 mod holder;
 pub mod host_networks;
-pub mod host_policy;
 pub mod interfaces;
 pub mod ipam;
 pub mod kube_proxy;
@@ -30,9 +25,6 @@ pub mod names;
 mod netfilter;
 mod netlink;
 pub mod nft;
-mod nft_elements;
-mod nft_parts;
-pub mod nft_script;
 mod other_bridges;
 mod plumber;
 pub mod ports;
@@ -40,8 +32,8 @@ pub mod protected;
 pub mod reservations;
 pub mod resident;
 mod service;
-pub mod shortcut;
 pub mod sysctl;
+pub mod tables;
 pub mod uplinks;
 mod watch;
 
@@ -126,7 +118,7 @@ pub struct PlumbingConfig {
     pub nft_table: String,
     /// Masquerade of own prefixes towards the outside.
     pub masquerade: Masquerade,
-    /// Whether containers' packets to and from the overlay skip the host's IP stack, see [`shortcut`].
+    /// Whether containers' packets to and from the overlay skip the host's IP stack, see [`tables::shortcut`].
     pub shortcut: bool,
     /// Tracking of our own underlay datagrams while no other firewall needs it.
     pub underlay_tracking: UnderlayTracking,
@@ -152,9 +144,9 @@ pub struct LearnedRoutes {
     /// The ranges among them that this host translates for other hosts too, as a gateway of a Kubernetes cluster.
     pub translated: Vec<Prefix>,
     /// What edge addresses need; `None` if the cluster has none.
-    pub edge: Option<Arc<edge::EdgeRules>>,
+    pub edge: Option<Arc<tables::edge::EdgeRules>>,
     /// The ways from outside into services; `None` on a host that is not a node and has no public addresses.
-    pub external_ports: Option<Arc<external_ports::ExternalPorts>>,
+    pub external_ports: Option<Arc<tables::external_ports::ExternalPorts>>,
     /// While a Kubernetes cluster moves over from flannel, the parts of the pool that are still flannel's.
     pub unmoved: Option<Vec<Prefix>>,
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use overlay_wire::gossip::names::is_label;
 use serde::{Deserialize, Serialize};
 
-use super::PlumbingError;
-use super::lease::write_durably;
+use crate::PlumbingError;
+use crate::lease::write_durably;
 
 /// Version of the file.
 const VERSION: u32 = 1;

@@ -1,6 +1,6 @@
 //! The kernel's links, addresses, rules and routes, read and changed over rtnetlink.
 //!
-//! Only this file speaks netlink messages; the rest of the module deals in the values of [`super::desired`]. Requests that
+//! Only this file speaks netlink messages; the rest of the module deals in the values of [`crate::desired`]. Requests that
 //! find their work already done (an address that exists, a route that is gone) succeed.
 
 mod listing;
@@ -23,8 +23,8 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
-use super::error::{PlumbingError, errno};
+use crate::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
+use crate::error::{PlumbingError, errno};
 
 /// Metric of our IPv6 routes: the kernel's own default, written out so that a dump compares equal.
 const IPV6_METRIC: u32 = 1024;

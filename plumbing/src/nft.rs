@@ -1,5 +1,9 @@
 //! Runs `nft`: installs our tables, compares them with the kernel's, and has the pieces of script that several tables share.
 
+pub(crate) mod elements;
+pub(crate) mod parts;
+pub mod script;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -10,10 +14,10 @@ use std::process::{Command, Output, Stdio};
 use overlay_wire::Prefix;
 use parking_lot::Mutex;
 
-use super::desired::Attachment;
-use super::netfilter::{ACK, REQUEST, ask, connect, find, message};
-use super::nft_script::Script;
-use super::{PlumbingError, nft_elements, nft_parts};
+use crate::PlumbingError;
+use crate::desired::Attachment;
+use crate::netfilter::{ACK, REQUEST, ask, connect, find, message};
+use crate::nft::script::Script;
 
 /// What arrived from a container of another engine on this host, as from those on Docker's own networks.
 pub(super) const FROM_OTHERS: &str = "meta iifkind @heard iifname != @unheard";
@@ -206,7 +210,7 @@ impl Installation {
     /// Puts only the difference to another script in force, where the tables are taken to be as installed; whether that was possible.
     fn patch(&self, script: &Script, verification: Verification) -> Result<bool, PlumbingError> {
         let before = self.installed.as_ref().filter(|_| verification == Verification::Skip);
-        let difference = if self.changes_parts { nft_parts::difference } else { nft_elements::difference };
+        let difference = if self.changes_parts { parts::difference } else { elements::difference };
         let excerpts = before.map(|before| before.script.excerpts(script));
         let Some(changes) = excerpts.and_then(|[old, new]| difference(&old, &new)) else {
             return Ok(false);

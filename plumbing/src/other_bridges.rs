@@ -4,9 +4,9 @@
 //! address as its source. That tells its replies from all others, and a mark routes them straight to the container's link. The host
 //! policy decides, as for any port of this host.
 
-use super::PlumbingConfig;
-use super::desired::{Mark, service_addresses};
-use super::nft::{FROM_OTHERS, TO_OTHERS};
+use crate::PlumbingConfig;
+use crate::desired::{Mark, service_addresses};
+use crate::nft::{FROM_OTHERS, TO_OTHERS};
 use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
 
 /// Lines for the guard.

@@ -50,7 +50,6 @@ use self::routing::Routing;
 use self::settings::Settings;
 use self::shortcut::Shortcut;
 use crate::desired::Attachment;
-use crate::edge::EdgeRules;
 use crate::interfaces::{Interface, tunnels_in_the_way};
 use crate::ipam::Holder;
 use crate::lease::{Lease, OwnLabels};
@@ -58,6 +57,7 @@ use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::resident::Residents;
+use crate::tables::edge::EdgeRules;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
 /// The host plumbing of one daemon, in the network namespace of the thread that made it.

@@ -21,9 +21,9 @@ use overlay_control::api::{PortProtocol, PortSelector, PublishRequest, Published
 use overlay_dataplane::{Opening, Published};
 use serde::{Deserialize, Serialize};
 
-use super::desired::{Attachment, service_addresses};
-use super::lease::write_durably;
-use super::{PlumbingConfig, PlumbingError};
+use crate::desired::{Attachment, service_addresses};
+use crate::lease::write_durably;
+use crate::{PlumbingConfig, PlumbingError};
 
 /// Version of the file.
 const VERSION: u32 = 1;
@@ -266,8 +266,8 @@ pub fn host_address(request: &PublishRequest) -> Result<Option<IpAddr>, Plumbing
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::config;
     use super::*;
+    use crate::tests::config;
 
     pub(super) fn publication(
         host_ip: Option<&str>,

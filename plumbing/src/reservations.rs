@@ -12,9 +12,9 @@ use std::time::SystemTime;
 use overlay_control::api::HeldAddress;
 use serde::{Deserialize, Serialize};
 
-use super::PlumbingError;
-use super::ipam::Holder;
-use super::lease::{COOLDOWN, unix, write_durably};
+use crate::PlumbingError;
+use crate::ipam::Holder;
+use crate::lease::{COOLDOWN, unix, write_durably};
 
 /// Version of the files.
 const VERSION: u32 = 1;

@@ -19,13 +19,13 @@ use overlay_wire::gossip::names::ContainerNames;
 use tokio::sync::{mpsc, oneshot, watch as watched};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use super::edge::EdgeRules;
-use super::lease::{Lease, OwnLabels};
-use super::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
-use super::protected::ProtectedNetworks;
-use super::resident::Residents;
-use super::watch::{self, Change};
-use super::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
+use crate::lease::{Lease, OwnLabels};
+use crate::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
+use crate::protected::ProtectedNetworks;
+use crate::resident::Residents;
+use crate::tables::edge::EdgeRules;
+use crate::watch::{self, Change};
+use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
 
 /// How often everything is checked without a cause.
 const FULL_CHECK: Duration = Duration::from_secs(30);

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use overlay_control::api::Problem;
 use serde::{Deserialize, Serialize};
 
-use super::desired::{Family, uses};
-use super::error::problem;
-use super::lease::write_durably;
-use super::{PlumbingConfig, PlumbingError};
+use crate::desired::{Family, uses};
+use crate::error::problem;
+use crate::lease::write_durably;
+use crate::{PlumbingConfig, PlumbingError};
 
 /// The version of the file of old values.
 const VERSION: u32 = 1;
@@ -228,8 +228,8 @@ fn not_set(key: &str, value: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::config;
     use super::*;
+    use crate::tests::config;
 
     fn tree(values: &[(&str, &str)]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();

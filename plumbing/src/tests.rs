@@ -8,8 +8,8 @@ mod namespaces;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::desired::Attachment;
 use super::*;
+use crate::desired::Attachment;
 pub(crate) use host::config;
 
 #[test]

@@ -18,10 +18,10 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::InfoKind;
 use tokio::sync::Notify;
 
-use super::interfaces::Interface;
-use super::netlink::{Kernel, KernelAddress, Link};
-use super::watch::{NewLinks, Watching, concerns_uplinks, follow_kernel};
-use super::{PlumbingConfig, PlumbingError};
+use crate::interfaces::Interface;
+use crate::netlink::{Kernel, KernelAddress, Link};
+use crate::watch::{NewLinks, Watching, concerns_uplinks, follow_kernel};
+use crate::{PlumbingConfig, PlumbingError};
 
 /// What must not be taken for an address of the underlay.
 #[derive(Debug, Clone)]

@@ -19,7 +19,8 @@ use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::{mpsc, watch};
 
 pub(crate) use self::new_links::NewLinks;
-use super::{PlumbingConfig, PlumbingError, Tables, edge, external_ports, host_policy, nft, ports};
+use crate::tables::{edge, external_ports, host_policy};
+use crate::{PlumbingConfig, PlumbingError, Tables, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
 const NFNLGRP_NFTABLES: u32 = 7;

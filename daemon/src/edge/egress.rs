@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use overlay_control::api::EgressInfo;
 use overlay_dataplane::egress::{EgressTable, Gateway, WayOut, address_for};
-use overlay_plumbing::edge::Translation;
 use overlay_plumbing::lease::OwnLabels;
+use overlay_plumbing::tables::edge::Translation;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
 use overlay_wire::gossip::Labels;
 use overlay_wire::kubernetes::Cluster;

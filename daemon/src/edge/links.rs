@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_forwarder::neighbours::Interface;
 use overlay_forwarder::underlay::route::{Whereabouts, whereabouts};
-use overlay_plumbing::edge::destinations_in_use;
+use overlay_plumbing::tables::edge::destinations_in_use;
 
 /// How long an address is surplus before it is handed over. Hosts that have just come may go again.
 const SETTLE: Duration = Duration::from_secs(5);

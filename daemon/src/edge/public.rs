@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_dataplane::Opening;
 use overlay_dataplane::service::{Backend, Clients, Frontend, FrontendState, ServiceTable};
-use overlay_plumbing::external_ports::{Destination, Entrance};
+use overlay_plumbing::tables::external_ports::{Destination, Entrance};
 use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_plumbing::desired::Family;
-use overlay_plumbing::external_ports::{Destination, Entrance};
+use overlay_plumbing::tables::external_ports::{Destination, Entrance};
 use overlay_services::kubernetes::{Share, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{External, Port, ServiceProtocol};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_dataplane::service::{
     Algorithm, Backend, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts, Unlisted,
 };
-use overlay_plumbing::external_ports::{Destination, Entrance, ExternalPorts};
+use overlay_plumbing::tables::external_ports::{Destination, Entrance, ExternalPorts};
 use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};

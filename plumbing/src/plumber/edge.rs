@@ -8,10 +8,10 @@ use rtnetlink::packet_route::link::InfoKind;
 
 use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
-use crate::edge::{self, EdgeRules};
 use crate::netlink::Link;
 use crate::nft::Installation;
 use crate::ports::{Flow, forget_of_any_protocol};
+use crate::tables::edge::{self, EdgeRules};
 
 /// The rules for edge addresses and their nft table.
 #[derive(Debug)]

@@ -8,9 +8,9 @@ use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
-use crate::external_ports::{self, ExternalPorts};
 use crate::nft::Installation;
 use crate::ports::{Flow, forget};
+use crate::tables::external_ports::{self, ExternalPorts};
 
 /// The external ports and their nft table.
 #[derive(Debug)]

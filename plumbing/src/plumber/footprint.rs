@@ -15,7 +15,8 @@ use crate::desired::Family;
 use crate::lease::write_durably;
 use crate::netlink::{Kernel, Link};
 use crate::sysctl::Sysctl;
-use crate::{PlumbingConfig, PlumbingError, TeardownErrors, external_ports, host_policy, nft, ports, shortcut};
+use crate::tables::{external_ports, host_policy, shortcut};
+use crate::{PlumbingConfig, PlumbingError, TeardownErrors, nft, ports};
 
 /// Version of the file.
 const VERSION: u32 = 1;
@@ -57,7 +58,7 @@ impl Footprint {
                 table("netdev", &shortcut::table(config)),
                 table("inet", &ports::table::table(config)),
                 table("inet", &external_ports::table(config)),
-                table("inet", &crate::edge::table(config)),
+                table("inet", &crate::tables::edge::table(config)),
             ],
         }
     }

@@ -12,9 +12,10 @@ use overlay_wire::Prefix;
 use super::outcome::{Reconciled, Scope};
 use crate::desired::Attachment;
 use crate::lease::Lease;
+use crate::nft::script::Script;
 use crate::nft::{Installation, Verification};
-use crate::nft_script::Script;
-use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking, bridge_guard, guard, host_policy};
+use crate::tables::{bridge_guard, guard, host_policy};
+use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking};
 
 /// The guard, the bridge guard and the host policy.
 #[derive(Debug)]

@@ -15,9 +15,10 @@ use crate::desired::Attachment;
 use crate::error::problem;
 use crate::lease::Journal;
 use crate::netlink::Kernel;
+use crate::nft::script::Script;
 use crate::nft::{Installation, Verification};
-use crate::nft_script::Script;
-use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall, shortcut};
+use crate::tables::shortcut;
+use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, firewall};
 
 /// How long after a restart the last run's table stays. Replacing it sends some packets to the workers, which are not ready for
 /// them until the peers know the new daemon.

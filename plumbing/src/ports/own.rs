@@ -11,9 +11,9 @@ use std::os::fd::AsFd;
 
 use socket2::SockRef;
 
-use super::super::PlumbingConfig;
-use super::super::nft::line;
 use super::table::{NAMES_PORT, OwnServer, table};
+use crate::PlumbingConfig;
+use crate::nft::line;
 
 /// Marks a socket as one of this daemon, before packets are led to it.
 ///
@@ -71,10 +71,10 @@ mod tests {
 
     use overlay_control::api::PortProtocol;
 
-    use super::super::super::nft;
-    use super::super::super::tests::host::on_host;
     use super::super::table::NAMES_PORT;
     use super::*;
+    use crate::nft;
+    use crate::tests::host::on_host;
 
     /// Whether a datagram and a connection reach whoever listens there.
     fn reach(udp: &UdpSocket, tcp: &TcpListener) -> (bool, bool) {

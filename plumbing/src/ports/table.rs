@@ -24,9 +24,9 @@ use overlay_control::api::{PortProtocol, PublishedPort};
 use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
 use overlay_wire::Prefix;
 
-use super::super::PlumbingConfig;
-use super::super::desired::service_addresses;
-use super::super::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
+use crate::PlumbingConfig;
+use crate::desired::service_addresses;
+use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 
 /// The name of the table. A hyphen is in no configured name, so it is nobody else's.
 #[must_use]
@@ -236,10 +236,10 @@ fn entrances(text: &mut String, config: &PlumbingConfig) {
 mod tests {
     use std::path::Path;
 
-    use super::super::super::nft;
-    use super::super::super::tests::config;
     use super::super::tests::publication;
     use super::*;
+    use crate::nft;
+    use crate::tests::config;
 
     #[test]
     fn each_port_is_one_line_with_its_owner() {

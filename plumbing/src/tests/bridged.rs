@@ -6,8 +6,8 @@ use overlay_wire::neighbour::Mac;
 
 use super::host::{on_host, run, sh};
 use super::namespaces::Namespace;
-use crate::edge::{EdgeRules, script};
 use crate::nft;
+use crate::tables::edge::{EdgeRules, script};
 
 #[test]
 fn machine_behind_a_bridge_reaches_an_edge_address_that_another_host_announces() {

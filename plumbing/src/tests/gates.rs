@@ -18,10 +18,10 @@ use overlay_wire::kubernetes::policy::{
 use super::host::{on_host, sh};
 use super::namespaces::{Bounce, Namespace, attach};
 use super::*;
-use crate::external_ports::{Destination, Entrance, ExternalPorts};
 use crate::plumber::Scope;
 use crate::ports::own;
 use crate::ports::table::OwnServer;
+use crate::tables::external_ports::{Destination, Entrance, ExternalPorts};
 
 const NODE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 const HOST: [&str; 2] = ["10.42.1.1", "fd42:0:0:1::1"];

@@ -12,14 +12,14 @@ use overlay_control::api::{EndpointRequest, PortProtocol, PublishRequest};
 use overlay_dataplane::HostPolicy;
 use overlay_netns_harness::timing::within;
 
-use super::super::lease::Lease;
-use super::super::netlink::Kernel;
-use super::super::plumber::Scope;
-use super::super::plumber::footprint::Footprint;
-use super::super::ports::own;
-use super::super::ports::table::OwnServer;
 use super::host::{on_host, run, sh};
 use super::*;
+use crate::lease::Lease;
+use crate::netlink::Kernel;
+use crate::plumber::Scope;
+use crate::plumber::footprint::Footprint;
+use crate::ports::own;
+use crate::ports::table::OwnServer;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use crate::nft_script::common_ends;
+use crate::nft::script::common_ends;
 
 /// The commands that turn the tables of one script into those of another; `None` where more than elements differ.
-pub(super) fn difference(old: &str, new: &str) -> Option<String> {
+pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
     let mut text = String::new();
     let mut table = "";
     let (mut old_lines, mut new_lines) = (old.lines(), new.lines());
@@ -29,7 +29,7 @@ pub(super) fn difference(old: &str, new: &str) -> Option<String> {
 }
 
 /// Writes how the set of one line becomes that of another; `None` where more than elements differ, or the set has flags.
-pub(super) fn change_set(text: &mut String, table: &str, before: &str, after: &str) -> Option<()> {
+pub(crate) fn change_set(text: &mut String, table: &str, before: &str, after: &str) -> Option<()> {
     let (had, wanted) = (Set::parse(before)?, Set::parse(after)?);
     if (had.name, had.kind) != (wanted.name, wanted.kind) || had.kind.contains("flags") {
         return None;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::nft_elements::change_set;
+use crate::nft::elements::change_set;
 
 /// A table as the scripts write it.
 struct Table<'a> {
@@ -24,7 +24,7 @@ struct Chain<'a> {
 }
 
 /// The commands that turn the table of one script into that of another; `None` where the table must be replaced.
-pub(super) fn difference(old: &str, new: &str) -> Option<String> {
+pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
     let (old, new) = (Table::parse(old)?, Table::parse(new)?);
     let table = Some(new.name).filter(|name| *name == old.name)?;
     let mut text = String::new();

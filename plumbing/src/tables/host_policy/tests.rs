@@ -16,8 +16,8 @@ use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule, RuleOptions, Selector
 use proptest::prelude::*;
 use std::sync::Arc;
 
-use super::super::tests::config;
 use super::*;
+use crate::tests::config;
 
 const NIC: &str = "192.0.2.1";
 
@@ -568,7 +568,8 @@ fn one_more_container_changes_as_much_of_a_long_policy_as_of_a_short_one_and_all
         let known = Known(Identities::new([(None, Arc::new(HostLabels { addresses }))].into(), Vec::new()));
         script(&config, &HostPolicy::new(&rules.join("\n").parse().unwrap(), &known, &config.own_prefixes))
     };
-    let changes = |rules, beside| crate::nft_parts::difference(&text(rules, beside), &text(rules, beside + 1)).unwrap();
+    let changes =
+        |rules, beside| crate::nft::parts::difference(&text(rules, beside), &text(rules, beside + 1)).unwrap();
     // The container is the first, second or third with its label.
     for nth in 0..3 {
         let (few, many) = (changes(32, 27 + nth), changes(250, 243 + nth));

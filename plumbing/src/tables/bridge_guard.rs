@@ -7,9 +7,9 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use super::PlumbingConfig;
-use super::desired::Attachment;
-use super::nft::{line, sources};
+use crate::PlumbingConfig;
+use crate::desired::Attachment;
+use crate::nft::{line, sources};
 
 /// The script that installs the table.
 #[must_use]

@@ -21,9 +21,9 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::PlumbingConfig;
-use super::desired::{Family, gateway_address, source_for};
-use super::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
+use crate::PlumbingConfig;
+use crate::desired::{Family, gateway_address, source_for};
+use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
@@ -239,8 +239,9 @@ mod tests {
     fn script(config: &PlumbingConfig, ports: &ExternalPorts) -> String {
         super::script(config, ports, &BTreeSet::new())
     }
+    use crate::nft;
+    use crate::nft::elements;
     use crate::tests::config;
-    use crate::{nft, nft_elements};
 
     fn at(text: &str) -> SocketAddr {
         text.parse().unwrap()
@@ -273,7 +274,7 @@ mod tests {
     fn another_port_is_one_element_and_no_rule() {
         assert_eq!(text(2000).lines().count(), text(0).lines().count());
         assert_eq!(
-            nft_elements::difference(&text(2000), &text(2001)).as_deref(),
+            elements::difference(&text(2000), &text(2001)).as_deref(),
             Some("add element inet overlay-services node_ports4 { 17 . 32000 : 10.96.0.7 . 80 }\n")
         );
     }

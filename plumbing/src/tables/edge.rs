@@ -12,9 +12,9 @@ use overlay_wire::Prefix;
 use overlay_wire::edge::Exit;
 use overlay_wire::neighbour::Mac;
 
-use super::PlumbingConfig;
-use super::nft::{line, list_of, prefix_set};
-use super::ports::visit_flows;
+use crate::PlumbingConfig;
+use crate::nft::{line, list_of, prefix_set};
+use crate::ports::visit_flows;
 
 /// The containers that leave with one egress address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,8 +136,9 @@ mod tests {
     fn script(config: &PlumbingConfig, rules: &EdgeRules) -> String {
         super::script(config, rules, &BTreeSet::new())
     }
+    use crate::nft;
+    use crate::nft::elements;
     use crate::tests::config;
-    use crate::{nft, nft_elements};
 
     fn text(sources: &[&str]) -> String {
         let ranges = |all: &[&str]| all.iter().map(|it| it.parse().unwrap()).collect();
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn another_container_is_one_element_and_no_rule() {
         assert_eq!(
-            nft_elements::difference(&text(&["10.42.1.5"]), &text(&["10.42.1.5", "10.42.2.5"])).as_deref(),
+            elements::difference(&text(&["10.42.1.5"]), &text(&["10.42.1.5", "10.42.2.5"])).as_deref(),
             Some("add element inet overlay-edge chosen0 { 10.42.2.5 }\n")
         );
     }

@@ -81,8 +81,10 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::LearnedRoutes;
+    use crate::nft::{elements, parts};
+    use crate::tables::{guard, shortcut};
     use crate::tests::config;
-    use crate::{LearnedRoutes, guard, nft_elements, nft_parts, shortcut};
 
     /// Links 1 and 3 share a bridge, link 2 is internal, and link 4 is gone.
     fn link(number: u8) -> Attachment {
@@ -113,9 +115,7 @@ mod tests {
     fn excerpts_give_the_same_commands_as_whole_scripts() {
         let of = |chosen: u8| scripts((0..5).filter(|bit| chosen >> bit & 1 == 1), 1420);
         for (old, new) in (0..32).flat_map(|old| (0..32).map(move |new| (old, new))) {
-            for ((old, new), difference) in
-                of(old).iter().zip(of(new)).zip([nft_elements::difference, nft_parts::difference])
-            {
+            for ((old, new), difference) in of(old).iter().zip(of(new)).zip([elements::difference, parts::difference]) {
                 let [before, after] = old.excerpts(&new);
                 assert_eq!(difference(&before, &after), difference(&old.text(), &new.text()));
             }

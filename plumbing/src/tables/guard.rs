@@ -3,18 +3,18 @@
 //! Both are replaced in one transaction, so the host is never without them. They bind containers to their addresses and accept
 //! packets for overlay addresses only from the TUN, from containers and from this host. They also mark containers' packets, so that
 //! routing sends them through the TUN, and masquerade traffic that leaves the overlay. Traffic between containers and this host is
-//! filtered by [`super::host_policy`].
+//! filtered by [`crate::tables::host_policy`].
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 
-use super::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
-use super::flannel::GuardRules;
-use super::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
-use super::ports::table::NAMES_PORT;
-use super::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking, other_bridges};
+use crate::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
+use crate::flannel::GuardRules;
+use crate::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
+use crate::ports::table::NAMES_PORT;
+use crate::{LearnedRoutes, Masquerade, PlumbingConfig, UnderlayTracking, other_bridges};
 
 /// The whole script that installs both tables. `virtuals` are all ranges of virtual addresses, including those that yield to a network of
 /// the host. DNS queries from the bridges in `dns_blocked` are not answered.

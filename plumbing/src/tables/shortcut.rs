@@ -15,9 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::desired::Attachment;
-use super::nft::{bindings, line, list_of, prefix_set};
-use super::{LearnedRoutes, PlumbingConfig};
+use crate::desired::Attachment;
+use crate::nft::{bindings, line, list_of, prefix_set};
+use crate::{LearnedRoutes, PlumbingConfig};
 
 /// What is the same in both directions and families: no options or extension headers, no fragments, and hops left.
 const PLAIN: [(&str, &str); 2] = [
@@ -175,7 +175,7 @@ mod tests {
         let attachments: Vec<Attachment> = (0..600).map(attachment).collect();
         let changes = |beside: usize| {
             let [before, after] = [beside, beside + 1].map(|count| text(&attachments[..count]));
-            crate::nft_parts::difference(&before, &after).unwrap().lines().count()
+            crate::nft::parts::difference(&before, &after).unwrap().lines().count()
         };
         assert_eq!(changes(400), changes(1));
         let whole = text(&attachments);

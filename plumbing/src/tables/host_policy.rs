@@ -26,9 +26,9 @@ use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
-use super::nft::line;
-use super::ports::table::{NAMES_PORT, SERVICES_PORT};
-use super::{PlumbingConfig, other_bridges};
+use crate::nft::line;
+use crate::ports::table::{NAMES_PORT, SERVICES_PORT};
+use crate::{PlumbingConfig, other_bridges};
 
 /// Flows of one family and way that are remembered as allowed; about 100 bytes each. Others walk the rules.
 const REMEMBERED: u32 = 16_384;

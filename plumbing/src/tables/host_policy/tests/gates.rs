@@ -148,8 +148,8 @@ fn pod_that_gets_an_egress_gate_replaces_the_table_and_one_with_an_ingress_gate_
     let policies = [network_policy("out", Some(Vec::new()), None), network_policy("in", None, Some(Vec::new()))];
     let text =
         |third| script(&config, &with_gates(&gates_of(policies.to_vec(), &[Some("out"), Some("in"), Some(third)])));
-    assert_eq!(crate::nft_parts::difference(&text("free"), &text("out")), None);
-    assert!(crate::nft_parts::difference(&text("free"), &text("in")).unwrap().starts_with("add element"));
+    assert_eq!(crate::nft::parts::difference(&text("free"), &text("out")), None);
+    assert!(crate::nft::parts::difference(&text("free"), &text("in")).unwrap().starts_with("add element"));
 }
 
 /// Processor time of this thread and of the programs that have ended. Unlike the clock, it does not grow on a busy machine.

@@ -1,0 +1,8 @@
+//! The scripts of our nft tables, one module per table. [`crate::nft`] installs them.
+
+pub mod bridge_guard;
+pub mod edge;
+pub mod external_ports;
+pub mod guard;
+pub mod host_policy;
+pub mod shortcut;
