@@ -13,7 +13,7 @@ use overlay_wire::policy::PolicySet;
 use crate::endpoint::{Endpoint, EndpointOwner, HostName};
 use crate::membership::MembershipLayer;
 use crate::origin::{OriginLayer, Origins};
-use crate::problem::{Place, Problem, Problems};
+use crate::problem::{Location, Problem, Problems};
 use crate::raw::{self, RawFile, RawKind, RawLayer, RawMember, RawPeer};
 use crate::reader::{Located, Source};
 use crate::schema::Keys;
@@ -133,7 +133,7 @@ impl Config {
 /// When the file cannot be read, is too large or is not UTF-8.
 pub(crate) fn read_text(path: &Path) -> Result<String, Problems> {
     let problem = |what: String, expected: &str| {
-        let place = Place { file: path.display().to_string().into(), line: 0 };
+        let place = Location { file: path.display().to_string().into(), line: 0 };
         Problems(vec![Problem { place, key: String::new(), what, expected: expected.to_owned(), in_file: None }])
     };
     let metadata = std::fs::metadata(path).map_err(|error| Problems::unreadable(path, &error))?;
@@ -191,7 +191,7 @@ impl Checker {
     }
 
     /// The place of a key, or of the nearest written key above it.
-    fn place(&self, key: &str) -> Place {
+    fn place(&self, key: &str) -> Location {
         let mut key = key;
         loop {
             if let Some((_, place)) = self.origins.0.get(key) {
@@ -204,7 +204,7 @@ impl Checker {
                         .origins
                         .0
                         .get("")
-                        .map_or(Place { file: "".into(), line: 0 }, |(_, place)| place.clone());
+                        .map_or(Location { file: "".into(), line: 0 }, |(_, place)| place.clone());
                 }
             }
         }
@@ -285,7 +285,7 @@ impl Checker {
 
     /// Fills in the keys that the file leaves unset from the membership, and rejects keys that both set.
     fn merge_membership(&mut self, file: &mut RawFile, membership: &MembershipLayer) {
-        let place = Place { file: membership.place.as_str().into(), line: 0 };
+        let place = Location { file: membership.place.as_str().into(), line: 0 };
         for key in ["node.name", "node.prefixes", "overlay.cluster", "overlay.pool"] {
             if let Some(written) = self.origins.place(key) {
                 self.problems.push(Problem {
@@ -512,7 +512,7 @@ impl Checker {
         }
     }
 
-    fn conflict(&mut self, cli: Place, key: &str, file_key: &str, undo: &str) {
+    fn conflict(&mut self, cli: Location, key: &str, file_key: &str, undo: &str) {
         let file = self.place(file_key);
         self.problems.push(Problem {
             place: cli,

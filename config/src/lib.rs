@@ -34,7 +34,7 @@ pub use key::PublicKey;
 pub use layer::Layer;
 pub use membership::MembershipLayer;
 pub use origin::{Origin, OriginLayer};
-pub use problem::{Place, Problem, Problems};
+pub use problem::{Location, Problem, Problems};
 pub use schema::{Applies, ContainerAccess, Services};
 pub use types::{
     Config, ForeignKind, ForeignPeer, Grant, Limits, Log, LogLevel, Member, Node, Overlay, Paths, Plumbing, Role,

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::problem::Place;
+use crate::problem::Location;
 
 /// Which layer a value came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -45,11 +45,11 @@ impl fmt::Display for Origin {
 
 /// The place of every value that is not a default.
 #[derive(Debug, Clone, Default)]
-pub struct Origins(pub(crate) BTreeMap<String, (OriginLayer, Place)>);
+pub struct Origins(pub(crate) BTreeMap<String, (OriginLayer, Location)>);
 
 impl Origins {
     /// Records where a key was written. The places of a list's elements go under `KEY[INDEX]`, for the cross checks.
-    pub(crate) fn insert_written(&mut self, key: &str, place: Place, elements: impl IntoIterator<Item = Place>) {
+    pub(crate) fn insert_written(&mut self, key: &str, place: Location, elements: impl IntoIterator<Item = Location>) {
         self.0.insert(key.to_owned(), (OriginLayer::File, place));
         for (index, place) in elements.into_iter().enumerate() {
             self.0.insert(format!("{key}[{index}]"), (OriginLayer::File, place));
@@ -57,7 +57,7 @@ impl Origins {
     }
 
     /// Where a key was written; `None` if it has its default.
-    pub(crate) fn place(&self, key: &str) -> Option<&Place> {
+    pub(crate) fn place(&self, key: &str) -> Option<&Location> {
         self.0.get(key).map(|(_, place)| place)
     }
 

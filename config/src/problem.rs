@@ -10,14 +10,14 @@ const PERMITTED: &str = "a file that this user may read";
 
 /// The place of a value: a file and a line counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct Location {
     /// The file as the user named it.
     pub file: Arc<str>,
     /// The line, from 1; 0 when the whole file is meant.
     pub line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.line == 0 { f.write_str(&self.file) } else { write!(f, "{}:{}", self.file, self.line) }
     }
@@ -27,7 +27,7 @@ impl fmt::Display for Place {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     /// Where it is.
-    pub place: Place,
+    pub place: Location,
     /// The key path, as in `overlay.mtu` or `member[h2].endpoint`; empty when the file itself is the problem.
     pub key: String,
     /// What is wrong, as in ``got `99999` ``.
@@ -35,7 +35,7 @@ pub struct Problem {
     /// What would be right.
     pub expected: String,
     /// Where the file sets what the command line set too, if that is the problem.
-    pub in_file: Option<Place>,
+    pub in_file: Option<Location>,
 }
 
 impl fmt::Display for Problem {
@@ -60,7 +60,7 @@ impl Problems {
             io::ErrorKind::InvalidData => "a readable file of UTF-8 text",
             _ => "a readable file",
         };
-        let place = Place { file: path.display().to_string().into(), line: 0 };
+        let place = Location { file: path.display().to_string().into(), line: 0 };
         let (what, expected) = (error.to_string(), expected.to_owned());
         Self(vec![Problem { place, key: String::new(), what, expected, in_file: None }])
     }

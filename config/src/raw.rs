@@ -9,7 +9,7 @@ use toml::de::DeTable;
 use crate::endpoint::Endpoint;
 use crate::key::PublicKey;
 use crate::origin::Origins;
-use crate::problem::{Place, Problem};
+use crate::problem::{Location, Problem};
 use crate::reader::{Located, Name, Section, Source, UnicastIp, UnicastPrefix, expect, integer};
 use crate::schema::{Dns, Keys, Limits, Log, Metrics, Node, Overlay, Paths, Plumbing, Services};
 use crate::types::Grant;
@@ -52,7 +52,7 @@ pub(crate) struct RawLayer {
 
 pub(crate) struct RawMember {
     pub(crate) path: String,
-    pub(crate) place: Place,
+    pub(crate) place: Location,
     pub(crate) name: Value<Name>,
     pub(crate) identity: Value<PublicKey>,
     pub(crate) endpoint: Value<Endpoint>,
@@ -62,7 +62,7 @@ pub(crate) struct RawMember {
 
 pub(crate) struct RawPeer {
     pub(crate) path: String,
-    pub(crate) place: Place,
+    pub(crate) place: Location,
     pub(crate) name: Value<Name>,
     pub(crate) allowed_ips: List<UnicastPrefix>,
     pub(crate) kind: RawKind,
@@ -95,7 +95,7 @@ pub(crate) struct RawSet {
 
 #[derive(Default)]
 pub(crate) struct RawPolicy {
-    pub(crate) place: Option<Place>,
+    pub(crate) place: Option<Location>,
     pub(crate) default: Value<DefaultPolicy>,
     pub(crate) rules: List<Rule>,
 }
@@ -109,7 +109,7 @@ pub(crate) fn read_file(source: &mut Source<'_>) -> RawFile {
     let table = if source.problems.is_empty() { table } else { DeTable::default() };
     let mut root = Section::root(source, &table);
     let (mut origins, mut required) = (Origins::default(), Vec::new());
-    origins.insert_written("", Place { line: 0, ..root.place.clone() }, []);
+    origins.insert_written("", Location { line: 0, ..root.place.clone() }, []);
     let mut node = Node::read_with(source, &mut root, &mut origins, |source, section| {
         section.refuse(source, "identity", INLINE_SECRET, "`identity_file`, the path of a file of mode 0600");
         required.extend(section.lacks("name", expect::NAME));

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use crate::problem::{Place, Problem};
+use crate::problem::{Location, Problem};
 
 /// The longest text quoted back in a problem, in characters.
 const MAX_QUOTE_CHARS: usize = 60;
@@ -21,7 +21,7 @@ const MAX_QUOTE_CHARS: usize = 60;
 #[derive(Debug, Clone)]
 pub(crate) struct Located<T> {
     pub(crate) value: T,
-    pub(crate) place: Place,
+    pub(crate) place: Location,
 }
 
 /// One text being read: turns byte spans into places and gathers problems.
@@ -69,11 +69,11 @@ impl<'a> Source<'a> {
         ))
     }
 
-    pub(crate) fn place(&self, offset: usize) -> Place {
-        Place { file: Arc::clone(&self.file), line: self.line_ends.partition_point(|end| *end < offset) + 1 }
+    pub(crate) fn place(&self, offset: usize) -> Location {
+        Location { file: Arc::clone(&self.file), line: self.line_ends.partition_point(|end| *end < offset) + 1 }
     }
 
-    pub(crate) fn problem(&mut self, place: Place, key: &str, what: String, expected: &str) {
+    pub(crate) fn problem(&mut self, place: Location, key: &str, what: String, expected: &str) {
         self.problems.push(Problem { place, key: key.to_owned(), what, expected: expected.to_owned(), in_file: None });
     }
 }
@@ -81,7 +81,7 @@ impl<'a> Source<'a> {
 /// One table being read. Every key read is remembered; [`Section::finish`] reports the rest as unknown.
 pub(crate) struct Section<'t> {
     pub(crate) path: String,
-    pub(crate) place: Place,
+    pub(crate) place: Location,
     table: Option<&'t DeTable<'t>>,
     known: BTreeSet<&'static str>,
 }

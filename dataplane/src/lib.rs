@@ -49,7 +49,7 @@ pub use delay::QueueDelay;
 pub use end::End;
 pub use engine::{Engine, Limits, Question, rehearse};
 pub use explain::{direct, explain};
-pub use fair::{EvenShares, FairQueue, Place};
+pub use fair::{EvenShares, FairQueue, QueueKey};
 pub use note::{FlowNote, Notes, SizeNote, Stage};
 pub use policy::{
     Addresses, CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostPolicy, HostRule, HostWay, LabelUse, Opening,

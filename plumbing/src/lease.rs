@@ -242,7 +242,7 @@ impl fmt::Display for PodClaim {
 
 /// All leases of this host.
 #[derive(Debug)]
-pub struct Journal {
+pub struct LeaseStore {
     directory: PathBuf,
     /// Prepared and committed ones, by name.
     live: BTreeMap<String, Lease>,
@@ -252,7 +252,7 @@ pub struct Journal {
     labels: OnceLock<Arc<OwnLabels>>,
 }
 
-impl Journal {
+impl LeaseStore {
     /// Reads the journal; half-written files of a crash are removed.
     ///
     /// # Errors
@@ -475,11 +475,11 @@ mod tests {
     #[test]
     fn reopened_journal_holds_what_was_put() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         journal.save(lease("a", LeaseState::Prepared)).unwrap();
         journal.save(lease("a", LeaseState::Committed)).unwrap();
         journal.save(Lease { id: 2, ..lease("b", LeaseState::Cooling) }).unwrap();
-        let again = Journal::open(dir.path()).unwrap();
+        let again = LeaseStore::open(dir.path()).unwrap();
         assert_eq!(again.iter().cloned().collect::<Vec<_>>(), journal.iter().cloned().collect::<Vec<_>>());
         assert!(again.live("a").is_some());
         assert!(again.live("b").is_none());
@@ -488,10 +488,10 @@ mod tests {
     #[test]
     fn labels_that_are_awaited_are_not_the_same_as_none() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
         journal.save(Lease { labels_awaited: true, ..lease("a", LeaseState::Committed) }).unwrap();
-        let labels = Journal::open(dir.path()).unwrap().labels();
+        let labels = LeaseStore::open(dir.path()).unwrap().labels();
         assert!(labels.known.is_empty() && labels.awaited.contains(&address));
         journal.save(lease("a", LeaseState::Committed)).unwrap();
         let labels = journal.labels();
@@ -501,14 +501,14 @@ mod tests {
     #[test]
     fn name_attached_anew_leaves_the_old_addresses_cooling() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         let first = lease("a", LeaseState::Committed);
         journal.save(first.clone()).unwrap();
         journal.save(Lease { state: LeaseState::Cooling, ..first.clone() }).unwrap();
         assert!(journal.live("a").is_none());
         let second = Lease { id: 2, addresses: vec!["10.42.1.5".parse().unwrap()], ..first };
         journal.save(second.clone()).unwrap();
-        for journal in [&journal, &Journal::open(dir.path()).unwrap()] {
+        for journal in [&journal, &LeaseStore::open(dir.path()).unwrap()] {
             assert_eq!(journal.live("a"), Some(&second));
             let taken = journal.taken(UNIX_EPOCH + Duration::from_secs(1010));
             assert_eq!(taken[&"10.42.1.4".parse().unwrap()], Holder::Cooling("a".into(), 50));
@@ -519,7 +519,7 @@ mod tests {
     #[test]
     fn cooling_address_returns_to_whoever_had_it_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         let address: IpAddr = "10.42.1.4".parse().unwrap();
         let (ours, others) = (Some("cni/overlay"), Some("cni/other"));
         let live = Lease { owner: ours.map(str::to_owned), ..lease("a", LeaseState::Committed) };
@@ -539,11 +539,11 @@ mod tests {
     #[test]
     fn crash_in_the_middle_of_an_end_is_an_end() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         let live = lease("a", LeaseState::Committed);
         journal.save(Lease { state: LeaseState::Cooling, ..live.clone() }).unwrap();
         journal.save(live).unwrap();
-        let again = Journal::open(dir.path()).unwrap();
+        let again = LeaseStore::open(dir.path()).unwrap();
         assert!(again.live("a").is_none());
         assert_eq!(again.iter().count(), 1);
         assert!(!dir.path().join("leases/ova.json").exists());
@@ -552,11 +552,11 @@ mod tests {
     #[test]
     fn crash_while_writing_keeps_the_old_lease() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         journal.save(lease("a", LeaseState::Committed)).unwrap();
         let torn = dir.path().join("leases/ova.tmp");
         fs::write(&torn, b"{\"version\":").unwrap();
-        let again = Journal::open(dir.path()).unwrap();
+        let again = LeaseStore::open(dir.path()).unwrap();
         assert_eq!(again.iter().count(), 1);
         assert!(!torn.exists());
     }
@@ -564,23 +564,23 @@ mod tests {
     #[test]
     fn damaged_and_newer_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         let mut newer = lease("a", LeaseState::Committed);
         newer.version = VERSION + 1;
         journal.save(newer).unwrap();
-        assert!(matches!(Journal::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
+        assert!(matches!(LeaseStore::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
         fs::write(dir.path().join("leases/ova.json"), b"{}").unwrap();
-        assert!(matches!(Journal::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
+        assert!(matches!(LeaseStore::open(dir.path()), Err(PlumbingError::StateFormat { .. })));
     }
 
     #[test]
     fn cooldown_that_starts_in_the_future_starts_now() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::open(dir.path()).unwrap();
+        let mut journal = LeaseStore::open(dir.path()).unwrap();
         journal.save(lease("a", LeaseState::Cooling)).unwrap();
         let now = UNIX_EPOCH + Duration::from_secs(500);
         journal.clamp_timestamps(now).unwrap();
-        for journal in [&journal, &Journal::open(dir.path()).unwrap()] {
+        for journal in [&journal, &LeaseStore::open(dir.path()).unwrap()] {
             assert!(journal.iter().all(|lease| !lease.older_than(COOLDOWN, now)));
             assert!(journal.iter().all(|lease| lease.older_than(COOLDOWN, now + COOLDOWN)));
             assert_eq!(journal.iter().count(), 1);

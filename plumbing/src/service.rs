@@ -220,7 +220,7 @@ impl PlumbingHandle {
     ///
     /// # Errors
     /// When the thread has ended.
-    pub async fn settled(&self) -> Result<(), PlumbingError> {
+    pub async fn flush(&self) -> Result<(), PlumbingError> {
         self.read(|_| ()).await
     }
 

@@ -375,7 +375,7 @@ impl PolicyTracker {
 
     /// Handles the result of applying rules. An attempt that has since been superseded still determines what is in
     /// force.
-    pub fn settled(&mut self, rules: Rules, outcome: Result<(), PolicyRefusal>, now: Instant) {
+    pub fn handle_outcome(&mut self, rules: Rules, outcome: Result<(), PolicyRefusal>, now: Instant) {
         let is_wanted = self.wanted().as_ref() == Some(&rules);
         match outcome {
             Ok(()) => {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::{MAX_SKEW, Place, TimedDefinition, takes_effect_in};
+use overlay_wire::gossip::services::{HostZone, MAX_SKEW, TimedDefinition, takes_effect_in};
 use overlay_wire::service::Instance;
 
 use crate::catalogue::{Catalogue, Cooldown, HostReport, Presence};
@@ -26,7 +26,7 @@ pub struct HostServices {
     /// Its own addresses in the overlay.
     pub addresses: Vec<IpAddr>,
     /// Its zone and region.
-    pub place: Place,
+    pub place: HostZone,
     /// The instances that it has the right to publish.
     pub instances: Vec<Instance>,
     /// Its definitions, by service.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::{Place, TimedDefinition};
+use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::{Definition, Health, Instance, PortProtocol, ServiceMode, ServicePort, UDP_META};
 
 mod vip;
@@ -39,7 +39,7 @@ pub struct HostReport {
     /// Whether it is reachable.
     pub presence: Presence,
     /// Its location.
-    pub place: Place,
+    pub place: HostZone,
     /// Its instances, limited to addresses that it has the right to publish.
     pub instances: Vec<Instance>,
     /// Its service definitions; empty if it has no right to define services.
@@ -60,7 +60,7 @@ pub struct Node {
     /// Whether it is reachable.
     pub presence: Presence,
     /// Its location.
-    pub place: Place,
+    pub place: HostZone,
 }
 
 /// An instance and its host.
@@ -317,7 +317,7 @@ pub(crate) mod tests {
             id: format!("id-{name}").into(),
             addresses: Vec::new(),
             presence: Presence::Here,
-            place: Place::default(),
+            place: HostZone::default(),
             instances,
             definitions: BTreeMap::new(),
             copies: BTreeSet::new(),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_wire::gossip::services::Place;
+use overlay_wire::gossip::services::HostZone;
 use overlay_wire::service::{Health, LocalityMode, Nearness};
 
 use crate::catalogue::{Catalogue, Member, Service};
@@ -64,7 +64,7 @@ pub fn shares<'a>(service: &'a Service, catalogue: &Catalogue, own: &str) -> Vec
 }
 
 /// How near a host is; `None`: further than the region.
-pub(crate) fn distance(own: &str, here: &Place, node: &str, there: &Place) -> Option<Nearness> {
+pub(crate) fn distance(own: &str, here: &HostZone, node: &str, there: &HostZone) -> Option<Nearness> {
     let same = |a: &str, b: &str| !a.is_empty() && a == b;
     if own == node {
         Some(Nearness::Node)
@@ -89,7 +89,7 @@ mod tests {
         let address = |n: u8| format!("10.42.{}.{}", name.as_bytes()[0], n + 4);
         let instances = (0..healthy + sick).map(|n| instance("web", &address(n), 80, health(n)));
         let mut report = report(name, instances.collect());
-        report.place = Place { zone: zone.into(), region: "r".into() };
+        report.place = HostZone { zone: zone.into(), region: "r".into() };
         report
     }
 

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use overlay_wire::Prefix;
 
-use crate::problem::Place;
+use crate::problem::Location;
 use crate::reader::{Located, Section, Source, UnicastPrefix, expect, integer, kind, quote, show_list, string};
 
 /// How values of type `T` are written.
@@ -25,9 +25,9 @@ pub(super) trait Format<T> {
 /// A value and where it was written.
 pub(super) struct Written<T> {
     pub(super) value: T,
-    pub(super) place: Place,
+    pub(super) place: Location,
     /// The place of each element, for a list.
-    pub(super) elements: Vec<Place>,
+    pub(super) elements: Vec<Location>,
 }
 
 impl<T> From<Located<T>> for Written<T> {

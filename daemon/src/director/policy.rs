@@ -153,7 +153,7 @@ impl Director {
                 (read.map(Arc::new), Arc::new(self.behind_current_gates(policy)))
             }
             Err(refusal) => {
-                self.policy.tracker.settled(rules, Err(refusal), Instant::now());
+                self.policy.tracker.handle_outcome(rules, Err(refusal), Instant::now());
                 return;
             }
         };
@@ -192,7 +192,7 @@ impl Director {
                     }
                 }
                 let is_ok = outcome.is_ok();
-                self.policy.tracker.settled(rules, outcome, Instant::now());
+                self.policy.tracker.handle_outcome(rules, outcome, Instant::now());
                 if is_ok {
                     let tracker = self.policy.tracker.clone();
                     self.parts.policy_state.state.store(Arc::new(PolicyState { tracker, rules: read }));

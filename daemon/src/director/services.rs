@@ -17,7 +17,7 @@ use overlay_services::Catalogue;
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices};
 use overlay_services::catalogue::Service;
 use overlay_wire::HostId;
-use overlay_wire::gossip::services::Place;
+use overlay_wire::gossip::services::HostZone;
 use overlay_wire::gossip::{NetworkMode, RecordKind};
 use overlay_wire::policy::{PolicySet, Selector};
 use overlay_wire::service::{Definition, Instance, MAX_PORTS};
@@ -132,9 +132,9 @@ impl Director {
         self.gossip.publish_definitions(&place, &definitions, &copies, now);
     }
 
-    fn own_place(&self) -> Place {
+    fn own_place(&self) -> HostZone {
         let services = &self.parts.settings.config.load().services;
-        Place { zone: services.zone.clone(), region: services.region.clone() }
+        HostZone { zone: services.zone.clone(), region: services.region.clone() }
     }
 
     fn own_instances(&self) -> Vec<Instance> {
@@ -455,7 +455,7 @@ mod tests {
             id: "1".into(),
             addresses: Vec::new(),
             presence: Presence::Here,
-            place: Place::default(),
+            place: HostZone::default(),
             instances: Vec::new(),
             definitions: BTreeMap::from([("web".to_owned(), TimedDefinition { at_ms: 1, definition })]),
             copies: BTreeSet::new(),

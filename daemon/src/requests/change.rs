@@ -196,7 +196,7 @@ impl ConfigRequests {
 
     /// Waits until the kernel has the policy between containers and this host too; what stands in the way, if anything.
     async fn plumbing_follows(&self) -> Option<String> {
-        match tokio::time::timeout(PLUMBING_WAIT, self.plumbing.settled()).await {
+        match tokio::time::timeout(PLUMBING_WAIT, self.plumbing.flush()).await {
             Ok(Ok(())) => {
                 let problems = self.plumbing.problems();
                 problems

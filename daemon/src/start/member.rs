@@ -255,7 +255,7 @@ impl Running {
             let _ = TableFile::new(parts.member_state.store.directory(), parts.host_facts.id).remove();
             stop_plumbing(&parts.plumbing).await;
             let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
-        } else if tokio::time::timeout(STOP_WITHIN, parts.plumbing.settled()).await.is_err() {
+        } else if tokio::time::timeout(STOP_WITHIN, parts.plumbing.flush()).await.is_err() {
             tracing::info!("the host plumbing was busy at the end; the next start goes on with it");
         }
     }

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{PER_PACKET, Place, SOURCES};
+use super::{PER_PACKET, QueueKey, SOURCES};
 
 /// The interval over which shares are counted: a few hundred packets or super-packets at full load.
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -38,20 +38,20 @@ impl EvenShares {
     /// Whether a packet's source has used up its share while others were sending too.
     #[inline]
     #[must_use]
-    pub fn is_used_up(&self, place: Place, now: Instant) -> bool {
+    pub fn is_used_up(&self, place: QueueKey, now: Instant) -> bool {
         self.had[usize::from(place.source)] > self.share && self.ends.is_some_and(|ends| now < ends)
     }
 
     /// Whether the source of a packet gets less than its share: others are to slow down first.
     #[inline]
     #[must_use]
-    pub fn is_modest(&self, place: Place) -> bool {
+    pub fn is_modest(&self, place: QueueKey) -> bool {
         self.even != u64::MAX && self.usual[usize::from(place.source)] < self.even
     }
 
     /// Counts a packet or super-packet of this size that passed.
     #[inline]
-    pub fn pass(&mut self, place: Place, bytes: usize, now: Instant) {
+    pub fn pass(&mut self, place: QueueKey, bytes: usize, now: Instant) {
         if self.ends.is_none_or(|ends| now >= ends) {
             self.begin(now);
         }
@@ -82,8 +82,8 @@ impl EvenShares {
 mod tests {
     use super::*;
 
-    const LOUD: Place = Place { source: 1, flow: 0 };
-    const QUIET: Place = Place { source: 2, flow: 0 };
+    const LOUD: QueueKey = QueueKey { source: 1, flow: 0 };
+    const QUIET: QueueKey = QueueKey { source: 2, flow: 0 };
     const STEP: Duration = Duration::from_micros(50);
 
     /// Offers in turns so many packets of each, of which a step passes one, for so many steps; how many of each passed.

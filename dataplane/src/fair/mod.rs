@@ -27,12 +27,12 @@ const NONE: u32 = u32::MAX;
 
 /// Where a packet waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Place {
+pub struct QueueKey {
     source: u8,
     flow: u8,
 }
 
-impl Place {
+impl QueueKey {
     /// The place of a packet. All fragments of one have the same.
     #[inline]
     #[must_use]
@@ -105,7 +105,7 @@ impl<P> Default for FairQueue<P> {
 
 impl<P> FairQueue<P> {
     /// Queues a packet of this size behind the others of its flow.
-    pub fn push(&mut self, place: Place, bytes: usize, packet: P) {
+    pub fn push(&mut self, place: QueueKey, bytes: usize, packet: P) {
         let cost = PER_PACKET + bytes as u32;
         let node = Node { packet: Some(packet), cost, next: NONE };
         let at = self.free;
@@ -141,7 +141,7 @@ impl<P> FairQueue<P> {
         let source = &mut self.sources[usize::from(from)];
         let flows = &source.flows;
         let flow = source.turns.next(|flow| flows[usize::from(flow)].cost > 0)?;
-        let (packet, cost) = self.take(Place { source: from, flow })?;
+        let (packet, cost) = self.take(QueueKey { source: from, flow })?;
         self.sources[usize::from(from)].turns.charge(flow, cost);
         self.turns.charge(from, cost);
         Some(packet)
@@ -152,7 +152,7 @@ impl<P> FairQueue<P> {
     pub fn drop_longest(&mut self) -> Option<P> {
         let (source, from) = self.sources.iter().enumerate().max_by_key(|(_, source)| source.cost)?;
         let (flow, _) = from.flows.iter().enumerate().max_by_key(|(_, flow)| flow.cost)?;
-        self.take(Place { source: source as u8, flow: flow as u8 }).map(|(packet, _)| packet)
+        self.take(QueueKey { source: source as u8, flow: flow as u8 }).map(|(packet, _)| packet)
     }
 
     /// What the packets of a source that wait cost, in bytes.
@@ -161,7 +161,7 @@ impl<P> FairQueue<P> {
         self.sources[usize::from(source)].cost
     }
 
-    fn take(&mut self, place: Place) -> Option<(P, u32)> {
+    fn take(&mut self, place: QueueKey) -> Option<(P, u32)> {
         let source = &mut self.sources[usize::from(place.source)];
         let flow = &mut source.flows[usize::from(place.flow)];
         let at = flow.first;

@@ -7,8 +7,8 @@ use crate::testing::udp;
 
 const BIG: usize = 65_535;
 
-fn place(source: u8, flow: u8) -> Place {
-    Place { source, flow }
+fn place(source: u8, flow: u8) -> QueueKey {
+    QueueKey { source, flow }
 }
 
 /// What each source got of so many bytes carried.
@@ -87,7 +87,7 @@ fn who_fills_the_queue_loses() {
 
 #[test]
 fn places_follow_source_and_flow() {
-    let of = |packet: &[u8]| Place::of(&Headers::parse(packet).unwrap());
+    let of = |packet: &[u8]| QueueKey::of(&Headers::parse(packet).unwrap());
     let packet = udp("10.42.1.5", 1000, "10.42.2.5", 53, 10);
     assert_eq!(of(&packet), of(&packet));
     let sources: std::collections::BTreeSet<u8> =

@@ -612,7 +612,10 @@ fn connections_of_a_lost_backend_are_reset_at_both_ends() {
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 0));
     let rest: Vec<&str> = TWO.into_iter().filter(|address| at(address) != first).collect();
     let settle = |host: &Host| -> Vec<Ending> {
-        (0..).map_while(|part| host.translator.settle(&host.services, part, host.world.now)).flatten().collect()
+        (0..)
+            .map_while(|part| host.translator.end_orphaned_flows(&host.services, part, host.world.now))
+            .flatten()
+            .collect()
     };
     assert!(settle(&host).is_empty());
     host.serve(&rest, &with(Algorithm::RoundRobin), &[], 2);
@@ -641,8 +644,10 @@ fn drained_backend_keeps_its_connections_until_the_time_is_over() {
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
     assert_eq!(host.forward(&mut data), Way::Translated);
     host.advance(Duration::from_secs(5));
-    let ended: usize =
-        (0..).map_while(|part| host.translator.settle(&host.services, part, host.world.now)).map(|all| all.len()).sum();
+    let ended: usize = (0..)
+        .map_while(|part| host.translator.end_orphaned_flows(&host.services, part, host.world.now))
+        .map(|all| all.len())
+        .sum();
     assert_eq!(ended, 1);
 }
 

@@ -319,7 +319,7 @@ impl Translator {
         if is_first && is_bare {
             flow.syn = Some(whole.into());
         }
-        let settled = opening::settle(&self.flows, scene, frontend, flow, now);
+        let settled = opening::end_orphaned_flows(&self.flows, scene, frontend, flow, now);
         settled.map_err(|reason| match reason {
             DropReason::ServiceFlowsFull => Way::Dropped(reason),
             _ => Way::Refused(reason),
@@ -595,7 +595,7 @@ impl Translator {
     /// of a connection: each is to be taken as if it had come from the TUN. `None` behind the last part.
     ///
     /// The client of an SCTP association gets an ABORT in answer to its next packet.
-    pub fn settle(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<Ending>> {
+    pub fn end_orphaned_flows(&self, services: &ServiceTable, part: usize, now: Instant) -> Option<Vec<Ending>> {
         let now_ms = self.now_ms(now);
         let ended = self.flows.nth(part)?.take_out(|flow| !has_valid_backend(services, flow, now_ms));
         let connections = ended.into_iter().filter(|flow| flow.protocol == protocol::TCP && flow.phase == Phase::Open);

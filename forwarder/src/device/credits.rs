@@ -13,7 +13,7 @@ use crate::ebpf::code::{Code, Condition, Helper, Operation, Register, Width};
 use crate::ebpf::{self, Kind, Numbers};
 use Register::{R0, R1, R2, R6, R7, R10};
 
-/// What sources may put into the device, by the number that `overlay_dataplane::Place` gives them.
+/// What sources may put into the device, by the number that `overlay_dataplane::QueueKey` gives them.
 #[derive(Debug)]
 pub struct Credits {
     /// Zero is no limit; else one more than the bytes that are left.
@@ -54,7 +54,7 @@ impl Credits {
     }
 }
 
-/// Finds the source as `Place::of` does: from the last byte of the address and the one that tells hosts apart.
+/// Finds the source as `QueueKey::of` does: from the last byte of the address and the one that tells hosts apart.
 fn program(left: &Numbers) -> Vec<u64> {
     let mut code = Code::default();
     let (ipv6, look, pass, refuse) = (code.label(), code.label(), code.label(), code.label());
@@ -85,7 +85,7 @@ fn program(left: &Numbers) -> Vec<u64> {
 mod tests {
     use super::*;
     use crate::ebpf::testing::run;
-    use overlay_dataplane::Place;
+    use overlay_dataplane::QueueKey;
     use overlay_wire::packet::Headers;
 
     /// A packet without a payload of any protocol.
@@ -118,7 +118,7 @@ mod tests {
         for (loud, other) in [("10.42.1.5", "10.42.1.6"), ("fd42:0:0:1::5", "fd42:0:0:1::6")] {
             let [loud, other] = [loud, other].map(|ip| packet(ip.parse().unwrap()));
             let passes = |packet: &[u8]| run(&credits.program, packet) as usize;
-            let source = Place::of(&Headers::parse(&loud).unwrap()).source();
+            let source = QueueKey::of(&Headers::parse(&loud).unwrap()).source();
             assert_eq!((passes(&loud), credits.left(source)), (loud.len(), None));
             credits.grant(source, 2 * loud.len() as u32 + 1);
             assert_eq!([passes(&loud), passes(&loud), passes(&loud)], [loud.len(), loud.len(), 0]);

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::{FairQueue, Place};
+use overlay_dataplane::{FairQueue, QueueKey};
 use overlay_wire::offload::{GsoKind, MAX_SUPER_PACKET_SEGMENTS, VnetHeader};
 use overlay_wire::packet::Headers;
 
@@ -38,7 +38,7 @@ const CALM: Duration = Duration::from_millis(200);
 /// A packet in the backlog.
 #[derive(Debug)]
 struct QueuedPacket {
-    place: Place,
+    place: QueueKey,
     packet: PooledPacket,
     vnet: VnetHeader,
 }
@@ -77,7 +77,7 @@ impl Backlog {
 
     fn push(&mut self, buffers: &mut Buffers, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
         // A packet that cannot be parsed is dropped when its turn comes, and counted there.
-        let place = Headers::parse(&read[..len]).map_or_else(|_| Place::default(), |headers| Place::of(&headers));
+        let place = Headers::parse(&read[..len]).map_or_else(|_| QueueKey::default(), |headers| QueueKey::of(&headers));
         let packet = buffers.take_from(read, len);
         self.used += packet.room();
         self.queue.push(place, weight(len, &vnet), QueuedPacket { place, packet, vnet });

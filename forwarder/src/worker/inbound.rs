@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use overlay_dataplane::{EvenShares, Place, QueueDelay, Verdict};
+use overlay_dataplane::{EvenShares, QueueDelay, QueueKey, Verdict};
 use overlay_wire::checksum;
 use overlay_wire::gossip::envelope::MAX_DATAGRAM_BYTES;
 use overlay_wire::gre::{GreHeader, ReceiveSequence};
@@ -235,7 +235,7 @@ impl Inbound {
             return 1;
         };
         // This host's own queue marks as any hop on the way would.
-        if self.must_mark && len >= BULK && !self.shares.is_modest(Place::of(&headers)) {
+        if self.must_mark && len >= BULK && !self.shares.is_modest(QueueKey::of(&headers)) {
             self.must_mark = false;
             outer_tos |= ecn::CE;
         }
@@ -481,7 +481,7 @@ impl Worker {
     /// Whether to drop a packet because the worker is overloaded and its source has used up its share. TCP is exempt: its senders
     /// get congestion signals and slow down.
     fn exceeds_share(&mut self, headers: &Headers, now: Instant) -> bool {
-        let place = Place::of(headers);
+        let place = QueueKey::of(headers);
         let Inbound { shares, is_overloaded, .. } = &mut self.inbound;
         if *is_overloaded && headers.tcp().is_none() && shares.is_used_up(place, now) {
             return true;

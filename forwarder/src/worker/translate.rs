@@ -41,7 +41,7 @@ impl Worker {
     #[cold]
     pub(super) fn settle_services(&mut self, snapshot: &Snapshot, part: usize, now: Instant) {
         let shared = self.shared.clone();
-        let Some(endings) = shared.translator.settle(&self.services, part, now) else {
+        let Some(endings) = shared.translator.end_orphaned_flows(&self.services, part, now) else {
             self.settling = None;
             self.may_settle_at = now + now.saturating_duration_since(self.settled_at) * super::SETTLE_PAUSE_FACTOR;
             return;

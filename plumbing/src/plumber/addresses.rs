@@ -19,7 +19,7 @@ use super::endpoints::{Endpoints, Placement};
 use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::ipam::{Grant, Holder, Space, Supply};
-use crate::lease::Journal;
+use crate::lease::LeaseStore;
 use crate::ledger::Ledger;
 use crate::reservations::PluginReservations;
 use crate::{PlumbingConfig, PlumbingError, endpoint};
@@ -81,7 +81,7 @@ impl Addresses {
     }
 
     /// Leaves a network that no endpoint uses. Returns whether this host was in it.
-    pub(super) fn leave_network(&mut self, name: &str, journal: &Journal) -> Result<bool, PlumbingError> {
+    pub(super) fn leave_network(&mut self, name: &str, journal: &LeaseStore) -> Result<bool, PlumbingError> {
         let users = journal.all_live().filter(|lease| lease.network_name() == name);
         let endpoints: Vec<String> = users.map(|lease| lease.name.clone()).collect();
         if !endpoints.is_empty() {
@@ -157,7 +157,7 @@ impl Addresses {
     }
 
     /// Reserves an address by hand. Returns whether that is new.
-    pub(super) fn reserve(&mut self, address: IpAddr, journal: &Journal) -> Result<bool, PlumbingError> {
+    pub(super) fn reserve(&mut self, address: IpAddr, journal: &LeaseStore) -> Result<bool, PlumbingError> {
         let space = self.space(journal);
         match space.taken.get(&address) {
             Some(Holder::Reserved) => return Ok(false),
@@ -211,12 +211,12 @@ impl Addresses {
     }
 
     /// Returns how full each prefix and block is.
-    pub(super) fn usage(&self, journal: &Journal) -> Vec<IpamUsage> {
+    pub(super) fn usage(&self, journal: &LeaseStore) -> Vec<IpamUsage> {
         self.space(journal).usage()
     }
 
     /// Lists every address that is not free.
-    pub(super) fn list(&self, journal: &Journal) -> Vec<IpamAddress> {
+    pub(super) fn list(&self, journal: &LeaseStore) -> Vec<IpamAddress> {
         let space = self.space(journal);
         let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
         for lease in journal.all_live() {
@@ -330,7 +330,7 @@ impl Addresses {
     }
 
     /// Collects everything that allocation depends on.
-    fn space(&self, journal: &Journal) -> Space {
+    fn space(&self, journal: &LeaseStore) -> Space {
         let now = SystemTime::now();
         let reserved = self.ledger.reserved().iter().map(|address| (*address, Holder::Reserved));
         let taken = taken(journal.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
@@ -358,7 +358,7 @@ impl Addresses {
 
     /// Like [`Self::space`], but a requested address counts as free if the caller reserved it and no endpoint uses it, or if the
     /// caller had it last.
-    fn space_for(&self, request: &EndpointRequest, journal: &Journal) -> Space {
+    fn space_for(&self, request: &EndpointRequest, journal: &LeaseStore) -> Space {
         let mut space = self.space(journal);
         let owner = request.owner.as_deref();
         for address in &request.addresses {

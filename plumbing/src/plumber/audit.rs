@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::PlumbingConfig;
-use crate::lease::{Journal, Lease};
+use crate::lease::{Lease, LeaseStore};
 use crate::netlink::Link;
 
 /// How a disagreement is repaired.
@@ -21,7 +21,7 @@ pub(super) enum Repair {
 /// Describes each disagreement, together with its repair.
 pub(super) fn disagreements(
     config: &PlumbingConfig,
-    journal: &Journal,
+    journal: &LeaseStore,
     reserved: &BTreeSet<IpAddr>,
     links: &[Link],
 ) -> Vec<(String, Repair)> {

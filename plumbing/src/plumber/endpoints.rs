@@ -17,7 +17,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::desired::Attachment;
-use crate::lease::{COOLDOWN, Journal, Lease, LeaseState, PREPARE_TIMEOUT, VERSION, unix};
+use crate::lease::{COOLDOWN, Lease, LeaseState, LeaseStore, PREPARE_TIMEOUT, VERSION, unix};
 use crate::map_changes::MapChanges;
 use crate::names::GivenNames;
 use crate::netlink::{Kernel, Link};
@@ -33,7 +33,7 @@ const MIN_MTU: u32 = 1280;
 pub(super) struct Endpoints {
     config: Arc<PlumbingConfig>,
     kernel: Kernel,
-    journal: Journal,
+    journal: LeaseStore,
     names: GivenNames,
     boot_id: String,
 }
@@ -53,7 +53,7 @@ impl Endpoints {
     pub(super) fn open(config: Arc<PlumbingConfig>, kernel: Kernel) -> Result<Self, PlumbingError> {
         Ok(Self {
             names: GivenNames::open(&config.state_dir)?,
-            journal: Journal::open(&config.state_dir)?,
+            journal: LeaseStore::open(&config.state_dir)?,
             boot_id: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned(),
             config,
             kernel,
@@ -61,7 +61,7 @@ impl Endpoints {
     }
 
     /// Gives read access to the leases.
-    pub(super) fn journal(&self) -> &Journal {
+    pub(super) fn journal(&self) -> &LeaseStore {
         &self.journal
     }
 

@@ -10,7 +10,7 @@ use overlay_formats::ruleset;
 use super::publish::Publisher;
 use super::shortcut::Shortcut;
 use crate::desired::{Family, uses};
-use crate::lease::Journal;
+use crate::lease::LeaseStore;
 use crate::sysctl::Sysctl;
 use crate::{PlumbingConfig, UnderlayTracking, firewall};
 
@@ -39,7 +39,7 @@ pub(super) struct InUse {
 }
 
 impl InUse {
-    pub(super) fn of(journal: &Journal, publisher: &Publisher, sysctl: &Sysctl) -> Self {
+    pub(super) fn of(journal: &LeaseStore, publisher: &Publisher, sysctl: &Sysctl) -> Self {
         let is_on = |name: &&str| sysctl.get(&format!("net/bridge/bridge-nf-call-{name}")).as_deref() == Some("1");
         let mut bridges: BTreeSet<String> = journal.all_live().filter_map(|lease| lease.bridge.clone()).collect();
         bridges.retain(|_| ["iptables", "ip6tables"].iter().any(is_on));

@@ -14,7 +14,7 @@ use super::guards::Guards;
 use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::endpoint::GATEWAY_V6;
-use crate::lease::{Journal, Lease};
+use crate::lease::{Lease, LeaseStore};
 use crate::netlink::{Kernel, Link};
 use crate::{PlumbingConfig, PlumbingError};
 
@@ -61,7 +61,7 @@ impl Links {
     pub(super) async fn complete(
         &self,
         listed: Result<Vec<Link>, PlumbingError>,
-        journal: &Journal,
+        journal: &LeaseStore,
     ) -> Result<Vec<Link>, PlumbingError> {
         let leased = journal.all_live().flat_map(|lease| lease.bridge.iter().chain([&lease.host_ifname]));
         self.kernel.complete(listed?, leased.chain([&self.config.interface]).map(String::as_str).collect()).await
@@ -71,7 +71,7 @@ impl Links {
     pub(super) async fn reconcile_bridges(
         &self,
         links: Vec<Link>,
-        journal: &Journal,
+        journal: &LeaseStore,
         outcome: &mut Reconciled,
     ) -> Vec<Link> {
         let wanted: BTreeSet<&String> = journal.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();

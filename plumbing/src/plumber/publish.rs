@@ -17,7 +17,7 @@ use super::outcome::{Reconciled, Scope};
 use crate::desired::{self, Attachment};
 use crate::endpoint::check_owner;
 use crate::error::problem;
-use crate::lease::{Journal, Lease, LeaseState};
+use crate::lease::{Lease, LeaseState, LeaseStore};
 use crate::netlink::{Kernel, KernelAddress, Link};
 use crate::nft::{Installation, Verification};
 use crate::ports::listeners::{Listener, conflicting, find, listeners};
@@ -43,7 +43,7 @@ pub(super) struct Publisher {
 /// What a port may lead to: local containers, and whatever the overlay reaches.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Targets<'a> {
-    pub(super) journal: &'a Journal,
+    pub(super) journal: &'a LeaseStore,
     pub(super) learned: &'a LearnedRoutes,
 }
 
@@ -180,7 +180,7 @@ impl Publisher {
     pub(super) fn reconcile(
         &mut self,
         scope: Scope,
-        journal: &Journal,
+        journal: &LeaseStore,
         restrictions: &Restrictions,
         outcome: &mut Reconciled,
     ) {
@@ -322,7 +322,7 @@ impl Publisher {
     }
 
     /// Notes the ports of CNI engines that ended with their link, and which sockets listen on them right now.
-    fn note_ended(&mut self, gone: &[PublishedPort], journal: &Journal) {
+    fn note_ended(&mut self, gone: &[PublishedPort], journal: &LeaseStore) {
         let mut listening = BTreeMap::new();
         for port in gone.iter().filter(|port| port.owner.starts_with(CNI_OWNER)) {
             let its = journal.iter().filter(|lease| port.endpoint.as_ref() == Some(&lease.name));

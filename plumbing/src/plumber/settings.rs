@@ -12,7 +12,7 @@ use overlay_control::api::Problem;
 use super::outcome::Reconciled;
 use crate::desired::{self, Family};
 use crate::error::problem;
-use crate::lease::{Journal, Lease};
+use crate::lease::{Lease, LeaseStore};
 use crate::sysctl::Sysctl;
 use crate::{PlumbingConfig, PlumbingError};
 
@@ -47,7 +47,12 @@ impl Settings {
     }
 
     /// Switches IPv6 on where our interfaces need it, and notes where that fails. It looks at the `unchecked` ones and at earlier failures.
-    pub(super) fn reconcile_ipv6(&mut self, journal: &Journal, unchecked: &BTreeSet<&str>, outcome: &mut Reconciled) {
+    pub(super) fn reconcile_ipv6(
+        &mut self,
+        journal: &LeaseStore,
+        unchecked: &BTreeSet<&str>,
+        outcome: &mut Reconciled,
+    ) {
         if !desired::uses(&self.config, Family::V6) {
             return;
         }

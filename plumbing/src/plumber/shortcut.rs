@@ -13,7 +13,7 @@ use overlay_formats::ruleset::tables;
 use super::outcome::Scope;
 use crate::desired::Attachment;
 use crate::error::problem;
-use crate::lease::Journal;
+use crate::lease::LeaseStore;
 use crate::netlink::Kernel;
 use crate::nft::script::Script;
 use crate::nft::{Installation, Verification};
@@ -170,7 +170,7 @@ impl Shortcut {
         scope: Scope,
         learned: &LearnedRoutes,
         attachments: &Arc<[Attachment]>,
-        journal: &Journal,
+        journal: &LeaseStore,
         tun: Option<u32>,
     ) -> Result<Option<Script>, PlumbingError> {
         let Some(tun_index) = tun.filter(|_| self.config.shortcut) else { return Ok(None) };

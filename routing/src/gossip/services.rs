@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::services::{Place, TimedDefinition};
+use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::gossip::{DefinitionsBody, Record, RecordKey, RecordKind, ServicesBody};
 use overlay_wire::membership::Rights;
 use overlay_wire::service::Instance;
@@ -28,7 +28,7 @@ pub const SERVICES_LABEL: &str = "services";
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReceivedServices {
     /// Its location.
-    pub place: Place,
+    pub place: HostZone,
     /// Its instances.
     pub instances: Vec<Instance>,
     /// Its service definitions.

@@ -22,7 +22,7 @@ fn seconds(seconds: u64) -> Duration {
 /// Applies the desired rules, like a host that is able to.
 fn take(tracker: &mut PolicyTracker, now: Instant) {
     if let Some(rules) = tracker.poll_rules() {
-        tracker.settled(rules, Ok(()), now);
+        tracker.handle_outcome(rules, Ok(()), now);
     }
 }
 
@@ -165,7 +165,7 @@ fn what_cannot_be_read_or_installed_leaves_the_old_one() {
     let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
     tracker.handle_policy(policy(2, &draft), NOW, now);
     let wanted = tracker.poll_rules().expect("readable");
-    tracker.settled(wanted.clone(), Err(PolicyRefusal::System("no memory".to_owned())), now);
+    tracker.handle_outcome(wanted.clone(), Err(PolicyRefusal::System("no memory".to_owned())), now);
     assert_eq!((tracker.poll_rules(), outcome(&tracker)), (None, Some(PolicyOutcome::Refused)));
     assert_eq!(in_force(&tracker).0, 1);
     tracker.handle_timeout(NOW + 30, now + seconds(30));
@@ -204,7 +204,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     let refuse = |tracker: &mut PolicyTracker, revision, at| {
         let tried = tracker.poll_rules().expect("something to try");
         assert_eq!(tried.revision, revision);
-        tracker.settled(tried, Err(PolicyRefusal::System("no memory".to_owned())), now + seconds(at));
+        tracker.handle_outcome(tried, Err(PolicyRefusal::System("no memory".to_owned())), now + seconds(at));
     };
     refuse(&mut tracker, 3, 50);
     assert!(tracker.handle_timeout(NOW + 60, now + seconds(60)));
@@ -223,7 +223,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     tracker.handle_policy(policy(3, &draft), NOW + 59, now + seconds(59));
     let tried = tracker.poll_rules().expect("something to try");
     assert!(!tracker.handle_timeout(NOW + 60, now + seconds(60)), "nothing is given up if it is taken");
-    tracker.settled(tried, Err(PolicyRefusal::System("no memory".to_owned())), now + seconds(61));
+    tracker.handle_outcome(tried, Err(PolicyRefusal::System("no memory".to_owned())), now + seconds(61));
     let told = [61, 62].map(|at| tracker.handle_timeout(NOW + at, now + seconds(at)));
     assert_eq!((told, tracker.counters().lapsed), ([true, false], 1));
     take(&mut tracker, now + seconds(62));

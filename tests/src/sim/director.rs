@@ -10,7 +10,7 @@ use overlay_routing::gossip::{DownReason, Gossip, MemberView};
 use overlay_routing::peering::{Choice, KeyHolders, Negotiation, PlainRules, Underlay, WireguardKey};
 use overlay_services::Catalogue;
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices};
-use overlay_wire::gossip::services::{Place, TimedDefinition};
+use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::Instance;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -83,7 +83,7 @@ impl Director {
         (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);
         gossip.set_own_host(own, now).expect("the record is as long as before");
         let left_out = gossip.publish_services(&config.instances, now)
-            + gossip.publish_definitions(&Place::default(), &config.definitions, &config.copies, now);
+            + gossip.publish_definitions(&HostZone::default(), &config.definitions, &config.copies, now);
         assert_eq!(left_out, 0, "the simulated services fit into the records");
         self.deadline = Some(now);
     }

@@ -51,7 +51,7 @@ impl TimedDefinition {
 /// Where a host is, for services that prefer near instances.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Place {
+pub struct HostZone {
     /// Its zone; empty: none.
     pub zone: String,
     /// The region of that zone; empty: none.
@@ -62,7 +62,7 @@ pub struct Place {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DefinitionsBody {
     /// Where the host is; in the first piece only.
-    pub place: Place,
+    pub place: HostZone,
     /// Services by name.
     pub services: BTreeMap<String, TimedDefinition>,
     /// The definitions that originated on another host. Copies are kept here so that they outlive that host.
@@ -195,7 +195,7 @@ impl DefinitionsBody {
     /// definitions that originated on another host.
     pub fn place(
         previous: Vec<Self>,
-        place: &Place,
+        place: &HostZone,
         wanted: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
     ) -> Placed<Self> {
@@ -208,12 +208,12 @@ impl DefinitionsBody {
         let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
         let Placed { pieces, left_out } = pieces::place(previous, wanted, room, len);
         let whole = |services: BTreeMap<String, TimedDefinition>| Self {
-            place: Place::default(),
+            place: HostZone::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),
             services,
         };
         let mut bodies: Vec<Self> = pieces.into_iter().map(whole).collect();
-        if bodies.is_empty() && *place != Place::default() {
+        if bodies.is_empty() && *place != HostZone::default() {
             bodies.push(Self::default());
         }
         if let Some(first) = bodies.first_mut() {
@@ -225,7 +225,7 @@ impl DefinitionsBody {
     /// Whether the body is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.services.is_empty() && self.place == Place::default()
+        self.services.is_empty() && self.place == HostZone::default()
     }
 }
 
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn definitions_come_back_and_the_place_stands_in_the_first_piece() {
         let services: BTreeMap<String, TimedDefinition> = (0..100).map(|n| (format!("s{n}"), said(n))).collect();
-        let place = Place { zone: "a".into(), region: "west".into() };
+        let place = HostZone { zone: "a".into(), region: "west".into() };
         let copies = (0..50).map(|n| format!("s{n}")).collect();
         let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
         assert!(left_out == 0 && pieces.len() > 1);
@@ -287,9 +287,9 @@ mod tests {
             (0..bytes.len()).for_each(|cut| assert!(DefinitionsBody::decode(&bytes[..cut]).is_err()));
         }
         assert_eq!(pieces.iter().flat_map(|piece| piece.copies.clone()).collect::<BTreeSet<_>>(), copies);
-        assert_eq!((&pieces[0].place, &pieces[1].place), (&place, &Place::default()));
-        let none = |place: &Place| DefinitionsBody::place(Vec::new(), place, &BTreeMap::new(), &copies).pieces.len();
-        assert_eq!((none(&Place::default()), none(&place)), (0, 1));
+        assert_eq!((&pieces[0].place, &pieces[1].place), (&place, &HostZone::default()));
+        let none = |place: &HostZone| DefinitionsBody::place(Vec::new(), place, &BTreeMap::new(), &copies).pieces.len();
+        assert_eq!((none(&HostZone::default()), none(&place)), (0, 1));
     }
 
     #[test]
@@ -320,7 +320,7 @@ mod tests {
         // Full pieces have room for it.
         let many = (0..100).map(|n| (format!("{n:0>63}"), kept.clone())).collect::<BTreeMap<_, _>>();
         let copies = many.keys().cloned().collect();
-        let place = Place { zone: "z".repeat(63), region: "r".repeat(63) };
+        let place = HostZone { zone: "z".repeat(63), region: "r".repeat(63) };
         let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &many, &copies);
         assert!(left_out == 0 && pieces.iter().all(|piece| piece.encode().is_ok()));
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::networks::MAX_NETWORK_SHARDS;
-use overlay_wire::gossip::services::{Place, TimedDefinition};
+use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::gossip::{DefinitionsBody, NetworkEntry, NetworksBody, RecordKind, ServicesBody};
 use overlay_wire::service::Instance;
 
@@ -57,7 +57,7 @@ impl Gossip {
     /// Returns how many services did not fit.
     pub fn publish_definitions(
         &mut self,
-        place: &Place,
+        place: &HostZone,
         services: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
         now: Instant,

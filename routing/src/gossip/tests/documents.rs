@@ -10,7 +10,7 @@ use overlay_wire::gossip::document::PieceMessage;
 use overlay_wire::gossip::edge::{EgressSources, Stances};
 use overlay_wire::gossip::identities::{Identities, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
-use overlay_wire::gossip::services::{Place, TimedDefinition};
+use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::gossip::{IdentitiesBody, Labels, Message, RecordKind};
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyShard, PolicyTrial, PreviousPolicy};
@@ -88,7 +88,7 @@ fn everything_at_once_reaches_every_member_despite_loss() {
     owner.publish_names(names(1004), now);
     owner.publish_labels(&labels, now);
     owner.publish_services(&instances, now);
-    owner.publish_definitions(&Place::default(), &definitions(2000), &BTreeSet::new(), now);
+    owner.publish_definitions(&HostZone::default(), &definitions(2000), &BTreeSet::new(), now);
     // Routes in further shards are ignored, and only take up room here.
     for shard in 1..30 {
         owner.publish(
