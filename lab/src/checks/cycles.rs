@@ -1,7 +1,7 @@
-//! Import cycles between the top-level modules of a crate.
+//! Import cycles between the modules of one folder, at any depth.
 //!
-//! The source is read as text. One module imports another where a path that starts at the crate's root (`crate::…`, or enough
-//! `super::`) names that module, or names something that the root imports from it. Comments and test code do not count.
+//! The source is read as text. A module imports its sibling where any of its files has a path (`crate::…` or `super::…`) that leads
+//! into the sibling, also through re-exports. A folder's own module and its children are one unit. Comments and test code do not count.
 
 use anyhow::{Context as _, Result};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,7 +12,13 @@ use std::path::Path;
 pub(super) type Sources = BTreeMap<String, String>;
 
 /// For each module, the modules that it imports and the files that do so.
-type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<&'a str>>>;
+type Imports<'a> = BTreeMap<String, BTreeMap<String, BTreeSet<&'a str>>>;
+
+/// A path from the crate's root.
+type ItemPath<'a> = Vec<&'a str>;
+
+/// The longest chain of re-exports that is followed.
+const MAX_REEXPORTS: usize = 8;
 
 /// Reads every Rust file below a crate's `src`.
 pub(super) fn read(src: &Path) -> Result<Sources> {
@@ -34,7 +40,7 @@ pub(super) fn read(src: &Path) -> Result<Sources> {
 pub(super) fn find(name: &str, sources: &Sources) -> Vec<String> {
     let imports = imports(sources);
     let (mut messages, mut reported) = (Vec::new(), BTreeSet::new());
-    for (from, to) in imports.iter().flat_map(|(from, all)| all.keys().map(move |to| (*from, *to))) {
+    for (from, to) in imports.iter().flat_map(|(from, all)| all.keys().map(move |to| (from.as_str(), to.as_str()))) {
         if reported.contains(&(from, to)) {
             continue;
         }
@@ -53,85 +59,92 @@ pub(super) fn find(name: &str, sources: &Sources) -> Vec<String> {
 }
 
 /// The modules on the shortest chain of imports from one to another, both ends included.
-fn shortest_path<'a>(imports: &Imports<'a>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
+fn shortest_path<'a>(imports: &'a Imports<'_>, from: &'a str, to: &str) -> Option<Vec<&'a str>> {
     let (mut paths, mut visited) = (VecDeque::from([vec![from]]), BTreeSet::from([from]));
     while let Some(path) = paths.pop_front() {
         let last = *path.last()?;
         if last == to {
             return Some(path);
         }
-        let next = imports.get(last).into_iter().flat_map(BTreeMap::keys).filter(|next| visited.insert(**next));
-        paths.extend(next.map(|next| [&path[..], &[*next]].concat()));
+        let next = imports.get(last).into_iter().flat_map(BTreeMap::keys).filter(|next| visited.insert(next.as_str()));
+        paths.extend(next.map(|next| [&path[..], &[next.as_str()]].concat()));
     }
     None
 }
 
 fn imports(sources: &Sources) -> Imports<'_> {
-    let owners = owners(sources);
-    let mut imports = Imports::new();
-    for (file, text) in sources {
-        let parts = parts(file);
-        let is_test = parts.iter().any(|part| ["tests", "testing"].contains(part) || part.ends_with("_tests"));
-        if is_test || ["lib", "main", "bin"].contains(&parts[0]) {
-            continue;
+    let is_left_out = |part: &&str| ["tests", "testing", "bin"].contains(part) || part.ends_with("_tests");
+    let files = sources.iter().map(|(file, text)| (file.as_str(), module_of(file), code(text)));
+    let files: Vec<_> = files.filter(|(_, module, _)| !module.iter().any(is_left_out)).collect();
+    let modules: BTreeSet<&[&str]> = files.iter().map(|(_, module, _)| &module[..]).collect();
+    let mut aliases = BTreeMap::new();
+    for (_, module, code) in &files {
+        for path in code.split(';').filter_map(|statement| statement.rsplit_once("use ")).flat_map(|it| expand(it.1)) {
+            aliases.insert([module, &path[path.len().saturating_sub(1)..]].concat(), absolute(module, &path));
         }
-        let depth = parts.len() - usize::from(parts.ends_with(&["mod"]));
-        for name in names_in_root(&code(text), depth) {
-            if let Some(module) = owners.get(name).filter(|module| **module != parts[0]) {
-                imports.entry(parts[0]).or_default().entry(module).or_default().insert(file);
+    }
+    // Globs and trailing commas name nothing.
+    aliases.retain(|alias, _| !modules.contains(&alias[..]) && !alias.ends_with(&[""]));
+    let mut imports = Imports::new();
+    for (file, module, code) in &files {
+        let starts = code.match_indices("crate::").chain(code.match_indices("super::")).map(|(at, _)| at);
+        let starts = starts.filter(|at| !code[..*at].ends_with(is_in_name) && !code[..*at].ends_with("::"));
+        for path in starts.flat_map(|at| expand(&code[at..])) {
+            let target = resolve(absolute(module, &path), &aliases);
+            let Some(fork) = module.iter().zip(&target).position(|(one, other)| one != other) else { continue };
+            if modules.iter().any(|module| module.starts_with(&target[..=fork])) {
+                let (from, to) = (module[..=fork].join("::"), target[..=fork].join("::"));
+                imports.entry(from).or_default().entry(to).or_default().insert(*file);
             }
         }
     }
     imports
 }
 
-/// The top-level module behind each name in the crate's root: the modules themselves, and what the root imports from them.
-fn owners(sources: &Sources) -> BTreeMap<String, &str> {
-    let modules: BTreeSet<&str> = sources.keys().map(|file| parts(file)[0]).collect();
-    let mut owners: BTreeMap<String, &str> = modules.iter().map(|module| ((*module).to_owned(), *module)).collect();
-    let root = sources.get("lib.rs").or(sources.get("main.rs")).map(|text| code(text)).unwrap_or_default();
-    for (_, path) in root.split(';').filter_map(|statement| statement.rsplit_once("use ")) {
-        let path = path.strip_prefix("crate::").or(path.strip_prefix("self::")).unwrap_or(path);
-        let Some((first, rest)) = path.split_once("::") else { continue };
-        let Some(module) = modules.get(first) else { continue };
-        for name in rest.split(|letter| !is_in_name(letter)).filter(|name| !name.is_empty()) {
-            owners.entry(name.to_owned()).or_insert(module);
-        }
+/// Follows re-exports to the module that defines an item.
+fn resolve<'a>(mut path: ItemPath<'a>, aliases: &BTreeMap<ItemPath<'a>, ItemPath<'a>>) -> ItemPath<'a> {
+    for _ in 0..MAX_REEXPORTS {
+        let found = (1..=path.len()).find_map(|length| Some((aliases.get(&path[..length])?, length)));
+        let Some((origin, length)) = found else { break };
+        path = [origin, &path[length..]].concat();
     }
-    owners
+    path
 }
 
-/// The names in the crate's root that paths refer to, in a module that lies `depth` levels below the root.
-fn names_in_root(code: &str, depth: usize) -> Vec<&str> {
-    let mut names = Vec::new();
-    for prefix in ["crate::".to_owned(), "super::".repeat(depth)] {
-        for (at, _) in code.match_indices(&prefix) {
-            let (before, rest) = (&code[..at], &code[at + prefix.len()..]);
-            if before.ends_with(is_in_name) || before.ends_with("super::") {
-                continue;
-            }
-            match rest.strip_prefix('{') {
-                Some(group) => names.extend(first_names(group)),
-                None => names.push(leading_name(rest)),
-            }
+fn absolute<'a>(module: &[&'a str], path: &[&'a str]) -> ItemPath<'a> {
+    let mut whole = module.to_vec();
+    for name in path {
+        match *name {
+            "crate" => whole.clear(),
+            "super" => drop(whole.pop()),
+            "self" => {}
+            name => whole.push(name),
         }
     }
-    names
+    whole
 }
 
-/// The first name of each path in a group such as `a::{b, c}, d}`, up to its closing brace.
-fn first_names(group: &str) -> Vec<&str> {
-    let (mut names, mut depth) = (vec![leading_name(group.trim_start())], 1);
+/// The paths at the start of a text: `a::{b, c::d}` gives `a::b` and `a::c::d`.
+fn expand(text: &str) -> Vec<ItemPath<'_>> {
+    let text = text.trim_start();
+    let Some(group) = text.strip_prefix('{') else {
+        let name = leading_name(text);
+        return match text[name.len()..].strip_prefix("::") {
+            Some(rest) => expand(rest).into_iter().map(|path| [vec![name], path].concat()).collect(),
+            None => vec![vec![name]],
+        };
+    };
+    let (mut paths, mut depth) = (expand(group), 1);
     for (at, letter) in group.char_indices() {
         match letter {
             '{' => depth += 1,
             '}' if depth == 1 => break,
             '}' => depth -= 1,
-            ',' if depth == 1 => names.push(leading_name(group[at + 1..].trim_start())),
+            ',' if depth == 1 => paths.extend(expand(&group[at + 1..])),
             _ => {}
         }
     }
-    names
+    paths
 }
 
 /// A file's text up to its inline test module, without comments.
@@ -148,8 +161,8 @@ fn code(text: &str) -> String {
     text[..end].lines().map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join("\n")
 }
 
-fn parts(file: &str) -> Vec<&str> {
-    file.trim_end_matches(".rs").split('/').collect()
+fn module_of(file: &str) -> ItemPath<'_> {
+    file.trim_end_matches(".rs").split('/').filter(|part| !["lib", "main", "mod"].contains(part)).collect()
 }
 
 fn leading_name(text: &str) -> &str {
@@ -190,6 +203,16 @@ mod tests {
         ] {
             assert_eq!(cycles(&[file]).len(), 1, "{file:?}");
         }
+    }
+
+    #[test]
+    fn cycle_inside_a_folder_is_found_through_reexports() {
+        let folder = [("b/c/mod.rs", "pub use one::One;\nstruct Own;"), ("b/c/one.rs", "use super::two::Two;")];
+        let with = |text| cycles(&[folder[0], folder[1], ("b/c/two.rs", text)]);
+        for text in ["use super::one;", "use super::{Own, One};", "use crate::b::{c::One};"] {
+            assert!(with(text)[0].contains("b::c::one -> b::c::two -> b::c::one"), "{text}");
+        }
+        assert_eq!(with("use super::Own;"), [""; 0]);
     }
 
     #[test]
