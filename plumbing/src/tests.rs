@@ -48,7 +48,7 @@ fn internal_networks_keep_the_services_whose_range_gave_way_to_a_network_of_the_
     let virtuals = ["10.96.0.0/16", "fd96::/112"].map(|text| text.parse::<Prefix>().unwrap());
     let rules = |free: &[Prefix]| -> Vec<String> {
         let learned = LearnedRoutes { virtuals: free.to_vec(), ..LearnedRoutes::default() };
-        let script = guard::script(&config, &learned, &virtuals, &[], &BTreeSet::new());
+        let script = tables::guard::script(&config, &learned, &virtuals, &[], &BTreeSet::new());
         let rules = script
             .lines()
             .filter_map(|line| line.trim().strip_prefix("iifname @internal ")?.split_once(" counter drop"));
@@ -67,7 +67,7 @@ fn internal_networks_keep_the_services_whose_range_gave_way_to_a_network_of_the_
 fn containers_of_every_host_leave_the_overlay_with_the_host_s_address() {
     let translated = |masquerade| -> Vec<String> {
         let config = PlumbingConfig { masquerade, ..config(Path::new("/nowhere")) };
-        let script = guard::script(&config, &LearnedRoutes::default(), &[], &[], &BTreeSet::new());
+        let script = tables::guard::script(&config, &LearnedRoutes::default(), &[], &[], &BTreeSet::new());
         let rules = script.lines().filter_map(|line| line.trim().strip_suffix(" masquerade"));
         rules.map(str::to_owned).collect()
     };

@@ -21,7 +21,7 @@ use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::route::route_to;
 use overlay_forwarder::wireguard::Keys;
 use overlay_forwarder::worker::{WorkerHandle, Workers};
-use overlay_plumbing::lease::Journal;
+use overlay_plumbing::lease::LeaseStore;
 use overlay_plumbing::ledger::Ledger;
 use overlay_plumbing::{self, PlumbingHandle};
 use overlay_routing::gossip::{Gossip, GossipConfig, SERVICES_LABEL, cluster_id};
@@ -389,7 +389,7 @@ fn remembered_host_policy(
     (policy, kubernetes): (&PolicyState, &KubernetesState),
 ) -> Result<HostPolicy, ApiError> {
     let ledger = Ledger::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
-    let journal = Journal::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
+    let journal = LeaseStore::open(&config.paths.state_dir).map_err(|error| plumbing_error(&error))?;
     let mut labels = Arc::unwrap_or_clone(journal.labels());
     drop(journal);
     if let Some(own) = membership.and_then(SavedMembership::certificate) {

@@ -319,7 +319,7 @@ impl Translator {
         if is_first && is_bare {
             flow.syn = Some(whole.into());
         }
-        let settled = opening::end_orphaned_flows(&self.flows, scene, frontend, flow, now);
+        let settled = opening::settle(&self.flows, scene, frontend, flow, now);
         settled.map_err(|reason| match reason {
             DropReason::ServiceFlowsFull => Way::Dropped(reason),
             _ => Way::Refused(reason),

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use overlay_control::api::Problem;
+use overlay_formats::ruleset;
 use overlay_forwarder::netlink;
 use overlay_forwarder::underlay::route::interface_to;
 use overlay_plumbing::interfaces::Interface;
 use overlay_plumbing::lease::write_durably;
 use overlay_plumbing::sysctl::Sysctl;
 use overlay_plumbing::{PlumbingConfig, firewall};
-use overlay_wire::{HostId, ruleset};
+use overlay_wire::HostId;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use serde::{Deserialize, Serialize};

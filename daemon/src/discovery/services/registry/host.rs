@@ -11,7 +11,7 @@ use overlay_services::consul::{HOST_CHECK, NODE_MAINTENANCE, named_ports};
 use overlay_services::eureka::secure_port;
 use overlay_services::registrant::{split_url, url_host};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::services::Place;
+use overlay_wire::gossip::services::HostZone;
 use overlay_wire::service::{
     CheckSpec, CheckStatus, Health, Instance, MAX_CHECKS, Probe, Registration, Span, SpecError,
 };
@@ -106,7 +106,7 @@ impl Registry {
             id: own.into(),
             addresses: state.addresses.clone(),
             presence: Presence::Here,
-            place: Place::default(),
+            place: HostZone::default(),
             instances: instances.into_values().collect(),
             definitions: BTreeMap::new(),
             copies: BTreeSet::new(),
